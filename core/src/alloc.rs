@@ -199,7 +199,7 @@ impl FreeSpace {
 
     /// Plans to free an extent. Fails with [`Error::Exists`] if part of it is already free, or if
     /// it lies outside the volume.
-    pub fn plan_give(
+    pub fn plan_free(
         &mut self,
         extent: Extent,
         plan: &mut Plan,
@@ -242,7 +242,7 @@ impl FreeSpace {
     }
 
     /// Applies a planned change.
-    pub fn make(&mut self, change: &Replacement, update: &mut Reservation, cache: &mut Cache<'_>) {
+    pub fn apply(&mut self, change: &Replacement, update: &mut Reservation, cache: &mut Cache<'_>) {
         let Ok(()) = self.walk(change, |tree, key, edit| {
             tree.edit(key, edit, update, cache);
             Ok::<(), Infallible>(())

@@ -39,7 +39,7 @@ pub struct ArenaFull;
 
 /// Converts static memory into a region for carving. Its contents are discarded.
 #[must_use]
-pub fn lend(memory: &'static mut [u8]) -> &'static mut [MaybeUninit<u8>] {
+pub fn as_region(memory: &'static mut [u8]) -> &'static mut [MaybeUninit<u8>] {
     let lent = core::ptr::from_mut(memory) as *mut [MaybeUninit<u8>];
     // SAFETY: a `MaybeUninit<u8>` has the layout of a `u8`. Bytes that become uninitialised are
     // never read as `u8`, because the borrow passed in lasts forever.

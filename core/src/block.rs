@@ -78,7 +78,7 @@ pub use space::{Space, SpaceFull};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Corruption, Error, Stop, Wait};
 use crate::format::RunId;
-use crate::format::block::{Magic, Promise, Volume, open};
+use crate::format::block::{ExpectedHeader, Magic, Volume, open};
 use crate::format::btree::{self, BlockRef};
 use crate::format::run::{Filter, Index, Items, RunBlock};
 use crate::list::{Link, Linked, List};
@@ -163,7 +163,7 @@ impl Chaos {
         Chaos { state: seed | 1, one_in: one_in.max(2) }
     }
 
-    pub(crate) fn strikes(&mut self) -> bool {
+    pub(crate) fn triggers(&mut self) -> bool {
         // Xorshift (Marsaglia 2003): never zero, and the period is long enough.
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
@@ -273,7 +273,7 @@ impl<'m> Cache<'m> {
         index: u32,
         pins: &mut Pins<'_>,
     ) -> Result<FrameId, Stop> {
-        if self.chaos.as_mut().is_some_and(Chaos::strikes) {
+        if self.chaos.as_mut().is_some_and(Chaos::triggers) {
             pins.restart();
             return Err(Wait::Again.into());
         }
@@ -312,7 +312,7 @@ impl<'m> Cache<'m> {
         if let Some(dropped) = pins.pop_leftover() {
             self.unpin(dropped);
         }
-        self.make_room(1, pins)?;
+        self.wait_for_frames(1, pins)?;
         let id = self.start_read(at, magic, index);
         self.pin(id, pins);
         Err(self.wait_for(id, pins))
@@ -408,15 +408,17 @@ impl<'m> Cache<'m> {
         let block = frame.buffer.as_deref().expect("the transfer has ended");
         let (blkno, seq, volume) = (frame.at.blkno(), frame.at.seq(), &self.volume);
         let of_run = RunBlock { blkno, run: RunId(seq), index: frame.index };
-        let promise = Promise { magic: frame.magic, blkno, seq: Some(seq) };
+        let promise = ExpectedHeader { magic: frame.magic, blkno, seq: Some(seq) };
         match frame.magic {
             Magic::Btree => open(block, volume, &promise).and_then(|()| btree::parse(block)),
             Magic::RunItems => Items::open(block, volume, &of_run).map(drop),
             Magic::RunIndex => Index::open(block, volume, &of_run).map(drop),
             Magic::RunFilter => Filter::open(block, volume, &of_run).map(drop),
-            Magic::Super | Magic::Quorum | Magic::Root | Magic::JournalEntry | Magic::Bulletin => {
-                open(block, volume, &promise)
-            }
+            Magic::Super
+            | Magic::Quorum
+            | Magic::Root
+            | Magic::JournalEntry
+            | Magic::EvictionEpoch => open(block, volume, &promise),
         }
     }
 
@@ -551,7 +553,7 @@ impl<'m> Cache<'m> {
 
     /// Succeeds if `count` frames are idle and no other request is ahead in the queue. Otherwise
     /// makes the request wait for them.
-    fn make_room(&mut self, count: u32, pins: &mut Pins<'_>) -> Result<(), Stop> {
+    fn wait_for_frames(&mut self, count: u32, pins: &mut Pins<'_>) -> Result<(), Stop> {
         let request = pins.request;
         let first = self.waiters.frames.front().is_none_or(|first| first == request.index);
         if count == 0 || first && self.idle.len() >= count {

@@ -83,7 +83,7 @@ mod table;
 mod walk;
 mod xattr;
 
-pub use finding::{Counts, Finding, Holder, Id, Limit, Wrong};
+pub use finding::{Counts, Finding, Holder, Id, Limit, Problem};
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Limits, Pins, RequestId};
@@ -98,13 +98,13 @@ use crate::format::super_block::{Super, SuperError, Unverified};
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::node::{More, OnDevice};
 use clients::Clients;
-use finding::Log;
+use finding::FindingQueue;
 use items::Items;
 use map::Map;
 use outrider_hal::{BlockOp, BlockRequest, Completion, IoError, Tag};
 use records::{Claim, Context, Records};
 use run::{Progress, RunCheck};
-use runs::{Clash, Runs};
+use runs::{RunConflict, Runs};
 use walk::{Advance, Walk};
 
 /// Maximum number of attempts on a volume that changes during the check.
@@ -193,7 +193,7 @@ enum Phase {
     /// Searching from this block for extents that are in only one free tree.
     FreeTrees(BlockNo),
     /// Comparing the run at this sorted position with its predecessor.
-    Clashes(Clash, usize),
+    Clashes(RunConflict, usize),
     /// Checking the run with this index.
     Runs(usize),
     /// Cross-checking all items.
@@ -239,7 +239,7 @@ pub struct Check<'m> {
     /// Not all items could be read.
     items_partial: bool,
     runnable: bool,
-    log: Log,
+    log: FindingQueue,
     counts: Counts,
 }
 
@@ -272,7 +272,7 @@ impl<'m> Check<'m> {
             partial: false,
             items_partial: false,
             runnable: true,
-            log: Log::new(),
+            log: FindingQueue::new(),
             counts: Counts::default(),
         })
     }
@@ -335,11 +335,12 @@ impl<'m> Check<'m> {
     /// Whether the result depends on the pin having held. The caller must find out now and call
     /// [`pin_held`](Self::pin_held).
     #[must_use]
-    pub fn doubts_pin(&self) -> bool {
+    pub fn needs_pin_confirmation(&self) -> bool {
         self.phase == Phase::ConfirmPin
     }
 
-    /// Reports whether the pin held continuously until the check [asked](Self::doubts_pin).
+    /// Reports whether the pin held continuously until the check
+    /// [asked](Self::needs_pin_confirmation).
     pub fn pin_held(&mut self, held: bool) {
         if self.phase == Phase::ConfirmPin {
             match held {
@@ -389,8 +390,8 @@ impl<'m> Check<'m> {
             _ => Id::Ring,
         };
         let verdict = match result {
-            Err(error) => Err(Wrong::Io(*error)),
-            Ok(()) => self.verify_fixed(id, blkno, block).map_err(Wrong::Corrupt),
+            Err(error) => Err(Problem::Io(*error)),
+            Ok(()) => self.verify_fixed(id, blkno, block).map_err(Problem::Corrupt),
         };
         self.reads += 1;
         match verdict {
@@ -451,14 +452,14 @@ impl<'m> Check<'m> {
         match &self.root {
             Some(root) => {
                 if root.rank() < self.confirmed {
-                    let stale = Wrong::Corrupt(Corruption::Stale);
+                    let stale = Problem::Corrupt(Corruption::Stale);
                     self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), stale);
                 }
                 self.records.begin(root);
                 self.phase = Phase::Reserves(0);
             }
             None => {
-                self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), Wrong::MISMATCH);
+                self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), Problem::MISMATCH);
                 (self.phase, self.items_partial) = (Phase::Done, true);
             }
         }
@@ -475,7 +476,7 @@ impl<'m> Check<'m> {
         self.clients.clear();
         self.run = None;
         (self.partial, self.items_partial) = (false, false);
-        (self.log, self.counts) = (Log::new(), Counts::default());
+        (self.log, self.counts) = (FindingQueue::new(), Counts::default());
     }
 
     fn fields(&self) -> &RootBlock {
@@ -518,17 +519,18 @@ impl<'m> Check<'m> {
         let root = self.root.as_ref().expect("there is a root");
         let extent = Extent::new(root_blkno(root), 1);
         let (fields, records) = (root.fields(), &self.records);
-        let (says, is) = (fields.free_blocks.get(), records.free_sums[0].blocks);
-        if !records.is_partial(TreeName::FreeByBlock) && says != is {
-            self.log.put(Id::FreeBlocks, extent, Wrong::Count { says, is });
+        let (stored, expected) = (fields.free_blocks.get(), records.free_sums[0].blocks);
+        if !records.is_partial(TreeName::FreeByBlock) && stored != expected {
+            self.log.put(Id::FreeBlocks, extent, Problem::Count { stored, expected });
         }
         if records.is_partial(TreeName::Manifest) {
             return;
         }
         let levels = fields.level_runs.iter().zip(records.level_runs);
-        for (says, is) in levels.map(|(says, is)| (says.get(), is)).filter(|(says, is)| says != is)
+        for (stored, expected) in
+            levels.map(|(says, is)| (says.get(), is)).filter(|(says, is)| says != is)
         {
-            self.log.put(Id::Levels, extent, Wrong::Count { says, is });
+            self.log.put(Id::Levels, extent, Problem::Count { stored, expected });
         }
     }
 
@@ -542,7 +544,7 @@ impl<'m> Check<'m> {
                     self.log.put(Id::Node, extent, Corruption::Bounds);
                     self.walk.refuse();
                 } else if !self.map.visit(blkno) {
-                    self.log.put(Id::Double, extent, Wrong::MISMATCH);
+                    self.log.put(Id::Double, extent, Problem::MISMATCH);
                     self.records.set_partial(name);
                     self.walk.refuse();
                 } else {
@@ -593,14 +595,14 @@ impl<'m> Check<'m> {
         let trees = [TreeName::FreeByBlock, TreeName::FreeByLength];
         let partial = trees.iter().any(|name| self.records.is_partial(*name));
         if let Some(uneven) = self.map.uneven(from).filter(|_| !partial) {
-            self.log.put(Id::FreeTrees, uneven, Wrong::MISMATCH);
+            self.log.put(Id::FreeTrees, uneven, Problem::MISMATCH);
             self.phase = Phase::FreeTrees(uneven.end().plus(1));
             return;
         }
         let [by_block, by_length] = self.records.free_sums;
         if !partial && from == FIRST_BLKNO && by_block != by_length {
             let node = self.fields().free_by_length.node.blkno();
-            self.log.put(Id::FreeTrees, Extent::new(node, 1), Wrong::MISMATCH);
+            self.log.put(Id::FreeTrees, Extent::new(node, 1), Problem::MISMATCH);
         }
         self.partial = TreeName::ALL.iter().any(|name| self.records.is_partial(*name));
         if self.runs.is_full() {
@@ -608,27 +610,27 @@ impl<'m> Check<'m> {
         }
         self.items_partial = self.records.is_partial(TreeName::Manifest) || self.runs.is_full();
         self.runs.sort_by_age();
-        self.phase = Phase::Clashes(Clash::Overlap, 0);
+        self.phase = Phase::Clashes(RunConflict::Overlap, 0);
     }
 
-    fn step_clashes(&mut self, clash: Clash, at: usize) {
+    fn step_clashes(&mut self, clash: RunConflict, at: usize) {
         if at >= self.runs.len() {
             self.phase = match clash {
-                Clash::Overlap => {
+                RunConflict::Overlap => {
                     self.runs.sort_by_number();
-                    Phase::Clashes(Clash::Number, 0)
+                    Phase::Clashes(RunConflict::Number, 0)
                 }
-                Clash::Number => Phase::Runs(0),
+                RunConflict::Number => Phase::Runs(0),
             };
             return;
         }
-        let found = self.runs.clash(at, clash).map(|run| Extent::new(run.leaf, 1));
+        let found = self.runs.conflict(at, clash).map(|run| Extent::new(run.leaf, 1));
         match (found, clash) {
-            (Some(leaf), Clash::Overlap) => {
+            (Some(leaf), RunConflict::Overlap) => {
                 self.items_partial = true;
                 self.log.put(Id::LevelOrder, leaf, Corruption::Order);
             }
-            (Some(leaf), Clash::Number) => self.log.put(Id::Number, leaf, Wrong::MISMATCH),
+            (Some(leaf), RunConflict::Number) => self.log.put(Id::Number, leaf, Problem::MISMATCH),
             (None, _) => {}
         }
         self.phase = Phase::Clashes(clash, at + 1);
@@ -641,7 +643,7 @@ impl<'m> Check<'m> {
                 return Ok(());
             };
             if self.clients.is_run_lent(run.entry.run().0) {
-                self.log.put(Id::Number, Extent::new(run.leaf, 1), Wrong::MISMATCH);
+                self.log.put(Id::Number, Extent::new(run.leaf, 1), Problem::MISMATCH);
             }
             self.counts.runs += 1;
             self.run = Some(RunCheck::new(run, &mut self.cache));
@@ -691,7 +693,7 @@ impl<'m> Check<'m> {
     fn step_leaks(&mut self, from: BlockNo) {
         match self.map.leak(from).filter(|_| !self.partial) {
             Some(leak) => {
-                self.log.put(Id::Leak, leak, Wrong::MISMATCH);
+                self.log.put(Id::Leak, leak, Problem::MISMATCH);
                 self.phase = Phase::Leaks(leak.end());
             }
             None if self.log.is_stale => self.phase = Phase::Reread(0),

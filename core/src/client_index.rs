@@ -10,15 +10,15 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 
 /// A map from client ids to slot indices.
-pub(crate) struct Roster<'m> {
+pub(crate) struct ClientIndex<'m> {
     entries: &'m mut [(ClientId, u32)],
     len: usize,
 }
 
-impl<'m> Roster<'m> {
+impl<'m> ClientIndex<'m> {
     /// Carves an empty map with room for `clients` clients.
-    pub(crate) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Roster<'m>, ArenaFull> {
-        Ok(Roster { entries: arena.slice(clients, |_| (ClientId(0), 0))?, len: 0 })
+    pub(crate) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<ClientIndex<'m>, ArenaFull> {
+        Ok(ClientIndex { entries: arena.slice(clients, |_| (ClientId(0), 0))?, len: 0 })
     }
 
     fn search(&self, client: ClientId) -> Result<usize, usize> {
@@ -66,7 +66,7 @@ impl<'m> Roster<'m> {
 mod tests {
     extern crate std;
 
-    use super::Roster;
+    use super::ClientIndex;
     use crate::arena::Arena;
     use crate::arena::tests::region;
     use crate::format::ClientId;
@@ -77,7 +77,7 @@ mod tests {
         #[test]
         fn matches_btree_map(steps in proptest::collection::vec((0u8..3, 0u64..12), 0..200)) {
             let mut arena = Arena::new(region(1 << 8)).unwrap();
-            let mut index = Roster::carve(&mut arena, 12).unwrap();
+            let mut index = ClientIndex::carve(&mut arena, 12).unwrap();
             let mut model = BTreeMap::new();
             for (slot, (step, client)) in (0..).zip(steps) {
                 let client = ClientId(client);

@@ -31,7 +31,8 @@
 //! * A waiter is served before later waiters that hold no lock. A wait that would close a cycle
 //!   fails as a deadlock.
 //!
-//! `docs/internals/cluster/file-locks.md` describes the consequences for programs, and the failure cases.
+//! `docs/internals/cluster/file-locks.md` describes the consequences for programs, and the failure
+//! cases.
 
 pub mod client;
 pub mod server;
@@ -40,7 +41,7 @@ mod message;
 mod table;
 mod waiters;
 
-pub use message::{Ask, Message, Tell, Unknown};
+pub use message::{ClientOp, LeaderOp, Malformed, Message};
 
 #[cfg(test)]
 mod tests;
@@ -51,9 +52,9 @@ use crate::format::{ClientId, Ino};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// flock(2): whole-file locks, owned by an open file.
-    Whole,
+    Flock,
     /// fcntl(2): byte-range locks, owned by a process or an open file.
-    Ranges,
+    Fcntl,
 }
 
 /// The object of a lock: an inode and a lock namespace.
@@ -66,12 +67,12 @@ pub struct File {
 }
 
 impl File {
-    const MIN: File = File { ino: Ino(0), family: Family::Whole };
-    const MAX: File = File { ino: Ino(u64::MAX), family: Family::Ranges };
+    const MIN: File = File { ino: Ino(0), family: Family::Flock };
+    const MAX: File = File { ino: Ino(u64::MAX), family: Family::Fcntl };
 
     /// Both namespaces of an inode, in sort order.
     fn both(ino: Ino) -> [File; 2] {
-        [Family::Whole, Family::Ranges].map(|family| File { ino, family })
+        [Family::Flock, Family::Fcntl].map(|family| File { ino, family })
     }
 }
 
@@ -118,7 +119,7 @@ impl Span {
 
     /// Whether the ranges overlap.
     #[must_use]
-    pub fn meets(self, other: Span) -> bool {
+    pub fn overlaps(self, other: Span) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 
@@ -148,10 +149,10 @@ pub struct FileLock {
 impl FileLock {
     /// Whether the two locks conflict.
     #[must_use]
-    pub fn excludes(&self, other: &FileLock) -> bool {
+    pub fn conflicts_with(&self, other: &FileLock) -> bool {
         self.file == other.file
             && self.owner != other.owner
-            && self.span.meets(other.span)
+            && self.span.overlaps(other.span)
             && (self.kind == Kind::Exclusive || other.kind == Kind::Exclusive)
     }
 }

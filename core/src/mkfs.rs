@@ -71,7 +71,7 @@ const TAG_FLUSH: Tag = Tag(Store::TAGS + 1);
 
 /// The parameters of a new volume.
 #[derive(Debug, Clone)]
-pub struct Recipe {
+pub struct MkfsParams {
     /// The volume's ID, label, size, voters and secrets.
     pub identity: Identity,
     /// The current time, for the root directory's timestamps.
@@ -122,7 +122,7 @@ impl<'m> Mkfs<'m> {
     /// Carves the state machine. The inner result is an error if the identity is invalid.
     pub fn carve(
         arena: &mut Arena<'m>,
-        recipe: &Recipe,
+        recipe: &MkfsParams,
     ) -> Result<Result<Mkfs<'m>, Corruption>, ArenaFull> {
         let volume = match Super::new(&recipe.identity) {
             Ok(volume) => volume,
@@ -237,7 +237,7 @@ impl<'m> Mkfs<'m> {
         edits.take(whole, part);
         let key = ManifestKey { level: RUN_LEVEL, first: items[0].0, order: 0.into() };
         edits.insert(key, entry.as_bytes());
-        self.store.make(&edits, &mut self.pins)?;
+        self.store.apply(&edits, &mut self.pins)?;
         let Store { trees, cache, .. } = &mut self.store;
         trees.next_run = RUN.next();
         trees.next_seq = SEQ.next();

@@ -59,7 +59,7 @@ mutants! {
     /// A leader counts its lease from the completion of a renewal.
     LeaseFromCompletion,
     /// A voter becomes leader without scanning for other claims after its own.
-    ClaimWithoutLook,
+    ClaimWithoutScan,
     /// A voter becomes leader on a claim that is older than a lease.
     ClaimWithoutLease,
     /// Items read under an old root enter the item cache.
@@ -67,9 +67,9 @@ mutants! {
     /// Items that were written without having been read stay in the cache after their commit.
     WriteOnlyItemsKept,
     /// An evicted directory entry is not added to the evicted-name filter.
-    GhostForgotten,
+    EvictedNameNotFiltered,
     /// A directory's evicted-name filter survives the release of its lock.
-    GhostsOutliveLock,
+    NameFilterOutlivesLock,
     /// A block's checksum is not verified.
     ChecksumSkipped,
     /// A client sends a transaction before flushing its blocks.
@@ -91,18 +91,18 @@ mutants! {
     /// A client that unmounts without a server does not write its journal.
     UnmountNotLogged,
     /// A client completes an fsync although the eviction epoch block has changed.
-    BulletinIgnored,
+    EvictionEpochIgnored,
     /// A lock is released while changes made under it are only in the journal.
     LoggedFreesLock,
     /// Journal entries are overwritten before their transaction is answered.
     JournalReusedEarly,
     /// Blocks that a journal entry lists as used may be returned to the server.
-    LoggedBlocksGivenBack,
+    LoggedBlocksReturned,
     /// An item that only the journal has is deleted without a tombstone.
     LoggedTombstoneDropped,
     /// A leader reads the journal of a client that may be alive, without writing the eviction epoch
     /// block.
-    ReplayWithoutBulletin,
+    ReplayWithoutEpochWrite,
     /// A client's journal is replayed before its record is marked as evicted.
     ReplayBeforeMark,
     /// A journal is discarded without being replayed.
@@ -118,7 +118,7 @@ mutants! {
     /// A journal entry is accepted without checking its nonce.
     ForeignEntryTaken,
     /// A snapshot mount ignores the contents of journals.
-    FrozenWithoutJournals,
+    SnapshotWithoutJournals,
     /// A client keeps answering requests after its lease has expired.
     AnswerAfterLease,
     /// A client treats the expiry of its lease as an eviction.
@@ -146,11 +146,11 @@ mutants! {
     /// Both roots of a pair are written to the same block.
     RootInPlace,
     /// Any later client counts as confirmation that an evicted one is fenced.
-    GoneWithoutProof,
+    FencedWithoutConfirmation,
     /// A new boot with the same host ID counts as fencing a client that is still responsive.
-    NamesakeProvesGone,
+    DuplicateMachineIdFences,
     /// A failed fence counts as a successful one.
-    FenceFailureIsProof,
+    FailedFenceAccepted,
     /// A new leader starts the recovery window before it listens.
     EvictionWithoutWindow,
     /// A reply is kept only until it is sent, not until it is acknowledged.
@@ -160,17 +160,17 @@ mutants! {
     /// A lock is released although changes made under it are not durable.
     ReleaseBeforeDurable,
     /// A lock is released while the kernel's cache entries under it are still valid.
-    ReleaseWhileBelieved,
+    ReleaseWhileKernelCached,
     /// Replies have a nonzero TTL although their lock is being revoked.
-    ValidityInRevoke,
+    TtlInRevoke,
     /// The TTL of a reply extends past the end of the client's lease.
-    ValidityPastLease,
+    TtlPastLease,
     /// A terminated client's locks are released before the TTLs in its kernel's cache expire.
-    DeathToldAtOnce,
+    ExitReportedBeforeTtl,
     /// A lock is released while the kernel has pages that were read under it.
     PagesOutliveLock,
     /// Pages are read under a lock whose pages are being invalidated.
-    PagesReadInRecall,
+    PagesReadInInvalidation,
     /// Writable mapped pages are read under a shared lock.
     StoresUnderRead,
     /// A page read that waits for a lock blocks the writeback of the same file.
@@ -178,11 +178,11 @@ mutants! {
     /// Requests that wait for a lock leave no slot for the writeback that the lock waits for.
     NoSlotForPages,
     /// Page reads are blocked while an entry invalidation waits for a thread that needs a page.
-    GraceEndsUnheard,
+    GraceEndsBeforeReplyApplied,
     /// A readahead block is used although its file's lock was released in the meantime.
-    AheadOutlivesLock,
+    ReadaheadOutlivesLock,
     /// A readahead block is used although the client has zeroed it in the meantime.
-    AheadOutlivesZeroing,
+    ReadaheadOutlivesZeroing,
     /// A block is written while a read of it is in flight.
     WriteIntoRead,
     /// A lock is released without waiting for the invalidation of cached ACLs.
@@ -215,7 +215,7 @@ mutants! {
     /// entries are being invalidated.
     StaleNotAnswered,
     /// A request that failed with ESTALE is retried before the invalidation has finished.
-    RepeatedInRecall,
+    RetriedInInvalidation,
     /// A CREATE that finds its name taken opens the file as if the kernel had checked it.
     CreateOpensUnchecked,
     /// A repeated CREATE that finds its name taken opens the file without checking access to it.
@@ -235,13 +235,13 @@ mutants! {
     /// A leader continues from the newest root that it finds, even if a later one was confirmed.
     LostRootIgnored,
     /// A voter writes its block without a device check.
-    WriteWithoutLook,
+    WriteWithoutDeviceCheck,
     /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
     /// A client connects to the leader named on its device without seeing it write there.
     LeaderNotSeen,
     /// A snapshot mount does not detect that its volume is in use.
-    FrozenWithoutLook,
+    SnapshotWithoutDeviceCheck,
     /// The greeting does not cover the server's incarnation.
     AnyServer,
     /// A request fails with ENOSPC although the client is freeing space.
@@ -249,11 +249,11 @@ mutants! {
     /// A request fails with ENOSPC because earlier requests did.
     RefusalRemembered,
     /// A client performs no device checks.
-    MountWithoutLook,
+    MountWithoutDeviceCheck,
     /// A server records runs without verifying that they are on its device.
-    ArrivalNotSeen,
+    RunsNotVerified,
     /// A client returns blocks while writes to them are still in flight.
-    GivenBackUnwritten,
+    ReturnedUnwritten,
     /// A leader grants file locks before all clients have reported theirs.
     FileLockInRecovery,
     /// After a grant, the next waiter for the same bytes is not evaluated.
@@ -263,7 +263,7 @@ mutants! {
     /// A mount reports more file locks than the new leader has room for.
     SmallLeaderOverfilled,
     /// A mount goes on yielding files to a leader that has no room for their locks.
-    FullLeaderPestered,
+    FullLeaderRetried,
     /// One user may fill a whole table of a mount.
     QuotaWithoutReserve,
     /// Orphans that wait to be deleted keep their slots when the inode table is full.
@@ -271,7 +271,7 @@ mutants! {
     /// A request that waits for another host counts against the limit of active requests.
     WaiterStaysActive,
     /// A request that was woken for an inode does not wake the next one that waits for it.
-    BatonDropped,
+    WakeupNotPassedOn,
     /// A client does not report its file locks to a new leader.
     FileLocksUnreported,
     /// A client that yields a file does not report its locks on that file.
@@ -283,11 +283,11 @@ mutants! {
     /// A flock is refused immediately, although its holder's release may be in flight.
     FileLockRefusedEarly,
     /// A leader lists a file's lock holders without asking the client that manages the file.
-    HoldersUnasked,
+    HoldersNotRecalled,
     /// The release of an open file drops locks that its owner has since taken through another.
     ReleaseEndsLaterLocks,
     /// A close returns before the leader has received the release of its file locks.
-    CloseUnheard,
+    CloseBeforeUnlockAck,
     /// A close waits for an unreachable leader to receive the release of its file locks.
     CloseAwaitsLostLeader,
     /// A leaving client trusts the `vacant` flag of a term before its own admission.

@@ -69,8 +69,8 @@ mod server;
 mod session;
 
 pub use client::{ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits};
-pub use framed_stream::LineLimits;
-pub use reach_probe::{Knock, KnockConfig};
+pub use framed_stream::BufferLimits;
+pub use reach_probe::{ReachProbe, ReachProbeConfig};
 pub use record::BadRecord;
 pub use server::{
     LimitsError, ServerSessions, ServerSessionsConfig, ServerSessionsEvent, ServerSessionsLimits,
@@ -81,7 +81,7 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_CARDS, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES,
+    FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES,
     FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
@@ -132,7 +132,7 @@ impl Cluster {
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
             features: FEATURE_ONE_DEVICE
-                | FEATURE_CARDS
+                | FEATURE_CLIENT_INFO
                 | FEATURE_FILE_LOCKS
                 | FEATURE_HOLDERS
                 | FEATURE_LARGE_LOCK_TABLES
@@ -152,7 +152,7 @@ pub struct Timing {
     /// Maximum interval between two frames sent.
     pub keepalive: Duration,
     /// Idle timeout: a connection is closed if nothing is received for this long.
-    pub silence: Duration,
+    pub idle_timeout: Duration,
     /// Timeout for the greeting.
     pub greeting: Duration,
 }
@@ -162,14 +162,14 @@ impl Timing {
     pub const DEFAULT: Timing = Timing {
         ack_delay: Duration::from_millis(20),
         keepalive: Duration::from_secs(1),
-        silence: Duration::from_secs(5),
+        idle_timeout: Duration::from_secs(5),
         greeting: Duration::from_secs(5),
     };
 
     /// Returns the time without input after which a peer is suspect: two missed keepalives. This
     /// alone closes nothing.
     #[must_use]
-    pub const fn doubt(&self) -> Duration {
+    pub const fn suspect_after(&self) -> Duration {
         self.keepalive.saturating_mul(2)
     }
 
@@ -179,7 +179,7 @@ impl Timing {
         // An acknowledgement cannot usefully wait longer than for the next keepalive.
         self.ack_delay <= self.keepalive
             // One missed keepalive must not trigger the idle timeout.
-            && self.doubt() < self.silence
+            && self.suspect_after() < self.idle_timeout
             && !self.keepalive.is_zero()
             && !self.greeting.is_zero()
     }
@@ -195,11 +195,11 @@ pub enum End {
     /// A malformed greeting, frame or payload was received.
     Malformed(Malformed),
     /// A well-formed message violated the protocol.
-    Breach(Breach),
+    Violation(ProtocolViolation),
     /// The idle timeout expired.
-    Silent,
+    IdleTimeout,
     /// The greeting timed out.
-    Late,
+    GreetingTimeout,
     /// The peer refused the connection.
     Refused {
         /// The reason given.
@@ -216,14 +216,14 @@ pub enum End {
     /// The session ended: the farewell was answered.
     Farewell,
     /// The reachability probe was answered.
-    Knocked,
+    ProbeAnswered,
     /// The owner closed it.
     Dropped,
 }
 
 /// A protocol violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Breach {
+pub enum ProtocolViolation {
     /// There is a gap in the sequence numbers before this message.
     Gap,
     /// The peer acknowledged a message that was never sent, or its acknowledgement went backwards.
@@ -231,17 +231,17 @@ pub enum Breach {
     /// Request ids are not increasing.
     RequestOrder,
     /// The sender is not allowed to send this kind of request.
-    Asker,
+    WrongSender,
     /// More requests are unanswered than the negotiated window allows.
     Window,
     /// The answer matches no request.
-    Unasked,
+    UnexpectedAnswer,
     /// The two ends disagree about the session to resume.
     Resume,
     /// The client id has changed or is missing.
     Identity,
     /// An admin connection sent a request that only a client may send.
-    Guest,
+    NotForAdmin,
 }
 
 impl From<BadRecord> for End {
@@ -256,9 +256,9 @@ impl From<Malformed> for End {
     }
 }
 
-impl From<Breach> for End {
-    fn from(breach: Breach) -> End {
-        End::Breach(breach)
+impl From<ProtocolViolation> for End {
+    fn from(breach: ProtocolViolation) -> End {
+        End::Violation(breach)
     }
 }
 

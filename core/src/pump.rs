@@ -178,7 +178,7 @@ where
         more |= self.receive();
         more |= self.work();
         more |= self.send();
-        if more { Wake::Now } else { self.rest() }
+        if more { Wake::Now } else { self.next_wake() }
     }
 
     /// Runs the work that a direct call into the node has produced, for at most `steps` steps.
@@ -190,14 +190,14 @@ where
             let step = self.node.step(now);
             see(&mut self.node);
             if !self.act() && step == More::No && !self.send() {
-                return self.rest();
+                return self.next_wake();
             }
         }
         Wake::Now
     }
 
     /// Returns the condition to wait for when there is no work.
-    fn rest(&mut self) -> Wake {
+    fn next_wake(&mut self) -> Wake {
         match self.node.poll_timeout() {
             Some(at) if at <= self.clock.now() => Wake::Now,
             Some(at) => Wake::At(at),

@@ -144,9 +144,9 @@
 //! proportion to the number of live voters in lower slots. There is no delay if all other
 //! configured slots are blank or stopped.
 //!
-//! When a client has lost its connection to the leader ([`Voter::watch_closely`]), a follower
-//! briefly scans more often. It still trusts only the blocks. If the leader was killed, the
-//! follower sees the last renewal early and waits little longer than necessary. If the leader
+//! When a client has lost its connection to the leader ([`ServerSlot::start_fast_polling`]), a
+//! follower briefly scans more often. It still trusts only the blocks. If the leader was killed,
+//! the follower sees the last renewal early and waits little longer than necessary. If the leader
 //! resigned, the follower sees that early.
 //!
 //! There is no need to wait for the lease of an earlier voter in the *own* slot: that voter is dead
@@ -179,11 +179,11 @@ mod timing;
 mod voter;
 mod watcher;
 
-pub use scan::Sight;
+pub use scan::SlotView;
 pub use timing::{DRIFT_PERCENT, Timing, TimingError};
 pub use voter::{
-    CheckToken, Config, ConfigError, Exclusion, Identity, Loss, Notice, Refusal, Role, Slots,
-    Trouble, Voter, VoterBlocks, Vouched, Writes,
+    CheckToken, Config, ConfigError, DeviceProblem, Exclusion, Identity, Loss, ManualFence, Notice,
+    Refusal, Role, Slots, Voter, VoterBlocks, Writes,
 };
 pub use watcher::{Leader, Watcher, WatcherBlocks};
 

@@ -54,7 +54,7 @@ mod transfers;
 
 pub use clients::fence::Fence;
 pub use config::{ServerConfig, ServerTiming, StartError};
-pub use counters::{Counters, MergeCounters};
+pub use counters::{CompactionCounters, Counters};
 pub use events::ServerEvent;
 pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 
@@ -71,7 +71,7 @@ use events::Events;
 use heapless::Deque;
 use net::Network;
 use outrider_hal::{Instant, StreamId};
-use term::Office;
+use term::LeaderState;
 use timers::Timers;
 use trace::ServerTrace;
 use transfers::Transfers;
@@ -84,7 +84,7 @@ enum Phase {
     Following,
     Loading(Term),
     TakingOver(Term),
-    Reading(Term),
+    LoadingClients(Term),
     Serving(Term),
     /// Waits until no I/O is in flight and all writes are flushed.
     Ending {
@@ -101,7 +101,7 @@ pub struct Server<'m> {
     net: Network<'m>,
     phase: Phase,
     /// The state that the server uses while it leads.
-    office: Office<'m>,
+    leader: LeaderState<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
     actions: Deque<Action<'m>, ACTIONS>,
@@ -153,7 +153,7 @@ impl<'m> Server<'m> {
             store: Store::carve(arena, &limits.cache, volume, job)?,
             sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
             phase: Phase::Following,
-            office: Office::carve(arena, limits, config)?,
+            leader: LeaderState::carve(arena, limits, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
 
@@ -170,13 +170,13 @@ impl<'m> Server<'m> {
 
     /// Enables fault injection: the server recalls unused loans even while space is free.
     pub fn inject(&mut self, chaos: Chaos) {
-        self.office.requests.inject(chaos);
+        self.leader.requests.inject(chaos);
     }
 
     /// Statistics since the server started.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        Counters { merging: self.office.compactions.counters(), ..self.counters }
+        Counters { compaction: self.leader.compactions.counters(), ..self.counters }
     }
 
     /// The term in which the server accepts clients, if any.
@@ -187,7 +187,7 @@ impl<'m> Server<'m> {
             Phase::Following
             | Phase::Loading(_)
             | Phase::TakingOver(_)
-            | Phase::Reading(_)
+            | Phase::LoadingClients(_)
             | Phase::Ending { .. } => None,
         }
     }
@@ -235,12 +235,12 @@ impl<'m> Server<'m> {
             && self.phase == Phase::Following
     }
 
-    fn is_in_office(&self) -> bool {
+    fn is_in_term(&self) -> bool {
         !matches!(self.phase, Phase::Following | Phase::Ending { .. })
     }
 
     /// The leader's part of a step.
-    fn step_office(&mut self, now: Instant) -> More {
+    fn step_leader(&mut self, now: Instant) -> More {
         if self.serving().is_some() {
             self.step_evictions(now);
             self.step_orphans();
@@ -282,8 +282,8 @@ impl<'m> Node<'m> for Server<'m> {
         self.step_ending(now);
         self.step_sessions(now);
         self.step_leaving(now);
-        let leads = self.is_in_office() && self.voter.may_act(now);
-        let more = if leads { self.step_office(now) } else { More::No };
+        let leads = self.is_in_term() && self.voter.may_act(now);
+        let more = if leads { self.step_leader(now) } else { More::No };
         self.step_notices(now);
         let actions = self.step_actions(now);
         self.trace_election(now);

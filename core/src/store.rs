@@ -64,9 +64,9 @@ use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use deferred_frees::{Keeping, Kept};
-use fenced::Gone;
-use finalize::{Earlier, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve, Settling};
+use deferred_frees::{DeferredFrees, PinnedRange};
+use fenced::FencedLeaders;
+use finalize::{EarlierLeaders, Finalizer, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve};
 use heapless::Vec;
 use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest, Completion, Tag};
 
@@ -154,7 +154,7 @@ pub struct Store<'m> {
     /// The cache of their nodes.
     pub cache: Cache<'m>,
     /// The frees that are deferred for readers of older roots.
-    pub kept: Kept<'m>,
+    pub deferred: DeferredFrees<'m>,
     volume: Super,
     front: Front,
     tail: Tail,
@@ -164,11 +164,11 @@ pub struct Store<'m> {
     /// The open commit.
     commit: CommitNo,
     takeover: [u64; TAKEOVER_ROUNDS],
-    settling: Settling,
+    finalizer: Finalizer,
     /// See [`freed_blocks`](Self::freed_blocks).
     freed_blocks: u64,
     /// The leaders of earlier rounds.
-    earlier: Earlier,
+    earlier: EarlierLeaders,
     /// The reserve of the next commit, usable once this commit's blocks are written.
     reserve: Reserve,
     takeover_job: TakeoverJob,
@@ -214,7 +214,7 @@ impl core::fmt::Debug for Store<'_> {
             .field("front", &self.front)
             .field("tail", &self.tail)
             .field("free_blocks", &self.trees.free.free_blocks())
-            .field("finalizer", &self.settling)
+            .field("finalizer", &self.finalizer)
             .finish_non_exhaustive()
     }
 }
@@ -238,7 +238,7 @@ impl<'m> Store<'m> {
         Ok(Store {
             trees: Trees::empty(volume.blocks()),
             cache,
-            kept: Kept::carve(arena)?,
+            deferred: DeferredFrees::carve(arena)?,
             volume: *volume,
             front: Front::Closed,
             tail: Tail::Idle,
@@ -246,9 +246,9 @@ impl<'m> Store<'m> {
             term: Term::NONE,
             commit: CommitNo(0),
             takeover: [0; TAKEOVER_ROUNDS],
-            settling: Settling::default(),
+            finalizer: Finalizer::default(),
             freed_blocks: 0,
-            earlier: Earlier::default(),
+            earlier: EarlierLeaders::default(),
             reserve: Reserve::new(),
             takeover_job: TakeoverJob::default(),
             commit_wanted: false,
@@ -292,7 +292,7 @@ impl<'m> Store<'m> {
 
     /// Begins a term on the loaded root. Space that the `fenced` leaders could have written is
     /// freed instead of quarantined.
-    pub fn take_over(&mut self, term: Term, fenced: &Gone) -> Result<(), TakeoverError> {
+    pub fn take_over(&mut self, term: Term, fenced: &FencedLeaders) -> Result<(), TakeoverError> {
         assert!(self.front == Front::Loaded && self.tail == Tail::Idle);
         let root = self.root.as_ref().expect("loaded");
         if root.term() >= term {
@@ -302,7 +302,7 @@ impl<'m> Store<'m> {
         let own = root.takeover(used).expect("usable_round checked it");
         self.commit = root.commit().next();
         self.takeover = shifted(root, term);
-        self.earlier = Earlier { than: term.round(), gone: fenced.clone() };
+        self.earlier = EarlierLeaders { round: term.round(), fenced: fenced.clone() };
         self.takeover_job = TakeoverJob::begin(term, self.commit, fenced.clone(), used);
         self.term = term;
         if is_active(Mutant::TakeoverOutsideReserve) && root.term() != Term::NONE {
@@ -351,22 +351,22 @@ impl<'m> Store<'m> {
 
     fn begin_commit(&mut self, reserve: &[Extent], margin: Margin) {
         finalize::give(reserve, &mut self.cache).expect("limits have room for a root's reserve");
-        self.settling = Settling::default();
+        self.finalizer = Finalizer::default();
         self.cache.open_commit(self.commit.0, margin);
-        self.cache.space().keep_to(self.kept.version(self.commit));
+        self.cache.space().keep_to(self.deferred.version(self.commit));
         self.pins.restart();
         self.runnable = true;
     }
 
     /// The current commit. Only later commits can free what its root references.
     #[must_use]
-    pub fn commit_now(&self) -> CommitNo {
+    pub fn current_commit(&self) -> CommitNo {
         self.commit
     }
 
     /// The last commit with a change. Once it is durable, so are the current contents of the trees.
     #[must_use]
-    pub fn changed(&self) -> CommitNo {
+    pub fn last_changed_commit(&self) -> CommitNo {
         match self.cache.is_unchanged() {
             true => CommitNo(self.commit.0.saturating_sub(1)),
             false => self.commit,
@@ -374,18 +374,18 @@ impl<'m> Store<'m> {
     }
 
     /// Sets the range that readers have pinned, or clears it. Its `since` must be
-    /// [`commit_now`](Self::commit_now), or a commit that has been pinned ever since it was
+    /// [`current_commit`](Self::current_commit), or a commit that has been pinned ever since it was
     /// current.
-    pub fn keep(&mut self, pinned: Option<Keeping>) {
+    pub fn set_pinned(&mut self, pinned: Option<PinnedRange>) {
         assert!(pinned.is_none_or(|pinned| pinned.since <= self.commit));
-        self.kept.keep(pinned);
-        self.cache.space().keep_to(self.kept.version(self.commit));
+        self.deferred.set_pinned(pinned);
+        self.cache.space().keep_to(self.deferred.version(self.commit));
     }
 
     /// Sets which leaders of earlier rounds are fenced. Their quarantined space can be reused.
-    pub fn earlier_gone(&mut self, fenced: Gone) {
-        if fenced != self.earlier.gone {
-            (self.earlier.gone, self.exhausted) = (fenced, false);
+    pub fn set_fenced_leaders(&mut self, fenced: FencedLeaders) {
+        if fenced != self.earlier.fenced {
+            (self.earlier.fenced, self.exhausted) = (fenced, false);
         }
     }
 
@@ -417,21 +417,21 @@ impl<'m> Store<'m> {
     pub fn edits<'a>(&self) -> Edits<'a> {
         // While no commit is open, no plan is applied.
         let commit = self.open_commit().unwrap_or(CommitNo(u64::MAX));
-        let part = self.settling.lists().into();
+        let part = self.finalizer.lists().into();
         Edits::new(FreedKey { commit: commit.0.into(), part })
     }
 
     /// The number of freed lists that this commit has created so far.
     #[must_use]
     pub fn freed_lists(&self) -> u32 {
-        self.settling.lists()
+        self.finalizer.lists()
     }
 
     /// Applies all edits or none. This is the last call of an attempt that may return `Stop`.
-    pub fn make(&mut self, edits: &Edits<'_>, pins: &mut Pins<'_>) -> Result<(), Stop> {
+    pub fn apply(&mut self, edits: &Edits<'_>, pins: &mut Pins<'_>) -> Result<(), Stop> {
         edits.make(&mut self.trees, &mut self.cache, pins)?;
         if let Some(lists) = edits.freed_lists() {
-            self.settling.count_lists(lists);
+            self.finalizer.count_lists(lists);
         }
         self.freed_blocks = match self.trees.freed.is_empty() {
             true => 0,
@@ -460,10 +460,10 @@ impl<'m> Store<'m> {
         (self.root, self.sealed, self.wanted, self.event) = (None, None, None, None);
         (self.commit_wanted, self.exhausted, self.runnable) = (false, false, false);
         self.term = Term::NONE;
-        (self.settling, self.earlier) = (Settling::default(), Earlier::default());
+        (self.finalizer, self.earlier) = (Finalizer::default(), EarlierLeaders::default());
         self.freed_blocks = 0;
         self.reserve.clear();
-        self.kept.reset();
+        self.deferred.reset();
         self.cache.space().keep_to(0);
     }
 
@@ -512,19 +512,19 @@ impl<'m> Store<'m> {
         let root = self.root.as_ref().expect("loaded");
         let (trees, cache) = (&mut self.trees, &mut self.cache);
         let job = &mut self.takeover_job;
-        let (settling, pins, kept) = (&mut self.settling, &mut self.pins, &mut self.kept);
+        let (settling, pins, kept) = (&mut self.finalizer, &mut self.pins, &mut self.deferred);
         match job.run(root, settling, trees, cache, pins, kept) {
             Ok(Outcome::Done(taken)) => {
                 if let Some(taken) = taken {
                     let rest = name_rounds(taken, &mut self.takeover);
-                    self.settling.taken = Vec::from_slice(&[rest]).expect("room for one");
+                    self.finalizer.taken = Vec::from_slice(&[rest]).expect("room for one");
                 }
                 self.cache.close_commit();
                 self.front = Front::Finalizing;
                 self.pins.restart();
                 More::Yes
             }
-            Ok(Outcome::Unproven) => {
+            Ok(Outcome::Unfenced) => {
                 self.front = Front::Failed;
                 self.event = Some(StoreEvent::Refused(TakeoverError::Round));
                 More::No
@@ -535,10 +535,10 @@ impl<'m> Store<'m> {
 
     fn step_finalizing(&mut self) -> More {
         let (trees, cache) = (&mut self.trees, &mut self.cache);
-        let (pins, kept) = (&mut self.pins, &mut self.kept);
-        match self.settling.run(self.commit, trees, cache, pins, kept, &self.earlier) {
+        let (pins, kept) = (&mut self.pins, &mut self.deferred);
+        match self.finalizer.run(self.commit, trees, cache, pins, kept, &self.earlier) {
             Ok(reserve) => {
-                self.exhausted = self.settling.is_exhausted();
+                self.exhausted = self.finalizer.is_exhausted();
                 if let Err(what) = self.seal_root(reserve) {
                     self.fail(Error::Corrupt { blkno: self.root_blkno, what });
                     return More::No;

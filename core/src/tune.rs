@@ -25,11 +25,11 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Corruption, Error};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
-use crate::format::quorum::{Ballot, HostId, Incarnation, SLOTS, Slot, State, seq_after};
+use crate::format::quorum::{HostId, Incarnation, SLOTS, Slot, SlotRecord, State, seq_after};
 use crate::format::super_block::{Changes, Super};
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::node::{More, OnDevice};
-use crate::quorum::Vouched;
+use crate::quorum::ManualFence;
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 
@@ -37,7 +37,7 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
     /// The slot's last voter did not shut down cleanly and is not known to be fenced.
-    Unproven {
+    Unfenced {
         /// The slot.
         slot: Slot,
         /// The voter's incarnation.
@@ -46,52 +46,52 @@ pub enum Obstacle {
         state: State,
     },
     /// The slot's block is corrupt, so its last voter is unknown.
-    Damaged(Slot, Corruption),
+    Corrupt(Slot, Corruption),
 }
 
 /// Returns the record that must be written to a slot before the change, if any. `parsed` is the
 /// slot's parsed block, `here` a host on which no voter of this slot is running any more, and
 /// `fences` the operator's manual fences.
-pub fn stopped_ballot(
+pub fn stopped_record(
     slot: Slot,
-    parsed: Result<Option<Ballot>, Corruption>,
+    parsed: Result<Option<SlotRecord>, Corruption>,
     here: HostId,
-    fences: &[Vouched],
-) -> Result<Option<Ballot>, Obstacle> {
-    let all_fenced = fences.contains(&Vouched::Anyone);
+    fences: &[ManualFence],
+) -> Result<Option<SlotRecord>, Obstacle> {
+    let all_fenced = fences.contains(&ManualFence::All);
     let last = match parsed {
         Ok(None) => return Ok(None),
         Ok(Some(last)) => last,
         Err(_) if all_fenced => return Ok(None),
-        Err(what) => return Err(Obstacle::Damaged(slot, what)),
+        Err(what) => return Err(Obstacle::Corrupt(slot, what)),
     };
     if last.state == State::Stopped {
         return Ok(None);
     }
-    let proven = last.host == here || fences.contains(&Vouched::Gone(last.incarnation));
+    let proven = last.host == here || fences.contains(&ManualFence::Incarnation(last.incarnation));
     if !proven && !all_fenced {
-        let Ballot { incarnation, state, .. } = last;
-        return Err(Obstacle::Unproven { slot, incarnation, state });
+        let SlotRecord { incarnation, state, .. } = last;
+        return Err(Obstacle::Unfenced { slot, incarnation, state });
     }
     let stopped = State::Stopped;
     let seq = seq_after(last.seq);
-    Ok(Some(Ballot { seq, state: stopped, term: last.held, endpoint: None, ..last }))
+    Ok(Some(SlotRecord { seq, state: stopped, term: last.held, endpoint: None, ..last }))
 }
 
 /// Returns a stopped voter's record with its confirmed commit cleared. The next leader then
 /// continues from the newest remaining root, which may still have client records, so `vacant` is
 /// cleared too.
 #[must_use]
-pub fn forget_commits(stopped: Ballot) -> Ballot {
+pub fn forget_commits(stopped: SlotRecord) -> SlotRecord {
     let seq = seq_after(stopped.seq);
-    Ballot { seq, confirmed: (Term::NONE, CommitNo(0)), vacant: false, ..stopped }
+    SlotRecord { seq, confirmed: (Term::NONE, CommitNo(0)), vacant: false, ..stopped }
 }
 
 /// The state machine that changes a volume's configuration.
 pub struct Tune<'m> {
     new: Super,
     /// The records to write to quorum blocks.
-    records: Vec<Ballot, SLOTS>,
+    records: Vec<SlotRecord, SLOTS>,
     /// The index of the next request.
     next: usize,
     buffer: Option<&'m mut Block>,
@@ -102,7 +102,7 @@ pub struct Tune<'m> {
 /// The I/O requests of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    Ballot(usize),
+    Record(usize),
     Spare,
     Publish,
     Flush,
@@ -117,7 +117,7 @@ impl<'m> Tune<'m> {
         volume: &Super,
         changes: &Changes,
         key: [u8; 32],
-        records: [Option<Ballot>; SLOTS],
+        records: [Option<SlotRecord>; SLOTS],
     ) -> Result<Result<Tune<'m>, Corruption>, ArenaFull> {
         let buffer = arena.slice(1, |_| Block::ZERO)?.first_mut();
         let (next, in_flight, outcome) = (0, false, None);
@@ -139,7 +139,7 @@ impl<'m> Tune<'m> {
 
     fn step_at(&self, index: usize) -> Step {
         match index.checked_sub(self.records.len()) {
-            None => Step::Ballot(index),
+            None => Step::Record(index),
             Some(0 | 2 | 4) => Step::Flush,
             Some(1) => Step::Spare,
             Some(3) => Step::Publish,
@@ -165,7 +165,7 @@ impl<'m> OnDevice<'m> for Tune<'m> {
         }
         let volume = self.new.volume();
         let op = match self.step_at(self.next) {
-            Step::Ballot(at) => {
+            Step::Record(at) => {
                 let record = self.records[at];
                 let blkno = record.slot.blkno(QUORUM_BLKNO);
                 self.write(blkno, |_, block| record.emit(block, &volume, QUORUM_BLKNO))

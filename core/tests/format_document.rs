@@ -1,5 +1,5 @@
-//! Compares the format pages in `docs/internals/format` with the code. Every record must have a table with
-//! the same fields, offsets and sizes, and every message kind a row.
+//! Compares the format pages in `docs/internals/format` with the code. Every record must have a
+//! table with the same fields, offsets and sizes, and every message kind a row.
 //!
 //! `OUTRIDER_BLESS=1 cargo test -p outrider-core --test format_document` regenerates the derived
 //! cells. The descriptions of fields and messages are written by hand.
@@ -108,7 +108,7 @@ structures! { items:
 
 structures! { journals:
     journal::EntryHeader,
-    journal::Bulletin,
+    journal::EvictionEpoch,
 }
 
 structures! { conversation:
@@ -181,7 +181,7 @@ fn kinds(old: &str) -> String {
         let cells = |row: &'_ str| row.split('|').map(|cell| cell.trim().to_owned()).collect();
         let row = old.lines().map(cells).find(|row: &Vec<String>| row[1] == name);
         let described = |cell: usize| row.as_ref().map_or("?", |row| &row[cell]);
-        let sender = match (kind.asker(), kind.is_for_guests()) {
+        let sender = match (kind.sender(), kind.is_for_admin()) {
             (Party::Client, false) => "client",
             (Party::Client, true) => "client, admin",
             (Party::Server, _) => "server",
@@ -190,7 +190,7 @@ fn kinds(old: &str) -> String {
             Window::One => "one",
             Window::Shared => "shared",
         };
-        let term = if kind.is_of_one_term() { "yes" } else { "no" };
+        let term = if kind.is_term_scoped() { "yes" } else { "no" };
         let number = kind as u16;
         write!(text, "| {name} | {number} | {sender} | {window} | {term} ")
             .expect("writing to a string");

@@ -11,7 +11,7 @@
 //!
 //! * The [`Filesystem`] receives requests one at a time, in the kernel's order.
 //! * A reader thread blocks only for the next request, unless it has [handed
-//!   off](Replies::step_aside) the reader token. The [`Filesystem`] parks a request that it cannot
+//!   off](Replies::hand_off) the reader token. The [`Filesystem`] parks a request that it cannot
 //!   complete at once, and replies later by [`RequestId`], from any thread. A blocked reader could
 //!   be waiting for a request that only it would read (`docs/internals/mount/fuse.md`: threads).
 //! * A notification can block in the kernel on requests in flight, so a reader never sends one. The
@@ -19,11 +19,11 @@
 //! * Interrupts reach the [`Filesystem`]. The kernel keeps even a killed process waiting for its
 //!   reply, and a request may be waiting for another host. An interrupt that overtakes its request
 //!   is answered with EAGAIN, and the kernel repeats it.
-//! * The kernel caches entries and attributes for the [TTL of the reply](Replies::reply_for), and
-//!   rounds the shortest TTL up to at most two clock ticks. A mount keeps the covering locks until
-//!   the TTL has expired or it has invalidated the cache. The same holds for pages. Writes bypass
-//!   the page cache, and there is no write-back cache. Two mounts are therefore as coherent as two
-//!   processes on one host, except for the [cached size](#cached-file-size).
+//! * The kernel caches entries and attributes for the [TTL of the reply](Replies::reply_with_ttl),
+//!   and rounds the shortest TTL up to at most two clock ticks. A mount keeps the covering locks
+//!   until the TTL has expired or it has invalidated the cache. The same holds for pages. Writes
+//!   bypass the page cache, and there is no write-back cache. Two mounts are therefore as coherent
+//!   as two processes on one host, except for the [cached size](#cached-file-size).
 //!
 //! # Why not a library
 //!
@@ -76,7 +76,7 @@
 
 use outrider_core::client::op::{Request, RequestId};
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 
@@ -95,13 +95,13 @@ mod reader_token;
 mod spinning;
 mod wire;
 
-pub use abandoned::{Connection, Spare};
+pub use abandoned::{Connection, SpareConnection};
 pub use buffer::Buffer;
 pub use caller::{has_fatal_signal, is_dying, is_truncating};
 pub use credentials::verdict;
 pub use decode::Caching;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler};
-pub use mounting::{Fuseblk, Options, clear_away, mount_point};
+pub use mounting::{Fuseblk, Options, mount_point, remove_dead_mount};
 pub use notify::{Notified, Notifier};
 
 /// The receiver of decoded requests. No method may block.
@@ -109,13 +109,13 @@ pub trait Filesystem: Send + Sync + 'static {
     /// Handles a request. The reply goes through [`Replies`], during this call or later.
     /// [`Op::Forget`](outrider_core::client::op::Op::Forget) gets no reply.
     ///
-    /// [`Request::lent`] is the operation's buffer. For
+    /// [`Request::buffer`] is the operation's buffer. For
     /// [`Op::Write`](outrider_core::client::op::Op::Write) it holds the data, page-aligned.
     fn handle_request(&self, id: RequestId, request: Request<Buffer>);
 
     /// Handles a file lock request of process `pid`, which needs a reply like any other. Called
     /// only with [`Options::file_locks`].
-    fn handle_lock(&self, id: RequestId, pid: u32, want: Want, lock: &FileLock);
+    fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock);
 
     /// Reports that the next request reads this inode. Called only with [`Options::relatime`].
     /// Needs no reply.

@@ -69,15 +69,15 @@ mod limit_log;
 mod options;
 
 pub use self::core::{Core, CoreHandle};
-pub use buffers::Piece;
-pub use control::latency::{RANGES, range_end};
+pub use buffers::PoolBuf;
+pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
 pub use control::status::{
-    COUNTERS_XATTR, FILE_LOCKS_XATTR, Facts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
-    READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR,
+    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,
+    SNAPSHOT_XATTR, STATFS_XATTR, VolumeStatus,
 };
-pub use dispatch::FrontEnd;
+pub use dispatch::Dispatcher;
 pub use io::transfer::DataDevice;
-pub use io::workers::Leave;
+pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
 pub use options::{MountOptions, NoServer, OptionError, metrics_address};

@@ -66,7 +66,7 @@ pub trait Checker {
     }
 
     /// Named counters that are summed over runs, to measure what the runs exercised.
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 }

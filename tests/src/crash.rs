@@ -10,9 +10,9 @@
 //!
 //! # Invariants
 //!
-//! * With at most [`Bounds::whole_max`] open writes, every subset is visited, for every prefix. A
-//!   subset visited at an earlier step with the same acknowledged marks is skipped: after a write,
-//!   only subsets that contain it are new, and after a flush none is.
+//! * With at most [`Bounds::exhaustive_max`] open writes, every subset is visited, for every
+//!   prefix. A subset visited at an earlier step with the same acknowledged marks is skipped: after
+//!   a write, only subsets that contain it are new, and after a flush none is.
 //! * With more, every subset that has or lacks at most [`Bounds::few`] writes is visited.
 //! * With at most [`Bounds::torn_max`] open writes, each write of each subset is also torn, in each
 //!   pattern of [`Bounds::tears`]. With more, only the full subset and single writes are torn.
@@ -26,7 +26,7 @@ pub mod volume;
 pub mod workload;
 
 use crate::sim::disk::{RequestId, copy_sectors};
-use crate::sim::disk_image::Image;
+use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::{Digest, HostId};
 use outrider_hal::Block;
 use std::collections::BTreeSet;
@@ -59,15 +59,15 @@ pub enum Step {
 /// A workload's writes, flushes and marks.
 #[derive(Clone)]
 pub struct Recording {
-    start: Image,
+    start: DiskImage,
     steps: Vec<Step>,
 }
 
 impl Recording {
     /// An empty recording that starts from this disk.
     #[must_use]
-    pub fn new(mut start: Image) -> Recording {
-        start.settle();
+    pub fn new(mut start: DiskImage) -> Recording {
+        start.merge_overlay();
         Recording { start, steps: Vec::new() }
     }
 
@@ -117,7 +117,7 @@ impl Recording {
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
     /// Up to this many open writes, every subset is visited.
-    pub whole_max: u32,
+    pub exhaustive_max: u32,
     /// With more, only subsets that have or lack at most this many writes.
     pub few: u32,
     /// Up to this many open writes, each write of every subset is also torn.
@@ -130,7 +130,7 @@ impl Bounds {
     /// Every subset of up to eight open writes; tears after each sector and before the last, in
     /// subsets of up to four.
     pub const USUAL: Bounds = Bounds {
-        whole_max: 8,
+        exhaustive_max: 8,
         few: 2,
         torn_max: 4,
         tears: &[0x01, 0x03, 0x07, 0x0f, 0x1f, 0x3f, 0x7f, 0x80, 0xfe],
@@ -161,7 +161,7 @@ pub struct Counts {
     pub subsets: u64,
     /// Disks with a torn write.
     pub torn: u64,
-    /// Cuts with more open writes than [`Bounds::whole_max`].
+    /// Cuts with more open writes than [`Bounds::exhaustive_max`].
     pub cuts_sampled: u64,
 }
 
@@ -204,7 +204,7 @@ impl fmt::Display for Failure {
 pub fn explore(
     recording: &Recording,
     bounds: &Bounds,
-    mut check: impl FnMut(&Cut, Image) -> Result<(), String>,
+    mut check: impl FnMut(&Cut, DiskImage) -> Result<(), String>,
 ) -> Result<Counts, Box<Failure>> {
     let mut explorer = Explorer {
         recording,
@@ -238,7 +238,7 @@ struct Explorer<'r> {
     recording: &'r Recording,
     bounds: &'r Bounds,
     /// The durable content.
-    base: Image,
+    base: DiskImage,
     /// The steps of the open writes.
     open: Vec<usize>,
     acknowledged: Vec<u64>,
@@ -270,7 +270,7 @@ impl Explorer<'_> {
         for (blkno, data) in certain.into_iter().rev() {
             self.base.write(blkno, data);
         }
-        self.base.settle();
+        self.base.merge_overlay();
         open.reverse();
         self.open = open;
     }
@@ -281,11 +281,11 @@ impl Explorer<'_> {
         &mut self,
         steps: usize,
         newest: Option<usize>,
-        check: &mut impl FnMut(&Cut, Image) -> Result<(), String>,
+        check: &mut impl FnMut(&Cut, DiskImage) -> Result<(), String>,
     ) -> Result<(), Box<Failure>> {
         self.counts.cuts += 1;
         let open = self.open.len() as u32;
-        self.counts.cuts_sampled += u64::from(open > self.bounds.whole_max);
+        self.counts.cuts_sampled += u64::from(open > self.bounds.exhaustive_max);
         let mut failures: Vec<Failure> = Vec::new();
         for chosen in subsets(open, self.bounds) {
             let pick = |index: &u32| self.open[*index as usize];
@@ -316,7 +316,7 @@ impl Explorer<'_> {
         failures.into_iter().min_by_key(size).map_or(Ok(()), |smallest| Err(Box::new(smallest)))
     }
 
-    fn image(&self, cut: &Cut) -> Image {
+    fn image(&self, cut: &Cut) -> DiskImage {
         let mut image = self.base.clone();
         for &step in &cut.landed {
             let Some((_, blkno, data)) = self.written(step) else { continue };
@@ -350,7 +350,7 @@ impl Explorer<'_> {
 
 /// The subsets of `0..len` to be visited, each in ascending order.
 fn subsets(len: u32, bounds: &Bounds) -> Vec<Vec<u32>> {
-    if len <= bounds.whole_max {
+    if len <= bounds.exhaustive_max {
         let has = |mask: u64| (0..len).filter(move |index| mask & 1 << index != 0);
         return (0..1u64 << len).map(|mask| has(mask).collect()).collect();
     }
@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(subsets(8, &Bounds::USUAL).len(), 256);
         // 1 + 10 + 45 that have at most two of ten, and as many that lack at most two.
         assert_eq!(subsets(10, &Bounds::USUAL).len(), 2 * 56);
-        let bounds = Bounds { whole_max: 2, few: 2, ..Bounds::USUAL };
+        let bounds = Bounds { exhaustive_max: 2, few: 2, ..Bounds::USUAL };
         assert_eq!(subsets(3, &bounds).len(), 8);
     }
 }

@@ -1,8 +1,8 @@
 //! The deterministic cluster simulator: machines, a disk and a network in virtual time, fault
 //! injection for each, and invariant checkers.
 //!
-//! A run is a pure function of its seed. `docs/internals/testing/README.md` describes what each layer of
-//! tests proves and how to replay a failure.
+//! A run is a pure function of its seed. `docs/internals/testing/README.md` describes what each
+//! layer of tests proves and how to replay a failure.
 //!
 //! # Architecture invariants
 //!

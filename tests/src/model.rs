@@ -67,7 +67,7 @@ impl User {
 
 /// A request to a model.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
+pub struct ModelRequest<'a> {
     /// The caller.
     pub user: &'a User,
     /// The time for timestamps.
@@ -77,21 +77,21 @@ pub struct Asked<'a> {
     /// The payload: a symlink target, an xattr value or the data of a write.
     pub data: &'a [u8],
     /// Size of the reply buffer, if there is one.
-    pub room: Option<usize>,
+    pub reply_capacity: Option<usize>,
 }
 
 /// The result of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
+pub struct OpOutput {
     /// The reply.
     pub reply: Reply,
     /// The content of the reply buffer, or the data of a read.
     pub data: Vec<u8>,
 }
 
-impl From<Reply> for Done {
-    fn from(reply: Reply) -> Done {
-        Done { reply, data: Vec::new() }
+impl From<Reply> for OpOutput {
+    fn from(reply: Reply) -> OpOutput {
+        OpOutput { reply, data: Vec::new() }
     }
 }
 
@@ -213,12 +213,12 @@ impl Node {
             return Err(OpError::FileTooBig);
         }
         self.content()?.resize(size);
-        self.measure();
+        self.update_size();
         Ok(())
     }
 
     /// Updates `size` and `sectors` from the content.
-    fn measure(&mut self) {
+    fn update_size(&mut self) {
         if let Body::File(content) = &self.body {
             self.attr.size = content.size();
             self.attr.sectors = content.block_count() * (BLOCK / 512);
@@ -245,7 +245,7 @@ impl Model {
     }
 
     /// Executes a request.
-    pub fn execute(&mut self, asked: &Asked<'_>) -> Result<Done> {
+    pub fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput> {
         let (user, now) = (asked.user, asked.now);
         match asked.op {
             Op::Lookup { dir, name } => self.lookup(user, *dir, name),
@@ -310,7 +310,7 @@ impl Model {
                     self.handles.insert(*handle, (*ino, end));
                 }
                 let (_, end) = self.handles[handle];
-                self.readdir(*ino, *from..end, *plus, asked.room.unwrap_or(0))
+                self.readdir(*ino, *from..end, *plus, asked.reply_capacity.unwrap_or(0))
             }
             Op::Read { .. }
             | Op::ReadPages { .. }
@@ -444,7 +444,7 @@ impl Model {
         Ok(node.attr)
     }
 
-    fn lookup(&mut self, user: &User, dir: Ino, name: &NameBuf) -> Result<Done> {
+    fn lookup(&mut self, user: &User, dir: Ino, name: &NameBuf) -> Result<OpOutput> {
         let ino = self.find(user, dir, name)?.ok_or(OpError::NotFound)?;
         Ok(Reply::Entry(self.entry(ino)?).into())
     }
@@ -479,11 +479,11 @@ impl Model {
         }
     }
 
-    fn make(&mut self, asked: &Asked<'_>) -> Result<Done> {
+    fn make(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput> {
         let (user, now) = (asked.user, asked.now);
         match asked.op {
             Op::Readlink { ino } => match &self.node(*ino)?.body {
-                Body::Symlink(target) => Ok(Done { reply: Reply::Bytes, data: target.clone() }),
+                Body::Symlink(target) => Ok(OpOutput { reply: Reply::Bytes, data: target.clone() }),
                 Body::Directory(_) | Body::File(_) | Body::Special => Err(OpError::Invalid),
             },
             Op::Symlink { dir, name } => {
@@ -595,7 +595,14 @@ impl Model {
         Ok(ino)
     }
 
-    fn link(&mut self, user: &User, now: Time, ino: Ino, dir: Ino, name: &NameBuf) -> Result<Done> {
+    fn link(
+        &mut self,
+        user: &User,
+        now: Time,
+        ino: Ino,
+        dir: Ino,
+        name: &NameBuf,
+    ) -> Result<OpOutput> {
         self.check_new(user, dir, Some(name))?;
         let node = self.node(ino)?;
         if node.is_directory() {
@@ -622,7 +629,7 @@ impl Model {
         dir: Ino,
         name: &NameBuf,
         as_directory: bool,
-    ) -> Result<Done> {
+    ) -> Result<OpOutput> {
         let ino = self.find(user, dir, name)?.ok_or(OpError::NotFound)?;
         self.check_removal(user, dir, ino, as_directory)?;
         if as_directory && !self.directory(ino)?.by_name.is_empty() {
@@ -663,7 +670,7 @@ impl Model {
         (dir, name): (Ino, &NameBuf),
         (to_dir, to_name): (Ino, &NameBuf),
         mode: RenameMode,
-    ) -> Result<Done> {
+    ) -> Result<OpOutput> {
         if let RenameMode::Whiteout { .. } = mode {
             return Err(OpError::Invalid);
         }
@@ -774,7 +781,7 @@ impl Model {
         ino: Ino,
         handle: Option<Handle>,
         set: &SetAttr,
-    ) -> Result<Done> {
+    ) -> Result<OpOutput> {
         self.check_setattr(user, ino, handle, set)?;
         let node = self.node_mut(ino)?;
         if let Some(size) = set.size {
@@ -849,7 +856,7 @@ impl Model {
         }
     }
 
-    fn open(&mut self, user: &User, now: Time, ino: Ino, how: OpenHow) -> Result<Done> {
+    fn open(&mut self, user: &User, now: Time, ino: Ino, how: OpenHow) -> Result<OpOutput> {
         let node = self.node_mut(ino)?;
         match node.attr.kind {
             FileKind::Directory => return Err(OpError::IsDirectory),
@@ -878,7 +885,7 @@ impl Model {
         Ok(Reply::Opened(self.add_handle(ino)).into())
     }
 
-    fn readdir(&mut self, ino: Ino, part: Range<u64>, plus: bool, room: usize) -> Result<Done> {
+    fn readdir(&mut self, ino: Ino, part: Range<u64>, plus: bool, room: usize) -> Result<OpOutput> {
         let directory = self.directory(ino)?;
         let dots = [(0, &b"."[..], ino), (1, &b".."[..], directory.parent)];
         let dots = dots.into_iter().filter(|_| self.nodes[&ino].attr.nlink > 0);
@@ -901,16 +908,16 @@ impl Model {
             self.node_mut(ino)?.lookups += 1;
         }
         data.truncate(len);
-        Ok(Done { reply: Reply::Bytes, data })
+        Ok(OpOutput { reply: Reply::Bytes, data })
     }
 
-    fn transfer(&mut self, asked: &Asked<'_>) -> Result<Done> {
+    fn transfer(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput> {
         let (user, now) = (asked.user, asked.now);
         match *asked.op {
             Op::Read { ino, handle, at, len } | Op::ReadPages { ino, handle, at, len, .. } => {
                 self.handle(ino, handle)?;
                 let data = self.node_mut(ino)?.content()?.read(at, len);
-                Ok(Done { reply: Reply::Count(data.len() as u32), data })
+                Ok(OpOutput { reply: Reply::Count(data.len() as u32), data })
             }
             Op::Write { ino, handle, at, len, clear_setid, sync: _ } => {
                 self.handle(ino, handle)?;
@@ -930,7 +937,7 @@ impl Model {
                 }
                 if !data.is_empty() {
                     content.write(at, data);
-                    node.measure();
+                    node.update_size();
                     node.drop_capabilities();
                     node.touch(now);
                     if clear_setid {
@@ -950,7 +957,7 @@ impl Model {
                 }
                 let node = self.node_mut(ino)?;
                 fallocate(node.content()?, at, len, mode);
-                node.measure();
+                node.update_size();
                 node.drop_capabilities();
                 node.touch(now);
                 if !user.is_root() {
@@ -967,20 +974,20 @@ impl Model {
         }
     }
 
-    fn xattr(&mut self, asked: &Asked<'_>) -> Result<Done> {
+    fn xattr(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput> {
         let (user, now) = (asked.user, asked.now);
         match asked.op {
             Op::Getxattr { ino, name } => {
                 let node = self.node(*ino)?;
                 check_xattr(node, user, name, READ)?;
                 let value = node.xattrs.get(name.bytes()).ok_or(OpError::NoData)?;
-                give(value.clone(), asked.room)
+                sized_reply(value.clone(), asked.reply_capacity)
             }
             Op::Listxattr { ino } => {
                 let names = self.node(*ino)?.xattrs.keys();
                 let shown = names.filter(|name| user.is_root() || !name.starts_with(b"trusted."));
                 let list = shown.flat_map(|name| name.iter().copied().chain([0])).collect();
-                give(list, asked.room)
+                sized_reply(list, asked.reply_capacity)
             }
             Op::Setxattr { ino, name, mode } => {
                 let node = self.node_mut(*ino)?;
@@ -1049,11 +1056,11 @@ fn fallocate(content: &mut Content, at: u64, len: u64, mode: FallocateMode) {
 }
 
 /// Returns `data` if it fits in the reply buffer, or only its size if there is no buffer.
-fn give(data: Vec<u8>, room: Option<usize>) -> Result<Done> {
+fn sized_reply(data: Vec<u8>, room: Option<usize>) -> Result<OpOutput> {
     match room {
         None => Ok(Reply::Size(data.len() as u32).into()),
         Some(room) if data.len() > room => Err(OpError::Range),
-        Some(_) => Ok(Done { reply: Reply::Bytes, data }),
+        Some(_) => Ok(OpOutput { reply: Reply::Bytes, data }),
     }
 }
 

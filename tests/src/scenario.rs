@@ -38,7 +38,7 @@ pub struct Scenario {
     /// The faults that must each occur, given enough seeds.
     pub required_faults: fn() -> FaultSet,
     /// The report counters that must be nonzero, given enough seeds.
-    pub demanded_work: &'static [&'static str],
+    pub required_work: &'static [&'static str],
     /// Target counts for a long run.
     pub goals: &'static [(&'static str, u64)],
     /// The target count of each required fault in a long run, if there is one.
@@ -105,7 +105,7 @@ impl Scenario {
             hash: world.trace().hash(),
             violation: result.err(),
             coverage: world.coverage().clone(),
-            work: world.work_report(),
+            work: world.stats_report(),
         }
     }
 }

@@ -37,7 +37,7 @@ use core::fmt;
 use core::net::{IpAddr, SocketAddr};
 use heapless::Vec;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
-use outrider_core::quorum::{Exclusion, Vouched};
+use outrider_core::quorum::{Exclusion, ManualFence};
 use outrider_core::trace::{Directives, Filter, Level};
 
 /// The maximum number of addresses.
@@ -102,7 +102,7 @@ pub struct Options {
     /// No other server uses the slot, on any host.
     pub alone: Option<Exclusion>,
     /// The previous server that the operator confirms as fenced.
-    pub vouched: Option<Vouched>,
+    pub vouched: Option<ManualFence>,
     /// Changes to the default trace filter.
     pub trace: Option<Directives>,
     /// Present if the trace is streamed on COM2.
@@ -324,10 +324,10 @@ fn parse_id(value: &str) -> Option<[u8; 16]> {
     Some(id)
 }
 
-fn parse_fenced(value: &str) -> Option<Vouched> {
+fn parse_fenced(value: &str) -> Option<ManualFence> {
     match value {
-        "any" => Some(Vouched::Anyone),
-        id => parse_id(id).map(|id| Vouched::Gone(Incarnation(id))),
+        "any" => Some(ManualFence::All),
+        id => parse_id(id).map(|id| ManualFence::Incarnation(Incarnation(id))),
     }
 }
 
@@ -350,7 +350,7 @@ mod tests {
     use super::{Fault, Mode, Options, OptionsError, Prefixed};
     use core::net::IpAddr;
     use outrider_core::format::quorum::{BootId, HostId, Incarnation};
-    use outrider_core::quorum::{Exclusion, Vouched};
+    use outrider_core::quorum::{Exclusion, ManualFence};
     use outrider_core::trace::{Filter, Level, Topic};
 
     #[test]
@@ -364,9 +364,9 @@ mod tests {
         assert_eq!((slot.number(), options.listen), (6, Some(7001)));
         assert_eq!(options.host, Some(HostId(id)));
         assert_eq!((options.boot, options.alone), (Some(BootId(id)), Some(Exclusion::Volume)));
-        assert_eq!(options.vouched, Some(Vouched::Gone(Incarnation(id))));
+        assert_eq!(options.vouched, Some(ManualFence::Incarnation(Incarnation(id))));
         let any = Options::parse("ip=10.0.2.15/24 slot=0 fenced=any").unwrap();
-        assert_eq!(any.vouched, Some(Vouched::Anyone));
+        assert_eq!(any.vouched, Some(ManualFence::All));
         assert_eq!(Options::parse("slot=0"), Err(OptionsError::NoAddress));
         let boot = "ip=10.0.2.15/24 slot=0 boot=00112233445566778899aabbccddeeff";
         assert_eq!(Options::parse(boot), Err(OptionsError::Inapplicable("boot")));

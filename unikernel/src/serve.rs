@@ -26,7 +26,7 @@ use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::net;
 use outrider_core::pump::{Pump, PumpLimits, Wake};
-use outrider_core::quorum::{Exclusion, Identity, Refusal, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Refusal, Timing};
 use outrider_core::server::{
     Server, ServerConfig, ServerEvent, ServerLimits, ServerTiming, StartError,
 };
@@ -52,7 +52,7 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     }
     let limits = ServerLimits::of(&volume.fields().limits);
     let sessions = limits.sessions;
-    let connections = sessions.clients_max + sessions.guests_max + sessions.half_open_max;
+    let connections = sessions.clients_max + sessions.admins_max + sessions.half_open_max;
     let net_limits = NetLimits::serving(connections.into());
     let network = open_network(&mut platform, net_limits, &mut arena);
     let config = configure(&mut platform, volume, slot);
@@ -175,7 +175,7 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
         host: options.host.unwrap_or(host),
         boot: options.boot.unwrap_or(boot),
         exclusion: options.alone.unwrap_or(Exclusion::Host),
-        vouched: options.vouched.unwrap_or(Vouched::Nothing),
+        manual_fence: options.vouched.unwrap_or(ManualFence::None),
         seed: u64::from_le_bytes(seed),
     };
     info!(
@@ -238,10 +238,10 @@ fn serve(mut pump: MachinePump<Server<'static>>) -> ! {
         }
     }
     match last {
-        Some(event @ ServerEvent::Refused(Refusal::Unproven { incarnation, .. })) => {
+        Some(event @ ServerEvent::Refused(Refusal::Unfenced { incarnation, .. })) => {
             refuse!("{event} and boot with fenced={:032x}", u128::from_be_bytes(incarnation.0))
         }
-        Some(event @ ServerEvent::Refused(Refusal::Damaged)) => {
+        Some(event @ ServerEvent::Refused(Refusal::Corrupt)) => {
             refuse!("{event} and boot with fenced=any")
         }
         Some(event @ (ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)))) => {

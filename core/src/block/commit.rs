@@ -260,7 +260,7 @@ impl<'m> Cache<'m> {
     }
 
     fn grant(&mut self, plan: &Plan, pins: &mut Pins<'_>) -> Result<Reservation, Stop> {
-        self.make_room(plan.creates, pins)?;
+        self.wait_for_frames(plan.creates, pins)?;
         self.leave_commit(pins.request);
         Ok(Reservation { id: plan.id, creates: plan.creates })
     }

@@ -11,7 +11,7 @@
 //! * A block that is allocated and freed within this commit was never referenced by anything
 //!   durable. It goes to `returned` and is reused first. `fresh` is used only while `returned` is
 //!   empty, so `returned` never holds more blocks than were in use at one time. At the end of the
-//!   commit, [`Space::give_up`] may move some of them to `freed`.
+//!   commit, [`Space::free_returned`] may move some of them to `freed`.
 //! * Room for the blocks that an update may free is checked when it is planned, so freeing cannot
 //!   fail.
 //!
@@ -89,7 +89,7 @@ impl<'m> Space<'m> {
     /// Returns the number of extents that the available blocks form, which is how many
     /// [`pop_unused`](Self::pop_unused) would return.
     #[must_use]
-    pub fn pieces(&self) -> usize {
+    pub fn extents_available(&self) -> usize {
         self.fresh_end - self.fresh_at + self.returned_len
     }
 
@@ -137,7 +137,7 @@ impl<'m> Space<'m> {
 
     /// Moves up to `blocks` returned blocks to the freed list, using at most half of its
     /// [room](Self::freed_room).
-    pub fn give_up(&mut self, blocks: usize) {
+    pub fn free_returned(&mut self, blocks: usize) {
         let blocks = blocks.min(self.returned_len).min(self.freed_room() as usize / 2);
         for _ in 0..blocks {
             self.returned_len -= 1;
@@ -192,7 +192,7 @@ impl<'m> Space<'m> {
     }
 
     /// Moves all kept extents to the freed list, once no reader needs them.
-    pub fn forget_kept(&mut self) {
+    pub fn free_kept(&mut self) {
         while let Some(extent) = self.kept.pop() {
             list(&mut self.freed, extent);
         }

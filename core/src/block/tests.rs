@@ -557,7 +557,7 @@ proptest! {
                     }
                 }
                 7 if number < 2 => {
-                    space.forget_kept();
+                    space.free_kept();
                     freed.append(&mut kept);
                 }
                 4 if number < 3 => {

@@ -7,7 +7,7 @@ use super::rig::{Counts, Disk, Durable, Op, Rig, Rng, Setup, VOLUME};
 use super::{Above, CREATES_PER_UPDATE, Item, PINS_PER_UPDATE, Tree, TreeKind, UPDATES_MAX};
 use crate::block::Limits;
 use crate::error::{Corruption, Error, Stop};
-use crate::format::block::{Magic, Promise, open, seal};
+use crate::format::block::{ExpectedHeader, Magic, open, seal};
 use crate::format::btree::{
     BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, NODE_BYTES, Node, TreeRoot, VALUE_BYTES_MAX, parse,
 };
@@ -217,7 +217,7 @@ fn visit(
     stats: &mut TreeStats,
 ) {
     let block = disk.read(at.blkno());
-    let promise = Promise { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
+    let promise = ExpectedHeader { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
     assert_eq!(open(&block, &VOLUME, &promise), Ok(()));
     assert_eq!(parse(&block), Ok(()));
     assert!(stats.blocks.insert(at.blkno().0), "referred to twice");
@@ -699,7 +699,7 @@ proptest! {
 /// reproduces it.
 fn golden(bytes: &[u8; 4096], at: BlockRef, level: u8, items: &[(&[u8], &[u8])]) {
     let golden = Block(*bytes);
-    let promise = Promise { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
+    let promise = ExpectedHeader { magic: Magic::Btree, blkno: at.blkno(), seq: Some(at.seq()) };
     assert_eq!(open(&golden, &VOLUME, &promise), Ok(()));
     assert_eq!(parse(&golden), Ok(()));
     let node = Node::new(&golden);

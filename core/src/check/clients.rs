@@ -9,7 +9,7 @@
 //! Lent blocks are tracked by the block map; this module tracks only lent inode numbers and run
 //! IDs.
 
-use super::finding::{Id, Log, Wrong};
+use super::finding::{FindingQueue, Id, Problem};
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
@@ -27,7 +27,7 @@ struct Client {
     leaf: BlockNo,
     state: Option<ClientState>,
     /// Whether the record refers to a stored transaction reply, and to a stored loan reply.
-    says: [bool; 2],
+    expects: [bool; 2],
     has: [bool; 2],
     open_seqs: u32,
     has_journal: bool,
@@ -55,7 +55,7 @@ impl<'m> Clients<'m> {
             number: ClientId(0),
             leaf: BlockNo(0),
             state: None,
-            says: [false; 2],
+            expects: [false; 2],
             has: [false; 2],
             open_seqs: 0,
             has_journal: false,
@@ -108,9 +108,9 @@ impl<'m> Clients<'m> {
         }
         let says = record.map(|record| [record.transaction.get() > 0, record.loan.get() > 0]);
         let state = record.and_then(|record| ClientState::parse(record.state).ok());
-        let (says, has) = (says.unwrap_or_default(), [false; 2]);
+        let (expects, has) = (says.unwrap_or_default(), [false; 2]);
         let has_journal = record.is_some_and(ClientRecord::has_journal);
-        self.clients.push(Client { number, leaf, state, says, has, open_seqs: 0, has_journal });
+        self.clients.push(Client { number, leaf, state, expects, has, open_seqs: 0, has_journal });
         true
     }
 
@@ -144,14 +144,14 @@ impl<'m> Clients<'m> {
     }
 
     /// Reports if the range at index `at` overlaps its predecessor.
-    pub(super) fn check_numbers(&self, at: usize, log: &mut Log) {
+    pub(super) fn check_numbers(&self, at: usize, log: &mut FindingQueue) {
         let numbers = &self.numbers;
         if let Some(before) = at.checked_sub(1).and_then(|before| numbers.get(before))
             && let Some(lent) = numbers.get(at)
             && before.pool == lent.pool
             && before.end > lent.first
         {
-            let wrong = Wrong::Count { says: lent.first, is: before.end };
+            let wrong = Problem::Count { stored: lent.first, expected: before.end };
             log.put(Id::Number, Extent::new(lent.leaf, 1), wrong);
         }
     }
@@ -179,17 +179,17 @@ impl<'m> Clients<'m> {
     }
 
     /// Reports the inconsistencies of the client at index `at`.
-    pub(super) fn check(&self, at: usize, log: &mut Log) {
+    pub(super) fn check(&self, at: usize, log: &mut FindingQueue) {
         let Some(client) = self.clients.get(at) else { return };
         let extent = Extent::new(client.leaf, 1);
         let open = u64::from(client.open_seqs);
         let least = u64::from(client.state == Some(ClientState::Mounted) || client.has_journal);
         let most = u64::from(client.state != Some(ClientState::Evicted) || client.has_journal);
         if open < least || open > most {
-            log.put(Id::OpenSeq, extent, Wrong::Count { says: open, is: most });
+            log.put(Id::OpenSeq, extent, Problem::Count { stored: open, expected: most });
         }
-        if client.says != client.has {
-            log.put(Id::Answer, extent, Wrong::MISMATCH);
+        if client.expects != client.has {
+            log.put(Id::Answer, extent, Problem::MISMATCH);
         }
     }
 }

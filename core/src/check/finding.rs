@@ -145,7 +145,7 @@ ids! {
 
 /// The details of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wrong {
+pub enum Problem {
     /// This check failed.
     Corrupt(Corruption),
     /// The device failed.
@@ -153,38 +153,38 @@ pub enum Wrong {
     /// A number has the wrong value.
     Count {
         /// The stored value.
-        says: u64,
+        stored: u64,
         /// The expected value, or its exclusive upper bound.
-        is: u64,
+        expected: u64,
     },
 }
 
-impl Wrong {
+impl Problem {
     /// Two structures that must agree do not.
-    pub(super) const MISMATCH: Wrong = Wrong::Corrupt(Corruption::Mismatch);
+    pub(super) const MISMATCH: Problem = Problem::Corrupt(Corruption::Mismatch);
 
     /// Whether the finding may be caused by a stale root: a block that the root refers to has been
     /// reused.
     pub(super) fn is_stale(&self) -> bool {
         match self {
-            Wrong::Corrupt(what) => what.is_stale(),
-            Wrong::Io(_) | Wrong::Count { .. } => false,
+            Problem::Corrupt(what) => what.is_stale(),
+            Problem::Io(_) | Problem::Count { .. } => false,
         }
     }
 }
 
-impl From<Corruption> for Wrong {
-    fn from(what: Corruption) -> Wrong {
-        Wrong::Corrupt(what)
+impl From<Corruption> for Problem {
+    fn from(what: Corruption) -> Problem {
+        Problem::Corrupt(what)
     }
 }
 
-impl From<Error> for Wrong {
-    fn from(error: Error) -> Wrong {
+impl From<Error> for Problem {
+    fn from(error: Error) -> Problem {
         match error {
-            Error::Corrupt { what, .. } => Wrong::Corrupt(what),
-            Error::Io { error, .. } => Wrong::Io(error),
-            Error::NoSpace | Error::Exists | Error::NotFound => Wrong::Corrupt(Corruption::Value),
+            Error::Corrupt { what, .. } => Problem::Corrupt(what),
+            Error::Io { error, .. } => Problem::Io(error),
+            Error::NoSpace | Error::Exists | Error::NotFound => Problem::Corrupt(Corruption::Value),
         }
     }
 }
@@ -201,7 +201,7 @@ pub struct Finding {
     /// The key of the affected item, if any.
     pub key: Option<Key>,
     /// The details.
-    pub wrong: Wrong,
+    pub wrong: Problem,
 }
 
 /// The kind of owner of a block.
@@ -294,7 +294,7 @@ pub enum Limit {
 }
 
 /// The queue of findings that the caller has not taken yet.
-pub(super) struct Log {
+pub(super) struct FindingQueue {
     pub(super) findings: heapless::Deque<Finding, FINDINGS>,
     pub(super) count: u64,
     /// At least one finding may be caused by a stale root.
@@ -302,9 +302,9 @@ pub(super) struct Log {
     pub(super) limit: Option<Limit>,
 }
 
-impl Log {
-    pub(super) const fn new() -> Log {
-        Log { findings: heapless::Deque::new(), count: 0, is_stale: false, limit: None }
+impl FindingQueue {
+    pub(super) const fn new() -> FindingQueue {
+        FindingQueue { findings: heapless::Deque::new(), count: 0, is_stale: false, limit: None }
     }
 
     /// Whether the queue has room for all findings of one step.
@@ -313,7 +313,7 @@ impl Log {
     }
 
     /// Reports a finding about blocks.
-    pub(super) fn put(&mut self, id: Id, extent: Extent, wrong: impl Into<Wrong>) {
+    pub(super) fn put(&mut self, id: Id, extent: Extent, wrong: impl Into<Problem>) {
         let (blkno, blocks) = (extent.start(), extent.len());
         self.add(Finding { id, blkno, blocks, key: None, wrong: wrong.into() });
     }
@@ -321,11 +321,11 @@ impl Log {
     /// Reports a mismatch about blocks, with the key of the item that refers to them, if any.
     pub(super) fn put_blocks(&mut self, id: Id, extent: Extent, key: Option<Key>) {
         let (blkno, blocks) = (extent.start(), extent.len());
-        self.add(Finding { id, blkno, blocks, key, wrong: Wrong::MISMATCH });
+        self.add(Finding { id, blkno, blocks, key, wrong: Problem::MISMATCH });
     }
 
     /// Reports a finding about an item.
-    pub(super) fn put_item(&mut self, id: Id, at: (BlockNo, Key), wrong: impl Into<Wrong>) {
+    pub(super) fn put_item(&mut self, id: Id, at: (BlockNo, Key), wrong: impl Into<Problem>) {
         let (blkno, key) = at;
         self.add(Finding { id, blkno, blocks: 1, key: Some(key), wrong: wrong.into() });
     }

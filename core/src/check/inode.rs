@@ -11,7 +11,7 @@
 //! * If the inode item is missing or unparsable, checks that depend on it are skipped.
 
 use super::differences::{Differences, Element, Pair};
-use super::finding::{Id, Log, Place, Wrong};
+use super::finding::{FindingQueue, Id, Place, Problem};
 use super::names::NameCheck;
 use super::xattr::XattrCheck;
 use crate::error::Corruption;
@@ -110,11 +110,11 @@ impl InodeCheck {
     }
 
     /// Starts a new inode at its first item. Call [`end`](Self::end) on the previous inode first.
-    pub(super) fn enter(&mut self, ino: Ino, place: Place, log: &mut Log) {
+    pub(super) fn enter(&mut self, ino: Ino, place: Place, log: &mut FindingQueue) {
         let next_ino = self.next_ino;
         *self = InodeCheck { next_ino, ino, place, ..InodeCheck::new(self.secret) };
         if ino.0 >= next_ino {
-            log.put_item(Id::Next, place, Wrong::Count { says: ino.0, is: next_ino });
+            log.put_item(Id::Next, place, Problem::Count { stored: ino.0, expected: next_ino });
         }
     }
 
@@ -124,7 +124,7 @@ impl InodeCheck {
         item: &ItemKey,
         value: &[u8],
         place: Place,
-        log: &mut Log,
+        log: &mut FindingQueue,
         differences: &mut Differences<'_>,
     ) -> Option<Extent> {
         if !matches!(item, ItemKey::Xattr { .. }) {
@@ -184,10 +184,10 @@ impl InodeCheck {
     }
 
     /// Reports, once per inode, if the inode is not of the type `kind` that an item requires.
-    fn require_kind(&mut self, kind: FileKind, place: Place, log: &mut Log) {
+    fn require_kind(&mut self, kind: FileKind, place: Place, log: &mut FindingQueue) {
         let is_match = self.inode().is_none_or(|inode| inode.kind == kind);
         if !is_match && !core::mem::replace(&mut self.is_kind_reported, true) {
-            log.put_item(Id::InodeKind, place, Wrong::MISMATCH);
+            log.put_item(Id::InodeKind, place, Problem::MISMATCH);
         }
     }
 
@@ -197,7 +197,7 @@ impl InodeCheck {
         entry: &Dirent<'_>,
         digest: u64,
         place: Place,
-        log: &mut Log,
+        log: &mut FindingQueue,
         differences: &mut Differences<'_>,
     ) {
         let (pos, name) = (entry.pos, entry.name.bytes());
@@ -217,14 +217,14 @@ impl InodeCheck {
                 self.name_bytes += name.len() as u64;
                 let next = self.inode().map(|inode| inode.next_readdir_pos);
                 if let Some(next) = next.filter(|next| pos >= *next) {
-                    log.put_item(Id::DirPos, place, Wrong::Count { says: pos, is: next });
+                    log.put_item(Id::DirPos, place, Problem::Count { stored: pos, expected: next });
                 }
             }
             ItemKey::Backref { dir, .. } => {
                 differences.put(&element(Pair::Link, dir, entry.ino.0), false);
                 (self.names, self.parent) = (self.names + 1, Some(dir));
                 if self.inode().is_some_and(|inode| inode.kind != entry.kind) {
-                    log.put_item(Id::DirentKind, place, Wrong::MISMATCH);
+                    log.put_item(Id::DirentKind, place, Problem::MISMATCH);
                 }
             }
             ItemKey::MetaSeq { .. }
@@ -237,7 +237,12 @@ impl InodeCheck {
         }
     }
 
-    fn take_extent(&mut self, file: &FileExtent, place: Place, log: &mut Log) -> Option<Extent> {
+    fn take_extent(
+        &mut self,
+        file: &FileExtent,
+        place: Place,
+        log: &mut FindingQueue,
+    ) -> Option<Extent> {
         let (first, end) = (file.first().0, file.last.0 + 1);
         if first < self.extent_end {
             log.put_item(Id::ExtentOrder, place, Corruption::Order);
@@ -262,7 +267,7 @@ impl InodeCheck {
     }
 
     /// Runs the final checks after the inode's last item.
-    pub(super) fn end(&mut self, log: &mut Log) -> Option<Summary> {
+    pub(super) fn end(&mut self, log: &mut FindingQueue) -> Option<Summary> {
         if self.ino == Ino(0) {
             return None;
         }
@@ -270,7 +275,7 @@ impl InodeCheck {
         let inode = match self.known {
             Known::Yes(inode) => inode,
             Known::No => {
-                log.put_item(Id::InodeNone, self.place, Wrong::MISMATCH);
+                log.put_item(Id::InodeNone, self.place, Problem::MISMATCH);
                 return None;
             }
             Known::Unreadable => return None,
@@ -279,23 +284,23 @@ impl InodeCheck {
         if self.ino == ROOT {
             self.end_root(&inode, log);
         } else if is_directory && self.names != u64::from(inode.nlink > 0) {
-            let is = u64::from(inode.nlink > 0);
-            log.put_item(Id::Parent, self.place, Wrong::Count { says: self.names, is });
+            let expected = u64::from(inode.nlink > 0);
+            log.put_item(Id::Parent, self.place, Problem::Count { stored: self.names, expected });
         }
         self.end_counts(&inode, log);
         Some(Summary { is_directory, parent: self.parent.filter(|_| inode.nlink > 0) })
     }
 
-    fn end_root(&self, inode: &Inode, log: &mut Log) {
+    fn end_root(&self, inode: &Inode, log: &mut FindingQueue) {
         if inode.kind != FileKind::Directory || inode.nlink == 0 || self.names > 0 {
-            log.put_item(Id::RootDirectory, self.place, Wrong::MISMATCH);
+            log.put_item(Id::RootDirectory, self.place, Problem::MISMATCH);
         }
     }
 
-    fn end_counts(&self, inode: &Inode, log: &mut Log) {
-        let mut compare = |id, says: u64, is: u64| {
-            if says != is {
-                log.put_item(id, self.place, Wrong::Count { says, is });
+    fn end_counts(&self, inode: &Inode, log: &mut FindingQueue) {
+        let mut compare = |id, stored: u64, expected: u64| {
+            if stored != expected {
+                log.put_item(id, self.place, Problem::Count { stored, expected });
             }
         };
         let links = u64::from(inode.nlink);

@@ -16,7 +16,7 @@
 use super::clients::Clients;
 use super::differences::{Difference, Differences, Element, Pair};
 use super::directories::Directories;
-use super::finding::{Counts, Holder, Id, Limit, Log, Wrong};
+use super::finding::{Counts, FindingQueue, Holder, Id, Limit, Problem};
 use super::inode::{InodeCheck, ROOT};
 use super::merge::{At, Merge, Next as Step};
 use super::records::Records;
@@ -49,7 +49,7 @@ pub(super) struct Context<'a, 'm> {
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) records: &'a mut Records,
     pub(super) counts: &'a mut Counts,
-    pub(super) log: &'a mut Log,
+    pub(super) log: &'a mut FindingQueue,
 }
 
 pub(super) struct Items<'m> {
@@ -141,7 +141,7 @@ impl<'m> Items<'m> {
             self.end_inode(context);
             self.inode.enter(ino, place, context.log);
             if context.clients.is_ino_lent(ino) {
-                context.log.put_item(Id::Number, place, Wrong::MISMATCH);
+                context.log.put_item(Id::Number, place, Problem::MISMATCH);
             }
         }
         let (log, differences) = (&mut *context.log, &mut self.differences);
@@ -168,7 +168,7 @@ impl<'m> Items<'m> {
         self.end_inode(context);
         if !self.has_root {
             let place = (BlockNo(0), Key::inode(ROOT));
-            context.log.put_item(Id::RootDirectory, place, Wrong::MISMATCH);
+            context.log.put_item(Id::RootDirectory, place, Problem::MISMATCH);
         }
         let is_full = self.directories.is_full();
         if is_full {
@@ -183,7 +183,7 @@ impl<'m> Items<'m> {
             return;
         }
         if let Some((ino, blkno)) = self.directories.climb(at) {
-            context.log.put_item(Id::DirLoop, (blkno, Key::inode(ino)), Wrong::MISMATCH);
+            context.log.put_item(Id::DirLoop, (blkno, Key::inode(ino)), Problem::MISMATCH);
         }
         self.phase = Phase::Climb(at + 1);
     }
@@ -193,7 +193,7 @@ impl<'m> Items<'m> {
             return;
         }
         if self.differences.has_undecoded() {
-            context.log.put(Id::Unnamed, Extent::new(BlockNo(0), 0), Wrong::MISMATCH);
+            context.log.put(Id::Unnamed, Extent::new(BlockNo(0), 0), Problem::MISMATCH);
         }
         self.differences.sort();
         self.merge.begin(context.runs, self.frames);
@@ -235,7 +235,7 @@ impl<'m> Items<'m> {
                 Pair::Data => Id::DataIndex,
                 Pair::Orphan => Id::Orphan,
             };
-            context.log.put_item(id, (blkno, found.key.into()), Wrong::MISMATCH);
+            context.log.put_item(id, (blkno, found.key.into()), Problem::MISMATCH);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Checks names that arrive in hash order: each must match its hash, and none may be a duplicate.
 
-use super::finding::{Id, Log, Place, Wrong};
+use super::finding::{FindingQueue, Id, Place, Problem};
 use crate::format::item::NAME_BYTES_MAX;
 use crate::format::key::{NameSecret, name_hash};
 use heapless::Vec;
@@ -20,12 +20,12 @@ impl NameCheck {
     }
 
     /// Checks the next name, which is stored under `hash`.
-    pub(super) fn take(&mut self, hash: u64, name: &[u8], place: Place, log: &mut Log) {
+    pub(super) fn take(&mut self, hash: u64, name: &[u8], place: Place, log: &mut FindingQueue) {
         if name_hash(&self.secret, name) != hash {
-            log.put_item(self.hash_id, place, Wrong::MISMATCH);
+            log.put_item(self.hash_id, place, Problem::MISMATCH);
         }
         if self.last.0 == hash && self.last.1 == name {
-            log.put_item(self.duplicate_id, place, Wrong::MISMATCH);
+            log.put_item(self.duplicate_id, place, Problem::MISMATCH);
         }
         self.last = (hash, Vec::from_slice(name).expect("a name is bounded"));
     }

@@ -7,7 +7,7 @@
 
 use super::TreeName;
 use super::clients::Clients;
-use super::finding::{Counts, Holder, Id, Log, Place, Wrong};
+use super::finding::{Counts, FindingQueue, Holder, Id, Place, Problem};
 use super::map::Map;
 use super::runs::{Run, Runs};
 use crate::error::Corruption;
@@ -54,7 +54,7 @@ pub(super) struct Context<'a, 'm> {
     pub(super) runs: &'a mut Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) counts: &'a mut Counts,
-    pub(super) log: &'a mut Log,
+    pub(super) log: &'a mut FindingQueue,
 }
 
 pub(super) struct Records {
@@ -165,7 +165,7 @@ impl Records {
                 let key = whole::<OpenSeqKey>(key)?;
                 self.check_next(leaf, key.seq.get(), self.counters.seq, context.log);
                 if !context.clients.take_open_seq(ClientId(key.client.get())) {
-                    context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+                    context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);
                 }
                 // The floor of a client's unsynced changes cannot exceed its open transaction.
                 if open.floor.get() > key.seq.get() { Err(Corruption::Order) } else { Ok(()) }
@@ -180,9 +180,9 @@ impl Records {
     }
 
     /// Reports a number that was never assigned.
-    fn check_next(&self, leaf: BlockNo, says: u64, next: u64, log: &mut Log) {
-        if says >= next {
-            log.put(Id::Next, Extent::new(leaf, 1), Wrong::Count { says, is: next });
+    fn check_next(&self, leaf: BlockNo, stored: u64, next: u64, log: &mut FindingQueue) {
+        if stored >= next {
+            log.put(Id::Next, Extent::new(leaf, 1), Problem::Count { stored, expected: next });
         }
     }
 
@@ -241,7 +241,7 @@ impl Records {
         let number = ClientId(key.client.get());
         self.check_next(leaf, number.0, self.counters.client, context.log);
         if !context.clients.take_part(number, part, record, leaf) {
-            context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+            context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);
         }
         Ok(())
     }
@@ -272,7 +272,7 @@ impl Records {
             context.log.put(Id::Lists, at, Corruption::Order);
         }
         if !context.clients.has(ClientId(key.client.get())) {
-            context.log.put(Id::Client, at, Wrong::MISMATCH);
+            context.log.put(Id::Client, at, Problem::MISMATCH);
         }
         let next = match pool {
             Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
@@ -301,7 +301,7 @@ impl Records {
             }
             OwnerKind::Client => {
                 if !context.clients.has(ClientId(owner)) {
-                    context.log.put(Id::Client, Extent::new(leaf, 1), Wrong::MISMATCH);
+                    context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);
                 }
             }
         }

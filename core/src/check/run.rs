@@ -6,7 +6,7 @@
 //! * A step that stops to wait for a block counts nothing twice, because the cursor advances item
 //!   by item.
 
-use super::finding::{Id, Log, Wrong};
+use super::finding::{FindingQueue, Id, Problem};
 use super::runs::Run;
 use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -38,7 +38,7 @@ pub(super) struct RunCheck {
     zones: [ZoneRange; 4],
     bad: Bad,
     /// All items were readable and in key order.
-    is_whole: bool,
+    is_intact: bool,
 }
 
 /// The volume parameters needed to check a run.
@@ -78,7 +78,7 @@ impl RunCheck {
             tombstones: 0,
             zones: [ZoneRange::EMPTY; 4],
             bad: [0; SEGMENT_BLOCKS as usize / 64],
-            is_whole: true,
+            is_intact: true,
         }
     }
 
@@ -101,7 +101,7 @@ impl RunCheck {
         context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        log: &mut Log,
+        log: &mut FindingQueue,
     ) -> Result<Progress, Stop> {
         let items = u32::from(self.entry.item_blocks.get());
         let indexes = u32::from(self.entry.index_blocks.get());
@@ -135,10 +135,10 @@ impl RunCheck {
         let counted = (self.items, self.tombstones);
         let recorded = (self.entry.items.get(), self.entry.tombstones.get());
         if whole && (counted != recorded || self.zones != self.entry.zones) {
-            log.put(Id::Manifest, self.entry.extent(), Wrong::MISMATCH);
+            log.put(Id::Manifest, self.entry.extent(), Problem::MISMATCH);
             whole = self.zones == self.entry.zones;
         }
-        Ok(Progress::Done { whole: whole && self.is_whole, items: self.items })
+        Ok(Progress::Done { whole: whole && self.is_intact, items: self.items })
     }
 
     /// Pins a block and verifies it with `open`, reporting any failure as `id`.
@@ -150,7 +150,7 @@ impl RunCheck {
         at: &RunBlock,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        log: &mut Log,
+        log: &mut FindingQueue,
         open: impl FnOnce(&crate::format::Block) -> Result<(), Corruption>,
     ) -> Result<(), Stop> {
         let verdict = match cache.get_run(at, magic, pins) {
@@ -173,7 +173,7 @@ impl RunCheck {
         context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        log: &mut Log,
+        log: &mut FindingQueue,
     ) -> Result<Progress, Stop> {
         let (at, volume) = (self.at(number), context.volume);
         if self.item == 0 {
@@ -192,14 +192,14 @@ impl RunCheck {
         // Nothing below waits for a block.
         let extent = Extent::new(at.blkno, 1);
         if !filtered {
-            log.put(Id::RunFilter, extent, Wrong::MISMATCH);
+            log.put(Id::RunFilter, extent, Problem::MISMATCH);
         }
         if !indexed {
-            log.put(Id::RunIndex, extent, Wrong::MISMATCH);
+            log.put(Id::RunIndex, extent, Problem::MISMATCH);
         }
         if self.last.is_some_and(|last| last >= key) {
             log.put(Id::RunItems, extent, Corruption::Order);
-            self.is_whole = false;
+            self.is_intact = false;
         }
         self.last = Some(key);
         let items = Items::opened(cache.block(frame));

@@ -66,7 +66,7 @@ pub(super) struct Runs<'m> {
 
 /// A conflict between two runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Clash {
+pub(super) enum RunConflict {
     /// They overlap although neither is newer.
     Overlap,
     /// They have the same run ID.
@@ -110,25 +110,25 @@ impl<'m> Runs<'m> {
         self.get(*self.order.get(at)? as usize)
     }
 
-    /// Sorts `order` for detecting [`Clash::Overlap`].
+    /// Sorts `order` for detecting [`RunConflict::Overlap`].
     pub(super) fn sort_by_age(&mut self) {
         let runs = &self.runs;
         let place = |run: &Run| (run.peers(), run.first());
         self.order.sort_unstable_by_key(|at| place(&runs[*at as usize]));
     }
 
-    /// Sorts `order` for detecting [`Clash::Number`].
+    /// Sorts `order` for detecting [`RunConflict::Number`].
     pub(super) fn sort_by_number(&mut self) {
         let runs = &self.runs;
         self.order.sort_unstable_by_key(|at| runs[*at as usize].entry.run());
     }
 
     /// Returns the run at sorted position `at` if it conflicts with its predecessor.
-    pub(super) fn clash(&self, at: usize, clash: Clash) -> Option<&Run> {
+    pub(super) fn conflict(&self, at: usize, clash: RunConflict) -> Option<&Run> {
         let (before, run) = (self.sorted(at.checked_sub(1)?)?, self.sorted(at)?);
         let conflicts = match clash {
-            Clash::Overlap => before.peers() == run.peers() && before.last() >= run.first(),
-            Clash::Number => before.entry.run() == run.entry.run(),
+            RunConflict::Overlap => before.peers() == run.peers() && before.last() >= run.first(),
+            RunConflict::Number => before.entry.run() == run.entry.run(),
         };
         conflicts.then_some(run)
     }

@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::{Check, Counts, Finding, Holder, Id, TreeName, Wrong};
+use super::{Check, Counts, Finding, Holder, Id, Problem, TreeName};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::error::Corruption;
@@ -89,11 +89,11 @@ fn forge_root(disk: &mut Disk, change: impl FnOnce(&mut RootBlock)) {
 }
 
 fn finding(id: Id, blkno: BlockNo, blocks: u64, what: Corruption) -> Finding {
-    Finding { id, blkno, blocks, key: None, wrong: Wrong::Corrupt(what) }
+    Finding { id, blkno, blocks, key: None, wrong: Problem::Corrupt(what) }
 }
 
-fn miscount(id: Id, blkno: BlockNo, says: u64, is: u64) -> Finding {
-    Finding { id, blkno, blocks: 1, key: None, wrong: Wrong::Count { says, is } }
+fn miscount(id: Id, blkno: BlockNo, stored: u64, expected: u64) -> Finding {
+    Finding { id, blkno, blocks: 1, key: None, wrong: Problem::Count { stored, expected } }
 }
 
 /// The findings after applying `change` to a new volume.
@@ -410,7 +410,7 @@ fn check_changing(term: Term, pin: Option<bool>) -> (u32, u32, Vec<Finding>) {
             }
         }
         findings.extend(core::iter::from_fn(|| check.poll_finding()));
-        if check.doubts_pin() {
+        if check.needs_pin_confirmation() {
             pin_queries += 1;
             check.pin_held(pin.unwrap());
         }

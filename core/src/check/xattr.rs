@@ -4,7 +4,7 @@
 //!
 //! * A problem with an attribute's parts is reported once, at its first part.
 
-use super::finding::{Id, Log, Place, Wrong};
+use super::finding::{FindingQueue, Id, Place, Problem};
 use super::names::NameCheck;
 use crate::error::Corruption;
 use crate::format::item::{VALUE_BYTES_MAX, XattrHead};
@@ -39,7 +39,7 @@ impl XattrCheck {
         value: &[u8],
         place: Place,
         next: Option<u64>,
-        log: &mut Log,
+        log: &mut FindingQueue,
     ) {
         let ItemKey::Xattr { hash, id: number, part, .. } = *item else { return };
         let is_same = |open: &Open| (open.hash, open.number) == (hash, number);
@@ -48,7 +48,11 @@ impl XattrCheck {
             let (part, left) = (0, 0);
             self.open = Some(Open { hash, number, place, part, left, is_bad: false });
             if let Some(next) = next.filter(|next| number >= *next) {
-                log.put_item(Id::XattrNumber, place, Wrong::Count { says: number, is: next });
+                log.put_item(
+                    Id::XattrNumber,
+                    place,
+                    Problem::Count { stored: number, expected: next },
+                );
             }
             if part == 0 {
                 self.take_head(value, log);
@@ -64,7 +68,7 @@ impl XattrCheck {
     }
 
     /// Parses the first part, which gives the total size of all parts.
-    fn take_head(&mut self, value: &[u8], log: &mut Log) {
+    fn take_head(&mut self, value: &[u8], log: &mut FindingQueue) {
         let Some(open) = &mut self.open else { return };
         let Ok(head) = XattrHead::parse(value) else {
             open.is_bad = true;
@@ -75,7 +79,7 @@ impl XattrCheck {
     }
 
     /// Finishes the current attribute.
-    pub(super) fn end(&mut self, log: &mut Log) {
+    pub(super) fn end(&mut self, log: &mut FindingQueue) {
         if let Some(open) = self.open.take()
             && (open.is_bad || open.left > 0)
         {

@@ -59,7 +59,7 @@ impl AclKind {
 
 /// An ACL parse error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoAcl {
+pub enum AclError {
     /// The bytes are not a valid ACL.
     Malformed,
     /// The ACL has too many entries.
@@ -89,24 +89,24 @@ impl Acl {
     pub const BYTES_MAX: usize = VERSION.len() + ENTRIES_MAX * ENTRY_BYTES;
 
     /// Parses and validates an xattr value.
-    pub fn parse(bytes: &[u8]) -> Result<Acl, NoAcl> {
-        let entries = bytes.strip_prefix(&VERSION).ok_or(NoAcl::Malformed)?;
+    pub fn parse(bytes: &[u8]) -> Result<Acl, AclError> {
+        let entries = bytes.strip_prefix(&VERSION).ok_or(AclError::Malformed)?;
         if entries.len() % ENTRY_BYTES != 0 {
-            return Err(NoAcl::Malformed);
+            return Err(AclError::Malformed);
         }
         if bytes.len() > Acl::BYTES_MAX {
-            return Err(NoAcl::TooLong);
+            return Err(AclError::TooLong);
         }
         let (mut seen, mut last) = (0, 0);
         for (tag, may) in entries.chunks_exact(ENTRY_BYTES).map(entry) {
             if !tag.is_power_of_two() || tag > OTHERS || !follows(last, tag) || may > 7 {
-                return Err(NoAcl::Malformed);
+                return Err(AclError::Malformed);
             }
             (seen, last) = (seen | tag, tag);
         }
         let always = OWNER | GROUP | OTHERS;
         if seen & always != always || seen & (USER | NAMED_GROUP) != 0 && seen & MASK == 0 {
-            return Err(NoAcl::Malformed);
+            return Err(AclError::Malformed);
         }
         let mut list = Acl { bytes: [0; Acl::BYTES_MAX], len: bytes.len() };
         list.bytes[..bytes.len()].copy_from_slice(bytes);
@@ -167,7 +167,7 @@ impl Acl {
 
     /// Whether the ACL is equivalent to mode bits, and so need not be stored.
     #[must_use]
-    pub fn is_plain(&self) -> bool {
+    pub fn is_minimal(&self) -> bool {
         self.entries().all(|(tag, _)| matches!(tag, OWNER | GROUP | OTHERS))
     }
 
@@ -222,7 +222,9 @@ fn shift(tag: u16, mask: bool) -> Option<u32> {
 mod tests {
     extern crate std;
 
-    use super::{Acl, ENTRIES_MAX, GROUP, MASK, NAMED_GROUP, NoAcl, OTHERS, OWNER, USER, VERSION};
+    use super::{
+        Acl, AclError, ENTRIES_MAX, GROUP, MASK, NAMED_GROUP, OTHERS, OWNER, USER, VERSION,
+    };
     use std::vec::Vec;
 
     fn bytes(entries: &[(u16, u16)]) -> Vec<u8> {
@@ -244,7 +246,7 @@ mod tests {
     #[test]
     fn malformed_acls_are_rejected() {
         let malformed = |entries: &[(u16, u16)]| {
-            assert_eq!(Acl::parse(&bytes(entries)), Err(NoAcl::Malformed), "{entries:?}");
+            assert_eq!(Acl::parse(&bytes(entries)), Err(AclError::Malformed), "{entries:?}");
         };
         malformed(&[]);
         malformed(&[(OWNER, 7), (GROUP, 5)]);
@@ -255,18 +257,18 @@ mod tests {
         malformed(&[(OWNER, 7), (GROUP, 5), (OTHERS, 1), (0x40, 1)]);
         malformed(&[(OWNER, 7), (3, 1), (GROUP, 5), (OTHERS, 1)]);
         let whole = bytes(&NAMED);
-        assert_eq!(Acl::parse(&whole[..whole.len() - 1]), Err(NoAcl::Malformed));
-        assert_eq!(Acl::parse(&whole[1..]), Err(NoAcl::Malformed));
+        assert_eq!(Acl::parse(&whole[..whole.len() - 1]), Err(AclError::Malformed));
+        assert_eq!(Acl::parse(&whole[1..]), Err(AclError::Malformed));
         assert_eq!(Acl::parse(&whole).unwrap().bytes(), whole);
 
         let many = |count| {
             let users = std::iter::repeat_n((USER, 6), count);
             let rest = [(GROUP, 5), (MASK, 4), (OTHERS, 1)];
             let all: Vec<_> = [(OWNER, 7)].into_iter().chain(users).chain(rest).collect();
-            Acl::parse(&bytes(&all)).map(|list| list.is_plain())
+            Acl::parse(&bytes(&all)).map(|list| list.is_minimal())
         };
         assert_eq!(many(ENTRIES_MAX - 4), Ok(false));
-        assert_eq!(many(ENTRIES_MAX - 3), Err(NoAcl::TooLong));
+        assert_eq!(many(ENTRIES_MAX - 3), Err(AclError::TooLong));
     }
 
     #[test]
@@ -298,10 +300,10 @@ mod tests {
     #[test]
     fn group_bits_follow_the_mask() {
         let plain = list(&[(OWNER, 7), (GROUP, 5), (OTHERS, 1)]);
-        assert!(plain.is_plain());
+        assert!(plain.is_minimal());
         assert_eq!(plain.permissions(), 0o751);
         let mut named = list(&NAMED);
-        assert!(!named.is_plain());
+        assert!(!named.is_minimal());
         assert_eq!(named.permissions(), 0o741);
         named.set_permissions(0o620);
         let entries = [(OWNER, 6), (USER, 6), (GROUP, 5), (NAMED_GROUP, 7), (MASK, 2), (OTHERS, 0)];

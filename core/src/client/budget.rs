@@ -20,14 +20,14 @@ impl DirtyBudget {
     /// they exceed a transaction's number of runs, which makes the limits invalid.
     #[must_use]
     pub fn run_blocks(&self) -> Option<u64> {
-        let mut share = self.share();
+        let mut share = self.unassigned();
         let mut blocks = 0;
         for _ in 0..RUNS_MAX {
             if share.bytes == 0 {
                 break;
             }
             let run = share.blocks().unwrap_or(SEGMENT_BLOCKS);
-            share.part(run)?;
+            share.assign_run(run)?;
             blocks += run;
         }
         (share.bytes == 0 && blocks > 0).then_some(blocks)
@@ -36,7 +36,7 @@ impl DirtyBudget {
     /// Blocks of memory needed to build those runs, however the items are divided: each run may end
     /// with a nearly empty block of each kind, and finishing a run needs one more.
     pub(super) fn memory_blocks(&self) -> u32 {
-        let Share { items, bytes } = self.share();
+        let Unassigned { items, bytes } = self.unassigned();
         let runs = RUNS_MAX as u64;
         let item_blocks = bytes.div_ceil(BYTES_USED_MIN) + runs;
         let index_blocks = item_blocks.div_ceil(INDEX_KEYS as u64) + runs;
@@ -54,9 +54,9 @@ impl DirtyBudget {
     }
 
     /// Upper bound on the budget's size in runs.
-    pub(super) fn share(&self) -> Share {
+    pub(super) fn unassigned(&self) -> Unassigned {
         let bytes = bytes_max(self.dirty_items, self.dirty_chunks);
-        Share { items: self.dirty_items.into(), bytes }
+        Unassigned { items: self.dirty_items.into(), bytes }
     }
 }
 
@@ -74,14 +74,14 @@ fn bytes_max(items: u32, chunks: u32) -> u64 {
 
 /// Items that are not yet assigned to a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct Unassigned {
     /// Number of items.
     pub(super) items: u64,
     /// Their size in runs.
     pub(super) bytes: u64,
 }
 
-impl Share {
+impl Unassigned {
     /// Blocks needed for a single run of all the items, or `None` if they do not fit one.
     pub(super) fn blocks(&self) -> Option<u64> {
         blocks_for(self.items, self.bytes)
@@ -89,7 +89,7 @@ impl Share {
 
     /// Subtracts the minimum capacity of a run of `blocks` blocks, and returns its number of filter
     /// blocks. `None` if such a run is too small to hold anything.
-    pub(super) fn part(&mut self, blocks: u64) -> Option<usize> {
+    pub(super) fn assign_run(&mut self, blocks: u64) -> Option<usize> {
         // The item count is an estimate. An undersized filter only has more false positives.
         let bytes = bytes_held(blocks, 1).min(self.bytes);
         let items = (self.items * bytes).div_ceil(self.bytes.max(1));

@@ -145,14 +145,14 @@ enum Stage {
         submitted: bool,
     },
     Failing(ErrorCode),
-    Dropping,
+    Cancelling,
     Done(Option<ErrorCode>),
 }
 
 /// The event that a merging job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
-    Not,
+    None,
     /// Block reads.
     Cache,
     /// A write.
@@ -173,7 +173,7 @@ struct Job<'m> {
     /// The job has issued a write.
     written: bool,
     /// A failed flush may have lost some of its writes.
-    doubted: bool,
+    writes_suspect: bool,
 }
 
 /// Progress of the `CompactReady` handshake with this term's leader.
@@ -182,9 +182,9 @@ enum Readiness {
     /// Not sent: earlier compactions are still being cancelled, or there is no leader.
     Due,
     /// Sent, but not yet acknowledged.
-    Said,
+    Sent,
     /// Acknowledged.
-    Known,
+    Acknowledged,
 }
 
 /// The client's compaction jobs, with their cache and memory.
@@ -196,7 +196,7 @@ pub struct Compactor<'m> {
     in_flight: u32,
     readiness: Readiness,
     /// The job whose result has been sent but not acknowledged.
-    said: Option<usize>,
+    reported: Option<usize>,
     /// No further compaction is accepted.
     closed: bool,
     records: &'m mut [RunRecord],
@@ -233,12 +233,12 @@ impl<'m> Compactor<'m> {
                 pins,
                 merge,
                 stage: Stage::Idle,
-                pause: Pause::Not,
+                pause: Pause::None,
                 id: 0,
                 writes: Deque::new(),
                 tags: 0,
                 written: false,
-                doubted: false,
+                writes_suspect: false,
             }
         })?;
         Ok(Compactor {
@@ -248,7 +248,7 @@ impl<'m> Compactor<'m> {
             jobs,
             in_flight: 0,
             readiness: Readiness::Due,
-            said: None,
+            reported: None,
             closed: false,
             records: arena
                 .slice(OUTPUTS_MAX as u32, |_| RunRecord::new(&ManifestEntry::new_zeroed()))?,
@@ -264,8 +264,8 @@ impl<'m> Compactor<'m> {
 
     /// Handles a failed flush from any component. Earlier writes may be lost even if the next flush
     /// succeeds. Their buffers have been reused, so the affected compactions fail.
-    pub fn doubt(&mut self) {
-        self.jobs.iter_mut().for_each(|job| job.doubted |= job.written);
+    pub fn handle_failed_flush(&mut self) {
+        self.jobs.iter_mut().for_each(|job| job.writes_suspect |= job.written);
     }
 
     /// Whether no job is active. Reads of cancelled jobs may still be in flight.
@@ -275,28 +275,28 @@ impl<'m> Compactor<'m> {
     }
 
     /// Handles a session with a new leader, which knows no earlier request: cancels all jobs.
-    pub fn handle_server(&mut self) {
-        self.drop_all();
-        (self.readiness, self.said) = (Readiness::Due, None);
+    pub fn handle_new_leader(&mut self) {
+        self.cancel_all();
+        (self.readiness, self.reported) = (Readiness::Due, None);
     }
 
     /// Cancels all jobs and refuses new ones, at unmount or eviction.
     pub fn close(&mut self) {
-        self.drop_all();
+        self.cancel_all();
         self.closed = true;
     }
 
-    fn drop_all(&mut self) {
+    fn cancel_all(&mut self) {
         for job in self.jobs.iter_mut().filter(|job| job.stage != Stage::Idle) {
-            if job.stage != Stage::Dropping {
+            if job.stage != Stage::Cancelling {
                 self.counters.dropped += 1;
                 job.abandon(&mut self.cache);
             }
             let flushing = matches!(job.stage, Stage::Flushing { submitted: true });
-            job.stage = Stage::Dropping;
+            job.stage = Stage::Cancelling;
             // A cancelled job's flush may complete late. Until then it counts as a write.
             job.tags |= if flushing { 1 << POOL_MAX } else { 0 };
-            job.end_if_quiet();
+            job.end_if_drained();
         }
     }
 
@@ -328,8 +328,8 @@ impl<'m> Compactor<'m> {
         }
         job.request.generation = job.request.generation.wrapping_add(1);
         job.pins.begin(job.request);
-        (job.stage, job.pause, job.id) = (Stage::Merging, Pause::Not, asked.id);
-        (job.written, job.doubted) = (false, false);
+        (job.stage, job.pause, job.id) = (Stage::Merging, Pause::None, asked.id);
+        (job.written, job.writes_suspect) = (false, false);
         Ok(())
     }
 
@@ -338,7 +338,7 @@ impl<'m> Compactor<'m> {
         while let Some(RequestId { index, generation }) = self.cache.poll_wake() {
             let job = &mut self.jobs[index as usize];
             if job.request.generation == generation && job.pause == Pause::Cache {
-                job.pause = Pause::Not;
+                job.pause = Pause::None;
             }
         }
         let mut left = ITEMS_PER_STEP;
@@ -384,18 +384,18 @@ impl<'m> Compactor<'m> {
                 job.tags &= !(1 << (tag % TAGS_PER_JOB));
                 self.counters.blocks += u64::from(!failed);
             }
-            BlockOp::Flush if job.stage == Stage::Dropping => job.tags &= !(1 << POOL_MAX),
-            BlockOp::Flush if !failed && !job.doubted => job.stage = Stage::Done(None),
+            BlockOp::Flush if job.stage == Stage::Cancelling => job.tags &= !(1 << POOL_MAX),
+            BlockOp::Flush if !failed && !job.writes_suspect => job.stage = Stage::Done(None),
             BlockOp::Flush => job.stage = Stage::Done(Some(ErrorCode::Io)),
             BlockOp::Read(..) => unreachable!("only the cache issues reads"),
         }
         if job.pause == Pause::Write {
-            job.pause = Pause::Not;
+            job.pause = Pause::None;
         }
         if failed && job.stage == Stage::Merging {
             job.fail(ErrorCode::Io, &mut self.cache);
         }
-        job.end_if_quiet();
+        job.end_if_drained();
     }
 
     /// The `CompactReady` message, if it is due. The leader requests nothing before it.
@@ -407,25 +407,25 @@ impl<'m> Compactor<'m> {
 
     /// Records that `CompactReady` was sent.
     pub fn handle_ready_sent(&mut self) {
-        self.readiness = Readiness::Said;
+        self.readiness = Readiness::Sent;
     }
 
     /// Handles the reply to `CompactReady`. After an error it is sent again.
     pub fn handle_ready_answered(&mut self, error: Option<ErrorCode>) {
-        if self.readiness == Readiness::Said {
-            self.readiness = if error.is_some() { Readiness::Due } else { Readiness::Known };
+        if self.readiness == Readiness::Sent {
+            self.readiness = if error.is_some() { Readiness::Due } else { Readiness::Acknowledged };
         }
     }
 
     /// Whether a result is ready to be sent.
     #[must_use]
     pub fn has_result(&self) -> bool {
-        self.said.is_none() && self.jobs.iter().any(|job| matches!(job.stage, Stage::Done(_)))
+        self.reported.is_none() && self.jobs.iter().any(|job| matches!(job.stage, Stage::Done(_)))
     }
 
     /// The next result to send. Only one is outstanding at a time.
     pub fn result(&mut self) -> Option<Compacted<'_>> {
-        if self.said.is_some() {
+        if self.reported.is_some() {
             return None;
         }
         let done = self.jobs.iter().find(|job| matches!(job.stage, Stage::Done(_)))?;
@@ -442,13 +442,13 @@ impl<'m> Compactor<'m> {
 
     /// Records that the session has queued the result. It resends it while this leader lasts.
     pub fn handle_result_sent(&mut self) {
-        self.said = self.jobs.iter().position(|job| matches!(job.stage, Stage::Done(_)));
+        self.reported = self.jobs.iter().position(|job| matches!(job.stage, Stage::Done(_)));
     }
 
     /// Handles the reply to a result. After [`ErrorCode::Busy`] the result is sent again; any other
     /// reply ends the job.
     pub fn handle_result_answered(&mut self, error: Option<ErrorCode>) {
-        let Some(job) = self.said.take().map(|at| &mut self.jobs[at]) else { return };
+        let Some(job) = self.reported.take().map(|at| &mut self.jobs[at]) else { return };
         if error == Some(ErrorCode::Busy) {
             return;
         }
@@ -459,7 +459,7 @@ impl<'m> Compactor<'m> {
             | Stage::Merging
             | Stage::Flushing { .. }
             | Stage::Failing(_)
-            | Stage::Dropping => return,
+            | Stage::Cancelling => return,
         }
         job.end();
     }
@@ -467,7 +467,7 @@ impl<'m> Compactor<'m> {
 
 impl<'m> Job<'m> {
     fn is_runnable(&self) -> bool {
-        self.stage == Stage::Merging && self.pause == Pause::Not
+        self.stage == Stage::Merging && self.pause == Pause::None
     }
 
     fn is_writing(&self) -> bool {
@@ -506,7 +506,7 @@ impl<'m> Job<'m> {
     fn fail(&mut self, error: ErrorCode, cache: &mut Cache<'m>) {
         self.abandon(cache);
         self.stage = Stage::Failing(error);
-        self.end_if_quiet();
+        self.end_if_drained();
     }
 
     fn abandon(&mut self, cache: &mut Cache<'m>) {
@@ -520,15 +520,15 @@ impl<'m> Job<'m> {
     }
 
     /// Ends a failing or cancelled job once it has no I/O in flight.
-    fn end_if_quiet(&mut self) {
+    fn end_if_drained(&mut self) {
         match self.stage {
             Stage::Failing(error) if self.tags == 0 => self.stage = Stage::Done(Some(error)),
-            Stage::Dropping if self.tags == 0 => self.end(),
+            Stage::Cancelling if self.tags == 0 => self.end(),
             Stage::Idle
             | Stage::Merging
             | Stage::Flushing { .. }
             | Stage::Failing(_)
-            | Stage::Dropping
+            | Stage::Cancelling
             | Stage::Done(_) => {}
         }
     }

@@ -19,7 +19,7 @@
 //!   items read in the same attempt, under locks held in that attempt, so a precondition is never
 //!   older than the change that it allows.
 //! * A cache miss that needs no device read is filled during the attempt, under the attempt's
-//!   locks, at most `FILLS_PER_RUN` times so that the work is bounded. Any other miss ends the
+//!   locks, at most `FILLS_PER_ATTEMPT` times so that the work is bounded. Any other miss ends the
 //!   attempt.
 //! * Every change is bounded by [`change_needs`] and leaves the items consistent: a directory entry
 //!   has all three of its items, block counts match the extents, and each inode has one entry per
@@ -64,14 +64,14 @@ mod table;
 mod xattrs;
 
 pub use changes::change_needs;
-pub use pools::{Blocks, Inos, Named};
+pub use pools::{BlockPool, InoPool, TxnExtents};
 pub use sync::Synced;
 
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
 use super::op::{
-    Caller, Handle, Lent, Op, OpError, Question, Reply, Request, Seen, Statfs, Stretch, Transfer,
-    WriteAt,
+    Caller, FileState, Handle, IoRange, Op, OpBuffer, OpError, Question, Reply, Request, Statfs,
+    Transfer, WriteAt,
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
@@ -101,7 +101,7 @@ pub const ROOT: Ino = Ino(1);
 pub const HOLDS_MAX: usize = 12;
 
 /// Maximum number of cache misses filled during one attempt. A further miss ends the attempt.
-const FILLS_PER_RUN: u32 = 4;
+const FILLS_PER_ATTEMPT: u32 = 4;
 
 /// Sizes of the inode and handle tables.
 #[derive(Debug, Clone, Copy)]
@@ -121,9 +121,9 @@ pub struct Context<'a, 'm> {
     /// The cluster lock client.
     pub locks: &'a mut LockClient<'m>,
     /// The pool of inode numbers.
-    pub inos: &'a mut Inos<'m>,
+    pub inos: &'a mut InoPool<'m>,
     /// Blocks for file data, and those that the open transaction frees.
-    pub blocks: &'a mut Blocks<'m>,
+    pub blocks: &'a mut BlockPool<'m>,
     /// The task's id in the lock client.
     pub op: OpId,
     /// How the task waits for locks.
@@ -172,7 +172,7 @@ pub enum Wait {
     Inos(Ino),
     /// Blocks for file data, or for the runs of a change.
     Blocks,
-    /// The result of a check that this many blocks are free: see [`Task::tell_space`].
+    /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
     Space(u64),
 }
 
@@ -187,7 +187,7 @@ pub enum Step {
     /// Transfer file data, call [`Task::transferred`], and run the task again.
     Transfer(Transfer),
     /// Zero these bytes on the device, call [`Task::transferred`], and run the task again.
-    Zero(Stretch),
+    Zero(IoRange),
     /// [Record](super::op::Verdicts::record) the answer to this question, and run it again.
     Ask(Question),
 }
@@ -200,7 +200,7 @@ enum Stop {
     Ask(Question),
     /// The transfer is in [`Task::transfer`].
     Transfer,
-    Zero(Stretch),
+    Zero(IoRange),
 }
 
 impl From<OpError> for Stop {
@@ -219,7 +219,7 @@ impl From<Wait> for Stop {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// Executing a request.
-    Answer,
+    Request,
     /// Deleting an inode.
     Delete(Ino),
     /// Freeing the speculative preallocation of a file.
@@ -230,18 +230,18 @@ enum Purpose {
 
 /// The state of a task's data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Moving {
+enum TransferState {
     /// No transfer.
-    No,
+    Idle,
     /// A transfer of this many bytes is in flight.
-    Under(u32),
+    InFlight(u32),
     /// The transfer has ended: its length, and whether it succeeded.
     Done(u32, bool),
 }
 
 /// The partial blocks that a task zeroes on the device, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum ZeroStage {
     /// The bytes past EOF in the file's last block.
     Tail,
     /// The partial block at the start of a range.
@@ -253,20 +253,20 @@ enum Stage {
 /// The moved and the replaced inode that an earlier attempt of a rename found. They are checked
 /// again under all locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Pair {
+struct RenamePair {
     ino: Ino,
     other: Option<Ino>,
 }
 
 /// The progress of a rename's ancestor check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Walk {
+enum AncestorWalk {
     /// Walking up from the target directory, looking for the moved inode.
-    Target(Pair, Ino),
+    Target(RenamePair, Ino),
     /// Walking up from the source directory, looking for the replaced inode.
-    Source(Pair, Ino),
+    Source(RenamePair, Ino),
     /// Finished.
-    Over(Pair, Result<(), OpError>),
+    Done(RenamePair, Result<(), OpError>),
 }
 
 /// An operation in progress: the state that survives between attempts.
@@ -278,9 +278,9 @@ pub struct Task {
     /// The lock in `held` that it last waited for.
     waits: Option<LockName>,
     /// The inode that it has claimed, and whether exclusively.
-    busy: Option<(Ino, bool)>,
+    claim: Option<(Ino, bool)>,
     /// The inode that it waits to claim exclusively.
-    turn: Option<Ino>,
+    pending_claim: Option<Ino>,
     /// See [`poll_released`](Self::poll_released). One attempt releases at most three.
     released: Vec<Ino, 3>,
     /// The task has applied a change, and so must run to completion.
@@ -290,10 +290,10 @@ pub struct Task {
     /// The access time was found due for an update, under the shared lock.
     atime_due: bool,
     /// The inode that the directory entry named in an earlier attempt.
-    guess: Option<Ino>,
-    pair: Option<Pair>,
-    walk: Option<Walk>,
-    moving: Moving,
+    last_found: Option<Ino>,
+    pair: Option<RenamePair>,
+    walk: Option<AncestorWalk>,
+    transfer_state: TransferState,
     /// The transfer to request.
     transfer: Option<Transfer>,
     /// Bytes read, written or listed so far.
@@ -301,7 +301,7 @@ pub struct Task {
     /// The offset of an append, or the position of a search.
     at: Option<u64>,
     /// The last zeroing stage that is complete, and its start offset.
-    zeroed: Option<(Stage, u64)>,
+    zeroed: Option<(ZeroStage, u64)>,
     /// Zeroing has changed bytes on the device.
     wiped: bool,
     /// The key at which to resume.
@@ -317,8 +317,8 @@ pub struct Task {
     sync: Option<u64>,
     /// A handle to close when the task ends: one that it has opened, or is releasing.
     opened: Option<Handle>,
-    /// See [`seen`](Self::seen).
-    file_state: Option<Seen>,
+    /// See [`file_state`](Self::file_state).
+    file_state: Option<FileState>,
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
 }
@@ -326,8 +326,8 @@ pub struct Task {
 impl Task {
     /// A task for a request.
     #[must_use]
-    pub fn answer() -> Task {
-        Task::new(Purpose::Answer)
+    pub fn for_request() -> Task {
+        Task::new(Purpose::Request)
     }
 
     /// A task that deletes an unlinked inode, after every client has reported it unused. It does
@@ -343,16 +343,16 @@ impl Task {
             purpose,
             held: Vec::new(),
             waits: None,
-            busy: None,
-            turn: None,
+            claim: None,
+            pending_claim: None,
             released: Vec::new(),
             changed: false,
             resized: false,
             atime_due: false,
-            guess: None,
+            last_found: None,
             pair: None,
             walk: None,
-            moving: Moving::No,
+            transfer_state: TransferState::Idle,
             transfer: None,
             progress: 0,
             at: None,
@@ -391,13 +391,13 @@ impl Task {
 
     /// Records the end of the transfer or zeroing.
     pub fn transferred(&mut self, ok: bool) {
-        if let Moving::Under(bytes) = self.moving {
-            self.moving = Moving::Done(bytes, ok);
+        if let TransferState::InFlight(bytes) = self.transfer_state {
+            self.transfer_state = TransferState::Done(bytes, ok);
         }
     }
 
     /// Records whether the blocks of [`Wait::Space`] are free. Others may still take them first.
-    pub fn tell_space(&mut self, is_free: bool) {
+    pub fn set_has_space(&mut self, is_free: bool) {
         self.has_space = Some(is_free);
     }
 
@@ -409,12 +409,12 @@ impl Task {
     /// reported as short (a synchronous or mapped write). A task that closes a handle is never
     /// aborted, because the close would not be repeated.
     #[must_use]
-    pub fn ending(&self, op: &Op, stalled: bool) -> Option<Result<Reply, OpError>> {
+    pub fn abort_result(&self, op: &Op, stalled: bool) -> Option<Result<Reply, OpError>> {
         if matches!(op, Op::Release { .. } | Op::Releasedir { .. }) {
             return None;
         }
         let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
-        let moved = matches!(self.moving, Moving::Done(_, _)) || self.wiped;
+        let moved = matches!(self.transfer_state, TransferState::Done(_, _)) || self.wiped;
         if moved && !reads && !stalled {
             return None;
         }
@@ -432,7 +432,7 @@ impl Task {
 
     /// The file's state in the last attempt, if the task opens or reads a file.
     #[must_use]
-    pub fn seen(&self) -> Option<Seen> {
+    pub fn file_state(&self) -> Option<FileState> {
         self.file_state
     }
 
@@ -493,11 +493,11 @@ impl<'m> Fs<'m> {
         request: &mut Request<&mut [u8]>,
     ) -> Step {
         self.table.note_write_errors(cx.write_errors);
-        let Request { caller, now, op, lent: buffer } = request;
-        let (buffer, fills) = (buffer.as_mut(), FILLS_PER_RUN);
-        let mut attempt = Run { fs: self, cx, task, caller, now: *now, buffer, fills };
+        let Request { caller, now, op, buffer } = request;
+        let (buffer, fills) = (buffer.as_mut(), FILLS_PER_ATTEMPT);
+        let mut attempt = OpAttempt { fs: self, cx, task, caller, now: *now, buffer, fills };
         let result = match attempt.task.purpose {
-            Purpose::Answer => attempt.execute(op),
+            Purpose::Request => attempt.execute(op),
             Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
             Purpose::Trim(ino) => attempt.trim(ino).map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
@@ -516,41 +516,41 @@ impl<'m> Fs<'m> {
                 return Step::Zero(extent);
             }
         };
-        if task.purpose == Purpose::Answer && caller.checked {
+        if task.purpose == Purpose::Request && caller.checked {
             for dir in op.changed_dirs().into_iter().flatten() {
                 self.evidence.set_barrier(dir, cx.locks.epoch());
             }
         }
-        self.give_up(cx, task);
+        self.end_task(cx, task);
         Step::Done(result)
     }
 
     /// Ends a task that has finished or has changed nothing, and releases all that it holds.
-    pub fn give_up(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+    pub fn end_task(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         if let Some(handle) = task.opened.take() {
             self.table.close(handle);
         }
         if matches!(task.purpose, Purpose::Trim(_) | Purpose::Scan(_)) {
             self.prealloc.on_ended();
         }
-        self.let_go(cx, task);
+        self.release_locks(cx, task);
     }
 
     /// Releases the task's cluster locks and its inode claim.
-    fn let_go(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+    fn release_locks(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
         task.waits = None;
-        self.give_up_turn(task).into_iter().for_each(|ino| task.note_released(ino));
-        if let Some((ino, exclusive)) = task.busy.take() {
+        self.cancel_pending_claim(task).into_iter().for_each(|ino| task.note_released(ino));
+        if let Some((ino, exclusive)) = task.claim.take() {
             task.note_released(ino);
             self.table.unclaim(ino, exclusive);
             self.last_reads.remove(cx.op);
         }
     }
 
-    fn give_up_turn(&mut self, task: &mut Task) -> Option<Ino> {
-        task.turn.take().inspect(|ino| self.table.give_up_turn(*ino))
+    fn cancel_pending_claim(&mut self, task: &mut Task) -> Option<Ino> {
+        task.pending_claim.take().inspect(|ino| self.table.cancel_pending_claim(*ino))
     }
 
     /// Whether a task has claimed the inode.
@@ -585,8 +585,8 @@ impl<'m> Fs<'m> {
 
     /// Records that an orphan scan has found this inode. After a second scan, kernel lookups alone
     /// no longer keep it.
-    pub fn sight(&mut self, ino: Ino) {
-        self.table.sight(ino);
+    pub fn note_orphan_scan(&mut self, ino: Ino) {
+        self.table.note_orphan_scan(ino);
     }
 
     /// Number of inodes that are looked up, open, claimed, or still to be reported as orphans.
@@ -603,18 +603,18 @@ impl<'m> Fs<'m> {
 }
 
 /// One attempt of a task.
-struct Run<'r, 'a, 'b, 'm> {
+struct OpAttempt<'r, 'a, 'b, 'm> {
     fs: &'r mut Fs<'m>,
     cx: &'r mut Context<'a, 'm>,
     task: &'r mut Task,
     caller: &'r Caller,
     now: Time,
-    buffer: Option<&'r mut Lent<&'b mut [u8]>>,
+    buffer: Option<&'r mut OpBuffer<&'b mut [u8]>>,
     /// Remaining number of fills that may be done during this attempt.
     fills: u32,
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     fn execute(&mut self, op: &Op) -> Result<Reply, Stop> {
         match op {
             Op::Lookup { dir, name } => self.lookup(*dir, name.name()),
@@ -639,7 +639,7 @@ impl Run<'_, '_, '_, '_> {
             Op::Rmdir { dir, name } => self.remove(*dir, name.name(), true),
             Op::Rename { dir, name, to_dir, to_name, mode } => {
                 let (name, to_name) = (name.name(), to_name.name());
-                self.rename(&rename::Names {
+                self.rename(&rename::RenameArgs {
                     dir: *dir,
                     name,
                     to_dir: *to_dir,
@@ -665,7 +665,7 @@ impl Run<'_, '_, '_, '_> {
                 if self.task.sync.is_none() {
                     self.write(*ino, *handle, *at, *len, *clear_setid)?;
                 }
-                let reply = self.answer_write(*ino, *handle, *sync)?;
+                let reply = self.write_reply(*ino, *handle, *sync)?;
                 Ok(if let WriteAt::Mapped(_) = at { Reply::Count(*len) } else { reply })
             }
             Op::Flush { ino, handle } => {

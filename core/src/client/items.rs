@@ -61,7 +61,7 @@ pub use fill::{FillEnd, FillId, FillRefused};
 pub use key::{KEY_BYTES, Key};
 pub use limits::{Limits, LimitsError, Needs};
 pub use ranges::Range;
-pub use snapshot::{Copied, Dirty, Generation, NotNow};
+pub use snapshot::{Copied, Dirty, Generation, SnapshotRefused};
 pub use unlogged::UNLOGGED_MAX;
 pub use values::{CHUNK_BYTES, VALUE_BYTES_MAX, Value};
 
@@ -70,7 +70,7 @@ use crate::block::Chaos;
 use crate::format::CommitNo;
 use crate::list::{Link, List};
 use crate::node::More;
-use evicted_names::Ghosts;
+use evicted_names::EvictedNameFilter;
 use fill::Fills;
 use index::Index;
 use key::{FIRST, predecessor, successor};
@@ -150,7 +150,7 @@ pub struct Counters {
     /// Lookups that found the key absent.
     pub negative_hits: u64,
     /// Negative hits answered by the evicted name filter instead of a known range.
-    pub ghost_hits: u64,
+    pub filter_hits: u64,
     /// Lookups that needed a fill.
     pub misses: u64,
     /// Fills that completed.
@@ -166,7 +166,7 @@ pub struct Counters {
     /// Items dropped by invalidation.
     pub items_invalidated: u64,
     /// Known ranges evicted for lack of slots.
-    pub ranges_forgotten: u64,
+    pub ranges_evicted: u64,
     /// Edits applied.
     pub edits: u64,
     /// Snapshots that became durable.
@@ -202,7 +202,7 @@ pub struct ItemCache<'m> {
     free_count: u32,
     values: Values<'m>,
     ranges: Ranges<'m>,
-    ghosts: Ghosts<'m>,
+    evicted_names: EvictedNameFilter<'m>,
     fills: Fills<'m>,
     unlogged: Unlogged<'m>,
     /// Clean items that have not been used since they were filled, or not recently.
@@ -240,7 +240,11 @@ impl<'m> ItemCache<'m> {
             free_count: limits.items,
             values: Values::carve(arena, limits.chunks)?,
             ranges: Ranges::carve(arena, limits.ranges)?,
-            ghosts: Ghosts::carve(arena, limits.ghosts, limits.ranges / RANGES_PER_TRACKED_DIR)?,
+            evicted_names: EvictedNameFilter::carve(
+                arena,
+                limits.evicted_names,
+                limits.ranges / RANGES_PER_TRACKED_DIR,
+            )?,
             fills: Fills::carve(arena, limits.fills)?,
             unlogged: Unlogged::carve(arena)?,
             probation: List::EMPTY,
@@ -264,7 +268,7 @@ impl<'m> ItemCache<'m> {
     /// Cumulative statistics.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        Counters { ranges_forgotten: self.ranges.forgotten(), ..self.counters }
+        Counters { ranges_evicted: self.ranges.evicted(), ..self.counters }
     }
 
     /// Current usage.
@@ -301,7 +305,7 @@ impl<'m> ItemCache<'m> {
         let mut at = *key;
         while at <= *last && found.is_none_or(|entry| entry.key != at) {
             let Some(range) = self.ranges.touch(&at) else {
-                if self.denied(&at, last) {
+                if self.is_ruled_out(&at, last) {
                     break;
                 }
                 return Err(self.miss(at));
@@ -316,7 +320,7 @@ impl<'m> ItemCache<'m> {
             }
         }
         let found = found.map(|entry| (entry.key, entry.id));
-        Ok(self.answer(found))
+        Ok(self.record_lookup(found))
     }
 
     /// The last item at or before `key` and not before `first`.
@@ -337,7 +341,7 @@ impl<'m> ItemCache<'m> {
             }
         }
         let found = found.map(|entry| (entry.key, entry.id));
-        Ok(self.answer(found))
+        Ok(self.record_lookup(found))
     }
 
     /// Drops all items and known ranges in `range`, before its lock is released. No item in it may
@@ -348,7 +352,7 @@ impl<'m> ItemCache<'m> {
     pub fn invalidate(&mut self, range: &Range, work: u32) -> More {
         self.expire_fills(range);
         self.ranges.subtract(range);
-        self.ghosts.forget(range);
+        self.evicted_names.untrack(range);
         for _ in 0..work {
             let Some(entry) = self.first_in(range, ANY) else {
                 return More::No;
@@ -389,7 +393,7 @@ impl<'m> ItemCache<'m> {
         self.values.value(slot.head, slot.len)
     }
 
-    fn answer(&mut self, found: Option<(Key, u32)>) -> Option<Item<'_>> {
+    fn record_lookup(&mut self, found: Option<(Key, u32)>) -> Option<Item<'_>> {
         let Some((key, id)) = found else {
             self.counters.negative_hits += 1;
             return None;
@@ -407,7 +411,7 @@ impl<'m> ItemCache<'m> {
     /// Succeeds if an uncached key is known to be absent.
     fn known_absent(&mut self, key: &Key) -> Result<(), Miss> {
         let Some(range) = self.ranges.touch(key) else {
-            if self.denied(key, key) {
+            if self.is_ruled_out(key, key) {
                 self.counters.negative_hits += 1;
                 return Ok(());
             }
@@ -419,9 +423,9 @@ impl<'m> ItemCache<'m> {
     }
 
     /// Whether the evicted name filter proves that all items in `first..=last` are cached.
-    fn denied(&mut self, first: &Key, last: &Key) -> bool {
-        let denied = self.ghosts.deny(first, last);
-        self.counters.ghost_hits += u64::from(denied);
+    fn is_ruled_out(&mut self, first: &Key, last: &Key) -> bool {
+        let denied = self.evicted_names.rules_out(first, last);
+        self.counters.filter_hits += u64::from(denied);
         denied
     }
 
@@ -453,7 +457,7 @@ impl<'m> ItemCache<'m> {
     fn free_slot(&mut self, key: &Key, id: u32) {
         self.index.remove(key).expect("every item is in the index");
         let slot = &mut self.slots[id as usize];
-        self.values.forfeit(slot.head, slot.len);
+        self.values.release(slot.head, slot.len);
         (slot.head, slot.flags) = (self.free, 0);
         self.free = id;
         self.free_count += 1;

@@ -38,12 +38,12 @@ use super::items::ItemCache;
 use super::loans::{JournalLoan, Loans};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::RunId;
-use crate::format::journal::{Author, ENTRY_EXTENTS_MAX, JournalEntry, half};
+use crate::format::journal::{ENTRY_EXTENTS_MAX, JournalEntry, JournalOwner, half};
 use crate::format::super_block::Super;
 use crate::format::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, USED_MAX};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{BlockRequest, Completion};
-use stack::{Stack, TooMuch};
+use stack::{Overflow, Stack};
 use writer::Writer;
 use zerocopy::FromZeros;
 
@@ -71,7 +71,7 @@ struct Open {
     blocks: u64,
     /// Number of extents in its newest entry.
     extents: usize,
-    is_spoilt: bool,
+    is_unloggable: bool,
 }
 
 /// Journal state of the transaction in flight.
@@ -85,7 +85,7 @@ struct Closed {
 
 /// The client's journal.
 pub struct Journal<'m> {
-    lent: Option<(JournalLoan, Author)>,
+    lent: Option<(JournalLoan, JournalOwner)>,
     stack: Stack<'m>,
     writer: Writer<'m>,
     /// Buffer for an entry's used and freed extents.
@@ -134,7 +134,7 @@ impl<'m> Journal<'m> {
     }
 
     /// Sets the journal's blocks. Later calls have no effect.
-    pub fn lend(&mut self, loan: JournalLoan, author: Author) {
+    pub fn lend(&mut self, loan: JournalLoan, author: JournalOwner) {
         self.lent.get_or_insert((loan, author));
     }
 
@@ -154,7 +154,7 @@ impl<'m> Journal<'m> {
     #[must_use]
     pub fn can_log(&self) -> bool {
         let has_base = self.has_base() || is_active(Mutant::EntryWithoutBase);
-        self.lent.is_some() && !self.open.is_spoilt && has_base
+        self.lent.is_some() && !self.open.is_unloggable && has_base
     }
 
     /// Whether a journal write is in flight. Meanwhile no entry is cut and no transaction begins.
@@ -169,7 +169,7 @@ impl<'m> Journal<'m> {
         let Some((loan, _)) = &self.lent else { return false };
         self.open.blocks > half(loan.blocks, 0).len() * 3 / 4
             || self.open.extents > ENTRY_EXTENTS_MAX * 3 / 4
-            || self.stack.is_high()
+            || self.stack.is_nearly_full()
     }
 
     /// Starts to log all changes; the oldest was made at `since_ms`. Afterwards the journal [is
@@ -185,9 +185,9 @@ impl<'m> Journal<'m> {
         }
         if self.writer.has_entry() {
             self.writer.write_entry();
-        } else if !self.open.is_spoilt {
+        } else if !self.open.is_unloggable {
             // The changes since the last entry have cancelled out.
-            self.synced.reach(Synced::whole(items.edits()));
+            self.synced.advance_to(Synced::both(items.edits()));
         }
     }
 
@@ -235,16 +235,16 @@ impl<'m> Journal<'m> {
     }
 
     /// Handles the commit of the transaction in flight.
-    pub fn on_recorded(&mut self) {
+    pub fn on_committed(&mut self) {
         let Some(closed) = self.closed.take() else { return };
-        self.synced.reach(Synced::whole(closed.edits));
+        self.synced.advance_to(Synced::both(closed.edits));
         (self.void, self.recorded) = (self.open.base, closed.edits);
         self.writer.drop_entry();
     }
 
     /// Handles its failure. Its changes return to the open transaction, which now has no base.
     pub fn on_failed(&mut self) {
-        self.open.is_spoilt = true;
+        self.open.is_unloggable = true;
     }
 
     /// Cuts an entry and passes it to the writer, unless no item has changed since the last one.
@@ -256,10 +256,10 @@ impl<'m> Journal<'m> {
         open.extents = used.len() + freed.len();
         let pushed = match open.extents <= ENTRY_EXTENTS_MAX {
             true => self.stack.push(items, id, room, &mut self.writer.run),
-            false => Err(TooMuch),
+            false => Err(Overflow),
         };
         match pushed {
-            Err(TooMuch) => open.is_spoilt = true,
+            Err(Overflow) => open.is_unloggable = true,
             Ok(0) => {}
             Ok(blocks) => {
                 (self.number, open.blocks) = (number, open.blocks + blocks);
@@ -267,14 +267,14 @@ impl<'m> Journal<'m> {
                 let entry = JournalEntry { number, base, since_ms, runs, used, freed };
                 let turn = if is_active(Mutant::EntryInPlace) { 0 } else { number % 2 };
                 let blkno = loan.blocks.start().plus(2 * open.half + turn);
-                self.writer.keep_entry(&entry, blkno, &author, items.edits());
+                self.writer.stage_entry(&entry, blkno, &author, items.edits());
             }
         }
     }
 
     /// Handles a failed flush from any component: the write in progress may be lost.
-    pub fn doubt(&mut self) {
-        self.writer.doubt();
+    pub fn handle_failed_flush(&mut self) {
+        self.writer.handle_failed_flush();
     }
 
     /// The next request for the device.
@@ -286,8 +286,8 @@ impl<'m> Journal<'m> {
     pub fn handle_completion(&mut self, done: Completion<'m>) -> bool {
         match self.writer.handle_completion(done) {
             None => return false,
-            Some(Ok(synced)) => self.synced.reach(synced),
-            Some(Err(writer::Failed)) => self.open.is_spoilt = true,
+            Some(Ok(synced)) => self.synced.advance_to(synced),
+            Some(Err(writer::Failed)) => self.open.is_unloggable = true,
         }
         true
     }

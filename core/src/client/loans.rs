@@ -7,8 +7,8 @@
 //!   +--------- handle_loan, handle_refused -----------------------+
 //! ```
 //!
-//! In each pool, what is lent is either free (here, or in [`Blocks`] and [`Inos`]), reserved, used
-//! and to be reported by the next transaction, or being returned in a request:
+//! In each pool, what is lent is either free (here, or in [`BlockPool`] and [`InoPool`]), reserved,
+//! used and to be reported by the next transaction, or being returned in a request:
 //!
 //! ```text
 //! lent = free + reserved for the runs of a transaction + used + being returned
@@ -48,15 +48,15 @@
 //! for the pending transaction. On a full volume an immediate retry would bring more of the same,
 //! at the cost of a transaction each time. So a futile loan counts as a shortage: the useless
 //! extents are returned together, and the retry delay is multiplied by [a backoff
-//! factor](Loans::patience).
+//! factor](Loans::backoff_factor).
 //!
 //! At a farewell or an eviction the server reclaims all recorded loans itself, so a client that
 //! unmounts returns no individual extents.
 
 use super::budget::DirtyBudget;
 use super::fs::pools::admission::Effect;
-use super::fs::pools::{INO_USES_MAX, LONGEST, USES_MAX};
-use super::fs::{Blocks, Inos, ROOT};
+use super::fs::pools::{EXTENT_BLOCKS_MAX, INO_USES_MAX, USES_MAX};
+use super::fs::{BlockPool, InoPool, ROOT};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::{CarvedExtents, NotChanged};
@@ -78,7 +78,7 @@ use heapless::Vec;
 mod named;
 mod runs;
 
-pub(super) use runs::Piece;
+pub(super) use runs::RunReservation;
 
 /// Capacity of the data pool in extents: those left when more are requested, plus one answer.
 const DATA_EXTENTS: usize = LOAN_EXTENTS_MAX + 16;
@@ -89,7 +89,7 @@ const ID_EXTENTS: usize = LOAN_EXTENTS_MAX + RUNS_MAX;
 /// Run ids requested at a time: enough for at least eight transactions.
 const IDS_WANTED: u32 = 8 * RUNS_MAX as u32;
 /// Maximum extents that one request returns per pool.
-const BACK_MAX: usize = RETURNED_MAX / 2;
+const RETURNS_PER_POOL_MAX: usize = RETURNED_MAX / 2;
 /// Data blocks in the first request after a recall, and on a small volume.
 const DATA_MIN: u32 = 64;
 /// Run blocks in the first request after a recall, and per request from a reserve.
@@ -99,12 +99,13 @@ const RUNS_KEPT: u64 = 32;
 /// One data loan is at most 1 / `DATA_PART` of the volume.
 const DATA_PART: u64 = 64;
 /// Consecutive futile loans after which the retry delay stops doubling.
-const VAIN_MAX: u32 = 3;
+const FUTILE_MAX: u32 = 3;
 
 // Free, used and returned extents together fit the server's limit.
-const _: () = assert!(RUN_EXTENTS + RUNS_MAX + BACK_MAX <= EXTENTS_MAX);
-const _: () = assert!(DATA_EXTENTS + USES_MAX + BACK_MAX <= EXTENTS_MAX);
-const _: () = assert!(LoanLimits::GROUPS_MAX as usize + INO_USES_MAX + BACK_MAX <= EXTENTS_MAX);
+const _: () = assert!(RUN_EXTENTS + RUNS_MAX + RETURNS_PER_POOL_MAX <= EXTENTS_MAX);
+const _: () = assert!(DATA_EXTENTS + USES_MAX + RETURNS_PER_POOL_MAX <= EXTENTS_MAX);
+const _: () =
+    assert!(LoanLimits::GROUPS_MAX as usize + INO_USES_MAX + RETURNS_PER_POOL_MAX <= EXTENTS_MAX);
 
 /// Loan sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,7 +178,7 @@ pub struct Counters {
     /// Times that a transaction could not begin for lack of blocks.
     pub stalls: u64,
     /// Futile loans of run blocks.
-    pub vain: u64,
+    pub futile: u64,
     /// Invalid extents received: outside the volume, or already lent.
     pub unusable: u64,
     /// Freed extents that lie outside the volume. They are not reported to the server.
@@ -195,7 +196,7 @@ pub struct JournalLoan {
 
 /// A loan request, without the extents that it returns.
 #[derive(Debug, Clone, Copy, Default)]
-struct Asked {
+struct PendingRequest {
     data: u32,
     runs: u32,
     inodes: u32,
@@ -204,7 +205,7 @@ struct Asked {
     sent: bool,
 }
 
-impl Asked {
+impl PendingRequest {
     /// The class of changes that the requested run blocks are for.
     fn effect(&self) -> Effect {
         match self.purpose {
@@ -217,12 +218,12 @@ impl Asked {
 
 /// The shortages that the server has reported since the last retry.
 #[derive(Debug, Clone, Copy, Default)]
-struct Short {
+struct Shortage {
     data: bool,
     /// Run blocks, for changes up to this effect.
     runs: Option<Effect>,
     /// An immediate retry would be futile, even for a waiting operation.
-    vain: bool,
+    futile: bool,
     /// Waiting operations keep waiting for the blocks that this client is freeing.
     freeing: bool,
     /// The server has refused a whole request.
@@ -232,9 +233,9 @@ struct Short {
 /// The client's pools of lent space, and its outstanding loan request.
 pub struct Loans<'m> {
     /// Blocks for file data.
-    pub blocks: Blocks<'m>,
+    pub blocks: BlockPool<'m>,
     /// Inode numbers.
-    pub inos: Inos<'m>,
+    pub inos: InoPool<'m>,
     /// Blocks for runs.
     runs: CarvedExtents<'m>,
     /// The part of the dirty budget that `runs` can hold, and the change count of `runs` for which
@@ -254,11 +255,11 @@ pub struct Loans<'m> {
     data_target: u32,
     /// The last request that was answered.
     number: u64,
-    asked: Option<Asked>,
+    pending: Option<PendingRequest>,
     /// Extents that the outstanding request returns; without one, the first extents of the next.
     returned: Vec<PoolPartRecord, RETURNED_MAX>,
     /// Extents queued for return in the next request. Those that do not fit remain lent.
-    back: Vec<PoolPart, RETURNED_MAX>,
+    to_return: Vec<PoolPart, RETURNED_MAX>,
     /// The server has recalled unneeded blocks.
     recalled: bool,
     /// Data blocks must not be returned for now.
@@ -273,13 +274,13 @@ pub struct Loans<'m> {
     is_fragmented: bool,
     /// See [`poll_data_lent`](Self::poll_data_lent).
     data_lent: bool,
-    short: Short,
+    short: Shortage,
     /// A transaction could not begin.
     runs_wanted: bool,
     /// Run blocks have been lent since then.
     runs_lent: bool,
     /// Number of consecutive futile loans.
-    vain: u32,
+    futile_loans: u32,
     wake: bool,
     closed: bool,
     counters: Counters,
@@ -297,10 +298,10 @@ impl<'m> Loans<'m> {
         let part = u32::try_from(volume.blocks() / DATA_PART).unwrap_or(u32::MAX).max(DATA_MIN);
         let limits = &LoanLimits { data_blocks: limits.data_blocks.min(part), ..*limits };
         Ok(Loans {
-            blocks: Blocks::carve(arena, DATA_EXTENTS as u32, FREED_MAX as u32)?,
-            inos: Inos::carve(arena, limits.ino_groups)?,
-            runs: CarvedExtents::carve(arena, RUN_EXTENTS as u32, LONGEST)?,
-            ids: CarvedExtents::carve(arena, ID_EXTENTS as u32, LONGEST)?,
+            blocks: BlockPool::carve(arena, DATA_EXTENTS as u32, FREED_MAX as u32)?,
+            inos: InoPool::carve(arena, limits.ino_groups)?,
+            runs: CarvedExtents::carve(arena, RUN_EXTENTS as u32, EXTENT_BLOCKS_MAX)?,
+            ids: CarvedExtents::carve(arena, ID_EXTENTS as u32, EXTENT_BLOCKS_MAX)?,
             journal_wanted: 0,
             journal: None,
             limits: *limits,
@@ -309,9 +310,9 @@ impl<'m> Loans<'m> {
             runs_low: runs_low as u32,
             data_target: limits.data_blocks,
             number: 0,
-            asked: None,
+            pending: None,
             returned: Vec::new(),
-            back: Vec::new(),
+            to_return: Vec::new(),
             recalled: false,
             keeps_data: false,
             runs_target: 3 * runs_low as u32,
@@ -319,10 +320,10 @@ impl<'m> Loans<'m> {
             is_busy: false,
             is_fragmented: false,
             data_lent: false,
-            short: Short::default(),
+            short: Shortage::default(),
             runs_wanted: false,
             runs_lent: false,
-            vain: 0,
+            futile_loans: 0,
             wake: false,
             closed: false,
             counters: Counters::default(),
@@ -355,24 +356,24 @@ impl<'m> Loans<'m> {
     /// Builds a request if one is due and none is outstanding. Call it at each step of the node,
     /// before [`request`](Self::request).
     pub fn step(&mut self) {
-        if self.closed || self.asked.is_some() || self.short.all {
+        if self.closed || self.pending.is_some() || self.short.all {
             return;
         }
         if self.returned.is_empty() {
             self.give_back_surplus();
         }
         while !self.returned.is_full()
-            && let Some(extent) = self.back.pop()
+            && let Some(extent) = self.to_return.pop()
         {
             self.returned.push(PoolPartRecord::new(extent)).expect("it is not full");
         }
-        let asked = self.wants();
+        let asked = self.plan_request();
         let wants = [asked.data, asked.runs, asked.inodes, asked.ids];
         if wants != [0; 4] || !self.returned.is_empty() {
-            self.asked = Some(asked);
-            self.blocks.need.on_asked();
-            self.blocks.runs.on_asked();
-            self.inos.need.on_asked();
+            self.pending = Some(asked);
+            self.blocks.need.on_requested();
+            self.blocks.runs.on_requested();
+            self.inos.need.on_requested();
         }
     }
 
@@ -382,7 +383,10 @@ impl<'m> Loans<'m> {
             return Some(Effect::Frees);
         }
         let is_wanted = |effect: &Effect| self.blocks.runs.is_wanted(*effect);
-        [Effect::Converts, Effect::Grows].into_iter().find(is_wanted).filter(|_| self.may_insist())
+        [Effect::Converts, Effect::Grows]
+            .into_iter()
+            .find(is_wanted)
+            .filter(|_| self.may_request_again())
     }
 
     /// Whether a change that frees space, or a transaction, waits for blocks for runs.
@@ -391,18 +395,19 @@ impl<'m> Loans<'m> {
     }
 
     /// Whether a waiting operation may trigger a request despite a recent refusal.
-    fn may_insist(&self) -> bool {
-        !self.short.vain && !self.short.freeing
+    fn may_request_again(&self) -> bool {
+        !self.short.futile && !self.short.freeing
     }
 
     /// Computes a request for the pools that are low.
-    fn wants(&mut self) -> Asked {
-        let mut asked = Asked { purpose: LoanPurpose::Prefetch, ..Asked::default() };
+    fn plan_request(&mut self) -> PendingRequest {
+        let mut asked =
+            PendingRequest { purpose: LoanPurpose::Prefetch, ..PendingRequest::default() };
         let (runs, data) = (self.runs.count(), self.blocks.available());
         let awaited = self.awaited_effect().filter(|_| self.has_room_for_runs());
         let prefetches = awaited.is_none() && self.short.runs.is_none();
-        let needs_data = self.blocks.need.is_unanswered() && self.may_insist();
-        let least = if self.blocks.need.is_there() { DATA_MIN } else { 0 };
+        let needs_data = self.blocks.need.is_unanswered() && self.may_request_again();
+        let least = if self.blocks.need.has_waiters() { DATA_MIN } else { 0 };
         let target = self.data_target.max(least).min(self.limits.data_blocks);
         let may = needs_data || (prefetches && runs > 0 && !self.short.data);
         let room = self.blocks.room() >= LOAN_EXTENTS_MAX;
@@ -456,8 +461,8 @@ impl<'m> Loans<'m> {
             false if self.short.runs == Some(Effect::Frees) || self.recalled => available,
             false => above,
         };
-        for _ in 0..BACK_MAX / 2 {
-            if data == 0 || self.back.is_full() {
+        for _ in 0..RETURNS_PER_POOL_MAX / 2 {
+            if data == 0 || self.to_return.is_full() {
                 break;
             }
             let Some(extent) = self.blocks.give_back(data) else { break };
@@ -477,7 +482,7 @@ impl<'m> Loans<'m> {
             true => u64::MAX,
             false => 0,
         };
-        while self.back.len() < BACK_MAX {
+        while self.to_return.len() < RETURNS_PER_POOL_MAX {
             let shortest = self.runs.extents().iter().min_by_key(|extent| extent.len());
             let Some(shortest) = shortest.copied() else { break };
             let is_useless = shortest.len() < useless_below && self.runs.len() > RUNS_MAX;
@@ -502,13 +507,13 @@ impl<'m> Loans<'m> {
             self.counters.blocks_returned += extent.len();
         }
         // An extent that does not fit the queue stays lent and unused until the farewell.
-        let _ = self.back.push(part(pool, &extent));
+        let _ = self.to_return.push(part(pool, &extent));
     }
 
     /// The outstanding request. It does not change until it is answered.
     #[must_use]
     pub fn request(&self) -> Option<LoanRequest<'_>> {
-        let asked = self.asked?;
+        let asked = self.pending?;
         let returned = PoolParts::new(&self.returned).expect("locally built extents are valid");
         Some(LoanRequest {
             number: self.number + 1,
@@ -525,24 +530,24 @@ impl<'m> Loans<'m> {
     /// Whether a request has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        !self.short.all && self.asked.is_some_and(|asked| !asked.sent)
+        !self.short.all && self.pending.is_some_and(|asked| !asked.sent)
     }
 
     /// Records that the session has queued the request.
     pub fn handle_sent(&mut self) {
-        if let Some(asked) = &mut self.asked {
+        if let Some(asked) = &mut self.pending {
             asked.sent = true;
         }
     }
 
     /// Handles the server's answer. A duplicate has no effect.
     pub fn handle_loan(&mut self, loan: &Loan<'_>) {
-        let Some(asked) = self.asked.filter(|asked| asked.sent) else { return };
+        let Some(asked) = self.pending.filter(|asked| asked.sent) else { return };
         if loan.number != self.number + 1 {
             return;
         }
         self.number = loan.number;
-        self.asked = None;
+        self.pending = None;
         self.returned.clear();
         self.counters.requests += 1;
         let has = |pool| loan.lent.iter().any(|extent| extent.pool == pool);
@@ -563,8 +568,8 @@ impl<'m> Loans<'m> {
     /// Handles a refusal, which changed nothing on the server. The refused space is not requested
     /// again before [`retry`](Self::retry).
     pub fn handle_refused(&mut self, error: ErrorCode) {
-        let Some(asked) = self.asked.filter(|asked| asked.sent) else { return };
-        self.asked = (!is_decided(error)).then_some(Asked { sent: false, ..asked });
+        let Some(asked) = self.pending.filter(|asked| asked.sent) else { return };
+        self.pending = (!is_definitive(error)).then_some(PendingRequest { sent: false, ..asked });
         self.counters.refused += 1;
         if error == ErrorCode::NoSpace {
             self.note_short(asked.data > 0, (asked.runs > 0).then_some(asked.effect()));
@@ -575,8 +580,8 @@ impl<'m> Loans<'m> {
 
     /// Handles a `NoSpace` refusal while this client is freeing blocks: waiting operations keep
     /// waiting until [`retry`](Self::retry).
-    pub fn handle_too_early(&mut self) {
-        let Some(asked) = self.asked.take_if(|asked| asked.sent) else { return };
+    pub fn handle_refused_while_freeing(&mut self) {
+        let Some(asked) = self.pending.take_if(|asked| asked.sent) else { return };
         self.counters.refused += 1;
         self.short.data |= asked.data > 0;
         self.short.runs = self.short.runs.max((asked.runs > 0).then_some(asked.effect()));
@@ -628,21 +633,21 @@ impl<'m> Loans<'m> {
     /// Clears the shortages, so that the space is requested again. Call it after a delay while
     /// [`is_short`](Self::is_short), or when blocks were freed.
     pub fn retry(&mut self) {
-        self.short = Short::default();
+        self.short = Shortage::default();
     }
 
     /// Multiplier for the delay before [`retry`](Self::retry). It is 1 while an operation waits.
     #[must_use]
-    pub fn patience(&self) -> u32 {
-        if self.is_waited_for() { 1 } else { 1 << self.vain.min(VAIN_MAX) }
+    pub fn backoff_factor(&self) -> u32 {
+        if self.is_waited_for() { 1 } else { 1 << self.futile_loans.min(FUTILE_MAX) }
     }
 
     /// Whether a retry after a delay is useful. On a full volume nothing is prefetched.
     #[must_use]
     pub fn needs_retry(&self) -> bool {
-        let Short { data, runs, vain, freeing, all } = self.short;
+        let Shortage { data, runs, futile, freeing, all } = self.short;
         let is_needed = self.frees_wait() || self.is_waited_for();
-        all || freeing || ((data || runs.is_some() || vain) && is_needed)
+        all || freeing || ((data || runs.is_some() || futile) && is_needed)
     }
 
     /// Whether the server lent less than was requested, or nothing useful.
@@ -660,8 +665,8 @@ impl<'m> Loans<'m> {
         is_long || (self.short.freeing && self.blocks.freed.count() > 0)
     }
 
-    /// Whether tasks that wait for [`fs::Wait::Blocks`](super::fs::Wait) or
-    /// [`fs::Wait::Inos`](super::fs::Wait) should run again. Clears the flag.
+    /// Whether tasks that wait for [`fs::Wait::BlockPool`](super::fs::Wait) or
+    /// [`fs::Wait::InoPool`](super::fs::Wait) should run again. Clears the flag.
     pub fn poll_wake(&mut self) -> bool {
         self.blocks.poll_returned() | core::mem::take(&mut self.wake)
     }
@@ -675,7 +680,7 @@ impl<'m> Loans<'m> {
     /// mount. Nothing more is allocated or requested.
     pub fn close(&mut self) {
         self.closed = true;
-        self.asked = None;
+        self.pending = None;
         self.blocks.close();
         self.inos.close();
         self.wake = true;
@@ -695,8 +700,8 @@ impl<'m> Loans<'m> {
 
     /// The amount of a pool that is queued for return, plus that in the request if `asked`.
     #[cfg(test)]
-    pub(super) fn going_back(&self, pool: Pool, asked: bool) -> u64 {
-        let back = self.back.iter().filter(|extent| extent.pool == pool);
+    pub(super) fn being_returned(&self, pool: Pool, asked: bool) -> u64 {
+        let back = self.to_return.iter().filter(|extent| extent.pool == pool);
         let back: u64 = back.map(|extent| u64::from(extent.count)).sum();
         let returned: u64 = extents(&self.returned, pool).map(|extent| extent.len()).sum();
         back + if asked { returned } else { 0 }
@@ -749,7 +754,7 @@ impl<'m> Loans<'m> {
 
     fn accept_data(&mut self, extent: Extent) -> Result<(), NotChanged> {
         let room = self.blocks.room() > 0;
-        match self.blocks.lend(extent) {
+        match self.blocks.add_loan(extent) {
             true => Ok(()),
             false if room => Err(NotChanged::Overlaps),
             false => Err(NotChanged::Full),
@@ -764,7 +769,7 @@ impl<'m> Loans<'m> {
         }
         while first < end {
             let next = end.min((first | (GROUP_KEYS - 1)).saturating_add(1));
-            if !self.inos.lend(Ino(first), next - first) {
+            if !self.inos.add_loan(Ino(first), next - first) {
                 self.give_back(Pool::Inodes, Extent::between(BlockNo(first), extent.end()));
                 break;
             }
@@ -776,7 +781,7 @@ impl<'m> Loans<'m> {
 
 /// Whether this error shows that the server has compared the request's number with its record, and
 /// so knows that the request was never executed.
-pub(super) fn is_decided(error: ErrorCode) -> bool {
+pub(super) fn is_definitive(error: ErrorCode) -> bool {
     matches!(
         error,
         ErrorCode::Invalid
@@ -787,7 +792,7 @@ pub(super) fn is_decided(error: ErrorCode) -> bool {
     )
 }
 
-/// Converts an extent of at most [`LONGEST`] to its wire form.
+/// Converts an extent of at most [`EXTENT_BLOCKS_MAX`] to its wire form.
 fn part(pool: Pool, extent: &Extent) -> PoolPart {
     PoolPart { pool, start: extent.start().0, count: extent.len() as u32 }
 }

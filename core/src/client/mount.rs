@@ -14,7 +14,7 @@
 //!    Joining ---- its device is not the leader's -------------------------> Refused
 //! ```
 //!
-//! A [snapshot mount](Mount::freeze) has no server.
+//! A [snapshot mount](Mount::mount_snapshot) has no server.
 //!
 //! # Structure
 //!
@@ -65,15 +65,15 @@ use crate::node::{Action, Event, More, Node};
 use crate::quota::LimitReached;
 use commit::Commit;
 use core::time::Duration;
-use device::{Flushes, TAG_LOOKS, TAG_WATCHER, TAG_ZEROING};
+use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
 use heapless::Deque;
 use link::Link;
 use locks::Locking;
 use ops::Ops;
-use ops::slots::{Park, Say, Stage};
+use ops::slots::{Park, PendingAnswer, Stage};
 use outrider_hal::{Instant, StreamId};
-use shutdown::Ending;
-use snapshot::Stand;
+use shutdown::Shutdown;
+use snapshot::LocalServer;
 use space::Space;
 
 mod commit;
@@ -92,7 +92,7 @@ mod trace;
 pub use config::{MountConfig, MountTiming, StartError};
 pub use limits::{LimitsError, MountLimits};
 pub use shutdown::Refusal;
-pub use snapshot::Frozen;
+pub use snapshot::SnapshotVolume;
 pub use status::{Counters, MountState};
 
 /// Capacity of the queue of pending actions.
@@ -100,7 +100,7 @@ const ACTIONS: usize = 64;
 
 /// How long a request continues after a signal. Most signals are handled, by programs that do not
 /// expect EINTR from files; a killed process waits no longer than this.
-const PATIENCE: Duration = Duration::from_secs(1);
+const INTERRUPT_DELAY: Duration = Duration::from_secs(1);
 
 /// Borrows the [`Context`] of one operation attempt from the mount's fields.
 macro_rules! context {
@@ -127,7 +127,7 @@ use context;
 
 /// The mount's lifecycle state, ignoring the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum Lifecycle {
     Joining,
     Mounted,
     Leaving,
@@ -143,7 +143,7 @@ struct Violation;
 /// A client's state machine. See the module documentation.
 pub struct Mount<'m> {
     config: MountConfig,
-    life: Life,
+    lifecycle: Lifecycle,
     counters: Counters,
 
     // The engine, which all groups share.
@@ -163,15 +163,15 @@ pub struct Mount<'m> {
     locking: Locking<'m>,
     commit: Commit,
     space: Space<'m>,
-    ending: Ending,
+    shutdown: Shutdown,
     /// The substitute for a server, in a snapshot mount.
-    frozen: Option<Stand>,
+    snapshot: Option<LocalServer>,
 
     // The interface to the platform.
     actions: Deque<Action<'m>, ACTIONS>,
     flushes: Flushes,
     /// The platform has write-behind data in flight.
-    behind: bool,
+    has_write_behind: bool,
     trace: trace::MountTrace<'m>,
 }
 
@@ -191,7 +191,7 @@ impl<'m> Mount<'m> {
         if !volume.is_writable() && !config.read_only {
             return Err(StartError::ReadOnly);
         }
-        let link = Link::carve(arena, &limits.session, config, TAG_WATCHER, TAG_LOOKS)?;
+        let link = Link::carve(arena, &limits.session, config, TAG_WATCHER, TAG_DEVICE_CHECK)?;
         let secret = NameSecret(volume.fields().name_key);
         let mut loans = Loans::carve(arena, &limits.loans(), volume)?;
         let journal_blocks = if config.read_only { 0 } else { limits.journal(volume) };
@@ -201,7 +201,7 @@ impl<'m> Mount<'m> {
         }
         Ok(Mount {
             config: *config,
-            life: Life::Joining,
+            lifecycle: Lifecycle::Joining,
             counters: Counters::default(),
             fs: Fs::carve(arena, &limits.fs, secret, volume.has_acls())?,
             items: ItemCache::carve(arena, &limits.items)?,
@@ -216,11 +216,11 @@ impl<'m> Mount<'m> {
             locking: Locking::carve(arena, &limits.file_locks)?,
             commit: Commit::default(),
             space: Space::carve(arena, &limits.compact(config.read_only), volume)?,
-            ending: Ending::default(),
-            frozen: None,
+            shutdown: Shutdown::default(),
+            snapshot: None,
             actions: Deque::new(),
             flushes: Flushes::default(),
-            behind: false,
+            has_write_behind: false,
             trace: trace::MountTrace::default(),
         })
     }
@@ -237,14 +237,16 @@ impl<'m> Mount<'m> {
     ) -> Result<(), Request<&'m mut [u8]>> {
         if matches!(request.op, Op::Forget { .. }) {
             // A forget never waits, so it needs no slot. It uses a reserved operation id.
-            let mut task = Task::answer();
+            let mut task = Task::for_request();
             let mut cx = context!(self, now, self.ops.slots.count());
             let _ = self.fs.run(&mut cx, &mut task, &mut request);
             return Ok(());
         }
-        match self.life {
-            Life::Joining | Life::Mounted => {}
-            Life::Leaving | Life::Left | Life::Evicted | Life::Refused => return Err(request),
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted => {}
+            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
+                return Err(request);
+            }
         }
         let closed = match request.op {
             Op::Release { ino, handle } => Some((ino, handle)),
@@ -252,17 +254,17 @@ impl<'m> Mount<'m> {
         };
         let park = match request.op {
             Op::Statfs => Some(Park::Statfs),
-            Op::Flush { ino, .. } => self.locking.file_locks.closing(ino).map(Park::Closing),
+            Op::Flush { ino, .. } => self.locking.file_locks.close_barrier(ino).map(Park::Closing),
             _ => None,
         };
-        let at = self.ops.slots.begin(id, self.frees_pages(&request.op), request)?;
+        let at = self.ops.slots.begin(id, self.blocks_page_invalidation(&request.op), request)?;
         if let Some((ino, handle)) = closed {
             self.locking.file_locks.release(ino, handle.0);
         }
         if let Some(park) = park {
-            self.ops.slots.stand(at, Stage::Parked(park));
+            self.ops.slots.set_stage(at, Stage::Parked(park));
         }
-        self.hold_back(at);
+        self.delay_retry(at);
         self.trace_request(now, at);
         Ok(())
     }
@@ -271,36 +273,36 @@ impl<'m> Mount<'m> {
     /// because an answer is valid only under the lease.
     pub fn poll_answer(&mut self) -> Option<(op::RequestId, Answer<&'m mut [u8]>)> {
         if let Some((id, result)) = self.poll_file_lock() {
-            return Some((id, Answer::Done { result, lent: None, valid: op::Valid::default() }));
+            return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
         }
         let at = if self.link.lease.is_expired() && !self.has_ended() {
             self.ops.slots.oldest_unleased()?
         } else {
-            self.ops.slots.oldest_said()?
+            self.ops.slots.oldest_answering()?
         };
         let id = self.ops.slots.id(at);
-        let mut say = self.ops.slots.body(at).say.take().expect("the slot has an answer");
-        if self.has_ended() && !matches!(say, Say::Done(_)) {
-            say = Say::Done(Err(OpError::Io));
+        let mut say = self.ops.slots.body(at).answer.take().expect("the slot has an answer");
+        if self.has_ended() && !matches!(say, PendingAnswer::Done(_)) {
+            say = PendingAnswer::Done(Err(OpError::Io));
         }
         let answer = match say {
-            Say::Transfer(transfer) => {
-                self.ops.slots.stand(at, Stage::Moving);
+            PendingAnswer::Transfer(transfer) => {
+                self.ops.slots.set_stage(at, Stage::Transferring);
                 Answer::Transfer(transfer)
             }
-            Say::Ask(question) => {
-                self.ops.slots.stand(at, Stage::Asking);
+            PendingAnswer::Ask(question) => {
+                self.ops.slots.set_stage(at, Stage::CheckingAccess);
                 Answer::Ask(self.ops.slots.body(at).request.caller.clone(), question)
             }
-            Say::Done(result) => {
+            PendingAnswer::Done(result) => {
                 self.counters.requests += 1;
                 self.trace_result(at, &result);
-                let valid = self.ops.slots.body(at).valid;
-                let valid = match self.has_ended() {
-                    true => op::Valid::default(),
-                    false => valid.heard_at(self.locks.recalled()),
+                let valid = self.ops.slots.body(at).ttl;
+                let ttl = match self.has_ended() {
+                    true => op::ReplyTtl::default(),
+                    false => valid.delivered_at(self.locks.invalidations()),
                 };
-                Answer::Done { result, lent: self.ops.slots.end(at), valid }
+                Answer::Done { result, buffer: self.ops.slots.end(at), ttl }
             }
         };
         Some((id, answer))
@@ -322,22 +324,22 @@ impl<'m> Mount<'m> {
             return;
         };
         match (self.ops.slots.stage(at), resume) {
-            (Stage::Moving, Resume::Transferred(result)) => {
+            (Stage::Transferring, Resume::Transferred(result)) => {
                 self.ops.slots.body(at).task.transferred(result.is_ok());
-                self.ops.slots.stand(at, Stage::Ready);
+                self.ops.slots.set_stage(at, Stage::Ready);
             }
-            (Stage::Asking, Resume::Verdict(question, verdict)) => {
+            (Stage::CheckingAccess, Resume::Verdict(question, verdict)) => {
                 self.ops.slots.body(at).request.caller.verdicts.record(question, verdict);
-                self.ops.slots.stand(at, Stage::Ready);
+                self.ops.slots.set_stage(at, Stage::Ready);
             }
-            (_, Resume::Interrupted) => self.ops.slots.signal(at, now.plus(PATIENCE)),
+            (_, Resume::Interrupted) => self.ops.slots.signal(at, now.plus(INTERRUPT_DELAY)),
             (
                 Stage::Free
                 | Stage::Ready
                 | Stage::Parked(_)
-                | Stage::Said
-                | Stage::Moving
-                | Stage::Asking,
+                | Stage::Answering
+                | Stage::Transferring
+                | Stage::CheckingAccess,
                 Resume::Transferred(_) | Resume::Verdict(..),
             ) => {}
         }
@@ -347,8 +349,8 @@ impl<'m> Mount<'m> {
     /// device. The platform hides this from the local host: later reads and writes of these blocks
     /// are ordered after it, and a device flush completes after all earlier transfers, or fails.
     /// The mount hides it from other hosts by not returning blocks meanwhile.
-    pub fn note_behind(&mut self, behind: bool) {
-        self.behind = behind;
+    pub fn set_write_behind(&mut self, behind: bool) {
+        self.has_write_behind = behind;
     }
 
     /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and
@@ -356,33 +358,33 @@ impl<'m> Mount<'m> {
     /// one. Handles need not be closed.
     pub fn leave(&mut self, now: Instant) {
         let _ = now;
-        match self.life {
-            Life::Joining | Life::Mounted => self.life = Life::Leaving,
-            Life::Leaving | Life::Left | Life::Evicted | Life::Refused => {}
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted => self.lifecycle = Lifecycle::Leaving,
+            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {}
         }
     }
 
     /// Whether the mount executes operations, ignoring the lease.
-    fn works(&self) -> bool {
-        match self.life {
-            Life::Mounted => true,
+    fn is_operating(&self) -> bool {
+        match self.lifecycle {
+            Lifecycle::Mounted => true,
             // The unmount may have started before the mount had joined.
-            Life::Leaving => self.transactions.seq().is_some(),
-            Life::Joining | Life::Left | Life::Evicted | Life::Refused => false,
+            Lifecycle::Leaving => self.transactions.seq().is_some(),
+            Lifecycle::Joining | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => false,
         }
     }
 
     /// Whether the mount has stopped, and only finishes work already in flight.
     fn has_ended(&self) -> bool {
-        match self.life {
-            Life::Left | Life::Evicted | Life::Refused => true,
-            Life::Joining | Life::Mounted | Life::Leaving => false,
+        match self.lifecycle {
+            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => true,
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => false,
         }
     }
 
     /// Whether I/O to the volume may be submitted.
     fn may_submit(&self) -> bool {
-        self.works() && !self.link.lease.is_expired()
+        self.is_operating() && !self.link.lease.is_expired()
     }
 }
 
@@ -403,13 +405,13 @@ impl<'m> Node<'m> for Mount<'m> {
 
     fn step(&mut self, now: Instant) -> More {
         self.trace_changes(now);
-        self.step_talk(now);
+        self.step_messages(now);
         self.link.lease.set_expired(self.locks.is_suspended(now));
         if self.link.lease.is_expired() {
-            self.locks.disbelieve_unheard();
+            self.locks.expire_pending_replies();
         }
         if self.link.lease.is_expired()
-            && self.life == Life::Mounted
+            && self.lifecycle == Lifecycle::Mounted
             && is_active(Mutant::EvictionByLease)
         {
             self.on_evicted(now);
@@ -417,16 +419,16 @@ impl<'m> Node<'m> for Mount<'m> {
         self.step_file_locks(now);
         if !self.has_ended() {
             self.step_signals(now);
-            self.step_numbers(now);
+            self.step_statfs(now);
             self.step_space(now);
         }
         let mut more = More::No;
         if self.may_submit() {
-            self.turn_back(now);
+            self.step_stale_retries(now);
             for more_of in [
                 self.step_fills(now),
-                self.step_locks(now),
-                self.step_work(now),
+                self.step_revokes(now),
+                self.step_operations(now),
                 self.step_transaction(now),
                 self.step_syncs(now),
             ] {
@@ -443,11 +445,11 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_compaction(now) == More::Yes {
             more = More::Yes;
         }
-        if self.step_frozen(now) == More::Yes {
+        if self.step_snapshot(now) == More::Yes {
             more = More::Yes;
         }
-        self.step_questions(now);
-        self.step_ending(now);
+        self.step_requests(now);
+        self.step_shutdown(now);
         // Serialize this step's requests and answers into the send buffers.
         self.link.leader.session.step(now);
         self.trace_changes(now);
@@ -463,9 +465,9 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let up = self.link.is_up() && !self.ending.quiescing && self.link.can_send(Kind::Root);
+        let up = self.link.is_up() && !self.shutdown.quiescing && self.link.can_send(Kind::Root);
         let root = up.then(|| self.link.lease.renewal_due()).flatten();
-        let statfs = up.then(|| self.numbers_due()).flatten();
+        let statfs = up.then(|| self.statfs_due()).flatten();
         let orphans = up.then(|| self.space.orphans.poll_timeout()).flatten();
         let works = self.may_submit();
         let due = [
@@ -482,8 +484,8 @@ impl<'m> Node<'m> for Mount<'m> {
             self.transaction_timeout(),
             self.sync_timeout(),
             self.compaction_timeout(),
-            self.ending_timeout(),
-            self.look_timeout(),
+            self.shutdown_timeout(),
+            self.device_check_timeout(),
             works
                 .then_some(self.link.lease.until())
                 .filter(|_| !is_active(Mutant::AnswerAfterLease)),

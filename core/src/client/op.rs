@@ -87,8 +87,8 @@ pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts}
 pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
-pub use reply_ttl::{Seen, Valid};
-pub use transfer::{Direction, Place, STRETCHES_MAX, Stretch, Transfer};
+pub use reply_ttl::{FileState, ReplyTtl};
+pub use transfer::{Direction, IO_RANGES_MAX, IoRange, Place, Transfer};
 
 /// Buffer size that suffices for any [`Op::Readlink`] and [`Op::Symlink`].
 pub const TARGET_BYTES_MAX: usize = SYMLINK_BYTES_MAX as usize;
@@ -109,7 +109,7 @@ pub struct Handle(pub u64);
 
 /// The buffer of a request. The core owns it until the request is done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lent<B> {
+pub struct OpBuffer<B> {
     /// The memory.
     pub buf: B,
     /// Number of valid bytes at its start: the request's input, or the reply's output.
@@ -126,7 +126,7 @@ pub struct Request<B> {
     /// The operation.
     pub op: Op,
     /// The buffer, for operations that take one.
-    pub lent: Option<Lent<B>>,
+    pub buffer: Option<OpBuffer<B>>,
 }
 
 /// A message from the core about a request.
@@ -138,9 +138,9 @@ pub enum Answer<B> {
         /// Its result.
         result: Result<Reply, OpError>,
         /// The request's buffer, with the operation's output.
-        lent: Option<Lent<B>>,
+        buffer: Option<OpBuffer<B>>,
         /// How long the kernel may cache the reply.
-        valid: Valid,
+        ttl: ReplyTtl,
     },
     /// Transfer file data, then send [`Resume::Transferred`].
     Transfer(Transfer),
@@ -152,7 +152,7 @@ pub enum Answer<B> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resume {
     /// The transfer has ended. A write is not durable until [`Op::Fsync`], and its data may still
-    /// be in [write-behind](super::mount::Mount::note_behind).
+    /// be in [write-behind](super::mount::Mount::set_write_behind).
     Transferred(Result<(), IoError>),
     /// The answer to [`Answer::Ask`].
     Verdict(Question, Verdict),

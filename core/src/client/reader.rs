@@ -8,10 +8,10 @@
 //!                            RootWanted --> leader --> answer_root, set_root: resumes
 //! ```
 //!
-//! A task that can retry immediately calls [`want_now`](Reader::want_now). If all blocks of its
-//! fill are cached, the fill completes in that call with [`Now::Filled`], without an event or
-//! parking. If a block must be read, or the work exceeds one slice, the fill continues like any
-//! other.
+//! A task that can retry immediately calls [`request_fill_now`](Reader::request_fill_now). If all
+//! blocks of its fill are cached, the fill completes in that call with [`FillStatus::Filled`],
+//! without an event or parking. If a block must be read, or the work exceeds one slice, the fill
+//! continues like any other.
 //!
 //! A fill is a read of the LSM tree ([`Fill`](crate::lsm::read::Fill)). It is registered with the
 //! item cache throughout, so that it cannot overwrite items that become durable or are invalidated
@@ -44,7 +44,7 @@
 //! # Prefetch
 //!
 //! When the first root is known and no fill is runnable, the manifest's upper nodes and the filters
-//! of the upper levels are read, up to [`ReaderLimits::ahead`] blocks.
+//! of the upper levels are read, up to [`ReaderLimits::prefetch`] blocks.
 //!
 //! # Progress
 //!
@@ -77,8 +77,8 @@ use crate::lsm::manifest::Manifest;
 use crate::lsm::read::Reach;
 use crate::node::More;
 use crate::store::trees::MANIFEST;
-use ahead::Ahead;
-use job::{Job, Root, State, What};
+use ahead::Prefetch;
+use job::{Job, Root, State, Target};
 use outrider_hal::{BlockRequest, Completion};
 use search::Search;
 use zerocopy::transmute;
@@ -94,13 +94,13 @@ const _: () = assert!(run::VALUE_BYTES_MAX <= items::VALUE_BYTES_MAX);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Busy;
 
-/// The result of [`Reader::want_now`].
+/// The result of [`Reader::request_fill_now`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Now {
+pub enum FillStatus {
     /// The fill is complete, as with [`ReaderEvent::Filled`]; no event follows.
     Filled,
     /// The fill is in progress and will be answered by an event.
-    Wanted,
+    Pending,
 }
 
 /// An event for the node.
@@ -167,9 +167,9 @@ enum Phase {
     /// Its job is reading.
     Reading,
     /// Items from this index on have yet to be inserted into the cache.
-    Bringing(usize),
+    Inserting(usize),
     /// Finished; the event is pending.
-    Over(Result<(), Error>),
+    Done(Result<(), Error>),
 }
 
 /// A fill. Its job has the same index.
@@ -186,7 +186,7 @@ struct Slot {
     /// pending.
     dropped: [Option<Range>; 2],
     /// The key of this slot's last fill, if that became stale and has not been restarted.
-    overtaken: Option<Key>,
+    stale_key: Option<Key>,
 }
 
 /// The reader of a client.
@@ -200,13 +200,13 @@ pub struct Reader<'m> {
     has_fills: bool,
     search: Search,
     /// The prefetch, which runs when no job can. Its block cache request index follows the jobs'.
-    ahead: Ahead<'m>,
+    prefetch: Prefetch<'m>,
     /// The next job in round-robin order.
     turn: usize,
     /// A request was refused because no known root is new enough.
-    starved: bool,
+    needs_root: bool,
     /// A root request is outstanding.
-    asking: bool,
+    root_requested: bool,
     counters: Counters,
 }
 
@@ -250,7 +250,7 @@ impl<'m> Reader<'m> {
             at: nothing.first,
             wanted: nothing,
             dropped: [None; 2],
-            overtaken: None,
+            stale_key: None,
         })?;
         Ok(Reader {
             cache: Cache::carve(arena, &cache, volume.volume())?,
@@ -260,10 +260,10 @@ impl<'m> Reader<'m> {
             slots,
             has_fills: false,
             search: Search::Idle,
-            ahead: Ahead::carve(arena, count, &cache, limits.ahead)?,
+            prefetch: Prefetch::carve(arena, count, &cache, limits.prefetch)?,
             turn: 0,
-            starved: false,
-            asking: false,
+            needs_root: false,
+            root_requested: false,
             counters: Counters::default(),
         })
     }
@@ -286,7 +286,8 @@ impl<'m> Reader<'m> {
 
     /// Records a durable root, unless a newer one is known. Fails if the root is invalid.
     ///
-    /// Call it with each root given to the item cache, before the next [`want`](Self::want).
+    /// Call it with each root given to the item cache, before the next
+    /// [`request_fill`](Self::request_fill).
     pub fn set_root(&mut self, root: &ManifestRoot) -> Result<(), Corruption> {
         let node = BlockRef::new(root.blkno, root.seq);
         let tree = TreeRoot { node, height: root.height, reserved: [0; 7] };
@@ -297,10 +298,10 @@ impl<'m> Reader<'m> {
         if self.newest.is_none_or(|newest| newest.commit < root.commit) {
             let manifest = Manifest::new(tree, self.volume_blocks);
             if self.newest.is_none() {
-                self.ahead.begin();
+                self.prefetch.begin();
             }
             self.newest = Some(Root { commit: root.commit, manifest });
-            self.starved = false;
+            self.needs_root = false;
         }
         Ok(())
     }
@@ -308,7 +309,7 @@ impl<'m> Reader<'m> {
     /// Records the root that the leader returned *after* [`ReaderEvent::RootWanted`]. If it is the
     /// newest known, blocks that still fail under it are corrupt.
     pub fn answer_root(&mut self, root: &ManifestRoot) -> Result<(), Corruption> {
-        self.asking = false;
+        self.root_requested = false;
         let known = self.set_root(root);
         let commit = known.is_ok().then_some(root.commit);
         self.jobs.iter_mut().flatten().for_each(|job| job.on_answer(commit));
@@ -321,53 +322,58 @@ impl<'m> Reader<'m> {
     /// Each accepted request is answered by a [`ReaderEvent::Filled`] or [`ReaderEvent::Failed`]
     /// whose range contains the key; one event answers all requests for a key. No event follows
     /// [`Busy`].
-    pub fn want(&mut self, items: &mut ItemCache<'_>, at: Key, range: Range) -> Result<(), Busy> {
-        let begun = self.try_want(items, &at, &range);
+    pub fn request_fill(
+        &mut self,
+        items: &mut ItemCache<'_>,
+        at: Key,
+        range: Range,
+    ) -> Result<(), Busy> {
+        let begun = self.try_begin_fill(items, &at, &range);
         if begun.is_err() {
             self.counters.refusals += 1;
         }
         begun.map(drop)
     }
 
-    /// As [`want`](Self::want), but a new fill runs immediately: one slice of work to read and, if
-    /// that suffices, one to insert the items.
-    pub fn want_now(
+    /// As [`request_fill`](Self::request_fill), but a new fill runs immediately: one slice of work
+    /// to read and, if that suffices, one to insert the items.
+    pub fn request_fill_now(
         &mut self,
         items: &mut ItemCache<'_>,
         at: Key,
         range: Range,
-    ) -> Result<Now, Busy> {
-        let begun = self.try_want(items, &at, &range);
+    ) -> Result<FillStatus, Busy> {
+        let begun = self.try_begin_fill(items, &at, &range);
         if begun.is_err() {
             self.counters.refusals += 1;
         }
-        let Some(index) = begun? else { return Ok(Now::Wanted) };
+        let Some(index) = begun? else { return Ok(FillStatus::Pending) };
         self.run_fill(index, items, SLICE);
-        if matches!(self.slots[index].phase, Phase::Bringing(_)) {
+        if matches!(self.slots[index].phase, Phase::Inserting(_)) {
             self.run_fill(index, items, SLICE);
         }
         let slot = &mut self.slots[index];
-        if slot.phase != Phase::Over(Ok(())) || slot.overtaken.is_some() {
-            return Ok(Now::Wanted);
+        if slot.phase != Phase::Done(Ok(())) || slot.stale_key.is_some() {
+            return Ok(FillStatus::Pending);
         }
         // No other request can have joined it.
         slot.phase = Phase::Free;
         self.counters.prompt += 1;
-        Ok(Now::Filled)
+        Ok(FillStatus::Filled)
     }
 
     /// Returns the slot of the new fill, or `None` if the request joined a running one.
-    fn try_want(
+    fn try_begin_fill(
         &mut self,
         items: &mut ItemCache<'_>,
         at: &Key,
         range: &Range,
     ) -> Result<Option<usize>, Busy> {
         let Some(root) = self.newest else {
-            self.starved = true;
+            self.needs_root = true;
             return Err(Busy);
         };
-        let again = self.slots.iter().position(|slot| slot.overtaken == Some(*at));
+        let again = self.slots.iter().position(|slot| slot.stale_key == Some(*at));
         let range = if again.is_some() { one_key(at) } else { *range };
         let id = match items.fill_begin(&range, at, root.commit) {
             Ok(id) => id,
@@ -378,7 +384,7 @@ impl<'m> Reader<'m> {
                 return Ok(None);
             }
             Err(FillRefused::OldRoot(_)) => {
-                self.starved = true;
+                self.needs_root = true;
                 return Err(Busy);
             }
             Err(FillRefused::Busy) => return Err(Busy),
@@ -387,26 +393,27 @@ impl<'m> Reader<'m> {
             items.fill_abort(id);
             return Err(Busy);
         };
-        again.into_iter().for_each(|again| self.slots[again].overtaken = None);
+        again.into_iter().for_each(|again| self.slots[again].stale_key = None);
         let slot = &mut self.slots[index];
         (slot.phase, slot.id) = (Phase::Reading, Some(id));
-        (slot.at, slot.wanted, slot.overtaken) = (*at, one_key(at), None);
+        (slot.at, slot.wanted, slot.stale_key) = (*at, one_key(at), None);
         let reach = reach(at, &range);
-        job(self.jobs, index).begin(What::Around(transmute!(*at), key_range(&range), reach), &root);
+        job(self.jobs, index)
+            .begin(Target::Around(transmute!(*at), key_range(&range), reach), &root);
         self.has_fills = true;
         self.counters.fills += 1;
         Ok(Some(index))
     }
 
     /// Whether all jobs are idle, as in most steps of a mount.
-    fn is_at_rest(&self) -> bool {
+    fn is_idle(&self) -> bool {
         !self.has_fills && matches!(self.search, Search::Idle)
     }
 
     /// A free slot, preferably one without the key of a stale fill.
     fn free_slot(&self) -> Option<usize> {
         let free = |slot: &Slot| slot.phase == Phase::Free;
-        let blank = |slot: &Slot| free(slot) && slot.overtaken.is_none();
+        let blank = |slot: &Slot| free(slot) && slot.stale_key.is_none();
         self.slots.iter().position(blank).or_else(|| self.slots.iter().position(free))
     }
 
@@ -416,7 +423,7 @@ impl<'m> Reader<'m> {
         let mut left = budget;
         loop {
             self.wake();
-            let Some(index) = self.next_runnable() else { return self.read_ahead(left) };
+            let Some(index) = self.next_runnable() else { return self.step_prefetch(left) };
             if left == 0 {
                 return More::Yes;
             }
@@ -431,9 +438,9 @@ impl<'m> Reader<'m> {
         }
     }
 
-    fn read_ahead(&mut self, budget: u32) -> More {
+    fn step_prefetch(&mut self, budget: u32) -> More {
         match &self.newest {
-            Some(root) => self.ahead.step(budget, &root.manifest, &mut self.cache),
+            Some(root) => self.prefetch.step(budget, &root.manifest, &mut self.cache),
             None => More::No,
         }
     }
@@ -441,7 +448,7 @@ impl<'m> Reader<'m> {
     fn wake(&mut self) {
         while let Some(RequestId { index, generation }) = self.cache.poll_wake() {
             if index as usize == self.jobs.len() {
-                self.ahead.wake();
+                self.prefetch.wake();
                 continue;
             }
             let job = job(self.jobs, index as usize);
@@ -453,38 +460,38 @@ impl<'m> Reader<'m> {
 
     /// The next runnable job, round-robin.
     fn next_runnable(&self) -> Option<usize> {
-        if self.is_at_rest() {
+        if self.is_idle() {
             return None;
         }
         let count = self.jobs.len();
         (self.turn..self.turn + count).map(|at| at % count).find(|&index| {
             let slot = self.slots.get(index);
             let job = self.jobs[index].as_ref();
-            slot.is_some_and(|slot| matches!(slot.phase, Phase::Bringing(_)))
+            slot.is_some_and(|slot| matches!(slot.phase, Phase::Inserting(_)))
                 || job.is_some_and(|job| job.is_runnable(self.newest.as_ref()))
         })
     }
 
     fn run_fill(&mut self, index: usize, items: &mut ItemCache<'_>, slice: u32) {
         let id = self.slots[index].id.expect("an active fill has an id");
-        if let Phase::Bringing(from) = self.slots[index].phase {
-            return self.bring(index, id, from, items, slice);
+        if let Phase::Inserting(from) = self.slots[index].phase {
+            return self.insert_items(index, id, from, items, slice);
         }
         let newest = self.newest.expect("a fill has a root");
         if matches!(job(self.jobs, index).state, State::Parked(_, _))
             && items.fill_renew(id, newest.commit).is_err()
         {
-            return self.on_overtaken(index);
+            return self.on_stale(index);
         }
         let done = self.advance(index, slice);
         let narrowed = range(&job(self.jobs, index).narrow());
         if items.fill_narrow(id, &narrowed).is_err() {
-            return self.on_overtaken(index);
+            return self.on_stale(index);
         }
         self.slots[index].narrow(&narrowed);
         match done {
             None => {}
-            Some(Ok(())) => self.slots[index].phase = Phase::Bringing(0),
+            Some(Ok(())) => self.slots[index].phase = Phase::Inserting(0),
             Some(Err(error)) => {
                 items.fill_abort(id);
                 self.end(index, Err(error));
@@ -515,7 +522,7 @@ impl<'m> Reader<'m> {
     }
 
     /// Inserts the items read into the cache, from index `from` on.
-    fn bring(
+    fn insert_items(
         &mut self,
         index: usize,
         id: FillId,
@@ -537,8 +544,8 @@ impl<'m> Reader<'m> {
         }
         match result {
             Ok(()) if complete => self.end(index, Ok(())),
-            Ok(()) => self.slots[index].phase = Phase::Bringing(end),
-            Err(FillEnd::Stale) => return self.on_overtaken(index),
+            Ok(()) => self.slots[index].phase = Phase::Inserting(end),
+            Err(FillEnd::Stale) => return self.on_stale(index),
             Err(FillEnd::Order | FillEnd::TooLong) => {
                 unreachable!("a window is in order, and its values fit")
             }
@@ -547,22 +554,22 @@ impl<'m> Reader<'m> {
     }
 
     /// Ends a fill that the item cache has made stale.
-    fn on_overtaken(&mut self, index: usize) {
+    fn on_stale(&mut self, index: usize) {
         self.counters.overtaken += 1;
         let slot = &mut self.slots[index];
-        slot.overtaken = Some(slot.at);
+        slot.stale_key = Some(slot.at);
         self.end(index, Ok(()));
     }
 
     fn end(&mut self, index: usize, result: Result<(), Error>) {
         job(self.jobs, index).reset(&mut self.cache);
         let slot = &mut self.slots[index];
-        (slot.phase, slot.id) = (Phase::Over(result), None);
+        (slot.phase, slot.id) = (Phase::Done(result), None);
     }
 
     /// The next event.
     pub fn poll_event(&mut self) -> Option<ReaderEvent> {
-        if self.is_at_rest() && !self.starved {
+        if self.is_idle() && !self.needs_root {
             return None;
         }
         if let Some(event) = self.slots.iter_mut().find_map(Slot::poll_event) {
@@ -574,24 +581,24 @@ impl<'m> Reader<'m> {
             return Some(ReaderEvent::Searched(result));
         }
         if let Search::Scanned(result) = self.search {
-            self.search = Search::Shown;
+            self.search = Search::ResultReady;
             if result.is_err() {
                 self.end_scan();
             }
             return Some(ReaderEvent::Scanned(result));
         }
-        self.ask().then_some(ReaderEvent::RootWanted)
+        self.poll_root_request().then_some(ReaderEvent::RootWanted)
     }
 
     /// Whether to request the leader's root now. Marks the request as outstanding.
-    fn ask(&mut self) -> bool {
+    fn poll_root_request(&mut self) -> bool {
         let newest = self.newest.as_ref();
-        let due = self.jobs.iter().flatten().any(|job| job.is_question_due(newest));
-        if self.asking || !due && !self.starved {
+        let due = self.jobs.iter().flatten().any(|job| job.needs_root_request(newest));
+        if self.root_requested || !due && !self.needs_root {
             return false;
         }
-        (self.asking, self.starved) = (true, false);
-        self.jobs.iter_mut().flatten().for_each(Job::on_asked);
+        (self.root_requested, self.needs_root) = (true, false);
+        self.jobs.iter_mut().flatten().for_each(Job::on_root_requested);
         self.counters.roots_asked += 1;
         true
     }
@@ -635,7 +642,7 @@ impl Slot {
         if let Some(range) = self.dropped.iter_mut().find_map(Option::take) {
             return Some(ReaderEvent::Filled { range });
         }
-        let Phase::Over(result) = self.phase else { return None };
+        let Phase::Done(result) = self.phase else { return None };
         self.phase = Phase::Free;
         let (at, range) = (self.at, self.wanted);
         Some(match result {

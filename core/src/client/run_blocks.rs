@@ -19,7 +19,7 @@ const WRITES_MAX: u32 = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Waiting,
-    UnderWay,
+    InFlight,
     Written,
 }
 
@@ -143,7 +143,7 @@ impl<'m> RunBlocks<'m> {
             self.next += 1;
         }
         let slot = self.slots[..self.len].get_mut(self.next)?;
-        slot.state = State::UnderWay;
+        slot.state = State::InFlight;
         let tag = Tag(TAG_WRITES + self.next as u64);
         let block = slot.block.take().expect("a waiting slot has its buffer");
         self.in_flight += 1;

@@ -73,7 +73,7 @@
 
 use super::budget::DirtyBudget;
 use super::items::{self, Copied, Generation, ItemCache};
-use super::loans::{Loans, Piece, is_decided};
+use super::loans::{Loans, RunReservation, is_definitive};
 use super::run_blocks::{RunBlocks, TAG_WRITES};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::Volume;
@@ -99,7 +99,7 @@ const TRIES: u8 = 4;
 
 /// Why no transaction can begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotNow {
+pub enum BeginError {
     /// The number of the first transaction is not known: see [`Transactions::open`].
     Closed,
     /// The previous transaction has not ended, or [`Transactions::step`] has not finished cleaning
@@ -180,11 +180,11 @@ pub struct Transactions<'m> {
     space: Option<BuildSpace<'m>>,
     /// The run being built, in the first reservation.
     builder: Option<RunBuilder<'m>>,
-    pieces: Vec<Piece, RUNS_MAX>,
+    reservations: Vec<RunReservation, RUNS_MAX>,
     blocks: RunBlocks<'m>,
     flushes_failed: u8,
     /// A failed flush may have lost some of its writes.
-    doubted: bool,
+    writes_suspect: bool,
     runs: &'m mut [RunRecord],
     runs_len: usize,
     used: &'m mut [PoolPartRecord],
@@ -227,10 +227,10 @@ impl<'m> Transactions<'m> {
             generation: None,
             space: Some(BuildSpace::carve(arena)?),
             builder: None,
-            pieces: Vec::new(),
+            reservations: Vec::new(),
             blocks: RunBlocks::carve(arena, limits.memory_blocks())?,
             flushes_failed: 0,
-            doubted: false,
+            writes_suspect: false,
             runs: arena.slice(RUNS_MAX as u32, |_| RunRecord::new_zeroed())?,
             runs_len: 0,
             used: arena.slice(USED_MAX as u32, extent)?,
@@ -289,30 +289,30 @@ impl<'m> Transactions<'m> {
         items: &mut ItemCache<'_>,
         loans: &mut Loans<'_>,
         root: CommitNo,
-    ) -> Result<Option<Generation>, NotNow> {
+    ) -> Result<Option<Generation>, BeginError> {
         if self.open.is_none() {
-            return Err(NotNow::Closed);
+            return Err(BeginError::Closed);
         }
         if !self.is_idle() {
-            return Err(NotNow::Busy);
+            return Err(BeginError::Busy);
         }
         let usage = items.usage();
         let (count, chunks) = (usage.dirty_items, usage.dirty_chunks);
         assert!(count <= self.limits.dirty_items && chunks <= self.limits.dirty_chunks);
         let takes = DirtyBudget { dirty_items: count, dirty_chunks: chunks };
-        let pieces = loans.reserve(takes.share()).ok_or(NotNow::Loan)?;
+        let pieces = loans.reserve(takes.unassigned()).ok_or(BeginError::Loan)?;
         self.generation = match items.begin_snapshot() {
             Ok(generation) => Some(generation),
-            Err(items::NotNow::Clean) => None,
-            Err(items::NotNow::Busy) => {
-                pieces.iter().for_each(|piece| loans.forfeit(piece, 0, false));
-                return Err(NotNow::Busy);
+            Err(items::SnapshotRefused::Clean) => None,
+            Err(items::SnapshotRefused::Busy) => {
+                pieces.iter().for_each(|piece| loans.release_unused(piece, 0, false));
+                return Err(BeginError::Busy);
             }
         };
         (self.used_len, self.freed_len) = loans.cut(self.used, self.freed);
-        self.pieces = pieces;
+        self.reservations = pieces;
         self.runs_len = 0;
-        (self.flushes_failed, self.doubted) = (0, false);
+        (self.flushes_failed, self.writes_suspect) = (0, false);
         self.root = root;
         self.snapshot = self.seq;
         self.seq = self.seq.next();
@@ -341,8 +341,8 @@ impl<'m> Transactions<'m> {
         for _ in 0..budget {
             let Some(item) = items.peek_snapshot() else {
                 self.close_run(loans);
-                self.pieces.iter().for_each(|piece| loans.forfeit(piece, 0, false));
-                self.pieces.clear();
+                self.reservations.iter().for_each(|piece| loans.release_unused(piece, 0, false));
+                self.reservations.clear();
                 self.phase = Phase::Writing;
                 return More::No;
             };
@@ -371,7 +371,7 @@ impl<'m> Transactions<'m> {
     }
 
     fn open_run(&mut self) -> RunBuilder<'m> {
-        let piece = self.pieces.first().expect("the reservations cover all dirty items");
+        let piece = self.reservations.first().expect("the reservations cover all dirty items");
         let mut filter: Vec<&'m mut Block, FILTER_BLOCKS_MAX> = Vec::new();
         for _ in 0..piece.filter_blocks {
             let added = filter.push(self.blocks.take());
@@ -386,8 +386,8 @@ impl<'m> Transactions<'m> {
         let Some(builder) = self.builder.take() else { return };
         let (entry, space) = self.blocks.finish(builder);
         self.space = Some(space);
-        let piece = self.pieces.remove(0);
-        loans.forfeit(&piece, entry.blocks() as u32, true);
+        let piece = self.reservations.remove(0);
+        loans.release_unused(&piece, entry.blocks() as u32, true);
         self.runs[self.runs_len] = RunRecord::new(&entry);
         self.runs_len += 1;
         self.counters.runs += 1;
@@ -410,7 +410,7 @@ impl<'m> Transactions<'m> {
     #[must_use]
     pub fn message(&self) -> Option<Transaction<'_>> {
         let (Phase::Ready { .. }, Some(seq)) = (self.phase, self.open) else { return None };
-        let [used, freed] = self.named();
+        let [used, freed] = self.used_and_freed();
         let runs = &self.runs[..self.runs_len];
         let made = Transaction::new(self.number + 1, seq, self.root, runs, used, freed);
         Some(Transaction {
@@ -421,13 +421,13 @@ impl<'m> Transactions<'m> {
 
     /// The used and the freed extents of the current attempt.
     #[must_use]
-    pub fn named(&self) -> [PoolParts<'_>; 2] {
+    pub fn used_and_freed(&self) -> [PoolParts<'_>; 2] {
         let named = [&self.used[..self.used_len], &self.freed[..self.freed_len]];
         named.map(|parts| PoolParts::new(parts).expect("a locally built message is valid"))
     }
 
     /// Sets the number of journal entries that the transaction just begun makes void.
-    pub fn void(&mut self, entries: u16) {
+    pub fn set_voided_entries(&mut self, entries: u16) {
         self.entries = entries;
     }
 
@@ -492,7 +492,7 @@ impl<'m> Transactions<'m> {
         if self.phase != (Phase::Ready { sent: true }) {
             return;
         }
-        match is_decided(error) {
+        match is_definitive(error) {
             true => self.fail(items, loans, Failure::Refused(error)),
             false => self.phase = Phase::Ready { sent: false },
         }
@@ -521,8 +521,8 @@ impl<'m> Transactions<'m> {
 
     /// Handles a failed flush from any component. Earlier writes may be lost even if the next flush
     /// succeeds, so they are repeated after it.
-    pub fn doubt(&mut self) {
-        self.doubted = true;
+    pub fn handle_failed_flush(&mut self) {
+        self.writes_suspect = true;
     }
 
     /// Statistics since the start.
@@ -581,7 +581,7 @@ impl<'m> Transactions<'m> {
     }
 
     fn on_flushed(&mut self, ok: bool) {
-        let doubted = core::mem::take(&mut self.doubted);
+        let doubted = core::mem::take(&mut self.writes_suspect);
         if ok && !doubted {
             self.counters.flushes += 1;
             self.blocks.clear();

@@ -21,12 +21,12 @@
 //! * A client with more locks than a new leader is guaranteed to have room for reports none of
 //!   them. That leader stays in recovery and grants nothing, so the locks still exclude other
 //!   hosts.
-//! * A non-blocking flock fails only after the leader has refused it twice, [`DOUBT`] apart. Linux
-//!   sends the release of an open file after close(2) has returned, so the release of the
-//!   conflicting lock may still be in flight.
+//! * A non-blocking flock fails only after the leader has refused it twice, [`FLOCK_RETRY_DELAY`]
+//!   apart. Linux sends the release of an open file after close(2) has returned, so the release of
+//!   the conflicting lock may still be in flight.
 
-use super::message::{Ask, Message, Tell};
-use super::table::MountTable;
+use super::message::{ClientOp, LeaderOp, Message};
+use super::table::ClientTable;
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::FILE_LOCKS_MAX;
@@ -43,22 +43,22 @@ use requests::{Next, Request, Requests, Stage};
 mod requests;
 
 /// The delay before a refused flock is retried, to let another host's release reach the leader.
-pub const DOUBT: Duration = Duration::from_millis(25);
+pub const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// The caller's id for a request, valid until it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AskId(pub u64);
+pub struct CallId(pub u64);
 
 /// A barrier for close(2): the leader has acknowledged all earlier unlocks of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Closing {
+pub struct CloseBarrier {
     ino: Ino,
     /// The number of the last request before the close.
     number: u64,
 }
 
 /// Messages for the leader.
-pub type Batch = Vec<Message<Ask>, FILE_LOCKS_MAX>;
+pub type Batch = Vec<Message<ClientOp>, FILE_LOCKS_MAX>;
 
 /// The quotas of a client's programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +113,7 @@ const RETURN_CANDIDATES: usize = 8;
 
 /// The request table is full. Polling answers frees entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NoPlace;
+pub struct RequestsFull;
 
 /// A protocol violation by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +121,7 @@ pub struct Violation;
 
 /// The command of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want {
+pub enum LockCommand {
     /// Lock without blocking.
     Try,
     /// Lock, blocking until it is granted.
@@ -129,7 +129,7 @@ pub enum Want {
     /// Find a conflicting lock.
     Test,
     /// Unlock.
-    Give,
+    Unlock,
 }
 
 /// The outcome of a request.
@@ -221,7 +221,7 @@ pub struct FileLockClient<'m> {
     /// The leader had no room for the locks of the last delegation returned. Until the next
     /// request, no delegation with locks is returned just to make room.
     is_leader_full: bool,
-    held: MountTable<'m>,
+    held: ClientTable<'m>,
     delegations: Indexed<'m, Delegation, 3>,
     requests: Requests<'m>,
     reached: LimitLog,
@@ -237,7 +237,7 @@ impl<'m> FileLockClient<'m> {
             leader: Leader::None,
             is_leader_full: false,
             // Each admitted request may add a lock and split another.
-            held: MountTable::carve(arena, 3 * locks)?,
+            held: ClientTable::carve(arena, 3 * locks)?,
             delegations: Indexed::carve(arena, limits.files + 2 * FILE_LOCKS_MAX as u32)?,
             // Beyond the admitted requests, each held lock may become an unlock request.
             requests: Requests::carve(arena, locks + SPARE + 3 * locks)?,
@@ -248,25 +248,25 @@ impl<'m> FileLockClient<'m> {
     /// Submits a program's request. It counts against the quotas of `user`.
     pub fn begin(
         &mut self,
-        id: AskId,
+        id: CallId,
         user: u32,
-        want: Want,
+        want: LockCommand,
         lock: &FileLock,
-    ) -> Result<(), NoPlace> {
+    ) -> Result<(), RequestsFull> {
         let lock = FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock };
         if !self.has_request_slot() {
             let max = self.quotas.locks.total;
             self.reached.note(LimitReached { limit: Limit::FileLocks, user: None, max });
-            return Err(NoPlace);
+            return Err(RequestsFull);
         }
         let stage = match self.admit(user, want, &lock) {
             Ok(()) => Stage::New,
             Err(reached) => {
                 self.reached.note(reached);
-                Stage::Over(Outcome::NoLocks)
+                Stage::Done(Outcome::NoLocks)
             }
         };
-        if (want, stage) == (Want::Give, Stage::New) {
+        if (want, stage) == (LockCommand::Unlock, Stage::New) {
             self.unlock(&lock);
         }
         self.requests.push(Some(id), user, want, lock, stage);
@@ -278,12 +278,12 @@ impl<'m> FileLockClient<'m> {
     }
 
     /// Checks a request against the quotas.
-    fn admit(&self, user: u32, want: Want, lock: &FileLock) -> Result<(), LimitReached> {
+    fn admit(&self, user: u32, want: LockCommand, lock: &FileLock) -> Result<(), LimitReached> {
         let (adds_lock, may_wait) = match want {
-            Want::Try => (true, false),
-            Want::Wait => (true, true),
-            Want::Test => (false, true),
-            Want::Give => (self.splits(lock), false),
+            LockCommand::Try => (true, false),
+            LockCommand::Wait => (true, true),
+            LockCommand::Test => (false, true),
+            LockCommand::Unlock => (self.splits(lock), false),
         };
         let (Quotas { locks, waiters }, requests) = (self.quotas, &self.requests);
         if adds_lock {
@@ -304,7 +304,7 @@ impl<'m> FileLockClient<'m> {
     }
 
     fn unlock(&mut self, lock: &FileLock) {
-        let unlocked = self.held.give(lock);
+        let unlocked = self.held.unlock(lock);
         assert!(unlocked.is_ok(), "admission leaves room for a split");
         self.wake_local_waiters(lock.file);
     }
@@ -328,24 +328,25 @@ impl<'m> FileLockClient<'m> {
     /// Releases a process's fcntl locks on a file, because it has closed a descriptor of the file.
     pub fn close(&mut self, ino: Ino, owner: u64) {
         let owner = Owner { client: ClientId(0), id: owner };
-        self.end(File { ino, family: Family::Ranges }, owner);
+        self.end(File { ino, family: Family::Fcntl }, owner);
     }
 
     /// The barrier that a [`close`](Self::close) just made must wait for. There is none for a
     /// delegated file.
     #[must_use]
-    pub fn closing(&self, ino: Ino) -> Option<Closing> {
-        let closing = Closing { ino, number: self.requests.last_number() };
-        (!self.is_acknowledged(closing) && !is_active(Mutant::CloseUnheard)).then_some(closing)
+    pub fn close_barrier(&self, ino: Ino) -> Option<CloseBarrier> {
+        let closing = CloseBarrier { ino, number: self.requests.last_number() };
+        (!self.is_acknowledged(closing) && !is_active(Mutant::CloseBeforeUnlockAck))
+            .then_some(closing)
     }
 
     /// Whether the close may return: the leader has acknowledged the unlocks, or is unreachable.
     #[must_use]
-    pub fn has_closed(&self, closing: Closing, is_up: bool) -> bool {
+    pub fn has_closed(&self, closing: CloseBarrier, is_up: bool) -> bool {
         self.is_acknowledged(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
     }
 
-    fn is_acknowledged(&self, Closing { ino, number }: Closing) -> bool {
+    fn is_acknowledged(&self, CloseBarrier { ino, number }: CloseBarrier) -> bool {
         !self.requests.has_unlock(ino, number)
     }
 
@@ -371,7 +372,7 @@ impl<'m> FileLockClient<'m> {
             if let Some(heir) = heir {
                 // The leader may have merged the two by now.
                 let lock = FileLock { handle: heir.lock.handle, ..lock };
-                assert!(self.held.take(&lock, heir.user).is_ok(), "it replaces itself");
+                assert!(self.held.lock(&lock, heir.user).is_ok(), "it replaces itself");
             } else if keeper == Some((file, owner))
                 || wanted().next().is_some()
                 || self.held.owned(file, owner, Span::ALL).any(is_later)
@@ -395,28 +396,28 @@ impl<'m> FileLockClient<'m> {
     fn unlock_detached(&mut self, lock: &FileLock) {
         self.unlock(lock);
         if !self.is_delegated(lock.file) {
-            self.requests.push(None, 0, Want::Give, *lock, Stage::New);
+            self.requests.push(None, 0, LockCommand::Unlock, *lock, Stage::New);
         }
     }
 
     /// Handles a signal that interrupts a call. The answer follows soon, or at once if the leader
     /// is unreachable or this is the second signal.
-    pub fn cancel(&mut self, id: AskId, is_up: bool) {
+    pub fn cancel(&mut self, id: CallId, is_up: bool) {
         let Some(slot) = self.requests.of_call(id) else { return };
         let Request { want, stage, is_cancelled, .. } = self.requests[slot];
         self.requests.update(slot, |request| request.is_cancelled = true);
         match stage {
             _ if !is_up || is_cancelled => self.answer_interrupted(slot),
-            Stage::New | Stage::Unsent if want != Want::Give => {
+            Stage::New | Stage::Unsent if want != LockCommand::Unlock => {
                 self.requests.end(slot, Outcome::Interrupted);
             }
-            Stage::Doubted(_) => self.requests.end(slot, Outcome::Refused),
+            Stage::RetryAt(_) => self.requests.end(slot, Outcome::Refused),
             Stage::New
             | Stage::Unsent
             | Stage::Sent
             | Stage::Parked
             | Stage::Cancelling
-            | Stage::Over(_) => {}
+            | Stage::Done(_) => {}
         }
     }
 
@@ -424,8 +425,8 @@ impl<'m> FileLockClient<'m> {
     fn answer_interrupted(&mut self, slot: u32) {
         self.assume_downgraded(slot);
         let Request { id, user, want, lock, stage, .. } = self.requests[slot];
-        let over = self.requests[slot].ends(Outcome::Interrupted);
-        if !stage.is_at_leader() && want != Want::Give || matches!(stage, Stage::Over(_)) {
+        let over = self.requests[slot].final_stage(Outcome::Interrupted);
+        if !stage.is_at_leader() && want != LockCommand::Unlock || matches!(stage, Stage::Done(_)) {
             self.requests.set_stage(slot, over);
         } else if id.is_some() && self.has_request_slot() {
             // Keep the request itself: it has yet to be sent or answered.
@@ -438,16 +439,17 @@ impl<'m> FileLockClient<'m> {
     /// other owners may already share the bytes.
     fn assume_downgraded(&mut self, slot: u32) {
         let Request { user, want, lock, stage, .. } = self.requests[slot];
-        let is_downgrade = matches!(want, Want::Try | Want::Wait) && lock.kind == Kind::Shared;
+        let is_downgrade =
+            matches!(want, LockCommand::Try | LockCommand::Wait) && lock.kind == Kind::Shared;
         let mut rest = (stage.is_at_leader() && is_downgrade).then_some(lock.span);
         while let Some(span) = rest {
             let is_exclusive = |held: &&FileLock| held.kind == Kind::Exclusive;
             let held = self.held.owned(lock.file, lock.owner, span).find(is_exclusive).copied();
             let Some(held) = held else { return };
             let (first, last) = (held.span.first.max(span.first), held.span.last.min(span.last));
-            let taken = self.held.take(&FileLock { span: Span { first, last }, ..lock }, user);
+            let taken = self.held.lock(&FileLock { span: Span { first, last }, ..lock }, user);
             assert!(taken.is_ok(), "admission leaves room for the lock");
-            self.requests.update(slot, |request| request.is_weakened = true);
+            self.requests.update(slot, |request| request.is_downgraded = true);
             rest = (last < span.last).then(|| Span { first: last + 1, ..span });
         }
     }
@@ -474,12 +476,12 @@ impl<'m> FileLockClient<'m> {
             from = slot + 1;
             self.assume_downgraded(slot);
             self.requests.update(slot, |request| {
-                (request.lets_go, request.is_crowded) = (false, false);
+                (request.unlocks_first, request.is_leader_full) = (false, false);
                 request.stage = match (request.stage, request.want) {
-                    (Stage::Over(outcome), _) => Stage::Over(outcome),
+                    (Stage::Done(outcome), _) => Stage::Done(outcome),
                     // The report will omit the lock.
-                    (_, Want::Give) => Stage::Over(Outcome::Done),
-                    _ if request.is_cancelled => request.ends(Outcome::Interrupted),
+                    (_, LockCommand::Unlock) => Stage::Done(Outcome::Done),
+                    _ if request.is_cancelled => request.final_stage(Outcome::Interrupted),
                     _ => Stage::New,
                 };
             });
@@ -491,7 +493,7 @@ impl<'m> FileLockClient<'m> {
             }
         }
         let (delegations, reports) = (&self.delegations, !is_active(Mutant::FileLocksUnreported));
-        self.held.report_those(|lock| {
+        self.held.mark_unreported(|lock| {
             reports && delegations.find(DelegationKey::File(lock.file)).is_none()
         });
         if tables == Tables::Small && !self.fits_leader() {
@@ -520,7 +522,7 @@ impl<'m> FileLockClient<'m> {
     }
 
     /// Handles the client's eviction: all locks are lost.
-    pub fn lose(&mut self) {
+    pub fn handle_eviction(&mut self) {
         self.held.clear();
         self.delegations.clear();
         let outcome =
@@ -529,8 +531,8 @@ impl<'m> FileLockClient<'m> {
         while let Some(slot) = self.requests.next_slot(from) {
             from = slot + 1;
             // That includes grants which have not been delivered yet.
-            if self.requests[slot].stage != Stage::Over(Outcome::Interrupted) {
-                self.requests.set_stage(slot, Stage::Over(outcome));
+            if self.requests[slot].stage != Stage::Done(Outcome::Interrupted) {
+                self.requests.set_stage(slot, Stage::Done(outcome));
             }
         }
     }
@@ -556,7 +558,9 @@ impl<'m> FileLockClient<'m> {
     pub fn handle_time(&mut self, now: Instant) {
         while let Some((slot, due)) = self.requests.next_retry() {
             match due {
-                None => self.requests.set_stage(slot, Stage::Doubted(Some(now.plus(DOUBT)))),
+                None => {
+                    self.requests.set_stage(slot, Stage::RetryAt(Some(now.plus(FLOCK_RETRY_DELAY))))
+                }
                 Some(due) if due <= now => self.requests.set_stage(slot, Stage::New),
                 Some(_) => return,
             }
@@ -576,7 +580,7 @@ impl<'m> FileLockClient<'m> {
             let Request { want, lock, .. } = self.requests[slot];
             let is_local = self.leader == Leader::Unsupported || self.is_delegated(lock.file);
             let outcome = match if is_local { self.decide(slot) } else { None } {
-                None if self.leader == Leader::TooSmall && want == Want::Give => {
+                None if self.leader == Leader::TooSmall && want == LockCommand::Unlock => {
                     Some(Outcome::Done)
                 }
                 None if self.leader == Leader::TooSmall => {
@@ -594,25 +598,25 @@ impl<'m> FileLockClient<'m> {
 
     /// The outcome of a request for a locally managed file, or `None` if it must wait.
     fn decide(&mut self, slot: u32) -> Option<Outcome> {
-        let Request { user, want, lock, is_crowded, .. } = self.requests[slot];
-        Some(match (want, self.held.obstacle(&lock).copied()) {
-            (Want::Give, _) => {
+        let Request { user, want, lock, is_leader_full, .. } = self.requests[slot];
+        Some(match (want, self.held.first_conflict(&lock).copied()) {
+            (LockCommand::Unlock, _) => {
                 self.unlock(&lock);
                 Outcome::Done
             }
-            (Want::Test, None) => Outcome::Free,
-            (Want::Test, Some(held)) => Outcome::Held(held),
-            (Want::Try, Some(_)) => Outcome::Refused,
-            (Want::Try | Want::Wait, None) => {
+            (LockCommand::Test, None) => Outcome::Free,
+            (LockCommand::Test, Some(held)) => Outcome::Held(held),
+            (LockCommand::Try, Some(_)) => Outcome::Refused,
+            (LockCommand::Try | LockCommand::Wait, None) => {
                 self.wake_local_waiters(lock.file);
-                self.held.take(&lock, user).map_or(Outcome::NoLocks, |()| Outcome::Done)
+                self.held.lock(&lock, user).map_or(Outcome::NoLocks, |()| Outcome::Done)
             }
-            (Want::Wait, Some(_)) if is_crowded => {
+            (LockCommand::Wait, Some(_)) if is_leader_full => {
                 self.note_leader_full();
                 Outcome::NoLocks
             }
-            (Want::Wait, Some(_)) => {
-                let is_whole = lock.file.family == Family::Whole;
+            (LockCommand::Wait, Some(_)) => {
+                let is_whole = lock.file.family == Family::Flock;
                 if is_whole && self.held.has(lock.file, lock.owner, lock.span) {
                     self.unlock(&lock);
                 }
@@ -629,7 +633,7 @@ impl<'m> FileLockClient<'m> {
             self.delegation_of(file).filter(|slot| !self.delegations[*slot].is_returning)
         {
             self.delegations.update(slot, |it| it.is_returning = true);
-            self.held.report_file(file);
+            self.held.mark_file_unreported(file);
         }
     }
 
@@ -656,7 +660,7 @@ impl<'m> FileLockClient<'m> {
             from = number + 1;
             if stage == Stage::Parked {
                 self.requests.set_stage(slot, Stage::Cancelling);
-                push_message(&mut batch, Ask::Cancel, number, &lock);
+                push_message(&mut batch, ClientOp::Cancel, number, &lock);
             } else if self.delegation_of(lock.file).is_none() {
                 self.send(slot, &mut batch);
             }
@@ -670,12 +674,12 @@ impl<'m> FileLockClient<'m> {
             if let Some(slot) = self.delegations.find(DelegationKey::Unreported) {
                 self.delegations.update(slot, |it| it.is_reported = true);
                 let file = self.delegations[slot].file;
-                push_message(batch, Ask::Alone, 0, &FileLock { file, ..FileLock::NONE });
+                push_message(batch, ClientOp::Delegated, 0, &FileLock { file, ..FileLock::NONE });
             } else if let Some(lock) = self.held.next_to_report(None) {
-                push_message(batch, Ask::Held, 0, &lock);
+                push_message(batch, ClientOp::Held, 0, &lock);
             } else {
                 self.leader = Leader::Reported;
-                push_message(batch, Ask::Reported, 0, &FileLock::NONE);
+                push_message(batch, ClientOp::Reported, 0, &FileLock::NONE);
                 return;
             }
         }
@@ -701,20 +705,20 @@ impl<'m> FileLockClient<'m> {
             let file = self.delegations[slot].file;
             match self.held.next_to_report(Some(file)) {
                 Some(_) if is_active(Mutant::FileLocksLostInYield) => {}
-                Some(lock) => push_message(batch, Ask::Held, 0, &lock),
+                Some(lock) => push_message(batch, ClientOp::Held, 0, &lock),
                 None => {
                     self.delegations.remove(slot);
-                    push_message(batch, Ask::Yield, 0, &FileLock { file, ..FileLock::NONE });
+                    push_message(batch, ClientOp::Return, 0, &FileLock { file, ..FileLock::NONE });
                 }
             }
         }
     }
 
     fn send(&mut self, slot: u32, batch: &mut Batch) {
-        let Request { number, want, lock, lets_go, .. } = self.requests[slot];
+        let Request { number, want, lock, unlocks_first, .. } = self.requests[slot];
         let was_leader_full = core::mem::take(&mut self.is_leader_full);
         // Each answer to the batch may bring a delegation, so there must be room for them.
-        if want != Want::Give && self.delegations.room() < FILE_LOCKS_MAX as u32 {
+        if want != LockCommand::Unlock && self.delegations.room() < FILE_LOCKS_MAX as u32 {
             if was_leader_full {
                 self.note_leader_full();
                 self.requests.end(slot, Outcome::NoLocks);
@@ -722,36 +726,36 @@ impl<'m> FileLockClient<'m> {
             return;
         }
         let what = match want {
-            Want::Try => Ask::Try,
-            Want::Test => Ask::Test,
-            Want::Give => Ask::Give,
-            Want::Wait if lock.file.family == Family::Ranges => Ask::Wait,
-            Want::Wait if lets_go => {
+            LockCommand::Try => ClientOp::Try,
+            LockCommand::Test => ClientOp::Test,
+            LockCommand::Unlock => ClientOp::Unlock,
+            LockCommand::Wait if lock.file.family == Family::Fcntl => ClientOp::Wait,
+            LockCommand::Wait if unlocks_first => {
                 self.unlock(&lock);
-                push_message(batch, Ask::Give, 0, &lock);
-                Ask::Wait
+                push_message(batch, ClientOp::Unlock, 0, &lock);
+                ClientOp::Wait
             }
-            Want::Wait if self.held.has(lock.file, lock.owner, Span::ALL) => Ask::Try,
-            Want::Wait => Ask::Wait,
+            LockCommand::Wait if self.held.has(lock.file, lock.owner, Span::ALL) => ClientOp::Try,
+            LockCommand::Wait => ClientOp::Wait,
         };
         self.requests.set_stage(slot, Stage::Sent);
         push_message(batch, what, number, &lock);
     }
 
     /// Handles an answer or a notification from the leader.
-    pub fn handle(&mut self, message: &Message<Tell>) -> Result<(), Violation> {
-        if message.what == Tell::Recall {
+    pub fn handle(&mut self, message: &Message<LeaderOp>) -> Result<(), Violation> {
+        if message.what == LeaderOp::Recall {
             self.begin_return(message.lock.file);
             return Ok(());
         }
         if message.request == 0 {
             return match message.what {
-                Tell::Decide => self.on_return_refused(message.lock.file),
+                LeaderOp::Delegate => self.on_return_refused(message.lock.file),
                 _ => Ok(()),
             };
         }
         let Some(slot) = self.requests.at_leader(message.request) else { return Ok(()) };
-        if self.requests[slot].id.is_none() && message.what == Tell::Granted {
+        if self.requests[slot].id.is_none() && message.what == LeaderOp::Granted {
             return self.on_late_grant(slot);
         }
         let stage = self.next_stage(slot, message)?;
@@ -760,33 +764,35 @@ impl<'m> FileLockClient<'m> {
     }
 
     /// The stage of a request after the leader's answer.
-    fn next_stage(&mut self, slot: u32, message: &Message<Tell>) -> Result<Stage, Violation> {
+    fn next_stage(&mut self, slot: u32, message: &Message<LeaderOp>) -> Result<Stage, Violation> {
         let request @ Request { user, want, lock, stage, is_cancelled, .. } = self.requests[slot];
         let outcome = match message.what {
-            Tell::Granted => {
+            LeaderOp::Granted => {
                 // There was room for it when it was admitted.
-                self.held.take(&lock, user).map_err(|_| Violation)?;
+                self.held.lock(&lock, user).map_err(|_| Violation)?;
                 Outcome::Done
             }
-            Tell::Refused | Tell::Done if stage == Stage::Cancelling => Outcome::Interrupted,
-            Tell::Refused if want == Want::Wait && !is_cancelled => {
-                self.requests.update(slot, |request| request.lets_go = true);
+            LeaderOp::Refused | LeaderOp::Done if stage == Stage::Cancelling => {
+                Outcome::Interrupted
+            }
+            LeaderOp::Refused if want == LockCommand::Wait && !is_cancelled => {
+                self.requests.update(slot, |request| request.unlocks_first = true);
                 return Ok(Stage::New);
             }
-            Tell::Refused if request.doubts() => {
+            LeaderOp::Refused if request.retries_refusal() => {
                 self.requests.update(slot, |request| request.was_refused = true);
-                return Ok(Stage::Doubted(None));
+                return Ok(Stage::RetryAt(None));
             }
-            Tell::Refused if want == Want::Test => Outcome::Held(message.lock),
-            Tell::Refused => Outcome::Refused,
-            Tell::Done => {
+            LeaderOp::Refused if want == LockCommand::Test => Outcome::Held(message.lock),
+            LeaderOp::Refused => Outcome::Refused,
+            LeaderOp::Done => {
                 // This also releases a grant that has arrived since the unlock was sent.
-                self.held.give(&lock).map_err(|_| Violation)?;
+                self.held.unlock(&lock).map_err(|_| Violation)?;
                 Outcome::Done
             }
-            Tell::Free => Outcome::Free,
-            Tell::Waits => return Ok(Stage::Parked),
-            Tell::Decide => {
+            LeaderOp::Free => Outcome::Free,
+            LeaderOp::Queued => return Ok(Stage::Parked),
+            LeaderOp::Delegate => {
                 if self.delegation_of(lock.file).is_none() {
                     self.add_delegation(lock.file)?;
                 }
@@ -795,14 +801,14 @@ impl<'m> FileLockClient<'m> {
                 }
                 Outcome::Interrupted
             }
-            Tell::Full => {
+            LeaderOp::Full => {
                 self.note_leader_full();
                 Outcome::NoLocks
             }
-            Tell::Deadlock => Outcome::Deadlock,
-            Tell::Recall => return Err(Violation),
+            LeaderOp::Deadlock => Outcome::Deadlock,
+            LeaderOp::Recall => return Err(Violation),
         };
-        Ok(request.ends(outcome))
+        Ok(request.final_stage(outcome))
     }
 
     fn add_delegation(&mut self, file: File) -> Result<(), Violation> {
@@ -823,8 +829,8 @@ impl<'m> FileLockClient<'m> {
         if self.delegation_of(file).is_some() {
             return Err(Violation);
         }
-        self.is_leader_full = !is_active(Mutant::FullLeaderPestered);
-        self.requests.update_file(file, |request| request.is_crowded = true);
+        self.is_leader_full = !is_active(Mutant::FullLeaderRetried);
+        self.requests.update_file(file, |request| request.is_leader_full = true);
         self.add_delegation(file)
     }
 
@@ -834,23 +840,24 @@ impl<'m> FileLockClient<'m> {
     fn on_late_grant(&mut self, slot: u32) -> Result<(), Violation> {
         let Request { user, lock, number, .. } = self.requests[slot];
         let had = self.held.has(lock.file, lock.owner, lock.span);
-        self.held.take(&lock, user).map_err(|_| Violation)?;
+        self.held.lock(&lock, user).map_err(|_| Violation)?;
         if !had && self.requests.open_like(&lock).all(|other| other.number == number) {
-            self.requests.update(slot, |it| (it.want, it.stage) = (Want::Give, Stage::New));
+            self.requests
+                .update(slot, |it| (it.want, it.stage) = (LockCommand::Unlock, Stage::New));
             self.unlock(&lock);
         } else {
-            self.requests.set_stage(slot, Stage::Over(Outcome::Done));
+            self.requests.set_stage(slot, Stage::Done(Outcome::Done));
         }
         Ok(())
     }
 
     /// The next answer for a program. Without a valid lease, only answers that do not depend on it.
-    pub fn poll_answer(&mut self, has_lease: bool) -> Option<(AskId, Outcome)> {
+    pub fn poll_answer(&mut self, has_lease: bool) -> Option<(CallId, Outcome)> {
         while self.requests.len() > 0 {
             let leased = || self.requests.oldest_for(Next::AnswerUnderLease, 0);
             let slot = self.requests.oldest_for(Next::Answer, 0);
             let slot = slot.or_else(|| has_lease.then(leased).flatten())?;
-            if let Request { id: Some(id), stage: Stage::Over(outcome), .. } =
+            if let Request { id: Some(id), stage: Stage::Done(outcome), .. } =
                 self.requests.remove(slot)
             {
                 return Some((id, outcome));
@@ -871,7 +878,7 @@ impl<'m> FileLockClient<'m> {
     }
 }
 
-fn push_message(batch: &mut Batch, what: Ask, request: u64, lock: &FileLock) {
+fn push_message(batch: &mut Batch, what: ClientOp, request: u64, lock: &FileLock) {
     let pushed = batch.push(Message { what, request, lock: *lock });
     assert!(pushed.is_ok(), "the batch has room");
 }
@@ -879,7 +886,7 @@ fn push_message(batch: &mut Batch, what: Ask, request: u64, lock: &FileLock) {
 impl FileLock {
     /// A placeholder for messages that carry no lock.
     pub(super) const NONE: FileLock = FileLock {
-        file: File { ino: Ino(0), family: Family::Ranges },
+        file: File { ino: Ino(0), family: Family::Fcntl },
         owner: Owner { client: ClientId(0), id: 0 },
         kind: Kind::Shared,
         span: Span::ALL,

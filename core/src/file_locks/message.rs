@@ -53,7 +53,7 @@ pub trait MessageType: Copy {
 
 message_types! {
     /// A message from a client to the leader.
-    Ask {
+    ClientOp {
         /// Requests a lock without blocking.
         Try = 1,
         /// Requests a lock and waits for it.
@@ -61,21 +61,21 @@ message_types! {
         /// Requests a lock that conflicts with this one, if any.
         Test = 3,
         /// Releases a lock.
-        Give = 4,
+        Unlock = 4,
         /// Cancels an earlier request.
         Cancel = 5,
         /// Reports a held lock.
         Held = 6,
         /// Reports a delegation from an earlier leader.
-        Alone = 7,
+        Delegated = 7,
         /// Returns a delegation, after reporting the file's locks.
-        Yield = 8,
+        Return = 8,
         /// Ends the client's report.
         Reported = 9,
     }
 
     /// A message from the leader to a client.
-    Tell {
+    LeaderOp {
         /// Acknowledges a message.
         Done = 1,
         /// The lock is granted.
@@ -85,9 +85,9 @@ message_types! {
         /// No lock conflicts.
         Free = 4,
         /// The request waits, and its result follows.
-        Waits = 5,
+        Queued = 5,
         /// The file is delegated to the client, or stays so.
-        Decide = 6,
+        Delegate = 6,
         /// The leader's table is full.
         Full = 7,
         /// Waiting would deadlock.
@@ -110,7 +110,7 @@ pub struct Message<W> {
 
 /// A malformed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unknown;
+pub struct Malformed;
 
 impl<W: MessageType> Message<W> {
     /// Encodes the message.
@@ -127,8 +127,8 @@ impl<W: MessageType> Message<W> {
             pid: pid.into(),
             what: self.what.number(),
             family: match file.family {
-                Family::Whole => 1,
-                Family::Ranges => 2,
+                Family::Flock => 1,
+                Family::Fcntl => 2,
             },
             kind: match kind {
                 Kind::Shared => 1,
@@ -139,20 +139,20 @@ impl<W: MessageType> Message<W> {
     }
 
     /// Decodes and validates a record.
-    pub fn parse(record: &FileLockRecord) -> Result<Message<W>, Unknown> {
+    pub fn parse(record: &FileLockRecord) -> Result<Message<W>, Malformed> {
         let family = match record.family {
-            1 => Family::Whole,
-            2 => Family::Ranges,
-            _ => return Err(Unknown),
+            1 => Family::Flock,
+            2 => Family::Fcntl,
+            _ => return Err(Malformed),
         };
         let kind = match record.kind {
             1 => Kind::Shared,
             2 => Kind::Exclusive,
-            _ => return Err(Unknown),
+            _ => return Err(Malformed),
         };
         let span = Span { first: record.first.get(), last: record.last.get() };
         if span.first > span.last || record.reserved != 0 {
-            return Err(Unknown);
+            return Err(Malformed);
         }
         let lock = FileLock {
             file: File { ino: Ino(record.ino.get()), family },
@@ -162,7 +162,7 @@ impl<W: MessageType> Message<W> {
             pid: record.pid.get(),
             handle: 0,
         };
-        let what = W::of(record.what).ok_or(Unknown)?;
+        let what = W::of(record.what).ok_or(Malformed)?;
         Ok(Message { what, request: record.request.get(), lock })
     }
 }

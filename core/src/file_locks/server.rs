@@ -13,7 +13,7 @@
 //! * The cost of a message is logarithmic in the size of the tables. Bulk work (recovery, a
 //!   client's departure) is spread over [steps](FileLockServer::step).
 
-use super::message::{Ask, Message, Tell};
+use super::message::{ClientOp, LeaderOp, Message};
 use super::table::{Full, LeaderTable};
 use super::waiters::{Rank, Verdict, Waiter, Waiters};
 use super::{File, FileLock, Kind, Owner, Span, client};
@@ -161,7 +161,7 @@ impl<'m> FileLockServer<'m> {
     }
 
     /// Frees the locks of a client that has left, over the following steps if there are many.
-    pub fn forget(&mut self, client: ClientId) {
+    pub fn remove_client(&mut self, client: ClientId) {
         while self.departed.push_back(client).is_err() {
             self.advance(WORK_PER_STEP);
         }
@@ -179,26 +179,26 @@ impl<'m> FileLockServer<'m> {
     pub fn handle(
         &mut self,
         client: ClientId,
-        message: &Message<Ask>,
-    ) -> Result<Message<Tell>, Violation> {
+        message: &Message<ClientOp>,
+    ) -> Result<Message<LeaderOp>, Violation> {
         let lock = FileLock { owner: Owner { client, id: message.lock.owner.id }, ..message.lock };
         let (what, lock) = match message.what {
-            Ask::Try | Ask::Wait | Ask::Test => {
+            ClientOp::Try | ClientOp::Wait | ClientOp::Test => {
                 self.on_request(message.what, message.request, lock)
             }
-            Ask::Give => (self.on_unlock(&lock), lock),
-            Ask::Cancel => self.on_cancel(message.request, lock),
-            Ask::Held => (self.on_held(&lock)?, lock),
-            Ask::Alone => (self.on_delegated(lock.file, client)?, lock),
-            Ask::Yield => (self.on_return(lock.file, client)?, lock),
-            Ask::Reported => (Tell::Done, lock),
+            ClientOp::Unlock => (self.on_unlock(&lock), lock),
+            ClientOp::Cancel => self.on_cancel(message.request, lock),
+            ClientOp::Held => (self.on_held(&lock)?, lock),
+            ClientOp::Delegated => (self.on_delegated(lock.file, client)?, lock),
+            ClientOp::Return => (self.on_return(lock.file, client)?, lock),
+            ClientOp::Reported => (LeaderOp::Done, lock),
         };
         self.advance(WORK_PER_MESSAGE);
         Ok(Message { what, request: message.request, lock })
     }
 
     /// The next message for a client: a deferred answer or a recall.
-    pub fn poll_message(&mut self, client: ClientId) -> Option<Message<Tell>> {
+    pub fn poll_message(&mut self, client: ClientId) -> Option<Message<LeaderOp>> {
         if let Some(slot) = self.waiters.answered(client..=client) {
             let Waiter { request, verdict, .. } = self.waiters.remove(slot);
             return verdict.map(|(what, lock)| Message { what, request, lock });
@@ -206,7 +206,7 @@ impl<'m> FileLockServer<'m> {
         let slot = self.delegations.find(DelegationKey::Client(true, client))?;
         self.delegations.update(slot, |it| it.recall = Recall::Sent);
         let lock = FileLock { file: self.delegations[slot].file, ..FileLock::NONE };
-        Some(Message { what: Tell::Recall, request: 0, lock })
+        Some(Message { what: LeaderOp::Recall, request: 0, lock })
     }
 
     /// Whether [`poll_message`](Self::poll_message) has a message for any client.
@@ -225,7 +225,7 @@ impl<'m> FileLockServer<'m> {
 
     /// Number of request evaluations, as a measure of work.
     #[must_use]
-    pub fn judged(&self) -> u64 {
+    pub fn evaluations(&self) -> u64 {
         self.evaluations
     }
 
@@ -235,9 +235,9 @@ impl<'m> FileLockServer<'m> {
     }
 
     /// Recalls an inode's delegations, so that its [`holders`](Self::holders) become known.
-    pub fn inquire(&mut self, ino: Ino) {
+    pub fn recall_inode(&mut self, ino: Ino) {
         for file in File::both(ino) {
-            if self.delegation_of(file).is_some() && !is_active(Mutant::HoldersUnasked) {
+            if self.delegation_of(file).is_some() && !is_active(Mutant::HoldersNotRecalled) {
                 // However busy the client is, it must not get the delegation back before the next
                 // query.
                 self.backoff[backoff_index(file)] = u8::MAX;
@@ -248,33 +248,33 @@ impl<'m> FileLockServer<'m> {
 
     /// The known state of an inode's locks, after the first `skip` entries: `Delegated` files,
     /// `Held` locks, and requests that `Wait`. `Reported` marks the end.
-    pub fn holders(&self, ino: Ino, skip: usize) -> impl Iterator<Item = Message<Ask>> {
+    pub fn holders(&self, ino: Ino, skip: usize) -> impl Iterator<Item = Message<ClientOp>> {
         let skip = u32::try_from(skip).unwrap_or(u32::MAX);
         (skip..u32::MAX)
             .map_while(move |at| self.holder(ino, at))
-            .chain([(Ask::Reported, FileLock::NONE)])
+            .chain([(ClientOp::Reported, FileLock::NONE)])
             .map(|(what, lock)| Message { what, request: 0, lock })
     }
 
-    fn holder(&self, ino: Ino, mut at: u32) -> Option<(Ask, FileLock)> {
+    fn holder(&self, ino: Ino, mut at: u32) -> Option<(ClientOp, FileLock)> {
         let files = File::both(ino);
         for slot in files.into_iter().filter_map(|file| self.delegation_of(file)) {
             if at == 0 {
                 let Delegation { file, client, .. } = self.delegations[slot];
                 let owner = Owner { client, id: 0 };
-                return Some((Ask::Alone, FileLock { file, owner, ..FileLock::NONE }));
+                return Some((ClientOp::Delegated, FileLock { file, owner, ..FileLock::NONE }));
             }
             at -= 1;
         }
         for file in files {
             match self.held.nth(file, at) {
-                Some(lock) => return Some((Ask::Held, *lock)),
+                Some(lock) => return Some((ClientOp::Held, *lock)),
                 None => at -= self.held.count(file),
             }
         }
         for file in files {
             match self.waiters.nth_blocked(file, at) {
-                Some(lock) => return Some((Ask::Wait, *lock)),
+                Some(lock) => return Some((ClientOp::Wait, *lock)),
                 None => at -= self.waiters.count_blocked(file),
             }
         }
@@ -306,22 +306,22 @@ impl<'m> FileLockServer<'m> {
         self.waiters.wake_file(file);
     }
 
-    fn on_request(&mut self, what: Ask, request: u64, lock: FileLock) -> Verdict {
+    fn on_request(&mut self, what: ClientOp, request: u64, lock: FileLock) -> Verdict {
         if let Some(slot) = self.delegation_of(lock.file) {
             if self.delegations[slot].client == lock.owner.client {
-                return (Tell::Decide, lock);
+                return (LeaderOp::Delegate, lock);
             }
             self.backoff[backoff_index(lock.file)] = BACKOFF_GRANTS;
         }
         let waiter = self.waiters.arrive(what, request, lock, Rank::of(&lock, &self.held));
         match self.evaluate(&waiter) {
-            Some((Tell::Granted, _)) if self.try_delegate(&lock) => (Tell::Decide, lock),
+            Some((LeaderOp::Granted, _)) if self.try_delegate(&lock) => (LeaderOp::Delegate, lock),
             Some(verdict) => verdict,
             None if self.waiters.push(waiter, self.is_recovering) => {
                 self.recall(lock.file);
-                (Tell::Waits, lock)
+                (LeaderOp::Queued, lock)
             }
-            None => (Tell::Full, lock),
+            None => (LeaderOp::Full, lock),
         }
     }
 
@@ -356,16 +356,16 @@ impl<'m> FileLockServer<'m> {
         if self.delegation_of(lock.file).is_some() {
             return None;
         }
-        match (what, self.held.obstacle(&lock).copied()) {
-            (Ask::Test, None) => Some((Tell::Free, lock)),
-            (Ask::Wait, Some(_)) => {
-                self.waiters.is_deadlock(&lock, &self.held).then_some((Tell::Deadlock, lock))
+        match (what, self.held.first_conflict(&lock).copied()) {
+            (ClientOp::Test, None) => Some((LeaderOp::Free, lock)),
+            (ClientOp::Wait, Some(_)) => {
+                self.waiters.is_deadlock(&lock, &self.held).then_some((LeaderOp::Deadlock, lock))
             }
-            (_, Some(held)) => Some((Tell::Refused, held)),
-            (Ask::Wait, None) if self.waiters.is_queued(waiter) => None,
+            (_, Some(held)) => Some((LeaderOp::Refused, held)),
+            (ClientOp::Wait, None) if self.waiters.is_queued(waiter) => None,
             (_, None) => match self.acquire(&lock) {
-                Ok(()) => Some((Tell::Granted, lock)),
-                Err(Full) => Some((Tell::Full, lock)),
+                Ok(()) => Some((LeaderOp::Granted, lock)),
+                Err(Full) => Some((LeaderOp::Full, lock)),
             },
         }
     }
@@ -373,7 +373,7 @@ impl<'m> FileLockServer<'m> {
     fn acquire(&mut self, lock: &FileLock) -> Result<(), Full> {
         let downgrades =
             lock.kind == Kind::Shared && self.held.has(lock.file, lock.owner, lock.span);
-        self.held.take(lock, 0)?;
+        self.held.lock(lock, 0)?;
         self.waiters.note_acquired(lock);
         if downgrades {
             self.waiters.wake(lock.file, lock.span);
@@ -414,31 +414,31 @@ impl<'m> FileLockServer<'m> {
         true
     }
 
-    fn on_unlock(&mut self, lock: &FileLock) -> Tell {
+    fn on_unlock(&mut self, lock: &FileLock) -> LeaderOp {
         // The holder of the delegation has already applied the unlock.
         if self.delegation_of(lock.file).is_some() {
-            return Tell::Done;
+            return LeaderOp::Done;
         }
         // A close unlocks the whole file, but only waiters for the owner's bytes need waking.
         let owned = self.held.owned(lock.file, lock.owner, lock.span).map(|held| held.span);
         let freed = owned.reduce(|all, next| Span { last: next.last, ..all });
-        if self.held.give(lock).is_err() {
-            return Tell::Full;
+        if self.held.unlock(lock).is_err() {
+            return LeaderOp::Full;
         }
         freed.into_iter().for_each(|span| self.waiters.wake(lock.file, span));
-        Tell::Done
+        LeaderOp::Done
     }
 
     fn on_cancel(&mut self, request: u64, lock: FileLock) -> Verdict {
         let Some(slot) = self.waiters.of_client(lock.owner.client, request..=request) else {
-            return (Tell::Done, lock);
+            return (LeaderOp::Done, lock);
         };
         let waiter = self.waiters.remove(slot);
-        waiter.verdict.unwrap_or((Tell::Refused, waiter.lock))
+        waiter.verdict.unwrap_or((LeaderOp::Refused, waiter.lock))
     }
 
     /// Handles the report of a delegation from an earlier leader.
-    fn on_delegated(&mut self, file: File, client: ClientId) -> Result<Tell, Violation> {
+    fn on_delegated(&mut self, file: File, client: ClientId) -> Result<LeaderOp, Violation> {
         if !self.is_recovering || self.delegation_of(file).is_some() {
             return Err(Violation::Protocol);
         }
@@ -450,41 +450,41 @@ impl<'m> FileLockServer<'m> {
         if self.waiters.has_file(file) {
             self.recall(file);
         }
-        Ok(Tell::Done)
+        Ok(LeaderOp::Done)
     }
 
     /// Handles the report of a lock. Conflicting locks were taken under a leader without file
     /// locks; the one reported first wins.
-    fn on_held(&mut self, lock: &FileLock) -> Result<Tell, Violation> {
+    fn on_held(&mut self, lock: &FileLock) -> Result<LeaderOp, Violation> {
         let delegation = self.delegation_of(lock.file);
         let is_own =
             delegation.is_some_and(|slot| self.delegations[slot].client == lock.owner.client);
         if !is_own && !self.is_recovering {
             return Err(Violation::Protocol);
         }
-        if !is_own && delegation.is_some() || self.held.obstacle(lock).is_some() {
-            return Ok(Tell::Refused);
+        if !is_own && delegation.is_some() || self.held.first_conflict(lock).is_some() {
+            return Ok(LeaderOp::Refused);
         }
         match (self.acquire(lock), delegation) {
             (Ok(()), _) => {}
             (Err(Full), Some(slot)) => self.delegations.update(slot, |it| it.has_overflowed = true),
             (Err(Full), None) => return Err(Violation::NoRoom),
         }
-        Ok(Tell::Done)
+        Ok(LeaderOp::Done)
     }
 
-    fn on_return(&mut self, file: File, client: ClientId) -> Result<Tell, Violation> {
+    fn on_return(&mut self, file: File, client: ClientId) -> Result<LeaderOp, Violation> {
         let slot = self.delegation_of(file).filter(|slot| self.delegations[*slot].client == client);
         let slot = slot.ok_or(Violation::Protocol)?;
         if self.delegations[slot].has_overflowed {
             self.delegations
                 .update(slot, |it| (it.has_overflowed, it.recall) = (false, Recall::None));
             self.held.drop_file(file);
-            self.waiters.answer_file(file, Tell::Full);
-            return Ok(Tell::Decide);
+            self.waiters.answer_file(file, LeaderOp::Full);
+            return Ok(LeaderOp::Delegate);
         }
         self.end_delegation(slot);
-        Ok(Tell::Done)
+        Ok(LeaderOp::Done)
     }
 }
 

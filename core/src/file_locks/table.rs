@@ -73,7 +73,7 @@ pub(super) struct Table<'m, const N: usize>(Indexed<'m, Held, N>);
 /// The leader's table.
 pub(super) type LeaderTable<'m> = Table<'m, 2>;
 /// A client's table.
-pub(super) type MountTable<'m> = Table<'m, 5>;
+pub(super) type ClientTable<'m> = Table<'m, 5>;
 
 fn of_files(first: File, last: File) -> RangeInclusive<Key> {
     Key::Span(first, Kind::Shared, 0)..=Key::Span(last, Kind::Exclusive, u64::MAX)
@@ -113,7 +113,7 @@ impl<'m, const N: usize> Table<'m, N> {
         self.0.iter().map(|held| &held.lock)
     }
 
-    fn obstacles_of_kind(&self, wanted: FileLock, kind: Kind) -> impl Iterator<Item = &FileLock> {
+    fn conflicts_of_kind(&self, wanted: FileLock, kind: Kind) -> impl Iterator<Item = &FileLock> {
         let FileLock { file, owner, span, .. } = wanted;
         let keys = Key::Span(file, kind, 0)..=Key::Span(file, kind, span.last);
         let locks = self.0.reaching(keys, span.first).map(|slot| &self.0[slot].lock);
@@ -121,14 +121,14 @@ impl<'m, const N: usize> Table<'m, N> {
     }
 
     /// The locks that conflict with this one.
-    pub(super) fn obstacles(&self, wanted: FileLock) -> impl Iterator<Item = &FileLock> {
-        wanted.kind.conflicts().iter().flat_map(move |kind| self.obstacles_of_kind(wanted, *kind))
+    pub(super) fn conflicts(&self, wanted: FileLock) -> impl Iterator<Item = &FileLock> {
+        wanted.kind.conflicts().iter().flat_map(move |kind| self.conflicts_of_kind(wanted, *kind))
     }
 
     /// The conflicting lock that starts first.
-    pub(super) fn obstacle(&self, wanted: &FileLock) -> Option<&FileLock> {
+    pub(super) fn first_conflict(&self, wanted: &FileLock) -> Option<&FileLock> {
         let kinds = wanted.kind.conflicts().iter();
-        let firsts = kinds.filter_map(|kind| self.obstacles_of_kind(*wanted, *kind).next());
+        let firsts = kinds.filter_map(|kind| self.conflicts_of_kind(*wanted, *kind).next());
         firsts.min_by_key(|lock| lock.span.first)
     }
 
@@ -163,12 +163,12 @@ impl<'m, const N: usize> Table<'m, N> {
 
     /// Locks the bytes for the lock's owner, replacing the owner's existing locks on them. The
     /// caller has checked for conflicts.
-    pub(super) fn take(&mut self, lock: &FileLock, user: u32) -> Result<(), Full> {
+    pub(super) fn lock(&mut self, lock: &FileLock, user: u32) -> Result<(), Full> {
         self.change(Held { lock: *lock, user, is_unreported: false }, Some(lock.kind))
     }
 
     /// Unlocks the lock's bytes for its owner, whatever their kind.
-    pub(super) fn give(&mut self, lock: &FileLock) -> Result<(), Full> {
+    pub(super) fn unlock(&mut self, lock: &FileLock) -> Result<(), Full> {
         self.change(Held { lock: *lock, user: 0, is_unreported: false }, None)
     }
 
@@ -178,7 +178,7 @@ impl<'m, const N: usize> Table<'m, N> {
         let around = Span { first: first.saturating_sub(1), last: last.saturating_add(1) };
         self.owned_slots(lock.file, lock.owner, around).filter(move |slot| {
             let other = &self.0[*slot].lock;
-            Some(other.kind) == kind || other.span.meets(lock.span)
+            Some(other.kind) == kind || other.span.overlaps(lock.span)
         })
     }
 
@@ -235,7 +235,7 @@ impl<'m, const N: usize> Table<'m, N> {
     }
 }
 
-impl MountTable<'_> {
+impl ClientTable<'_> {
     /// The number of locks that count against a user.
     pub(super) fn of_user(&self, user: u32) -> u32 {
         self.0.count(Key::User(user)..=Key::User(user))
@@ -249,7 +249,7 @@ impl MountTable<'_> {
     }
 
     /// Marks exactly those locks as unreported for which `is_due` holds.
-    pub(super) fn report_those(&mut self, is_due: impl Fn(&FileLock) -> bool) {
+    pub(super) fn mark_unreported(&mut self, is_due: impl Fn(&FileLock) -> bool) {
         for slot in 0..self.0.slots_end() {
             if self.0.get(slot).is_some() {
                 self.0.update(slot, |held| held.is_unreported = is_due(&held.lock));
@@ -258,7 +258,7 @@ impl MountTable<'_> {
     }
 
     /// Marks the locks of a file as unreported.
-    pub(super) fn report_file(&mut self, file: File) {
+    pub(super) fn mark_file_unreported(&mut self, file: File) {
         for skip in 0..self.count(file) {
             let slot = self.0.nth(of_files(file, file), skip).expect("it was counted");
             self.0.update(slot, |held| held.is_unreported = true);
@@ -283,7 +283,7 @@ impl MountTable<'_> {
 mod tests {
     extern crate std;
 
-    use super::{Full, MountTable};
+    use super::{ClientTable, Full};
     use crate::arena::tests::carved;
     use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
     use crate::format::{ClientId, Ino};
@@ -300,7 +300,7 @@ mod tests {
 
     fn steps() -> impl Strategy<Value = Vec<(FileLock, bool)>> {
         let kind = prop_oneof![Just(Kind::Shared), Just(Kind::Exclusive)];
-        let family = prop_oneof![3 => Just(Family::Ranges), 1 => Just(Family::Whole)];
+        let family = prop_oneof![3 => Just(Family::Fcntl), 1 => Just(Family::Flock)];
         let lock = (1..3u64, family, 0..3u64, kind, 0..BYTES, 0..BYTES).prop_map(
             |(ino, family, id, kind, a, b)| FileLock {
                 file: File { ino: Ino(ino), family },
@@ -317,7 +317,7 @@ mod tests {
     /// The model: the lock mode of each owner on each byte.
     type Bytes = BTreeMap<(File, Owner, u64), Kind>;
 
-    fn bytes_of(table: &MountTable<'_>) -> Bytes {
+    fn bytes_of(table: &ClientTable<'_>) -> Bytes {
         let mut bytes = Bytes::new();
         for lock in table.all() {
             for byte in lock.span.first..=lock.span.last.min(BYTES - 1) {
@@ -341,7 +341,7 @@ mod tests {
         /// does not fit has no effect.
         #[test]
         fn table_matches_per_byte_model(steps in steps(), room in 4..40u32) {
-            let mut table = carved(|arena| MountTable::carve(arena, room));
+            let mut table = carved(|arena| ClientTable::carve(arena, room));
             let mut model = Bytes::new();
             for (lock, takes) in steps {
                 let mut next = model.clone();
@@ -354,8 +354,8 @@ mod tests {
                         && (lock.span.first..=lock.span.last).contains(byte)
                         && (**kind == Kind::Exclusive || lock.kind == Kind::Exclusive)
                 });
-                prop_assert_eq!(table.obstacle(&lock).is_some(), obstacle.is_some());
-                let done = if takes { table.take(&lock, 0) } else { table.give(&lock) };
+                prop_assert_eq!(table.first_conflict(&lock).is_some(), obstacle.is_some());
+                let done = if takes { table.lock(&lock, 0) } else { table.unlock(&lock) };
                 prop_assert_eq!(done, if runs(&next) > room as usize { Err(Full) } else { Ok(()) });
                 if done.is_ok() {
                     model = next;

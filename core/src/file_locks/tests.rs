@@ -6,9 +6,13 @@
 
 extern crate std;
 
-use super::client::{AskId, DOUBT, FileLockClient, Outcome, Quotas, Tables, Want};
+use super::client::{
+    CallId, FLOCK_RETRY_DELAY, FileLockClient, LockCommand, Outcome, Quotas, Tables,
+};
 use super::server::FileLockServer;
-use super::{Ask, Family, File, FileLock, Kind, Message, Owner, Span, Tell, client, server};
+use super::{
+    ClientOp, Family, File, FileLock, Kind, LeaderOp, Message, Owner, Span, client, server,
+};
 use crate::arena::tests::carved;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
@@ -51,14 +55,14 @@ impl Rng {
 
 /// A message from the leader.
 enum Down {
-    Answer(Vec<Message<Tell>>),
-    Notify(Message<Tell>),
+    Answer(Vec<Message<LeaderOp>>),
+    Notify(Message<LeaderOp>),
 }
 
 /// A program's call in progress.
 struct Call {
     id: u64,
-    want: Want,
+    want: LockCommand,
     lock: FileLock,
 }
 
@@ -70,7 +74,7 @@ struct Mount {
     owes_report: bool,
     /// A batch or its answer is in flight.
     has_batch: bool,
-    up: VecDeque<Vec<Message<Ask>>>,
+    up: VecDeque<Vec<Message<ClientOp>>>,
     down: VecDeque<Down>,
     calls: BTreeMap<u64, Call>,
 }
@@ -93,9 +97,9 @@ struct World {
 /// The first half of the owners use flock, each on one file.
 fn file_of(owner: u64, rng: &mut Rng) -> File {
     if owner < OWNERS / 2 {
-        File { ino: Ino(1 + owner % FILES), family: Family::Whole }
+        File { ino: Ino(1 + owner % FILES), family: Family::Flock }
     } else {
-        File { ino: Ino(1 + rng.below(FILES)), family: Family::Ranges }
+        File { ino: Ino(1 + rng.below(FILES)), family: Family::Fcntl }
     }
 }
 
@@ -143,20 +147,27 @@ impl World {
         let file = file_of(owner, &mut self.rng);
         let (a, b) = (self.rng.below(BYTES), self.rng.below(BYTES));
         let span = match file.family {
-            Family::Whole => Span::ALL,
-            Family::Ranges => Span { first: a.min(b), last: a.max(b) },
+            Family::Flock => Span::ALL,
+            Family::Fcntl => Span { first: a.min(b), last: a.max(b) },
         };
-        let want = [Want::Try, Want::Wait, Want::Wait, Want::Test, Want::Give, Want::Give];
+        let want = [
+            LockCommand::Try,
+            LockCommand::Wait,
+            LockCommand::Wait,
+            LockCommand::Test,
+            LockCommand::Unlock,
+            LockCommand::Unlock,
+        ];
         let want = want[self.rng.below(6) as usize];
         let kind = [Kind::Shared, Kind::Exclusive][self.rng.below(2) as usize];
         let of = Owner { client: ClientId(0), id: owner };
         let lock = FileLock { file, owner: of, kind, span, pid: 1, handle: 10 + owner };
         let client = self.mounts[at].id;
-        let lets_go = want == Want::Wait && file.family == Family::Whole;
-        if want == Want::Give || lets_go {
+        let lets_go = want == LockCommand::Wait && file.family == Family::Flock;
+        if want == LockCommand::Unlock || lets_go {
             self.forget(client, owner, &lock);
         }
-        if kind == Kind::Shared && want != Want::Test {
+        if kind == Kind::Shared && want != LockCommand::Test {
             // After a downgrade is requested, other owners may share the bytes.
             for ((of, by, file, byte), has) in &mut self.has {
                 let is_own = (*of, *by, *file) == (client, owner, lock.file);
@@ -167,7 +178,7 @@ impl World {
         }
         self.ids += 1;
         let mount = &mut self.mounts[at];
-        mount.locks.begin(AskId(self.ids), 0, want, &lock).unwrap();
+        mount.locks.begin(CallId(self.ids), 0, want, &lock).unwrap();
         mount.calls.insert(owner, Call { id: self.ids, want, lock });
     }
 
@@ -191,7 +202,7 @@ impl World {
         let owner = self.rng.below(OWNERS);
         let mount = &mut self.mounts[at];
         if let Some(call) = mount.calls.get(&owner) {
-            mount.locks.cancel(AskId(call.id), mount.is_up);
+            mount.locks.cancel(CallId(call.id), mount.is_up);
         }
     }
 
@@ -217,14 +228,14 @@ impl World {
 
     /// Evicts a client whose lease has expired, and replaces it with a new one.
     fn evict(&mut self, at: usize) -> Result<(), String> {
-        self.mounts[at].locks.lose();
+        self.mounts[at].locks.handle_eviction();
         self.poll(at)?;
         if !self.mounts[at].calls.is_empty() {
             return Err("a call still waits on an evicted client".into());
         }
         let client = self.mounts[at].id;
         self.has.retain(|(of, ..), _| *of != client);
-        self.leader.forget(client);
+        self.leader.remove_client(client);
         self.ids += 1;
         let mount = &mut self.mounts[at];
         mount.id = ClientId(100 + self.ids);
@@ -262,10 +273,10 @@ impl World {
             let client = self.mounts[at].id;
             let calls = &mut self.mounts[at].calls;
             let owner =
-                calls.iter().find(|(_, call)| AskId(call.id) == id).map(|(owner, _)| *owner);
+                calls.iter().find(|(_, call)| CallId(call.id) == id).map(|(owner, _)| *owner);
             let owner = owner.ok_or("a call was answered twice")?;
             let Some(Call { want, lock, .. }) = calls.remove(&owner) else { continue };
-            if outcome != Outcome::Done || !matches!(want, Want::Try | Want::Wait) {
+            if outcome != Outcome::Done || !matches!(want, LockCommand::Try | LockCommand::Wait) {
                 continue;
             }
             let bytes = lock.span.first..=lock.span.last.min(BYTES - 1);
@@ -294,15 +305,15 @@ impl World {
             let mut reply = Vec::new();
             for request in &request {
                 let answer = self.leader.handle(mount.id, request);
-                let is_lost = |reply: &Message<Tell>| reply.what == Tell::Refused;
-                if request.what == Ask::Held
+                let is_lost = |reply: &Message<LeaderOp>| reply.what == LeaderOp::Refused;
+                if request.what == ClientOp::Held
                     && answer.is_ok_and(|reply| is_lost(&reply))
                     && !self.has_old_leaders
                 {
                     return Err(format!("{request:?} conflicts with another report"));
                 }
                 reply.push(answer.map_err(|_| format!("{request:?} is a violation"))?);
-                mount.owes_report &= request.what != Ask::Reported;
+                mount.owes_report &= request.what != ClientOp::Reported;
             }
             mount.down.push_back(Down::Answer(reply));
         }
@@ -322,10 +333,10 @@ impl World {
     /// Each waiter is blocked by a lock, by an earlier waiter, or by a delegation.
     fn check_waiters(&self, ino: Ino) -> Result<(), String> {
         let known: Vec<_> = self.leader.holders(ino, 0).collect();
-        for (at, waiter) in known.iter().enumerate().filter(|(_, it)| it.what == Ask::Wait) {
-            let blocks = |other: &Message<Ask>| match other.what {
-                Ask::Alone => other.lock.file == waiter.lock.file,
-                _ => other.lock.excludes(&waiter.lock),
+        for (at, waiter) in known.iter().enumerate().filter(|(_, it)| it.what == ClientOp::Wait) {
+            let blocks = |other: &Message<ClientOp>| match other.what {
+                ClientOp::Delegated => other.lock.file == waiter.lock.file,
+                _ => other.lock.conflicts_with(&waiter.lock),
             };
             if !known[..at].iter().any(blocks) {
                 return Err(format!("{waiter:?} waits for nothing: {known:?}"));
@@ -347,7 +358,7 @@ impl World {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        self.now = self.now.plus(DOUBT / 20);
+        self.now = self.now.plus(FLOCK_RETRY_DELAY / 20);
         let at = self.rng.below(MOUNTS as u64) as usize;
         match self.rng.below(100) {
             0 => self.replace_leader(),
@@ -358,7 +369,7 @@ impl World {
                 self.end(at, owner);
             }
             12 if !self.leader.is_recovering() => {
-                self.leader.inquire(Ino(1 + self.rng.below(FILES)));
+                self.leader.recall_inode(Ino(1 + self.rng.below(FILES)));
             }
             12..30 => self.call(at),
             30..40 => self.greet(at),
@@ -372,8 +383,10 @@ impl World {
     /// Starts a non-blocking request by the lock's owner.
     fn try_lock(&mut self, at: usize, lock: FileLock) {
         self.ids += 1;
-        self.mounts[at].locks.begin(AskId(self.ids), 0, Want::Try, &lock).unwrap();
-        self.mounts[at].calls.insert(lock.owner.id, Call { id: self.ids, want: Want::Try, lock });
+        self.mounts[at].locks.begin(CallId(self.ids), 0, LockCommand::Try, &lock).unwrap();
+        self.mounts[at]
+            .calls
+            .insert(lock.owner.id, Call { id: self.ids, want: LockCommand::Try, lock });
     }
 
     /// Delivers all messages in flight, without advancing time.
@@ -391,7 +404,7 @@ impl World {
             self.replace_leader();
         }
         for _ in 0..400 {
-            self.now = self.now.plus(DOUBT);
+            self.now = self.now.plus(FLOCK_RETRY_DELAY);
             for at in 0..MOUNTS {
                 (0..OWNERS).for_each(|owner| self.end(at, owner));
                 self.greet(at);
@@ -456,7 +469,7 @@ fn has_flock_after(holder_ended: bool) -> bool {
         world.end(0, 0);
         world.settle();
     }
-    world.now = world.now.plus(DOUBT);
+    world.now = world.now.plus(FLOCK_RETRY_DELAY);
     world.settle();
     assert!(world.mounts[1].calls.is_empty(), "the call is answered");
     world.mounts[1].locks.held().next().is_some()
@@ -468,7 +481,7 @@ fn flock_retry_waits_for_release_in_flight() {
     assert!(!has_flock_after(false));
 }
 
-const RANGES: File = File { ino: Ino(1), family: Family::Ranges };
+const RANGES: File = File { ino: Ino(1), family: Family::Fcntl };
 
 /// An exclusive lock of one byte, by fcntl through this open file.
 fn byte(at: u64, handle: u64) -> FileLock {
@@ -491,15 +504,15 @@ fn locked_by(mounts: usize) -> World {
 fn close_awaits_leader() -> bool {
     let mut world = locked_by(2);
     world.mounts[0].locks.close(RANGES.ino, 0);
-    let Some(closing) = world.mounts[0].locks.closing(RANGES.ino) else { return false };
+    let Some(closing) = world.mounts[0].locks.close_barrier(RANGES.ino) else { return false };
     world.work(0).unwrap();
     let locks = &world.mounts[0].locks;
-    assert_eq!(locks.closing(Ino(2)), None, "other files are closed at once");
+    assert_eq!(locks.close_barrier(Ino(2)), None, "other files are closed at once");
     let waits = !locks.has_closed(closing, true) && locks.has_closed(closing, false);
     world.settle();
     assert_eq!(world.leader.held().count(), 1);
     // A later unlock does not delay the close.
-    world.mounts[0].locks.begin(AskId(9), 0, Want::Give, &byte(5, 11)).unwrap();
+    world.mounts[0].locks.begin(CallId(9), 0, LockCommand::Unlock, &byte(5, 11)).unwrap();
     waits && world.mounts[0].locks.has_closed(closing, true)
 }
 
@@ -508,7 +521,7 @@ fn close_waits_for_leader_unless_unreachable_or_delegated() {
     assert!(close_awaits_leader());
     let alone = &mut locked_by(1).mounts[0].locks;
     alone.close(RANGES.ino, 0);
-    assert!(alone.closing(RANGES.ino).is_none() && alone.is_idle());
+    assert!(alone.close_barrier(RANGES.ino).is_none() && alone.is_idle());
 }
 
 /// Whether a process keeps exactly the byte that it locks through a second open file, when the
@@ -543,11 +556,11 @@ fn learns_holder() -> bool {
     let known = |world: &World, skip| -> Vec<_> {
         world.leader.holders(RANGES.ino, skip).map(|it| (it.what, it.lock.owner.client.0)).collect()
     };
-    assert_eq!(known(&world, 0), [(Ask::Alone, 1), (Ask::Reported, 0)]);
-    assert_eq!(known(&world, usize::MAX), [(Ask::Reported, 0)]);
-    world.leader.inquire(RANGES.ino);
+    assert_eq!(known(&world, 0), [(ClientOp::Delegated, 1), (ClientOp::Reported, 0)]);
+    assert_eq!(known(&world, usize::MAX), [(ClientOp::Reported, 0)]);
+    world.leader.recall_inode(RANGES.ino);
     world.settle();
-    known(&world, 0) == [(Ask::Held, 1), (Ask::Reported, 0)] && !world.leader.has_waits()
+    known(&world, 0) == [(ClientOp::Held, 1), (ClientOp::Reported, 0)] && !world.leader.has_waits()
 }
 
 #[test]
@@ -564,9 +577,9 @@ fn file_lock_mutants_caught() {
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
         Mutant::FileLockRefusedEarly,
-        Mutant::HoldersUnasked,
+        Mutant::HoldersNotRecalled,
         Mutant::ReleaseEndsLaterLocks,
-        Mutant::CloseUnheard,
+        Mutant::CloseBeforeUnlockAck,
         Mutant::CloseAwaitsLostLeader,
     ] {
         activate(Some(mutant));

@@ -9,7 +9,7 @@
 //! * If a waiter could be granted, it is due, or an earlier waiter ahead of it in the queue is.
 //! * A waiter's rank is never lower than its owner's locks require.
 
-use super::message::{Ask, Tell};
+use super::message::{ClientOp, LeaderOp};
 use super::table::LeaderTable;
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
@@ -20,7 +20,7 @@ use crate::mutant::{Mutant, is_active};
 use core::ops::{Index, RangeInclusive};
 
 /// An answer, and the lock that it names.
-pub(super) type Verdict = (Tell, FileLock);
+pub(super) type Verdict = (LeaderOp, FileLock);
 
 /// The priority of a waiter, by what its owner has held since the request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ impl Rank {
 /// A request that waits for a lock, for a recall, for recovery, or for its answer to be sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Waiter {
-    pub(super) what: Ask,
+    pub(super) what: ClientOp,
     pub(super) request: u64,
     pub(super) lock: FileLock,
     pub(super) verdict: Option<Verdict>,
@@ -66,7 +66,7 @@ pub(super) struct Waiter {
 
 impl Waiter {
     fn is_blocked(&self) -> bool {
-        self.what == Ask::Wait && self.verdict.is_none()
+        self.what == ClientOp::Wait && self.verdict.is_none()
     }
 }
 
@@ -146,7 +146,13 @@ impl<'m> Waiters<'m> {
     }
 
     /// Describes a request that has just arrived, without adding it.
-    pub(super) fn arrive(&mut self, what: Ask, request: u64, lock: FileLock, rank: Rank) -> Waiter {
+    pub(super) fn arrive(
+        &mut self,
+        what: ClientOp,
+        request: u64,
+        lock: FileLock,
+        rank: Rank,
+    ) -> Waiter {
         self.arrivals += 1;
         let seq = self.arrivals;
         Waiter { what, request, lock, verdict: None, rank, seq, is_due: false, search: 0, below: 0 }
@@ -173,13 +179,13 @@ impl<'m> Waiters<'m> {
         match verdict.0 {
             _ if !waiter.is_blocked() => {}
             // Waiters that conflict with it are now blocked by its lock.
-            Tell::Granted => self.wake_group(&waiter),
+            LeaderOp::Granted => self.wake_group(&waiter),
             _ => self.wake(waiter.lock.file, waiter.lock.span),
         }
     }
 
     /// Gives all unanswered waiters of a file the same answer.
-    pub(super) fn answer_file(&mut self, file: File, what: Tell) {
+    pub(super) fn answer_file(&mut self, file: File, what: LeaderOp) {
         self.update_file(file, |waiter| _ = waiter.verdict.get_or_insert((what, waiter.lock)));
     }
 
@@ -287,13 +293,13 @@ impl<'m> Waiters<'m> {
     /// Whether waiting for a lock would close a cycle of owners that wait for each other. Visits
     /// only the waiters that the lock's holders depend on, each once.
     pub(super) fn is_deadlock(&mut self, lock: &FileLock, held: &LeaderTable<'_>) -> bool {
-        if lock.file.family == Family::Whole || !held.has_any(lock.owner) {
+        if lock.file.family == Family::Flock || !held.has_any(lock.owner) {
             return false;
         }
         self.searches += 1;
         let (search, mut top, mut wanted) = (self.searches, NONE, *lock);
         loop {
-            for obstacle in held.obstacles(wanted) {
+            for obstacle in held.conflicts(wanted) {
                 if obstacle.owner == lock.owner {
                     return true;
                 }

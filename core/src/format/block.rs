@@ -48,7 +48,7 @@ pub enum Magic {
     /// An entry of a client's journal.
     JournalEntry = u32::from_le_bytes(*b"ORje"),
     /// The eviction epoch block.
-    Bulletin = u32::from_le_bytes(*b"ORbu"),
+    EvictionEpoch = u32::from_le_bytes(*b"ORbu"),
 }
 
 /// The parameters needed to seal or verify any block of a volume.
@@ -63,7 +63,7 @@ pub struct Volume {
 
 /// The header values that a reference expects its target block to have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Promise {
+pub struct ExpectedHeader {
     /// The block type.
     pub magic: Magic,
     /// The address that the block was read from.
@@ -80,7 +80,7 @@ pub fn header(block: &Block) -> &BlockHeader {
 
 /// Verifies the checksum and header of a block that was just read against `promise`. On success the
 /// bytes are those that [`seal`] checksummed; their contents still need parsing.
-pub fn open(block: &Block, volume: &Volume, promise: &Promise) -> Result<(), Corruption> {
+pub fn open(block: &Block, volume: &Volume, promise: &ExpectedHeader) -> Result<(), Corruption> {
     let header = header(block);
     let crc = crc32c_seeded(volume.crc_seed, &block.0[size_of::<U32>()..]);
     if header.crc.get() != crc && !is_active(Mutant::ChecksumSkipped) {
@@ -118,12 +118,13 @@ pub fn seal(block: &mut Block, volume: &Volume, magic: Magic, blkno: BlockNo, se
 
 #[cfg(test)]
 mod tests {
-    use super::{Magic, Promise, Volume, open, seal};
+    use super::{ExpectedHeader, Magic, Volume, open, seal};
     use crate::error::Corruption;
     use outrider_hal::{Block, BlockNo};
 
     const VOLUME: Volume = Volume { fsid: 7, crc_seed: 0x1234_5678 };
-    const PROMISE: Promise = Promise { magic: Magic::Btree, blkno: BlockNo(99), seq: Some(5) };
+    const PROMISE: ExpectedHeader =
+        ExpectedHeader { magic: Magic::Btree, blkno: BlockNo(99), seq: Some(5) };
 
     fn sealed() -> Block {
         let mut block = Block([0xa5; 4096]);
@@ -134,15 +135,15 @@ mod tests {
     #[test]
     fn sealed_block_verifies() {
         assert_eq!(open(&sealed(), &VOLUME, &PROMISE), Ok(()));
-        assert_eq!(open(&sealed(), &VOLUME, &Promise { seq: None, ..PROMISE }), Ok(()));
+        assert_eq!(open(&sealed(), &VOLUME, &ExpectedHeader { seq: None, ..PROMISE }), Ok(()));
     }
 
     #[test]
     fn each_header_mismatch_has_its_own_error() {
         let open = |volume, promise| open(&sealed(), &volume, &promise);
-        let kind = Promise { magic: Magic::Root, ..PROMISE };
-        let moved = Promise { blkno: BlockNo(98), ..PROMISE };
-        let stale = Promise { seq: Some(6), ..PROMISE };
+        let kind = ExpectedHeader { magic: Magic::Root, ..PROMISE };
+        let moved = ExpectedHeader { blkno: BlockNo(98), ..PROMISE };
+        let stale = ExpectedHeader { seq: Some(6), ..PROMISE };
         assert_eq!(open(VOLUME, kind), Err(Corruption::Kind));
         assert_eq!(open(VOLUME, moved), Err(Corruption::Misdirected));
         assert_eq!(open(VOLUME, stale), Err(Corruption::Stale));

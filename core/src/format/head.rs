@@ -69,7 +69,7 @@ pub struct Head {
 impl Head {
     /// Records a read of one of the [`HEAD_BLKNOS`] and returns whether it shows that the device
     /// has been reused.
-    pub fn shows_taken(&mut self, blkno: BlockNo, block: &Block) -> bool {
+    pub fn shows_reuse(&mut self, blkno: BlockNo, block: &Block) -> bool {
         let (sector, rest) = block.0.split_at(marker::SECTOR.len());
         let unexpected =
             sector.iter().zip(marker::SECTOR).filter(|(is, ours)| ![0, *ours].contains(is));
@@ -100,7 +100,7 @@ mod tests {
             let (blkno, mut block) = (HEAD_BLKNOS[offset / BLOCK_BYTES], Block::ZERO);
             block.0[offset % BLOCK_BYTES..][..magic.len()].copy_from_slice(magic);
             assert_eq!(label(blkno, &block.0), Some(*name));
-            assert!(Head::default().shows_taken(blkno, &block));
+            assert!(Head::default().shows_reuse(blkno, &block));
         }
     }
 
@@ -108,7 +108,7 @@ mod tests {
     fn unknown_data_is_detected_only_after_blank_read() {
         let (mut head, unknown) = (Head::default(), Block([0x5a; BLOCK_BYTES]));
         let seen = [&unknown, &marked(), &Block::ZERO, &unknown, &unknown];
-        let taken = seen.map(|block| head.shows_taken(BlockNo(0), block));
+        let taken = seen.map(|block| head.shows_reuse(BlockNo(0), block));
         assert_eq!(taken, [false, false, false, true, true]);
     }
 
@@ -118,7 +118,7 @@ mod tests {
         for bit in 0..8 * 600 {
             let mut block = marked();
             block.0[bit / 8] ^= 1 << (bit % 8);
-            assert!(!head.shows_taken(BlockNo(0), &block), "bit {bit}");
+            assert!(!head.shows_reuse(BlockNo(0), &block), "bit {bit}");
         }
     }
 }

@@ -17,7 +17,7 @@
 //! * An entry has its client's ID in `header.seq` and the client's nonce in `nonce`. Blocks left by
 //!   other clients are therefore never accepted as entries.
 
-use super::block::{self, BlockHeader, Magic, Promise, Volume};
+use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::records::ClientRecord;
 use super::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, RUNS_MAX, RunRecord, USED_MAX};
@@ -68,7 +68,7 @@ record! {
 
     /// The eviction epoch block. A leader writes it before reading the journal of a client that may
     /// still be alive. Every version is unique; clients only check whether it has changed.
-    pub struct Bulletin [48] {
+    pub struct EvictionEpoch [48] {
         /// `magic` is `ORbu`; `seq` counts the server's writes of this block.
         header: BlockHeader,
         /// The leader's term.
@@ -97,7 +97,7 @@ pub struct JournalEntry<'b> {
 
 /// The identity of the client that owns a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Author {
+pub struct JournalOwner {
     /// The client ID.
     pub client: ClientId,
     /// The client's nonce.
@@ -133,7 +133,7 @@ impl<'b> JournalEntry<'b> {
     }
 
     /// Encodes the entry into `block` and seals it for `blkno`.
-    pub fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo, author: &Author) {
+    pub fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo, author: &JournalOwner) {
         let header = EntryHeader {
             header: BlockHeader::new_zeroed(),
             nonce: author.nonce,
@@ -173,7 +173,8 @@ pub fn unreplayed<'b>(
 ) -> impl Iterator<Item = JournalEntry<'b>> + use<'b> {
     let entries: [_; ENTRY_BLOCKS as usize] = core::array::from_fn(|at| {
         let (magic, blkno) = (Magic::JournalEntry, start.plus(at as u64));
-        block::open(blocks[at], volume, &Promise { magic, blkno, seq: Some(client.0) }).ok()?;
+        block::open(blocks[at], volume, &ExpectedHeader { magic, blkno, seq: Some(client.0) })
+            .ok()?;
         JournalEntry::parse(&blocks[at].0, &record.nonce).ok()
     });
     let newest = move |base| {

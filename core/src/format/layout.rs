@@ -22,8 +22,8 @@ pub const SUPER_BLKNO: BlockNo = BlockNo(16);
 pub const QUORUM_BLKNO: BlockNo = BlockNo(32);
 /// Number of quorum slots, and thus the maximum number of voters.
 pub const SLOTS: usize = 7;
-/// The [eviction epoch block](super::journal::Bulletin).
-pub const BULLETIN_BLKNO: BlockNo = BlockNo(48);
+/// The [eviction epoch block](super::journal::EvictionEpoch).
+pub const EVICTION_EPOCH_BLKNO: BlockNo = BlockNo(48);
 /// The first block of the first pair of roots.
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
 /// Number of root pairs in the ring. Round `r` writes pair `r % ROOT_PAIRS`.

@@ -12,9 +12,9 @@
 //! * `term` is the claimed term in [`State::Claiming`], and otherwise the last term in which the
 //!   slot was elected. `held` is always the latter, so that a claim can be withdrawn.
 //!
-//! [`QuorumBlock`] is the raw record; [`Ballot`] is its verified contents.
+//! [`QuorumBlock`] is the raw record; [`SlotRecord`] is its verified contents.
 
-use super::block::{self, BlockHeader, Magic, Promise, Volume};
+use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::{Block, BlockNo, CommitNo, Term};
 use crate::error::Corruption;
 use crate::record;
@@ -182,7 +182,7 @@ impl State {
 
 /// The verified contents of a quorum block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ballot {
+pub struct SlotRecord {
     /// The slot.
     pub slot: Slot,
     /// Sequence number of this write to the slot: 1 to [`SEQ_MAX`].
@@ -228,7 +228,7 @@ pub const fn seq_after(seq: u64) -> u64 {
     if seq < SEQ_MAX { seq + 1 } else { 1 }
 }
 
-impl Ballot {
+impl SlotRecord {
     /// Writes the slot record into a block and seals it for its address.
     pub fn emit(&self, block: &mut Block, volume: &Volume, base: BlockNo) {
         let endpoint = self.endpoint.unwrap_or(Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 });
@@ -275,8 +275,8 @@ pub fn parse(
     volume: &Volume,
     base: BlockNo,
     slot: Slot,
-) -> Result<Option<Ballot>, Corruption> {
-    let promise = Promise { magic: Magic::Quorum, blkno: slot.blkno(base), seq: None };
+) -> Result<Option<SlotRecord>, Corruption> {
+    let promise = ExpectedHeader { magic: Magic::Quorum, blkno: slot.blkno(base), seq: None };
     block::open(block, volume, &promise)?;
     let (record, rest) =
         QuorumBlock::ref_from_prefix(&block.0).expect("a block is larger than its record");
@@ -290,7 +290,7 @@ pub fn parse(
     if record.header.seq.get() == 0 {
         return parse_blank(record);
     }
-    let parsed = Ballot {
+    let parsed = SlotRecord {
         slot,
         seq: record.header.seq.get(),
         state: State::parse(record.state).ok_or(Corruption::Value)?,
@@ -315,7 +315,7 @@ pub fn parse(
     Ok(Some(parsed))
 }
 
-fn parse_blank(record: &QuorumBlock) -> Result<Option<Ballot>, Corruption> {
+fn parse_blank(record: &QuorumBlock) -> Result<Option<SlotRecord>, Corruption> {
     let blank = QuorumBlock { header: record.header, slot: record.slot, ..FromZeros::new_zeroed() };
     if *record == blank { Ok(None) } else { Err(Corruption::Value) }
 }
@@ -326,7 +326,7 @@ fn parse_endpoint(record: &QuorumBlock) -> Option<Endpoint> {
 }
 
 /// Checks that the fields of a slot record are in range and consistent with each other.
-fn check(parsed: &Ballot) -> Result<(), Corruption> {
+fn check(parsed: &SlotRecord) -> Result<(), Corruption> {
     let of_slot = |term: Term| term == Term::NONE || term.slot() == parsed.slot.0;
     if !of_slot(parsed.term) || !of_slot(parsed.held) {
         return Err(Corruption::Mismatch);
@@ -345,7 +345,7 @@ fn check(parsed: &Ballot) -> Result<(), Corruption> {
     if parsed.lease_ms == 0 || parsed.lease_ms > LEASE_MS_MAX {
         return Err(Corruption::Bounds);
     }
-    let Ballot { term, held, .. } = *parsed;
+    let SlotRecord { term, held, .. } = *parsed;
     let terms_fit = match parsed.state {
         State::Idle => term == Term::NONE && held == Term::NONE,
         State::Claiming => term > held,

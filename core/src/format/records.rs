@@ -326,7 +326,7 @@ impl ClientKey {
 
 impl ClientRecord {
     /// In `flags`: the wait for an evicted client's in-place writes has ended.
-    pub const GHOST_OVER: u8 = 4;
+    pub const RETENTION_OVER: u8 = 4;
 
     /// Whether the client has a journal, which must be replayed before its locks or loans are
     /// reclaimed.

@@ -11,7 +11,7 @@
 //! * `free_blocks` is the total length of the extents in the free tree, and changes only together
 //!   with that tree.
 
-use super::block::{self, BlockHeader, Magic, Promise, Volume};
+use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::btree::{HEIGHT_MAX, TreeRoot};
 use super::extent::Extent;
 use super::layout::root_blkno;
@@ -91,7 +91,7 @@ impl Root {
         blkno: BlockNo,
         blocks: u64,
     ) -> Result<Root, Corruption> {
-        block::open(block, volume, &Promise { magic: Magic::Root, blkno, seq: None })?;
+        block::open(block, volume, &ExpectedHeader { magic: Magic::Root, blkno, seq: None })?;
         let fields = RootBlock::ref_from_bytes(&block.0).expect("a root has the size of a block");
         fields.check(blocks)?;
         let root = Root(*fields);

@@ -19,7 +19,7 @@
 //! * The Bloom filter has no false negatives: the bits for [`filter_hash`] of every item's key are
 //!   set.
 
-use super::block::{self, BlockHeader, Magic, Promise, Volume};
+use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::key::{Key, KeyBytes, Zone};
 use super::{BLOCK_BYTES, Block, BlockNo, RunId};
 use crate::error::Corruption;
@@ -195,7 +195,7 @@ fn open_run<'b>(
     magic: Magic,
     at: &RunBlock,
 ) -> Result<&'b RunHeader, Corruption> {
-    let promise = Promise { magic, blkno: at.blkno, seq: Some(at.run.0) };
+    let promise = ExpectedHeader { magic, blkno: at.blkno, seq: Some(at.run.0) };
     block::open(block, volume, &promise)?;
     let (header, _) =
         RunHeader::ref_from_prefix(&block.0).expect("a block is larger than its header");

@@ -12,7 +12,7 @@
 //! * [`Unverified`] bytes become a [`Super`] only through [`verify`](Unverified::verify), which
 //!   checks every field.
 
-use super::block::{self, BlockHeader, Magic, Promise, Volume};
+use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, SUPER_BLKNO, spare_blkno};
 use super::quorum::LEASE_MS_MAX;
 use super::{Block, BlockNo};
@@ -265,7 +265,7 @@ impl<'a> Unverified<'a> {
         }
         let fields = self.fields();
         let volume = Volume { fsid: fields.header.fsid.get(), crc_seed: 0 };
-        let promise = Promise { magic: Magic::Super, blkno, seq: None };
+        let promise = ExpectedHeader { magic: Magic::Super, blkno, seq: None };
         block::open(self.0, &volume, &promise).map_err(SuperError::Corrupt)?;
         // Features first: with unknown ones the other fields may mean something else.
         let unknown = fields.incompat.get() & !INCOMPAT_KNOWN;

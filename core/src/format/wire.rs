@@ -232,7 +232,7 @@ fn take<T: FromBytes + KnownLayout + Immutable + Unaligned>(
 }
 
 /// Interprets `bytes` as a structure of exactly that size.
-fn whole<T: FromBytes + KnownLayout + Immutable + Unaligned>(
+fn exact<T: FromBytes + KnownLayout + Immutable + Unaligned>(
     bytes: &[u8],
 ) -> Result<&T, Malformed> {
     T::ref_from_bytes(bytes).map_err(|_| Malformed::Length)
@@ -244,7 +244,7 @@ fn reserved(bytes: &[u8]) -> Result<(), Malformed> {
 }
 
 /// Checks that an identifier is not 0.
-fn named(number: U64) -> Result<u64, Malformed> {
+fn nonzero(number: U64) -> Result<u64, Malformed> {
     if number.get() == 0 { Err(Malformed::Zero) } else { Ok(number.get()) }
 }
 

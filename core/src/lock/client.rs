@@ -51,7 +51,7 @@ use crate::list::{Link, List, NONE};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use epochs::Epoch;
-use kernel_cache::{Belief, Unrest};
+use kernel_cache::{CacheBackoff, CachedState};
 use outrider_hal::Instant;
 use pages::Pages;
 
@@ -140,13 +140,13 @@ pub enum Violation {
     /// The message is not from the current term.
     Term,
     /// A grant or refusal without a request, or a recovery request after recovery has finished.
-    NotAsked,
+    Unsolicited,
     /// A grant that is not newer than the last, or a revoke of a grant that has not arrived.
     Generation,
     /// A grant during a revocation, a grant that lowers the mode, or a revoke that raises it.
     Revoking,
     /// The server assumes that this client holds no locks, but it holds some.
-    Forgotten,
+    UnrecordedLocks,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,13 +155,13 @@ enum Phase {
     /// has passed.
     Grace { until: Instant },
     /// Pages beyond `to` are invalidated. Operations that read no pages are admitted.
-    Unmapping,
+    InvalidatePages,
     /// Dentries beyond `to` are invalidated. Readers are admitted.
-    Recalling,
+    InvalidateEntries,
     /// Users finish; then the owner is notified to commit the dirty items.
-    Emptying { notified: bool },
+    Drain { notified: bool },
     /// The owner drops its cached items.
-    Dropping,
+    DropItems,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -171,8 +171,8 @@ struct Revoke {
     pass: u32,
     /// Since this pass began, `to` was lowered or the kernel was given more to cache.
     disturbed: bool,
-    /// Until this time, a thread may not have [applied](LockClient::heard) a reply from before the
-    /// revoke.
+    /// Until this time, a thread may not have [applied](LockClient::replies_applied) a reply from
+    /// before the revoke.
     barrier_until: Instant,
 }
 
@@ -181,11 +181,11 @@ struct Lock {
     /// The mode held.
     mode: Mode,
     /// The mode that this term's server has on record. Exceeds `mode` while a release is due.
-    told: Mode,
+    server_mode: Mode,
     /// The grant's generation; 0 if the lock was recovered by this term's server.
     generation: u64,
     /// The outstanding request; null when there is none.
-    asked: Mode,
+    requested: Mode,
     revoke: Option<Revoke>,
     /// Operations that use it, by mode.
     users: [u32; 3],
@@ -197,7 +197,7 @@ struct Lock {
     /// The newest transaction in which an item under it was dirtied.
     dirty: Seq,
     used_at: Instant,
-    belief: Belief,
+    cached: CachedState,
     pages: Pages,
     retry_at: Option<Instant>,
     retries: u8,
@@ -206,9 +206,9 @@ struct Lock {
 impl Lock {
     const FREE: Lock = Lock {
         mode: Mode::Null,
-        told: Mode::Null,
+        server_mode: Mode::Null,
         generation: 0,
-        asked: Mode::Null,
+        requested: Mode::Null,
         revoke: None,
         users: [0; 3],
         waiters: List::EMPTY,
@@ -216,7 +216,7 @@ impl Lock {
         refresh: 0,
         dirty: Seq(0),
         used_at: Instant(0),
-        belief: Belief::NONE,
+        cached: CachedState::NONE,
         pages: Pages::NONE,
         retry_at: None,
         retries: 0,
@@ -228,10 +228,12 @@ impl Lock {
             None => self.mode,
             Some(Revoke { to, phase, .. }) => match phase {
                 Phase::Grace { .. } => self.mode,
-                _ if class == Class::Pages && !is_active(Mutant::PagesReadInRecall) => Mode::Null,
-                Phase::Unmapping => self.mode,
-                Phase::Recalling => Mode::Read,
-                Phase::Emptying { .. } | Phase::Dropping => to,
+                _ if class == Class::Pages && !is_active(Mutant::PagesReadInInvalidation) => {
+                    Mode::Null
+                }
+                Phase::InvalidatePages => self.mode,
+                Phase::InvalidateEntries => Mode::Read,
+                Phase::Drain { .. } | Phase::DropItems => to,
             },
         };
         drained.covers(wanted)
@@ -269,8 +271,9 @@ impl Lock {
     /// When the grace period ends if nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
-        let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsUnheard));
-        revoke.map_or(end, |revoke| end.max(revoke.barrier_until.min(self.recalled_until(to))))
+        let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsBeforeReplyApplied));
+        revoke
+            .map_or(end, |revoke| end.max(revoke.barrier_until.min(self.entries_cached_until(to))))
     }
 
     /// The mode to request for the waiters. It covers at least the first.
@@ -282,12 +285,13 @@ impl Lock {
     }
 
     fn is_idle(&self) -> bool {
-        let quiet = self.revoke.is_none() && self.asked == Mode::Null && self.told == self.mode;
+        let quiet =
+            self.revoke.is_none() && self.requested == Mode::Null && self.server_mode == self.mode;
         quiet && self.mode != Mode::Null && !self.is_used() && self.waiters.is_empty()
     }
 
-    fn is_gone(&self) -> bool {
-        let null = [self.mode, self.told, self.asked] == [Mode::Null; 3];
+    fn is_unused(&self) -> bool {
+        let null = [self.mode, self.server_mode, self.requested] == [Mode::Null; 3];
         null && self.revoke.is_none() && !self.is_used() && self.waiters.is_empty()
     }
 }
@@ -334,7 +338,7 @@ struct Op {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum SessionState {
     /// Held locks are being reported to the server, or no server has been greeted yet.
     Recovering,
     Live,
@@ -361,7 +365,7 @@ pub struct View {
 pub struct LockClient<'m> {
     limits: Limits,
     term: Term,
-    standing: Standing,
+    session_state: SessionState,
     /// No operation is admitted from this time on.
     lease_until: Instant,
     /// The newest transaction that is durable.
@@ -398,14 +402,14 @@ pub struct LockClient<'m> {
     in_timed: LazyVec<'m, Link>,
     /// Locks that wait for the end of grace, a TTL or a retry delay.
     timed: List,
-    in_recalls: LazyVec<'m, Link>,
+    in_to_invalidate: LazyVec<'m, Link>,
     /// Locks with a kernel cache invalidation due.
-    recalls: List,
+    to_invalidate: List,
     /// Number of invalidations issued.
     invalidations: u64,
     /// All TTLs given to the kernel have expired by this time.
     cached_until: Instant,
-    unrest: Unrest,
+    backoff: CacheBackoff,
     pub(crate) phase_log: trace::PhaseLog,
 }
 
@@ -417,7 +421,7 @@ impl<'m> LockClient<'m> {
         Ok(LockClient {
             limits: *limits,
             term: Term::NONE,
-            standing: Standing::Recovering,
+            session_state: SessionState::Recovering,
             lease_until: Instant(0),
             durable: Seq(0),
             refresh: 0,
@@ -440,11 +444,11 @@ impl<'m> LockClient<'m> {
             revoking: List::EMPTY,
             in_timed: arena.lazy(locks)?,
             timed: List::EMPTY,
-            in_recalls: arena.lazy(locks)?,
-            recalls: List::EMPTY,
+            in_to_invalidate: arena.lazy(locks)?,
+            to_invalidate: List::EMPTY,
             invalidations: 0,
             cached_until: Instant(0),
-            unrest: Unrest::default(),
+            backoff: CacheBackoff::default(),
             phase_log: trace::PhaseLog::default(),
         })
     }
@@ -500,14 +504,14 @@ impl<'m> LockClient<'m> {
                 HoldState::Free | HoldState::Waiting | HoldState::Starved => {}
             }
         }
-        self.give_up_place(now, op);
+        self.cancel_wait(now, op);
         let index = self.free_hold(op).ok_or(Refused::Holds)?;
         let hold = Hold { state: HoldState::Starved, name, lock: NONE, mode, class };
         self.holds[index as usize] = hold;
         self.ops[op.0 as usize].waits = index;
         if !self.queue_hold(now, index) {
             self.starved.push_back(&mut self.in_waiters, index);
-            self.give_back_idle(now);
+            self.release_idle(now);
         }
         if self.ops[op.0 as usize].waits != NONE {
             return Ok(Acquired::Waiting);
@@ -557,7 +561,7 @@ impl<'m> LockClient<'m> {
         while let Some(slot) = next {
             next = List::next(&self.in_revoking, slot);
             // Anything still dirty was dirtied after the transaction began, and needs another.
-            if let Some(Revoke { phase: Phase::Emptying { notified }, .. }) =
+            if let Some(Revoke { phase: Phase::Drain { notified }, .. }) =
                 &mut self.locks[slot as usize].revoke
             {
                 *notified = false;
@@ -574,18 +578,18 @@ impl<'m> LockClient<'m> {
         let lock = &mut self.locks[slot as usize];
         let dirty = lock.is_dirty(self.durable);
         let Some(revoke) = &mut lock.revoke else { return };
-        if revoke.phase != Phase::Dropping || !is_issued {
+        if revoke.phase != Phase::DropItems || !is_issued {
             return;
         }
         if revoke.disturbed || dirty {
             revoke.disturbed = false;
             revoke.pass += 1;
-            revoke.phase = Phase::Emptying { notified: false };
+            revoke.phase = Phase::Drain { notified: false };
         } else {
             lock.mode = revoke.to;
             lock.revoke = None;
             if !lock.mode.reads() {
-                lock.belief = Belief::NONE;
+                lock.cached = CachedState::NONE;
             }
             self.revoking.remove(&mut self.in_revoking, slot);
         }
@@ -624,11 +628,13 @@ impl<'m> LockClient<'m> {
             Some(Revoke { phase: Phase::Grace { until }, to, .. }) => {
                 Some(lock.grace_end(until, to, self.limits.linger))
             }
-            Some(Revoke { phase: Phase::Recalling, to, .. }) => Some(lock.recalled_until(to)),
-            Some(Revoke { phase: Phase::Emptying { .. }, to, .. })
+            Some(Revoke { phase: Phase::InvalidateEntries, to, .. }) => {
+                Some(lock.entries_cached_until(to))
+            }
+            Some(Revoke { phase: Phase::Drain { .. }, to, .. })
                 if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
             {
-                (!lock.has_acls_beyond(to)).then(|| lock.believed_until(to))
+                (!lock.has_acls_beyond(to)).then(|| lock.cached_until(to))
             }
             Some(_) | None => lock.retry_at,
         }
@@ -640,9 +646,9 @@ impl<'m> LockClient<'m> {
         let name = self.table.name(slot).expect("the lock is being revoked");
         let revoke = self.locks[slot as usize].revoke.expect("the lock is being revoked");
         match revoke.phase {
-            Phase::Emptying { .. } => Some(Action::MakeDurable { name }),
-            Phase::Dropping => Some(Action::DropCaches { name, to: revoke.to, pass: revoke.pass }),
-            Phase::Grace { .. } | Phase::Unmapping | Phase::Recalling => {
+            Phase::Drain { .. } => Some(Action::MakeDurable { name }),
+            Phase::DropItems => Some(Action::DropCaches { name, to: revoke.to, pass: revoke.pass }),
+            Phase::Grace { .. } | Phase::InvalidatePages | Phase::InvalidateEntries => {
                 unreachable!("this phase has no action")
             }
         }
@@ -655,7 +661,7 @@ impl<'m> LockClient<'m> {
             Some(View {
                 name: self.table.name(slot)?,
                 mode: lock.mode,
-                asked: lock.asked,
+                asked: lock.requested,
                 revoke: lock.revoke.map(|revoke| revoke.to),
                 users: lock.users,
                 waiters: lock.waiters.len(),
@@ -678,7 +684,7 @@ impl<'m> LockClient<'m> {
     /// Starts a revocation, or lowers the target mode of one in progress.
     fn start_revoke(&mut self, now: Instant, slot: u32, to: Mode, phase: Phase) {
         let lock = &mut self.locks[slot as usize];
-        let barrier_until = lock.recalled_until(to);
+        let barrier_until = lock.entries_cached_until(to);
         match &mut lock.revoke {
             Some(revoke) => {
                 if !to.covers(revoke.to) {
@@ -696,7 +702,7 @@ impl<'m> LockClient<'m> {
     }
 
     /// Starts to release the longest idle lock, if any.
-    fn give_back_idle(&mut self, now: Instant) {
+    fn release_idle(&mut self, now: Instant) {
         if let Some(slot) = self.idle.front() {
             self.start_revoke(now, slot, Mode::Null, Phase::Grace { until: now });
         }
@@ -706,21 +712,23 @@ impl<'m> LockClient<'m> {
     fn advance(&mut self, now: Instant, slot: u32) {
         while let Some(phase) = self.next_phase(now, slot) {
             let revoke = self.locks[slot as usize].revoke;
-            if revoke.is_some_and(|revoke| revoke.phase == Phase::Recalling) {
-                self.note_recall_over(now, slot);
+            if revoke.is_some_and(|revoke| revoke.phase == Phase::InvalidateEntries) {
+                self.end_entry_invalidation(now, slot);
             }
             let lock = &mut self.locks[slot as usize];
             let revoke = lock.revoke.as_mut().expect("it has a next phase");
             revoke.phase = phase;
             match phase {
-                Phase::Grace { .. } | Phase::Recalling | Phase::Emptying { notified: false } => {}
-                Phase::Unmapping => {
+                Phase::Grace { .. }
+                | Phase::InvalidateEntries
+                | Phase::Drain { notified: false } => {}
+                Phase::InvalidatePages => {
                     self.actions.exclude(&mut self.in_actions, slot);
                 }
-                Phase::Emptying { notified: true } => {
+                Phase::Drain { notified: true } => {
                     self.actions.include(&mut self.in_actions, slot);
                 }
-                Phase::Dropping => {
+                Phase::DropItems => {
                     revoke.disturbed = false;
                     self.actions.include(&mut self.in_actions, slot);
                 }
@@ -736,24 +744,23 @@ impl<'m> LockClient<'m> {
         let Revoke { to, phase, .. } = lock.revoke?;
         let used = lock.users_beyond(to);
         match phase {
-            Phase::Grace { until } => {
-                (now >= lock.grace_end(until, to, self.limits.linger)).then_some(Phase::Unmapping)
+            Phase::Grace { until } => (now >= lock.grace_end(until, to, self.limits.linger))
+                .then_some(Phase::InvalidatePages),
+            Phase::InvalidatePages => {
+                (!lock.pages.are_beyond(to)).then_some(Phase::InvalidateEntries)
             }
-            Phase::Unmapping => (!lock.pages.are_beyond(to)).then_some(Phase::Recalling),
-            Phase::Recalling => {
-                (now >= lock.recalled_until(to)).then_some(Phase::Emptying { notified: false })
+            Phase::InvalidateEntries => {
+                (now >= lock.entries_cached_until(to)).then_some(Phase::Drain { notified: false })
             }
             // `to` was lowered since.
-            Phase::Emptying { .. } if lock.pages.are_beyond(to) => Some(Phase::Unmapping),
-            Phase::Emptying { .. } if used => None,
-            Phase::Emptying { .. } if !lock.is_dirty(self.durable) => {
-                let over = now >= lock.believed_until(to) && !lock.has_acls_beyond(to);
-                over.then_some(Phase::Dropping)
+            Phase::Drain { .. } if lock.pages.are_beyond(to) => Some(Phase::InvalidatePages),
+            Phase::Drain { .. } if used => None,
+            Phase::Drain { .. } if !lock.is_dirty(self.durable) => {
+                let over = now >= lock.cached_until(to) && !lock.has_acls_beyond(to);
+                over.then_some(Phase::DropItems)
             }
-            Phase::Emptying { notified } => {
-                (!notified).then_some(Phase::Emptying { notified: true })
-            }
-            Phase::Dropping => None,
+            Phase::Drain { notified } => (!notified).then_some(Phase::Drain { notified: true }),
+            Phase::DropItems => None,
         }
     }
 
@@ -790,15 +797,15 @@ impl<'m> LockClient<'m> {
     fn relist(&mut self, slot: u32) {
         let due = self.due(slot).is_some();
         let lock = &self.locks[slot as usize];
-        let gone = lock.is_gone();
+        let gone = lock.is_unused();
         let idle = lock.is_idle();
         let timed = !gone && self.next_time(lock).is_some();
-        let recalled = lock.is_to_be_recalled() || lock.pages_due().is_some();
+        let recalled = lock.needs_invalidation() || lock.pages_due().is_some();
         let lists = [
             (&mut self.outbox, &mut *self.in_outbox, due),
             (&mut self.idle, &mut *self.in_idle, idle),
             (&mut self.timed, &mut *self.in_timed, timed),
-            (&mut self.recalls, &mut *self.in_recalls, recalled),
+            (&mut self.to_invalidate, &mut *self.in_to_invalidate, recalled),
         ];
         for (list, links, belongs) in lists {
             if belongs {
@@ -823,7 +830,7 @@ impl<'m> LockClient<'m> {
                 self.starved.remove(&mut self.in_waiters, index);
                 assert!(self.queue_hold(now, index), "the table has a free slot");
             } else if (self.idle.len() > self.limits.idle || wanting) && !self.idle.is_empty() {
-                self.give_back_idle(now);
+                self.release_idle(now);
             } else {
                 return;
             }
@@ -886,7 +893,7 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    fn give_up_place(&mut self, now: Instant, op: OpId) {
+    fn cancel_wait(&mut self, now: Instant, op: OpId) {
         let waits = self.ops[op.0 as usize].waits;
         if waits != NONE {
             self.drop_hold(now, waits);
@@ -913,7 +920,7 @@ impl<'m> LockClient<'m> {
             &mut self.in_actions,
             &mut self.in_revoking,
             &mut self.in_timed,
-            &mut self.in_recalls,
+            &mut self.in_to_invalidate,
         ] {
             links.grow_to(len, || Link::FREE);
         }

@@ -70,9 +70,9 @@ const CLIENT: client::Limits = client::Limits {
     idle: 2,
     grace: Duration::from_millis(4),
     linger: Duration::from_micros(500),
-    believed: Duration::ZERO,
-    valid: Duration::ZERO,
-    calm_max: Duration::ZERO,
+    brief_lifetime: Duration::ZERO,
+    ttl: Duration::ZERO,
+    backoff_max: Duration::ZERO,
     retry: Duration::from_millis(1),
     retries: 3,
 };
@@ -566,7 +566,7 @@ impl World {
     fn fence_one(&mut self) {
         let mut evicted = self.recorded.iter().filter(|(_, evicted)| **evicted);
         if let Some((&id, _)) = evicted.next() {
-            self.server.release_ghost(id);
+            self.server.release_retained(id);
             self.recorded.remove(&id);
             self.zombies.remove(&id);
         }
@@ -726,7 +726,7 @@ impl World {
             view.revoke.is_none() && view.asked == Mode::Null && view.users == [0; 3]
         };
         self.server.waiting().next().is_none()
-            && self.server.ghosts().next().is_none()
+            && self.server.unfenced().next().is_none()
             && self.server.entries_used() <= SERVER.entries_high
             && self.mounts.iter().all(|mount| mount.locks.views().all(settled))
     }

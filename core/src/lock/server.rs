@@ -39,7 +39,7 @@
 //! * Nothing is granted while `unrecovered > 0`, that is, until every recorded client has reported
 //!   all its locks or has been evicted.
 //! * The locks under which an evicted client may still be writing file data in place are *retained*
-//!   until the owner calls [`LockServer::release_ghost`]. The owner does so when the client is
+//!   until the owner calls [`LockServer::release_retained`]. The owner does so when the client is
 //!   fenced, or after waiting long enough. If the client was evicted before it had reported all its
 //!   locks, every inode group is retained except those for which another client has reported a
 //!   grant: the evicted client cannot have held those for writing.
@@ -54,7 +54,7 @@
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
 use crate::arena::{Arena, ArenaFull};
-use crate::client_index::Roster;
+use crate::client_index::ClientIndex;
 use crate::format::ClientId;
 use crate::format::key::Key;
 use crate::list::{Link, List};
@@ -138,12 +138,12 @@ pub enum GreetingError {
     /// The client table is full.
     Full,
     /// The client was evicted, or has sent its farewell.
-    Gone,
+    Departed,
 }
 
 /// The state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum ClientState {
     /// The slot is free.
     Unused,
     /// Recorded by an earlier server, and has not sent a greeting yet.
@@ -160,7 +160,7 @@ enum Standing {
     /// Its entries are being removed.
     Leaving(Leaving),
     /// Evicted but not fenced. The locks under which it may still write are retained.
-    Ghost(Ghost),
+    Unfenced(RetainedLocks),
 }
 
 /// The way in which a client leaves.
@@ -169,12 +169,12 @@ enum Leaving {
     /// All of its locks are released.
     Clean,
     /// The locks under which it may still write are retained.
-    Evicted(Ghost),
+    Evicted(RetainedLocks),
 }
 
 /// The server's knowledge of the locks under which an evicted client may still write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ghost {
+enum RetainedLocks {
     /// The client had reported all its locks.
     Known,
     /// The client was evicted before it had reported all its locks.
@@ -184,7 +184,7 @@ enum Ghost {
 #[derive(Debug, Clone, Copy)]
 struct Client {
     id: ClientId,
-    standing: Standing,
+    state: ClientState,
     /// The client's entries.
     entries: List,
     /// The retained entries of an evicted client.
@@ -277,7 +277,7 @@ pub struct Holder {
     /// The mode that the unanswered revoke, if any, lets the holder keep.
     pub revoke: Option<Mode>,
     /// True if the holder was evicted and is not known to have stopped.
-    pub ghost: bool,
+    pub is_evicted: bool,
     /// Time of the grant or of the revoke.
     pub since: Instant,
 }
@@ -305,11 +305,11 @@ pub struct LockServer<'m> {
     phase: Phase,
     clients: &'m mut [Client],
     /// Maps a client id to its index in `clients`.
-    roster: Roster<'m>,
+    client_index: ClientIndex<'m>,
     /// Number of recorded clients that have not reported all their locks.
     unrecovered: u32,
     /// Number of unfenced evicted clients whose locks are unknown.
-    ghosts_unknown: u32,
+    unfenced_unknown: u32,
     /// Number of clients whose entries are being removed.
     leaving: u32,
     table: Table<'m>,
@@ -348,14 +348,14 @@ impl<'m> LockServer<'m> {
             phase: Phase::Recording,
             clients: arena.slice(limits.clients, |_| Client {
                 id: ClientId(0),
-                standing: Standing::Unused,
+                state: ClientState::Unused,
                 entries: List::EMPTY,
                 retained: List::EMPTY,
                 outbox: List::EMPTY,
             })?,
-            roster: Roster::carve(arena, limits.clients)?,
+            client_index: ClientIndex::carve(arena, limits.clients)?,
             unrecovered: 0,
-            ghosts_unknown: 0,
+            unfenced_unknown: 0,
             leaving: 0,
             table: Table::carve(arena, entries)?,
             locks: arena.slice(entries, |_| Lock {
@@ -382,12 +382,12 @@ impl<'m> LockServer<'m> {
     pub fn reset(&mut self) {
         self.phase = Phase::Recording;
         for client in self.clients.iter_mut() {
-            client.standing = Standing::Unused;
+            client.state = ClientState::Unused;
             (client.entries, client.retained, client.outbox) =
                 (List::EMPTY, List::EMPTY, List::EMPTY);
         }
-        self.roster.clear();
-        (self.unrecovered, self.ghosts_unknown, self.leaving) = (0, 0, 0);
+        self.client_index.clear();
+        (self.unrecovered, self.unfenced_unknown, self.leaving) = (0, 0, 0);
         self.table.clear();
         self.touched = 0;
         (self.free, self.lru) = (List::EMPTY, List::EMPTY);
@@ -402,7 +402,7 @@ impl<'m> LockServer<'m> {
     pub fn record(&mut self, id: ClientId) -> Result<(), ClientsFull> {
         assert!(self.phase == Phase::Recording, "clients are recorded before the start");
         if self.client(id).is_none() {
-            self.add_client(id, Standing::Recorded)?;
+            self.add_client(id, ClientState::Recorded)?;
             self.unrecovered += 1;
         }
         Ok(())
@@ -420,20 +420,20 @@ impl<'m> LockServer<'m> {
     /// other client is assumed to hold none. A repeated greeting has no effect.
     pub fn handle_greeting(&mut self, id: ClientId) -> Result<(), GreetingError> {
         let Some(at) = self.client(id) else {
-            return match self.add_client(id, Standing::Live) {
+            return match self.add_client(id, ClientState::Live) {
                 Ok(_) => Ok(()),
                 Err(ClientsFull) => Err(GreetingError::Full),
             };
         };
         let client = &mut self.clients[at as usize];
-        match client.standing {
-            Standing::Recorded => {
-                client.standing = Standing::Recovering { from: Key::MIN, asked: false };
+        match client.state {
+            ClientState::Recorded => {
+                client.state = ClientState::Recovering { from: Key::MIN, asked: false };
                 Ok(())
             }
-            Standing::Recovering { .. } | Standing::Live => Ok(()),
-            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => {
-                Err(GreetingError::Gone)
+            ClientState::Recovering { .. } | ClientState::Live => Ok(()),
+            ClientState::Unused | ClientState::Leaving(_) | ClientState::Unfenced(_) => {
+                Err(GreetingError::Departed)
             }
         }
     }
@@ -447,12 +447,12 @@ impl<'m> LockServer<'m> {
         message: &ToServer,
     ) -> Result<Option<ToClient>, Violation> {
         let client = self.client(id).ok_or(Violation::Unknown)?;
-        match self.clients[client as usize].standing {
-            Standing::Live => {}
-            Standing::Recorded | Standing::Recovering { .. } => {
+        match self.clients[client as usize].state {
+            ClientState::Live => {}
+            ClientState::Recorded | ClientState::Recovering { .. } => {
                 return Err(Violation::NotRecovered);
             }
-            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => {
+            ClientState::Unused | ClientState::Leaving(_) | ClientState::Unfenced(_) => {
                 return Err(Violation::Unknown);
             }
         }
@@ -475,12 +475,12 @@ impl<'m> LockServer<'m> {
         batch: &[Held],
     ) -> Result<(), Violation> {
         let client = self.client(id).ok_or(Violation::Unknown)?;
-        let Standing::Recovering { from, asked: true } = self.clients[client as usize].standing
+        let ClientState::Recovering { from, asked: true } = self.clients[client as usize].state
         else {
             return Err(Violation::NotRecovering);
         };
         let Some(last) = batch.last() else {
-            self.clients[client as usize].standing = Standing::Live;
+            self.clients[client as usize].state = ClientState::Live;
             self.unrecovered -= 1;
             self.check_recovered();
             return Ok(());
@@ -497,7 +497,7 @@ impl<'m> LockServer<'m> {
             least = start.next().ok_or(Violation::Order)?;
         }
         let from = last.name.start().next().ok_or(Violation::Order)?;
-        self.clients[client as usize].standing = Standing::Recovering { from, asked: false };
+        self.clients[client as usize].state = ClientState::Recovering { from, asked: false };
         Ok(())
     }
 
@@ -507,32 +507,32 @@ impl<'m> LockServer<'m> {
     }
 
     /// Evicts a client that may not have stopped. The locks under which it could write file data
-    /// are retained until [`release_ghost`](Self::release_ghost).
+    /// are retained until [`release_retained`](Self::release_retained).
     pub fn evict(&mut self, id: ClientId) {
         self.leave(id, Leaving::Evicted);
     }
 
     /// Releases the retained locks of an evicted client, once it is fenced or its writes can no
     /// longer arrive.
-    pub fn release_ghost(&mut self, id: ClientId) {
+    pub fn release_retained(&mut self, id: ClientId) {
         let Some(at) = self.client(id) else { return };
         let client = &mut self.clients[at as usize];
-        let locks = match client.standing {
-            Standing::Ghost(locks) => {
+        let locks = match client.state {
+            ClientState::Unfenced(locks) => {
                 self.leaving += 1;
                 locks
             }
-            Standing::Leaving(Leaving::Evicted(locks)) => locks,
-            Standing::Unused
-            | Standing::Recorded
-            | Standing::Recovering { .. }
-            | Standing::Live
-            | Standing::Leaving(Leaving::Clean) => return,
+            ClientState::Leaving(Leaving::Evicted(locks)) => locks,
+            ClientState::Unused
+            | ClientState::Recorded
+            | ClientState::Recovering { .. }
+            | ClientState::Live
+            | ClientState::Leaving(Leaving::Clean) => return,
         };
-        client.standing = Standing::Leaving(Leaving::Clean);
-        if locks == Ghost::Unknown {
-            self.ghosts_unknown -= 1;
-            if self.ghosts_unknown == 0 && !self.is_recovering() {
+        client.state = ClientState::Leaving(Leaving::Clean);
+        if locks == RetainedLocks::Unknown {
+            self.unfenced_unknown -= 1;
+            if self.unfenced_unknown == 0 && !self.is_recovering() {
                 self.phase = Phase::Resuming(0);
             }
         }
@@ -562,7 +562,7 @@ impl<'m> LockServer<'m> {
     pub fn poll_message(&mut self, id: ClientId) -> Option<ToClient> {
         let at = self.client(id)?;
         let client = &mut self.clients[at as usize];
-        if let Standing::Recovering { from, asked: asked @ false } = &mut client.standing {
+        if let ClientState::Recovering { from, asked: asked @ false } = &mut client.state {
             *asked = true;
             return Some(ToClient::Recover { from: *from });
         }
@@ -590,23 +590,28 @@ impl<'m> LockServer<'m> {
 
     /// Returns the clients that recovery is waiting for.
     pub fn unrecovered(&self) -> impl Iterator<Item = ClientId> + '_ {
-        self.clients.iter().filter_map(|client| match client.standing {
-            Standing::Recorded | Standing::Recovering { .. } => Some(client.id),
-            Standing::Unused | Standing::Live | Standing::Leaving(_) | Standing::Ghost(_) => None,
+        self.clients.iter().filter_map(|client| match client.state {
+            ClientState::Recorded | ClientState::Recovering { .. } => Some(client.id),
+            ClientState::Unused
+            | ClientState::Live
+            | ClientState::Leaving(_)
+            | ClientState::Unfenced(_) => None,
         })
     }
 
     /// Returns the evicted clients that have retained locks, each with the number of locks. `None`
     /// means that the locks are unknown and every inode group is retained.
-    pub fn ghosts(&self) -> impl Iterator<Item = (ClientId, Option<u32>)> + '_ {
-        self.clients.iter().filter_map(|client| match client.standing {
-            Standing::Ghost(Ghost::Known) => Some((client.id, Some(client.retained.len()))),
-            Standing::Ghost(Ghost::Unknown) => Some((client.id, None)),
-            Standing::Unused
-            | Standing::Recorded
-            | Standing::Recovering { .. }
-            | Standing::Live
-            | Standing::Leaving(_) => None,
+    pub fn unfenced(&self) -> impl Iterator<Item = (ClientId, Option<u32>)> + '_ {
+        self.clients.iter().filter_map(|client| match client.state {
+            ClientState::Unfenced(RetainedLocks::Known) => {
+                Some((client.id, Some(client.retained.len())))
+            }
+            ClientState::Unfenced(RetainedLocks::Unknown) => Some((client.id, None)),
+            ClientState::Unused
+            | ClientState::Recorded
+            | ClientState::Recovering { .. }
+            | ClientState::Live
+            | ClientState::Leaving(_) => None,
         })
     }
 
@@ -642,7 +647,7 @@ impl<'m> LockServer<'m> {
                 client: client.id,
                 mode: entry.mode,
                 revoke: entry.revoke,
-                ghost: !client.standing.can_answer(),
+                is_evicted: !client.state.can_answer(),
                 since: entry.since,
             })
         })
@@ -673,15 +678,15 @@ impl<'m> LockServer<'m> {
     }
 
     fn client(&self, id: ClientId) -> Option<u32> {
-        self.roster.find(id)
+        self.client_index.find(id)
     }
 
-    fn add_client(&mut self, id: ClientId, standing: Standing) -> Result<u32, ClientsFull> {
-        let free = |client: &Client| client.standing == Standing::Unused;
+    fn add_client(&mut self, id: ClientId, standing: ClientState) -> Result<u32, ClientsFull> {
+        let free = |client: &Client| client.state == ClientState::Unused;
         let at = self.clients.iter().position(free).ok_or(ClientsFull)?;
         self.clients[at].id = id;
-        self.clients[at].standing = standing;
-        self.roster.insert(id, at as u32);
+        self.clients[at].state = standing;
+        self.client_index.insert(id, at as u32);
         Ok(at as u32)
     }
 
@@ -786,7 +791,7 @@ impl<'m> LockServer<'m> {
             return;
         }
         while let Some(head) = self.locks[lock as usize].queue.front() {
-            if !self.clear_way(now, lock, head) {
+            if !self.revoke_conflicts(now, lock, head) {
                 return;
             }
             self.grant(now, lock, head);
@@ -795,10 +800,10 @@ impl<'m> LockServer<'m> {
 
     /// Returns true if the request can be granted now. Otherwise starts revoking the conflicting
     /// grants.
-    fn clear_way(&mut self, now: Instant, lock: u32, head: u32) -> bool {
+    fn revoke_conflicts(&mut self, now: Instant, lock: u32, head: u32) -> bool {
         let Entry { client, wanted, revoke, .. } = self.entries[head as usize];
         let name = self.table.name(lock).expect("a lock with entries has a name");
-        let unknown = self.ghosts_unknown > 0
+        let unknown = self.unfenced_unknown > 0
             && name.covers_file_blocks()
             && !self.locks[lock as usize].reported;
         let mut clear = !unknown && revoke.is_none();
@@ -810,7 +815,7 @@ impl<'m> LockServer<'m> {
                 continue;
             }
             clear = is_active(Mutant::GrantBeforeRelease);
-            let can_answer = self.clients[entry.client as usize].standing.can_answer();
+            let can_answer = self.clients[entry.client as usize].state.can_answer();
             if can_answer && entry.revoke.is_none() {
                 let to = entry.mode.revoked_for(wanted);
                 self.revoke(now, index, to);
@@ -957,31 +962,31 @@ impl<'m> LockServer<'m> {
         self.lru.exclude(self.in_lru, index);
     }
 
-    fn leave(&mut self, id: ClientId, how: impl Fn(Ghost) -> Leaving) {
+    fn leave(&mut self, id: ClientId, how: impl Fn(RetainedLocks) -> Leaving) {
         let Some(at) = self.client(id) else { return };
-        let locks = match self.clients[at as usize].standing {
-            Standing::Recorded | Standing::Recovering { .. } => {
+        let locks = match self.clients[at as usize].state {
+            ClientState::Recorded | ClientState::Recovering { .. } => {
                 self.unrecovered -= 1;
-                Ghost::Unknown
+                RetainedLocks::Unknown
             }
-            Standing::Live => Ghost::Known,
-            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => return,
+            ClientState::Live => RetainedLocks::Known,
+            ClientState::Unused | ClientState::Leaving(_) | ClientState::Unfenced(_) => return,
         };
         let how = how(locks);
-        if how == Leaving::Evicted(Ghost::Unknown) {
-            self.ghosts_unknown += 1;
+        if how == Leaving::Evicted(RetainedLocks::Unknown) {
+            self.unfenced_unknown += 1;
         }
         self.leaving += 1;
-        self.clients[at as usize].standing = Standing::Leaving(how);
+        self.clients[at as usize].state = ClientState::Leaving(how);
         self.check_recovered();
     }
 
     /// Removes one entry of a leaving client, or the client itself after its last entry.
     fn step_leaving(&mut self, now: Instant) {
-        let leaving = |client: &Client| matches!(client.standing, Standing::Leaving(_));
+        let leaving = |client: &Client| matches!(client.state, ClientState::Leaving(_));
         let at = self.clients.iter().position(leaving).expect("a client is leaving");
         let client = &mut self.clients[at];
-        let Standing::Leaving(how) = client.standing else { return };
+        let ClientState::Leaving(how) = client.state else { return };
         if let Some(index) = client.entries.pop_front(self.by_client) {
             self.cancel_pending(index);
             let Entry { lock, mode, .. } = self.entries[index as usize];
@@ -1005,15 +1010,15 @@ impl<'m> LockServer<'m> {
                 }
                 None => true,
             },
-            Leaving::Evicted(Ghost::Known) => client.retained.is_empty(),
-            Leaving::Evicted(Ghost::Unknown) => false,
+            Leaving::Evicted(RetainedLocks::Known) => client.retained.is_empty(),
+            Leaving::Evicted(RetainedLocks::Unknown) => false,
         };
-        client.standing = match how {
-            Leaving::Evicted(locks) if !is_done => Standing::Ghost(locks),
-            Leaving::Evicted(_) | Leaving::Clean => Standing::Unused,
+        client.state = match how {
+            Leaving::Evicted(locks) if !is_done => ClientState::Unfenced(locks),
+            Leaving::Evicted(_) | Leaving::Clean => ClientState::Unused,
         };
-        if client.standing == Standing::Unused {
-            self.roster.remove(client.id);
+        if client.state == ClientState::Unused {
+            self.client_index.remove(client.id);
         }
         self.leaving -= 1;
     }
@@ -1046,12 +1051,12 @@ impl<'m> LockServer<'m> {
     }
 }
 
-impl Standing {
+impl ClientState {
     /// Returns true if a client in this state can answer a revoke.
     fn can_answer(self) -> bool {
         match self {
-            Standing::Recorded | Standing::Recovering { .. } | Standing::Live => true,
-            Standing::Unused | Standing::Leaving(_) | Standing::Ghost(_) => false,
+            ClientState::Recorded | ClientState::Recovering { .. } | ClientState::Live => true,
+            ClientState::Unused | ClientState::Leaving(_) | ClientState::Unfenced(_) => false,
         }
     }
 }

@@ -50,7 +50,8 @@
 //!
 //! * the tombstones of the uppers, multiplied by the requested *rewrite ratio*, are at least as
 //!   many as all items of the inputs; or
-//! * the inputs have at most [`CRUMBS`] blocks in total, and merging may reduce the number of runs.
+//! * the inputs have at most [`TINY_BLOCKS_MAX`] blocks in total, and merging may reduce the number
+//!   of runs.
 //!
 //! An idle compaction therefore writes at most the rewrite ratio in items per tombstone. *Idle
 //! compaction terminates*, however often it is requested: each one moves its first key at least one
@@ -124,9 +125,9 @@ use crate::format::records::ManifestKey;
 use crate::format::root::LEVELS;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::mutant::{Mutant, is_active};
-use cursor::{Contest, Turns, Verdict};
+use cursor::{Candidates, Cursors, Verdict};
 use heapless::Vec;
-use intra_l0::Join;
+use intra_l0::IntraL0;
 
 /// Maximum number of uppers.
 pub const UPPERS_MAX: usize = 24;
@@ -135,12 +136,12 @@ pub const UPPERS_DOWN_MAX: usize = 8;
 /// Maximum number of lowers.
 pub const LOWERS_MAX: usize = 8;
 /// Maximum input size, in blocks, of an idle compaction that only reduces the number of runs.
-pub const CRUMBS: u64 = 16;
+pub const TINY_BLOCKS_MAX: u64 = 16;
 /// The rewrite ratio at which idle compaction continues until all runs are in one level, without
 /// tombstones.
 pub const EXHAUSTIVE: u64 = u64::MAX;
 /// Maximum number of blocks that a step obtains.
-pub const PINS_PER_CHOOSE: u32 = 2 * PINS_PER_READ;
+pub const PINS_PER_PICK: u32 = 2 * PINS_PER_READ;
 
 /// The thresholds that trigger compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -195,7 +196,7 @@ impl Bounds {
     /// The smallest compactions.
     pub const SMALLEST: Bounds = Bounds { blocks: 0, runs: 2 };
 
-    fn hold<'r>(&self, runs: impl Iterator<Item = &'r Run>) -> bool {
+    fn allow<'r>(&self, runs: impl Iterator<Item = &'r Run>) -> bool {
         let add = |(count, blocks), run: &Run| (count + 1, blocks + run.entry.blocks());
         let (count, blocks) = runs.fold((0, 0), add);
         count <= self.runs && blocks <= self.blocks
@@ -204,7 +205,7 @@ impl Bounds {
     /// The number of leading runs that may be uppers, which get half of the limits.
     fn uppers(&self, runs: &[Run]) -> usize {
         let half = Bounds { blocks: self.blocks / 2, runs: self.runs / 2 };
-        (2..=runs.len()).rev().find(|count| half.hold(runs[..*count].iter())).unwrap_or(1)
+        (2..=runs.len()).rev().find(|count| half.allow(runs[..*count].iter())).unwrap_or(1)
     }
 }
 
@@ -240,7 +241,7 @@ impl Choice {
     /// For a trivial move, which needs no I/O, returns the run as it will be in the next level. The
     /// caller applies it with [`move_down`].
     #[must_use]
-    pub fn moved(&self) -> Option<Run> {
+    pub fn trivial_move(&self) -> Option<Run> {
         let [run] = &self.uppers[..] else { return None };
         let down = run.level != self.target && self.lowers.is_empty();
         let whole = !self.drop_tombstones || run.entry.tombstones == 0;
@@ -308,10 +309,10 @@ pub fn move_down<'a>(from: &'a [Run; 1], to: &'a [Run; 1]) -> Change<'a> {
 /// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub enum Chosen {
+pub enum PickProgress {
     /// Not finished; step again.
     Step,
-    /// A compaction was picked; see [`Chooser::choice`].
+    /// A compaction was picked; see [`Picker::choice`].
     Choice,
     /// There is nothing to compact now.
     Nothing,
@@ -319,7 +320,7 @@ pub enum Chosen {
 
 /// The state that the picker works from.
 #[derive(Debug, Clone, Copy)]
-pub struct Field<'a> {
+pub struct PickerInput<'a> {
     /// The manifest.
     pub manifest: &'a Manifest,
     /// Number of runs in each level.
@@ -327,7 +328,7 @@ pub struct Field<'a> {
     /// The inputs of running compactions.
     pub busy: &'a [RunId],
     /// Runs that cannot be merged because they are unreadable.
-    pub damaged: &'a [RunId],
+    pub corrupt: &'a [RunId],
     /// Number of runs in each level that are uppers of a running compaction, and thus about to
     /// leave it.
     pub pending: &'a [u64; LEVELS],
@@ -337,14 +338,14 @@ pub struct Field<'a> {
     pub next_order: u64,
 }
 
-impl Field<'_> {
-    fn is_damaged(&self, run: &Run) -> bool {
-        self.damaged.contains(&run.id())
+impl PickerInput<'_> {
+    fn is_corrupt(&self, run: &Run) -> bool {
+        self.corrupt.contains(&run.id())
     }
 
     /// Whether a run can be merged.
-    fn is_idle(&self, run: &Run) -> bool {
-        !self.busy.contains(&run.id()) && !self.is_damaged(run)
+    fn is_available(&self, run: &Run) -> bool {
+        !self.busy.contains(&run.id()) && !self.is_corrupt(run)
     }
 }
 
@@ -373,31 +374,31 @@ enum Phase {
     /// Searching for the runs below a corrupt run.
     Sink,
     /// Entering a level for idle compaction.
-    Sweep(u8),
+    Idle(u8),
     /// Searching this level for a run that qualifies for idle compaction.
-    Below(u8),
+    IdleUpper(u8),
 }
 
 /// The compaction picker; see the module documentation.
 #[derive(Debug)]
-pub struct Chooser {
+pub struct Picker {
     policy: Policy,
     bounds: Bounds,
     /// The deepest non-empty level when the pick began.
     deepest: u8,
     /// The rewrite ratio, if an idle compaction is being picked.
-    sweep: Option<u64>,
+    idle_ratio: Option<u64>,
     /// The position in each level at which the search for an upper starts.
-    turns: Turns,
+    cursors: Cursors,
     /// The candidates examined for this pick, and whether one has been selected.
-    contest: Contest,
+    candidates: Candidates,
     decided: bool,
     phase: Phase,
     merges: u64,
     /// The manifest key at which the scan resumes.
     at: ManifestKey,
     /// Number of runs scanned in this level, and whether the scan has wrapped around.
-    met: u64,
+    scanned: u64,
     wrapped: bool,
     /// Level-0 runs with this order number or a higher one were recorded after the scan began.
     order_end: u64,
@@ -416,23 +417,23 @@ fn start_of(level: u8) -> ManifestKey {
     manifest::key(level, &Rank { order: 0, first: Key::MIN.into() })
 }
 
-impl Chooser {
+impl Picker {
     /// Creates a picker whose cursors start at the smallest key.
     #[must_use]
-    pub fn new(policy: Policy) -> Chooser {
+    pub fn new(policy: Policy) -> Picker {
         assert!(policy.level_0_runs > 0 && policy.fanout > 1);
-        Chooser {
+        Picker {
             policy,
             bounds: Bounds::NONE,
             deepest: 0,
-            sweep: None,
-            turns: Turns::new(),
-            contest: Contest::none(),
+            idle_ratio: None,
+            cursors: Cursors::new(),
+            candidates: Candidates::none(),
             decided: false,
             phase: Phase::Level(DEEPEST),
             merges: 0,
             at: start_of(0),
-            met: 0,
+            scanned: 0,
             wrapped: false,
             order_end: 0,
             oldest: Vec::new(),
@@ -443,26 +444,26 @@ impl Chooser {
     }
 
     /// Sets the bounds, effective from the next [`begin`](Self::begin).
-    pub fn bound(&mut self, bounds: Bounds) {
+    pub fn set_bounds(&mut self, bounds: Bounds) {
         self.bounds = bounds;
     }
 
     /// Selects idle compaction with this rewrite ratio, or normal compaction with `None`. Effective
     /// from the next [`begin`](Self::begin).
-    pub fn aim(&mut self, sweep: Option<u64>) {
-        self.sweep = sweep;
+    pub fn set_idle_ratio(&mut self, sweep: Option<u64>) {
+        self.idle_ratio = sweep;
     }
 
     /// Starts a pick.
-    pub fn begin(&mut self, field: &Field<'_>) {
+    pub fn begin(&mut self, field: &PickerInput<'_>) {
         self.merges = field.merges;
         self.deepest = field.level_runs.iter().rposition(|runs| *runs > 0).unwrap_or(0) as u8;
         self.choice.uppers.clear();
         self.choice.lowers.clear();
         (self.choice.tail_after, self.choice.drop_tombstones) = (None, false);
         (self.obstacle, self.sinking) = (None, None);
-        self.phase = match self.sweep {
-            Some(_) => Phase::Sweep(0),
+        self.phase = match self.idle_ratio {
+            Some(_) => Phase::Idle(0),
             None => Phase::Level(DEEPEST),
         };
     }
@@ -476,10 +477,10 @@ impl Chooser {
     /// Advances the pick by one manifest entry. Restartable: may stop to wait for a block.
     pub fn step(
         &mut self,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-    ) -> Result<Chosen, Stop> {
+    ) -> Result<PickProgress, Stop> {
         if self.merges != field.merges {
             self.begin(field);
         }
@@ -488,17 +489,17 @@ impl Chooser {
             Phase::Level(level) => self.enter_level(level, field),
             Phase::Upper(level) => {
                 self.find_upper(level, field, cache, pins)?;
-                Chosen::Step
+                PickProgress::Step
             }
             Phase::Collect => self.collect(field, cache, pins)?,
             Phase::Lowers => self.find_lower(field, cache, pins)?,
-            Phase::Deeper(level) => self.look_deeper(level, field, cache, pins)?,
-            Phase::Chosen => Chosen::Choice,
-            Phase::Sink => self.look_below(field, cache, pins)?,
-            Phase::Sweep(level) => self.enter_sweep(level, field),
-            Phase::Below(level) => {
-                self.find_worth(level, field, cache, pins)?;
-                Chosen::Step
+            Phase::Deeper(level) => self.check_deeper(level, field, cache, pins)?,
+            Phase::Chosen => PickProgress::Choice,
+            Phase::Sink => self.step_sink(field, cache, pins)?,
+            Phase::Idle(level) => self.enter_idle_level(level, field),
+            Phase::IdleUpper(level) => {
+                self.find_idle_upper(level, field, cache, pins)?;
+                PickProgress::Step
             }
         };
         pins.drop_to(mark);
@@ -506,147 +507,150 @@ impl Chooser {
         Ok(chosen)
     }
 
-    fn enter_level(&mut self, level: u8, field: &Field<'_>) -> Chosen {
+    fn enter_level(&mut self, level: u8, field: &PickerInput<'_>) -> PickProgress {
         let pending = field.pending[usize::from(level)];
         let runs = field.level_runs[usize::from(level)].saturating_sub(pending);
         self.obstacle = None;
         if level == 0 {
             if runs < self.policy.level_0_runs {
-                return Chosen::Nothing;
+                return PickProgress::Nothing;
             }
             self.begin_collecting(field);
         } else if runs > self.policy.runs_max(level) {
-            let (contest, first) = self.turns.begin(level);
-            (self.contest, self.decided) = (contest, false);
+            let (contest, first) = self.cursors.begin(level);
+            (self.candidates, self.decided) = (contest, false);
             self.at = manifest::key(level, &Rank { order: 0, first });
-            (self.met, self.wrapped, self.phase) = (0, false, Phase::Upper(level));
+            (self.scanned, self.wrapped, self.phase) = (0, false, Phase::Upper(level));
         } else {
             self.phase = Phase::Level(level - 1);
         }
-        Chosen::Step
+        PickProgress::Step
     }
 
-    fn begin_collecting(&mut self, field: &Field<'_>) {
+    fn begin_collecting(&mut self, field: &PickerInput<'_>) {
         self.oldest.clear();
         self.order_end = field.next_order;
         (self.at, self.phase) = (start_of(0), Phase::Collect);
     }
 
-    fn enter_sweep(&mut self, level: u8, field: &Field<'_>) -> Chosen {
+    fn enter_idle_level(&mut self, level: u8, field: &PickerInput<'_>) -> PickProgress {
         if level > DEEPEST {
-            return Chosen::Nothing;
+            return PickProgress::Nothing;
         }
         if level == 0 {
             self.begin_collecting(field);
         } else if field.level_runs[usize::from(level)] > 0 {
-            (self.at, self.phase) = (start_of(level), Phase::Below(level));
+            (self.at, self.phase) = (start_of(level), Phase::IdleUpper(level));
         } else {
-            self.phase = Phase::Sweep(level + 1);
+            self.phase = Phase::Idle(level + 1);
         }
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Checks whether the next run of this level may qualify for idle compaction.
-    fn find_worth(
+    fn find_idle_upper(
         &mut self,
         level: u8,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<(), Stop> {
         let run = field.manifest.next(&self.at, cache, pins)?.filter(|run| run.level == level);
         let Some(run) = run else {
-            self.phase = Phase::Sweep(level + 1);
+            self.phase = Phase::Idle(level + 1);
             return Ok(());
         };
         // Each run is examined once: a finished compaction restarts the pick.
         self.at = manifest::key_after(&run.key()).unwrap_or(start_of(level + 1));
-        let may_qualify =
-            self.lets_go(&[run], &[]) || self.must_sink(level) || run.entry.blocks() < CRUMBS;
-        if may_qualify && field.is_idle(&run) {
+        let may_qualify = self.has_enough_tombstones(&[run], &[])
+            || self.must_push_down(level)
+            || run.entry.blocks() < TINY_BLOCKS_MAX;
+        if may_qualify && field.is_available(&run) {
             self.take_upper(level, run);
         }
         Ok(())
     }
 
     /// Whether the uppers have enough tombstones to justify an idle compaction of all these runs.
-    fn lets_go(&self, uppers: &[Run], lowers: &[Run]) -> bool {
+    fn has_enough_tombstones(&self, uppers: &[Run], lowers: &[Run]) -> bool {
         let tombstones = uppers.iter().map(|run| u64::from(run.entry.tombstones.get()));
         let all = uppers.iter().chain(lowers);
         let items: u64 = all.map(|run| u64::from(run.entry.items.get())).sum();
         let tombstones: u64 = tombstones.sum();
-        tombstones.saturating_mul(self.sweep.unwrap_or(0)) >= items.max(1)
+        tombstones.saturating_mul(self.idle_ratio.unwrap_or(0)) >= items.max(1)
     }
 
     /// Whether exhaustive idle compaction must push this level down, because its runs may hide
     /// older versions.
-    fn must_sink(&self, level: u8) -> bool {
-        self.sweep == Some(EXHAUSTIVE) && level < self.deepest.max(1)
+    fn must_push_down(&self, level: u8) -> bool {
+        self.idle_ratio == Some(EXHAUSTIVE) && level < self.deepest.max(1)
     }
 
     /// Whether the current inputs qualify for idle compaction.
-    fn is_worth_while(&self) -> bool {
+    fn qualifies_for_idle(&self) -> bool {
         let Choice { uppers, lowers, .. } = &self.choice;
         let blocks: u64 = self.choice.runs().map(|run| run.entry.blocks()).sum();
-        let is_tiny = blocks <= CRUMBS && uppers.len() + lowers.len() > 1;
-        self.lets_go(uppers, lowers) || is_tiny || self.must_sink(self.choice.target - 1)
+        let is_tiny = blocks <= TINY_BLOCKS_MAX && uppers.len() + lowers.len() > 1;
+        self.has_enough_tombstones(uppers, lowers)
+            || is_tiny
+            || self.must_push_down(self.choice.target - 1)
     }
 
     /// Rejects the current uppers, and continues with other candidates if there may be any.
-    fn decline(&mut self) -> Chosen {
+    fn decline(&mut self) -> PickProgress {
         let level = self.choice.target - 1;
-        self.phase = match (level, self.sweep) {
+        self.phase = match (level, self.idle_ratio) {
             _ if self.sinking.is_some() => Phase::Sink,
-            (0, Some(_)) => Phase::Sweep(1),
+            (0, Some(_)) => Phase::Idle(1),
             // Level 0 has no other candidates.
             (0, None) => match self.obstacle {
                 Some(run) => return self.sink(run, 0),
-                None => return Chosen::Nothing,
+                None => return PickProgress::Nothing,
             },
-            (_, Some(_)) => Phase::Below(level),
+            (_, Some(_)) => Phase::IdleUpper(level),
             (_, None) => Phase::Upper(level),
         };
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Continues with the deeper levels once the lowers are complete, unless this is an idle
     /// compaction that does not qualify, or more candidates must be examined first.
-    fn end_lowers(&mut self) -> Chosen {
+    fn end_lowers(&mut self) -> PickProgress {
         let is_contest = self.choice.target > 1 && !self.decided;
-        if self.sweep.is_some() && !self.is_worth_while() {
+        if self.idle_ratio.is_some() && !self.qualifies_for_idle() {
             return self.decline();
         }
-        if self.sweep.is_none() && is_contest && !self.weigh() {
-            return Chosen::Step;
+        if self.idle_ratio.is_none() && is_contest && !self.score_candidate() {
+            return PickProgress::Step;
         }
         self.phase = Phase::Deeper(self.choice.target + 1);
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Scores the current candidate. Returns true if it is selected.
-    fn weigh(&mut self) -> bool {
+    fn score_candidate(&mut self) -> bool {
         let level = self.choice.target - 1;
         let below = self.choice.lowers.iter().map(|run| run.entry.blocks()).sum();
         let run = self.choice.uppers.last().expect("a candidate was examined");
-        let verdict = self.contest.weigh(run, below);
+        let verdict = self.candidates.score(run, below);
         match verdict {
             Verdict::Next => self.phase = Phase::Upper(level),
-            Verdict::Before => self.end_looking(level),
-            Verdict::Take => self.turns.taken(&self.contest),
+            Verdict::Before => self.select_best(level),
+            Verdict::Take => self.cursors.advance(&self.candidates),
         }
         verdict == Verdict::Take
     }
 
     /// Ends the search for candidates and selects the best, if there is one.
-    fn end_looking(&mut self, level: u8) {
-        let Some(best) = self.contest.best().filter(|_| !self.decided) else {
+    fn select_best(&mut self, level: u8) {
+        let Some(best) = self.candidates.best().filter(|_| !self.decided) else {
             self.phase = Phase::Level(level - 1);
             if let Some(run) = self.obstacle {
                 let _ = self.sink(run, level);
             }
             return;
         };
-        self.turns.taken(&self.contest);
+        self.cursors.advance(&self.candidates);
         self.decided = true;
         self.take_upper(level, best);
     }
@@ -655,23 +659,23 @@ impl Chooser {
     fn find_upper(
         &mut self,
         level: u8,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<(), Stop> {
-        let all_met = self.met >= field.level_runs[usize::from(level)];
+        let all_met = self.scanned >= field.level_runs[usize::from(level)];
         let run = field.manifest.next(&self.at, cache, pins)?.filter(|run| run.level == level);
         let Some(run) = run.filter(|_| !all_met) else {
             if self.wrapped || all_met {
-                self.end_looking(level);
+                self.select_best(level);
             } else {
                 (self.at, self.wrapped) = (start_of(level), true);
             }
             return Ok(());
         };
-        self.met += 1;
+        self.scanned += 1;
         self.at = manifest::key_after(&run.key()).unwrap_or(self.at);
-        if field.is_idle(&run) {
+        if field.is_available(&run) {
             self.take_upper(level, run);
         }
         Ok(())
@@ -694,10 +698,10 @@ impl Chooser {
     /// Searches the target level for the next run within the key range of the uppers.
     fn find_lower(
         &mut self,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-    ) -> Result<Chosen, Stop> {
+    ) -> Result<PickProgress, Stop> {
         let target = self.choice.target;
         let uppers = self.choice.uppers.iter().map(Run::range);
         let hull = uppers.reduce(|a, b| a.hull(&b)).expect("the uppers are selected");
@@ -710,13 +714,13 @@ impl Chooser {
             return Err(field.manifest.corrupt(Corruption::Order).into());
         }
         let fits =
-            self.choice.lowers.is_empty() || self.bounds.hold(self.choice.runs().chain([&run]));
+            self.choice.lowers.is_empty() || self.bounds.allow(self.choice.runs().chain([&run]));
         if self.choice.lowers.is_full() || !fits {
             self.choice.tail_after = self.choice.lowers.last().map(|last| last.range().last);
             return Ok(self.end_lowers());
         }
-        if !field.is_idle(&run) {
-            if field.is_damaged(&run) {
+        if !field.is_available(&run) {
+            if field.is_corrupt(&run) {
                 if let Some(sinking) = self.sinking {
                     return Ok(self.sink(run, sinking.level));
                 }
@@ -725,68 +729,68 @@ impl Chooser {
             return Ok(self.decline());
         }
         self.choice.lowers.push(run).expect("it is not full");
-        Ok(Chosen::Step)
+        Ok(PickProgress::Step)
     }
 
     /// Starts sinking a corrupt run that blocks the compaction of `level`.
-    fn sink(&mut self, run: Run, level: u8) -> Chosen {
+    fn sink(&mut self, run: Run, level: u8) -> PickProgress {
         self.sinking = Some(Sinking { run, level, below: None });
         self.phase = Phase::Sink;
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Examines the next run below the sinking one, which must be merged down first. If there is
     /// none, the sinking run moves.
-    fn look_below(
+    fn step_sink(
         &mut self,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-    ) -> Result<Chosen, Stop> {
+    ) -> Result<PickProgress, Stop> {
         let Sinking { run, level, below } = self.sinking.expect("a run is sinking");
         let target = run.level + 1;
         if usize::from(target) >= LEVELS {
-            return Ok(self.leave(level, field));
+            return Ok(self.skip_blocked_level(level, field));
         }
         match next_lower(target, &run.range(), below.as_ref(), field, cache, pins)? {
-            Some(lower) if field.is_damaged(&lower) => return Ok(self.sink(lower, level)),
+            Some(lower) if field.is_corrupt(&lower) => return Ok(self.sink(lower, level)),
             Some(lower) => {
                 self.sinking = Some(Sinking { run, level, below: Some(lower) });
-                if field.is_idle(&lower) && target <= DEEPEST {
+                if field.is_available(&lower) && target <= DEEPEST {
                     self.decided = true;
                     self.take_upper(target, lower);
                 }
             }
-            None if below.is_some() => return Ok(self.leave(level, field)),
+            None if below.is_some() => return Ok(self.skip_blocked_level(level, field)),
             None => {
                 self.take_upper(run.level, run);
                 self.choice.drop_tombstones = false;
                 self.phase = Phase::Chosen;
-                return Ok(Chosen::Choice);
+                return Ok(PickProgress::Choice);
             }
         }
-        Ok(Chosen::Step)
+        Ok(PickProgress::Step)
     }
 
     /// Continues with compactions that do not depend on the corrupt run, because it cannot sink
     /// now.
-    fn leave(&mut self, level: u8, field: &Field<'_>) -> Chosen {
+    fn skip_blocked_level(&mut self, level: u8, field: &PickerInput<'_>) -> PickProgress {
         self.sinking = None;
         if level == 0 {
-            return self.join(field).unwrap_or(Chosen::Nothing);
+            return self.pick_intra_l0(field).unwrap_or(PickProgress::Nothing);
         }
         self.phase = Phase::Level(level - 1);
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Checks whether a deeper level has items that a tombstone may have to hide.
-    fn look_deeper(
+    fn check_deeper(
         &mut self,
         level: u8,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-    ) -> Result<Chosen, Stop> {
+    ) -> Result<PickProgress, Stop> {
         self.choice.drop_tombstones =
             usize::from(level) >= LEVELS || is_active(Mutant::DeletionsDroppedEarly);
         if !self.choice.drop_tombstones {
@@ -794,25 +798,25 @@ impl Chooser {
             let floor = field.manifest.floor(level, &hull.last, cache, pins)?;
             if floor.is_none_or(|run| !run.range().overlaps(&hull)) {
                 self.phase = Phase::Deeper(level + 1);
-                return Ok(Chosen::Step);
+                return Ok(PickProgress::Step);
             }
         }
         self.phase = Phase::Chosen;
-        Ok(Chosen::Choice)
+        Ok(PickProgress::Choice)
     }
 
     /// Adds the next run of level 0 to `oldest` if it is old enough.
     fn collect(
         &mut self,
-        field: &Field<'_>,
+        field: &PickerInput<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-    ) -> Result<Chosen, Stop> {
+    ) -> Result<PickProgress, Stop> {
         let run = field.manifest.next(&self.at, cache, pins)?.filter(|run| run.level == 0);
         let Some(run) = run else { return Ok(self.choose_oldest(field)) };
         self.at = manifest::key_after(&run.key()).unwrap_or(start_of(1));
         if run.order >= self.order_end {
-            return Ok(Chosen::Step);
+            return Ok(PickProgress::Step);
         }
         let at = self.oldest.partition_point(|other| other.rank() < run.rank());
         if self.oldest.is_full() && at < UPPERS_MAX {
@@ -821,23 +825,23 @@ impl Chooser {
         if at < UPPERS_MAX {
             self.oldest.insert(at, run).expect("there is room");
         }
-        Ok(Chosen::Step)
+        Ok(PickProgress::Step)
     }
 
-    fn choose_oldest(&mut self, field: &Field<'_>) -> Chosen {
+    fn choose_oldest(&mut self, field: &PickerInput<'_>) -> PickProgress {
         if is_active(Mutant::LevelZeroOutOfOrder) && !self.oldest.is_empty() {
             self.oldest.remove(0);
         }
-        let ready = self.oldest.iter().take_while(|run| field.is_idle(run)).count();
-        if self.sweep.is_some() {
+        let ready = self.oldest.iter().take_while(|run| field.is_available(run)).count();
+        if self.idle_ratio.is_some() {
             if ready == 0 {
-                self.phase = Phase::Sweep(1);
+                self.phase = Phase::Idle(1);
             } else {
                 self.merge_oldest(ready.min(UPPERS_DOWN_MAX));
             }
-            return Chosen::Step;
+            return PickProgress::Step;
         }
-        let corrupt = self.oldest.get(ready).filter(|run| field.is_damaged(run)).copied();
+        let corrupt = self.oldest.get(ready).filter(|run| field.is_corrupt(run)).copied();
         if let Some(run) = corrupt.filter(|_| ready == 0) {
             return self.sink(run, 0);
         }
@@ -845,15 +849,15 @@ impl Chooser {
         // Runs older than a corrupt run must go down first, however small they are.
         if enough.is_none()
             && corrupt.is_none()
-            && let Some(chosen) = self.join(field)
+            && let Some(chosen) = self.pick_intra_l0(field)
         {
             return chosen;
         }
         if ready == 0 {
-            return Chosen::Nothing;
+            return PickProgress::Nothing;
         }
         self.merge_oldest(enough.unwrap_or(ready.min(UPPERS_DOWN_MAX)));
-        Chosen::Step
+        PickProgress::Step
     }
 
     /// Selects up to `count` of the oldest runs of level 0 for a downward compaction.
@@ -876,17 +880,17 @@ impl Chooser {
     }
 
     /// Picks an intra-L0 compaction, if one is possible.
-    fn join(&mut self, field: &Field<'_>) -> Option<Chosen> {
-        let Join { from, count, .. } =
-            intra_l0::find(&self.oldest, &self.policy, |run| field.is_idle(run))?;
-        if !self.bounds.hold(self.oldest[from..][..count].iter()) {
+    fn pick_intra_l0(&mut self, field: &PickerInput<'_>) -> Option<PickProgress> {
+        let IntraL0 { from, count, .. } =
+            intra_l0::find(&self.oldest, &self.policy, |run| field.is_available(run))?;
+        if !self.bounds.allow(self.oldest[from..][..count].iter()) {
             return None;
         }
         self.choose_aged(from, count);
         self.choice.lowers.clear();
         (self.choice.target, self.choice.tail_after) = (0, None);
         (self.choice.drop_tombstones, self.phase) = (false, Phase::Chosen);
-        Some(Chosen::Choice)
+        Some(PickProgress::Choice)
     }
 
     /// Selects `count` of the oldest runs, starting at `from`. Selects fewer if that would split
@@ -905,7 +909,7 @@ fn next_lower(
     level: u8,
     hull: &KeyRange,
     last: Option<&Run>,
-    field: &Field<'_>,
+    field: &PickerInput<'_>,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Option<Run>, Stop> {

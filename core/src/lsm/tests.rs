@@ -11,7 +11,7 @@ use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run, pins_per_change};
 use super::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_MIN, Progress};
-use super::picker::{Choice, Chooser, Chosen, Field, PINS_PER_CHOOSE, Policy, move_down};
+use super::picker::{Choice, PINS_PER_PICK, PickProgress, Picker, PickerInput, Policy, move_down};
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::block::{Cache, Limits, Pins, RequestId};
@@ -72,7 +72,7 @@ pub(crate) struct Shared {
     choosing: Cell<bool>,
     /// If set, the next pick is an idle compaction with this `rewrite_ratio`.
     idle_ratio: Cell<Option<u64>>,
-    pub(crate) picker: RefCell<Chooser>,
+    pub(crate) picker: RefCell<Picker>,
     pub(crate) merges: Cell<u64>,
     merged_items: Cell<u64>,
     moves: Cell<u64>,
@@ -232,27 +232,27 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                     let (manifest, busy, next_order) = (&manifest, &busy[..], world.next_order);
                     let pending = &[0; LEVELS];
                     let corrupt = &[][..];
-                    let field = Field {
+                    let field = PickerInput {
                         manifest,
                         level_runs,
                         busy,
-                        damaged: corrupt,
+                        corrupt,
                         pending,
                         merges,
                         next_order,
                     };
                     let mut picker = shared.picker.borrow_mut();
                     if !core::mem::replace(&mut started, true) {
-                        picker.aim(shared.idle_ratio.get());
+                        picker.set_idle_ratio(shared.idle_ratio.get());
                         picker.begin(&field);
                     }
                     match picker.step(&field, cache, pins)? {
-                        Chosen::Step => continue,
-                        Chosen::Nothing => {
+                        PickProgress::Step => continue,
+                        PickProgress::Nothing => {
                             shared.choosing.set(false);
                             return Ok(());
                         }
-                        Chosen::Choice => {}
+                        PickProgress::Choice => {}
                     }
                     choice = Some(picker.choice().clone());
                     stage = start(picker.choice(), &mut merge, &shared);
@@ -322,7 +322,7 @@ fn start(choice: &Choice, merge: &mut Merge<'_>, shared: &Shared) -> Stage {
     merge.begin(choice);
     add(&shared.joins, (choice.target == choice.uppers[0].level).into());
     assert_eq!(choice.check(), Ok(()));
-    let moved = choice.moved().map(|to| Box::new((choice.uppers[0], to)));
+    let moved = choice.trivial_move().map(|to| Box::new((choice.uppers[0], to)));
     moved.map_or(Stage::Merging, Stage::Moving)
 }
 
@@ -365,7 +365,7 @@ impl Shared {
             segment: Cell::new(SEGMENT_BLOCKS),
             choosing: Cell::default(),
             idle_ratio: Cell::default(),
-            picker: RefCell::new(Chooser::new(Policy::STANDARD)),
+            picker: RefCell::new(Picker::new(Policy::STANDARD)),
             merges: Cell::default(),
             merged_items: Cell::default(),
             moves: Cell::default(),
@@ -482,7 +482,7 @@ fn pins_of(updates: u32) -> u32 {
 fn setup(rng: &mut Rng, updates: u32) -> Setup {
     let tight = rng.one_in(2);
     let mut slack = || if tight { 0 } else { rng.below(60) as u32 };
-    let pins = PINS_PER_FILL.max(PINS_PER_MERGE).max(PINS_PER_CHOOSE);
+    let pins = PINS_PER_FILL.max(PINS_PER_MERGE).max(PINS_PER_PICK);
     let pins = pins.max(pins_of(updates)) + slack();
     let creates = updates * 4;
     let dirty = pins + creates + slack();
@@ -680,7 +680,7 @@ fn run_random_history(seed: u64, totals: &mut Totals) {
     let mut rng = Rng(!seed);
     let value_max = [0, 60, 512, 512][rng.below(4) as usize];
     story.shared.segment.set([3, 4, 5, 9, SEGMENT_BLOCKS][rng.below(5) as usize]);
-    *story.shared.picker.borrow_mut() = Chooser::new(random_policy(&mut rng));
+    *story.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
     let items_max = [4, 20, 60][rng.below(3) as usize];
     let (records, merges) = (2 + rng.below(4), 2 + rng.below(12));
     for _ in 0..150 + rng.below(200) {
@@ -787,7 +787,7 @@ fn wide_run_is_compacted_in_parts() {
     let mut story = Story::new(2, CHANGE_MAX as u32);
     // Level 1 gets more runs than one compaction can take.
     let policy = Policy { level_0_runs: 1, fanout: 10, ..Policy::STANDARD };
-    *story.shared.picker.borrow_mut() = Chooser::new(policy);
+    *story.shared.picker.borrow_mut() = Picker::new(policy);
     story.shared.segment.set(5);
     let mut rng = Rng(2);
     for byte in 0..6 {
@@ -825,8 +825,7 @@ fn deleting_all_keys_empties_deeper_levels() {
 #[test]
 fn compaction_output_shrinks_after_mass_deletion() {
     let mut story = Story::new(6, CHANGE_MAX as u32);
-    *story.shared.picker.borrow_mut() =
-        Chooser::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
+    *story.shared.picker.borrow_mut() = Picker::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
     let much = 2 * u64::from(FILTER_ITEMS);
     let inode = |n| KeyBytes::from(Key::inode(Ino(n)));
     story.record((1..=much).map(|n| (inode(n), Some(std::vec![1; 100]))).collect());
@@ -1051,18 +1050,18 @@ fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
 }
 
 fn choose_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
-    let mut picker = Chooser::new(Policy::STANDARD);
+    let mut picker = Picker::new(Policy::STANDARD);
     let mut started = false;
     Box::new(move |_, cache, pins| {
         let (manifest, level_runs) = (&manifest, &level_runs);
         let (busy, pending) = (&[][..], &[0; LEVELS]);
         let (corrupt, merges, next_order) = (&[][..], 0, u64::MAX);
         let field =
-            Field { manifest, level_runs, busy, damaged: corrupt, pending, merges, next_order };
+            PickerInput { manifest, level_runs, busy, corrupt, pending, merges, next_order };
         if !core::mem::replace(&mut started, true) {
             picker.begin(&field);
         }
-        while picker.step(&field, cache, pins)? == Chosen::Step {}
+        while picker.step(&field, cache, pins)? == PickProgress::Step {}
         Ok(())
     })
 }

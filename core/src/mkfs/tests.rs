@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::{Mkfs, Recipe};
+use super::{Mkfs, MkfsParams};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::error::{Corruption, Error};
@@ -76,12 +76,12 @@ impl Disk {
     }
 }
 
-pub(crate) fn recipe() -> Recipe {
+pub(crate) fn recipe() -> MkfsParams {
     let identity = Identity { blocks: BLOCKS, ..identity() };
-    Recipe { identity, now: Time { sec: 1_700_000_000, nsec: 5 } }
+    MkfsParams { identity, now: Time { sec: 1_700_000_000, nsec: 5 } }
 }
 
-fn carve(recipe: &Recipe) -> Result<Mkfs<'static>, Corruption> {
+fn carve(recipe: &MkfsParams) -> Result<Mkfs<'static>, Corruption> {
     let mut measure = Arena::measuring();
     Mkfs::carve(&mut measure, recipe).unwrap()?;
     let mut arena = Arena::new(region(measure.bytes_used())).unwrap();
@@ -91,7 +91,7 @@ fn carve(recipe: &Recipe) -> Result<Mkfs<'static>, Corruption> {
 }
 
 /// Creates a volume on this disk.
-pub(crate) fn make(disk: &mut Disk, recipe: &Recipe, seed: u64) -> Result<(), Error> {
+pub(crate) fn make(disk: &mut Disk, recipe: &MkfsParams, seed: u64) -> Result<(), Error> {
     let mut mkfs = carve(recipe).unwrap();
     disk.drive(&mut mkfs, &mut seed.clone());
     mkfs.poll_outcome().expect("mkfs has ended")

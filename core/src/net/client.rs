@@ -18,13 +18,13 @@
 //!
 //! The caller finds the leader and decides when to reconnect.
 
-use super::client_greeting::Asking;
-use super::framed_stream::{Line, LineLimits};
+use super::client_greeting::ClientGreeting;
+use super::framed_stream::{BufferLimits, FramedStream};
 use super::greeting::Admitted;
 use super::session::{
     Incoming, NotSent, RequestId, Session, SessionLimits, Sessions, Stale, Ticket,
 };
-use super::{Breach, Cluster, End, Timing};
+use super::{Cluster, End, ProtocolViolation, Timing};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{FEATURE_LOAN_PURPOSE, Greeting, Machine, RANDOM_BYTES, Role};
@@ -42,7 +42,7 @@ pub struct ClientSessionLimits {
     /// The session's window sizes.
     pub session: SessionLimits,
     /// The connection's buffer sizes.
-    pub line: LineLimits,
+    pub buffers: BufferLimits,
 }
 
 /// The configuration of a client's session.
@@ -82,7 +82,7 @@ pub enum ClientSessionEvent {
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     Idle,
-    Greeting(Asking),
+    Greeting(ClientGreeting),
     Open,
     Over(End),
 }
@@ -97,7 +97,7 @@ pub struct ClientSession<'m> {
     session_term: Term,
     attempt: u64,
     session: Session<'m, Client>,
-    line: Line<'m>,
+    framed: FramedStream<'m>,
     phase: Phase,
     stream: Option<StreamId>,
     /// The features negotiated with the last server.
@@ -121,7 +121,7 @@ impl<'m> ClientSession<'m> {
         limits: &ClientSessionLimits,
         config: ClientSessionConfig,
     ) -> Result<ClientSession<'m>, ArenaFull> {
-        assert!(limits.line.is_valid() && config.timing.is_valid());
+        assert!(limits.buffers.is_valid() && config.timing.is_valid());
         Ok(ClientSession {
             config,
             client: None,
@@ -129,9 +129,9 @@ impl<'m> ClientSession<'m> {
             session_term: Term::NONE,
             attempt: 0,
             session: Sessions::carve::<Client>(arena, limits.session, 1)?.next(),
-            line: Line::new(
-                arena.slice(limits.line.recv_bytes, |_| 0)?,
-                arena.slice(limits.line.send_bytes, |_| 0)?,
+            framed: FramedStream::new(
+                arena.slice(limits.buffers.recv_bytes, |_| 0)?,
+                arena.slice(limits.buffers.send_bytes, |_| 0)?,
             ),
             phase: Phase::Idle,
             stream: None,
@@ -144,7 +144,7 @@ impl<'m> ClientSession<'m> {
     }
 
     /// Records the incarnation, read from its quorum block, of the server to be greeted next.
-    pub fn has_read(&mut self, server: Incarnation) {
+    pub fn set_server_incarnation(&mut self, server: Incarnation) {
         self.config.cluster.server = server;
     }
 
@@ -166,10 +166,10 @@ impl<'m> ClientSession<'m> {
             received: self.session.received(),
             attempt: self.attempt,
             machine: self.config.machine,
-            requests_max: self.session.limits().asks_max,
+            requests_max: self.session.limits().own_requests_max,
         };
         let cluster = &self.config.cluster;
-        let asking = Asking::begin(now, cluster, &greeting, random, &mut self.line);
+        let asking = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
         self.stream = Some(stream);
         self.deadline = now.plus(self.config.timing.greeting);
         self.phase = Phase::Greeting(asking);
@@ -197,7 +197,7 @@ impl<'m> ClientSession<'m> {
     /// # Panics
     ///
     /// If there is a connection. Close it first.
-    pub fn forget_messages(&mut self) {
+    pub fn discard_messages(&mut self) {
         assert!(self.is_idle(), "a connection is still open");
         self.session_term = Term::NONE;
         self.session.clear();
@@ -230,13 +230,13 @@ impl<'m> ClientSession<'m> {
     /// Returns true if all of `features` were negotiated with the last server that admitted the
     /// client.
     #[must_use]
-    pub fn has(&self, features: u64) -> bool {
+    pub fn has_features(&self, features: u64) -> bool {
         self.features & features == features
     }
 
     /// Returns true if the farewell was answered, which permanently ends the session.
     #[must_use]
-    pub fn is_parted(&self) -> bool {
+    pub fn is_farewell_done(&self) -> bool {
         self.farewell_done
     }
 
@@ -256,7 +256,7 @@ impl<'m> ClientSession<'m> {
     /// accepted.
     pub fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match (self.stream == Some(stream), &self.phase) {
-            (true, Phase::Greeting(_) | Phase::Open) => self.line.recv_space(),
+            (true, Phase::Greeting(_) | Phase::Open) => self.framed.recv_space(),
             (true, Phase::Idle | Phase::Over(_)) | (false, _) => &mut [],
         }
     }
@@ -267,7 +267,7 @@ impl<'m> ClientSession<'m> {
         if self.stream != Some(stream) {
             return;
         }
-        self.line.on_received(len);
+        self.framed.on_received(len);
         if let Err(end) = self.advance(now) {
             self.end(end);
         }
@@ -277,7 +277,7 @@ impl<'m> ClientSession<'m> {
     #[must_use]
     pub fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match (self.stream == Some(stream), &self.phase) {
-            (true, Phase::Greeting(_) | Phase::Open) => self.line.send_bytes(),
+            (true, Phase::Greeting(_) | Phase::Open) => self.framed.send_bytes(),
             (true, Phase::Idle | Phase::Over(_)) | (false, _) => &[],
         }
     }
@@ -285,7 +285,7 @@ impl<'m> ClientSession<'m> {
     /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if self.stream == Some(stream) {
-            self.line.on_sent(len);
+            self.framed.on_sent(len);
         }
     }
 
@@ -300,12 +300,12 @@ impl<'m> ClientSession<'m> {
     fn try_step(&mut self, now: Instant) -> Result<(), End> {
         match self.phase {
             Phase::Idle | Phase::Over(_) => Ok(()),
-            Phase::Greeting(_) if self.deadline <= now => Err(End::Late),
+            Phase::Greeting(_) if self.deadline <= now => Err(End::GreetingTimeout),
             Phase::Greeting(_) => self.advance(now),
             Phase::Open => {
-                self.line.advance(now, &mut self.session)?;
-                self.line.check_idle_timeout(now, &self.config.timing)?;
-                self.line.fill(now, &self.config.timing, &mut self.session);
+                self.framed.advance(now, &mut self.session)?;
+                self.framed.check_idle_timeout(now, &self.config.timing)?;
+                self.framed.fill(now, &self.config.timing, &mut self.session);
                 self.finish_farewell(now)
             }
         }
@@ -317,15 +317,15 @@ impl<'m> ClientSession<'m> {
         match self.phase {
             Phase::Idle | Phase::Over(_) => None,
             Phase::Greeting(_) => Some(self.deadline),
-            Phase::Open => Some(self.line.deadline(&self.config.timing)),
+            Phase::Open => Some(self.framed.deadline(&self.config.timing)),
         }
     }
 
     /// Returns the time at which the server becomes suspect unless input arrives first, or `None`
     /// if the connection is not open. Call this after `step`.
     #[must_use]
-    pub fn doubt_at(&self) -> Option<Instant> {
-        self.is_up().then(|| self.line.doubt_at(&self.config.timing))
+    pub fn suspect_at(&self) -> Option<Instant> {
+        self.is_up().then(|| self.framed.suspect_at(&self.config.timing))
     }
 
     /// Returns the next event.
@@ -333,7 +333,7 @@ impl<'m> ClientSession<'m> {
         if let Some(up) = self.up.take() {
             return Some(up);
         }
-        if self.message_reported || !self.is_up() || self.line.message().is_none() {
+        if self.message_reported || !self.is_up() || self.framed.message().is_none() {
             return None;
         }
         self.message_reported = true;
@@ -352,14 +352,14 @@ impl<'m> ClientSession<'m> {
 
     /// Returns the number of messages kept for retransmission.
     #[must_use]
-    pub fn kept(&self) -> usize {
-        self.session.kept()
+    pub fn resend_queue_len(&self) -> usize {
+        self.session.resend_queue_len()
     }
 
     /// Returns the message at the head. It stays there until it is taken or the connection ends.
     #[must_use]
     pub fn head(&self) -> Option<Incoming<'_, Server>> {
-        if self.is_up() { self.line.head::<Client>() } else { None }
+        if self.is_up() { self.framed.head::<Client>() } else { None }
     }
 
     /// Takes the message at the head.
@@ -367,11 +367,11 @@ impl<'m> ClientSession<'m> {
         if !self.is_up() {
             return None;
         }
-        let part = self.line.message()?.part;
-        let ticket = self.line.take(now, &mut self.session)?;
+        let part = self.framed.message()?.part;
+        let ticket = self.framed.take(now, &mut self.session)?;
         self.farewell_done |= ticket.kind().is_last() && part == Part::Answer(None);
         self.message_reported = false;
-        if let Err(end) = self.line.advance(now, &mut self.session) {
+        if let Err(end) = self.framed.advance(now, &mut self.session) {
             self.end(end);
         }
         Some(ticket)
@@ -425,12 +425,12 @@ impl<'m> ClientSession<'m> {
             match self.phase {
                 Phase::Idle | Phase::Over(_) => return Ok(()),
                 Phase::Greeting(mut asking) => {
-                    let admitted = asking.advance(now, &self.config.cluster, &mut self.line)?;
+                    let admitted = asking.advance(now, &self.config.cluster, &mut self.framed)?;
                     self.phase = Phase::Greeting(asking);
                     let Some(admitted) = admitted else { return Ok(()) };
                     self.on_admitted(now, &admitted)?;
                 }
-                Phase::Open => return self.line.advance(now, &mut self.session),
+                Phase::Open => return self.framed.advance(now, &mut self.session),
             }
         }
     }
@@ -439,28 +439,28 @@ impl<'m> ClientSession<'m> {
         let Admitted { term, features, admission, seeds } = *admitted;
         self.features = features;
         let renewed = match self.config.role {
-            Role::Knock => return Err(End::Knocked),
-            Role::Status => true,
+            Role::ReachProbe => return Err(End::ProbeAnswered),
+            Role::Admin => true,
             Role::Mount => self.renews(term, admission.client, admission.fresh)?,
         };
-        if admission.requests_max > self.session.limits().answers_max {
-            return Err(Breach::Window.into());
+        if admission.requests_max > self.session.limits().peer_requests_max {
+            return Err(ProtocolViolation::Window.into());
         }
         if renewed {
             self.session.renew();
         }
-        if !self.has(FEATURE_LOAN_PURPOSE) {
+        if !self.has_features(FEATURE_LOAN_PURPOSE) {
             // The request may have been encoded for an earlier leader that had the feature.
             self.session.edit_requests(Kind::Loan, LoanPurpose::clear);
         }
         if renewed && admission.received != 0 {
-            return Err(Breach::Resume.into());
+            return Err(ProtocolViolation::Resume.into());
         }
         self.session.resume(admission.received)?;
         self.term = term;
         self.session_term = term;
         self.client = Some(admission.client).filter(|client| *client != ClientId(0));
-        self.line.rekey(now, seeds.to_client, seeds.to_server);
+        self.framed.rekey(now, seeds.to_client, seeds.to_server);
         self.phase = Phase::Open;
         let renewed = renewed || self.up.is_some();
         self.up = Some(ClientSessionEvent::Up { term, client: admission.client, renewed });
@@ -473,11 +473,11 @@ impl<'m> ClientSession<'m> {
             return Err(End::OldTerm(term));
         }
         if client == ClientId(0) || self.client.is_some_and(|known| known != client) {
-            return Err(Breach::Identity.into());
+            return Err(ProtocolViolation::Identity.into());
         }
         // Within a term, a server drops a session only after it has answered the farewell.
         if term == self.session_term && fresh && !self.session.is_leaving() {
-            return Err(Breach::Resume.into());
+            return Err(ProtocolViolation::Resume.into());
         }
         Ok(term != self.session_term || fresh)
     }
@@ -488,10 +488,10 @@ impl<'m> ClientSession<'m> {
         if !self.farewell_done || ack != self.session.received() {
             return Ok(());
         }
-        if self.line.ack_sent() != ack {
-            self.line.push_ack(now, ack);
+        if self.framed.ack_sent() != ack {
+            self.framed.push_ack(now, ack);
         }
-        let flushed = self.line.ack_sent() == ack && self.line.send_bytes().is_empty();
+        let flushed = self.framed.ack_sent() == ack && self.framed.send_bytes().is_empty();
         if flushed { Err(End::Farewell) } else { Ok(()) }
     }
 }

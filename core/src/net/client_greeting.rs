@@ -10,8 +10,8 @@
 //!
 //! The caller enforces the greeting timeout.
 
-use super::framed_stream::Line;
-use super::greeting::{Admitted, Asker};
+use super::framed_stream::FramedStream;
+use super::greeting::{Admitted, Initiator};
 use super::{Cluster, End};
 use crate::format::wire::greeting::{Greeting, RANDOM_BYTES};
 use outrider_hal::Instant;
@@ -19,27 +19,27 @@ use zerocopy::IntoBytes;
 
 /// A greeting in progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Asking {
+pub(super) enum ClientGreeting {
     /// Waiting for the challenge.
-    Challenge(Asker),
+    Challenge(Initiator),
     /// Waiting for the welcome.
-    Welcome(Asker),
+    Welcome(Initiator),
 }
 
-impl Asking {
+impl ClientGreeting {
     /// Sends the hello on a new connection.
     pub(super) fn begin(
         now: Instant,
         cluster: &Cluster,
         greeting: &Greeting,
         random: [u8; RANDOM_BYTES],
-        line: &mut Line<'_>,
-    ) -> Asking {
-        let (asker, hello) = Asker::ask(cluster, greeting, random);
+        line: &mut FramedStream<'_>,
+    ) -> ClientGreeting {
+        let (asker, hello) = Initiator::hello(cluster, greeting, random);
         line.reset(now);
         let fits = line.push(now, hello.as_bytes(), &[]);
         assert!(fits, "the buffer is empty and holds any record of a greeting");
-        Asking::Challenge(asker)
+        ClientGreeting::Challenge(asker)
     }
 
     /// Processes received records. Returns the result once the greeting is complete.
@@ -47,17 +47,17 @@ impl Asking {
         &mut self,
         now: Instant,
         cluster: &Cluster,
-        line: &mut Line<'_>,
+        line: &mut FramedStream<'_>,
     ) -> Result<Option<Admitted>, End> {
-        if let Asking::Challenge(asker) = self {
+        if let ClientGreeting::Challenge(asker) = self {
             let Some(body) = line.body(now)? else { return Ok(None) };
             let proof = asker.on_challenge(cluster, body)?;
             line.consume();
             let fits = line.push(now, proof.as_bytes(), &[]);
             assert!(fits, "the buffer holds hello and proof");
-            *self = Asking::Welcome(*asker);
+            *self = ClientGreeting::Welcome(*asker);
         }
-        let Asking::Welcome(asker) = *self else { return Ok(None) };
+        let ClientGreeting::Welcome(asker) = *self else { return Ok(None) };
         let Some(body) = line.body(now)? else { return Ok(None) };
         let admitted = asker.on_welcome(cluster, body)?;
         line.consume();

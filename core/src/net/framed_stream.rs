@@ -25,14 +25,14 @@ use super::record::{Channel, OVERHEAD_BYTES};
 use super::session::{Incoming, Session, Ticket, Verdict};
 use super::{End, Timing};
 use crate::format::wire::greeting::GREETING_BYTES_MAX;
-use crate::format::wire::message::Speaker;
+use crate::format::wire::message::Side;
 use crate::format::wire::{BODY_BYTES_MAX, Frame, FrameHeader, Message, RECORD_BYTES_MAX};
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
 /// Sizes of a connection's buffers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LineLimits {
+pub struct BufferLimits {
     /// Buffer for bytes received and not yet taken. At least [`RECORD_BYTES_MAX`], so that every
     /// record fits.
     pub recv_bytes: u32,
@@ -40,21 +40,21 @@ pub struct LineLimits {
     pub send_bytes: u32,
 }
 
-impl LineLimits {
+impl BufferLimits {
     /// The smallest valid sizes.
-    pub const MIN: LineLimits =
-        LineLimits { recv_bytes: RECORD_BYTES_MAX as u32, send_bytes: RECORD_BYTES_MAX as u32 };
+    pub const MIN: BufferLimits =
+        BufferLimits { recv_bytes: RECORD_BYTES_MAX as u32, send_bytes: RECORD_BYTES_MAX as u32 };
 
     /// Returns true if every record fits in the buffers.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.recv_bytes >= LineLimits::MIN.recv_bytes
-            && self.send_bytes >= LineLimits::MIN.send_bytes
+        self.recv_bytes >= BufferLimits::MIN.recv_bytes
+            && self.send_bytes >= BufferLimits::MIN.send_bytes
     }
 }
 
 /// A framed connection.
-pub(super) struct Line<'m> {
+pub(super) struct FramedStream<'m> {
     recv: &'m mut [u8],
     recv_start: usize,
     recv_end: usize,
@@ -77,9 +77,9 @@ pub(super) struct Line<'m> {
     sent_at: Instant,
 }
 
-impl<'m> Line<'m> {
-    pub(super) fn new(recv: &'m mut [u8], send: &'m mut [u8]) -> Line<'m> {
-        Line {
+impl<'m> FramedStream<'m> {
+    pub(super) fn new(recv: &'m mut [u8], send: &'m mut [u8]) -> FramedStream<'m> {
+        FramedStream {
             recv,
             recv_start: 0,
             recv_end: 0,
@@ -204,7 +204,7 @@ impl<'m> Line<'m> {
 
     /// Processes frames until one holds a message for the owner. The work is bounded by the buffer
     /// size.
-    pub(super) fn advance<S: Speaker>(
+    pub(super) fn advance<S: Side>(
         &mut self,
         now: Instant,
         session: &mut Session<'_, S>,
@@ -238,12 +238,12 @@ impl<'m> Line<'m> {
     }
 
     /// Returns the offered message with its payload parsed.
-    pub(super) fn head<S: Speaker>(&self) -> Option<Incoming<'_, S::Peer>> {
+    pub(super) fn head<S: Side>(&self) -> Option<Incoming<'_, S::Peer>> {
         Session::<S>::parse(&self.message()?).ok()
     }
 
     /// Takes the offered message.
-    pub(super) fn take<S: Speaker>(
+    pub(super) fn take<S: Side>(
         &mut self,
         now: Instant,
         session: &mut Session<'_, S>,
@@ -256,7 +256,7 @@ impl<'m> Line<'m> {
 
     /// Copies the session's unsent messages into the send buffer while they fit. The work is
     /// bounded by the buffer size.
-    pub(super) fn fill<S: Speaker>(
+    pub(super) fn fill<S: Side>(
         &mut self,
         now: Instant,
         timing: &Timing,
@@ -302,8 +302,8 @@ impl<'m> Line<'m> {
     }
 
     /// Returns the time at which the peer becomes suspect unless input arrives first.
-    pub(super) fn doubt_at(&self, timing: &Timing) -> Instant {
-        self.received_at.plus(timing.doubt())
+    pub(super) fn suspect_at(&self, timing: &Timing) -> Instant {
+        self.received_at.plus(timing.suspect_after())
     }
 
     /// Fails if the idle timeout has expired.
@@ -311,15 +311,15 @@ impl<'m> Line<'m> {
         if self.offered {
             (self.received_at, self.progress_at) = (now, now);
         }
-        match self.received_at.plus(timing.silence) <= now {
-            true => Err(End::Silent),
+        match self.received_at.plus(timing.idle_timeout) <= now {
+            true => Err(End::IdleTimeout),
             false => Ok(()),
         }
     }
 
     /// Returns the time at which the connection must be stepped even if no event occurs.
     pub(super) fn deadline(&self, timing: &Timing) -> Instant {
-        let silent = self.received_at.plus(timing.silence);
+        let silent = self.received_at.plus(timing.idle_timeout);
         self.idle_frame_due(timing).map_or(silent, |due| due.min(silent))
     }
 

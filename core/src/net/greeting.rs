@@ -53,7 +53,7 @@ pub(super) struct Admitted {
 
 /// The client side of a greeting.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct Initiator {
     transcript: Transcript,
     role: Role,
     /// The negotiated features, once the challenge has been received.
@@ -62,19 +62,19 @@ pub(super) struct Asker {
 
 /// The server side of a greeting.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answerer {
+pub(super) struct Responder {
     transcript: Transcript,
     greeting: Greeting,
     features: u64,
 }
 
-impl Asker {
+impl Initiator {
     /// Begins a greeting.
-    pub(super) fn ask(
+    pub(super) fn hello(
         cluster: &Cluster,
         greeting: &Greeting,
         random: [u8; RANDOM_BYTES],
-    ) -> (Asker, Hello) {
+    ) -> (Initiator, Hello) {
         let hello = Hello {
             version_min: cluster.version_min.into(),
             version_max: cluster.version_max.into(),
@@ -86,7 +86,7 @@ impl Asker {
         };
         let mut transcript = Transcript::NEW;
         transcript.add(hello.as_bytes());
-        (Asker { transcript, role: greeting.role, features: 0 }, hello)
+        (Initiator { transcript, role: greeting.role, features: 0 }, hello)
     }
 
     /// Validates the server's challenge and returns the client's proof.
@@ -131,14 +131,14 @@ impl Asker {
     }
 }
 
-impl Answerer {
+impl Responder {
     /// Checks that the client's volume, version and features are compatible. The returned challenge
     /// is sent in either case.
     pub(super) fn on_hello(
         cluster: &Cluster,
         random: [u8; RANDOM_BYTES],
         body: &[u8],
-    ) -> Result<(Challenge, Result<Answerer, ErrorCode>), End> {
+    ) -> Result<(Challenge, Result<Responder, ErrorCode>), End> {
         let (hello, greeting) = Hello::parse(body)?;
         let offer = Challenge {
             version_min: cluster.version_min.into(),
@@ -159,7 +159,7 @@ impl Answerer {
         transcript.add(body);
         transcript.add(challenge.as_bytes());
         transcript.add_server(cluster, greeting.role, features);
-        Ok((challenge, Ok(Answerer { transcript, greeting, features })))
+        Ok((challenge, Ok(Responder { transcript, greeting, features })))
     }
 
     /// Verifies the client's proof. Returns false if authentication fails.
@@ -245,8 +245,8 @@ impl Transcript {
     /// it.
     fn add_server(&mut self, cluster: &Cluster, role: Role, features: u64) {
         let knows = match role {
-            Role::Mount | Role::Status => true,
-            Role::Knock => false,
+            Role::Mount | Role::Admin => true,
+            Role::ReachProbe => false,
         };
         let covers = features & FEATURE_ONE_DEVICE != 0 && !is_active(Mutant::AnyServer);
         if knows && covers {

@@ -14,8 +14,8 @@
 //!
 //! The caller decides which voter to probe, and when.
 
-use super::client_greeting::Asking;
-use super::framed_stream::Line;
+use super::client_greeting::ClientGreeting;
+use super::framed_stream::FramedStream;
 use super::greeting::Admitted;
 use super::record::OVERHEAD_BYTES;
 use super::{Cluster, End, Timing};
@@ -31,7 +31,7 @@ const RECORD_BYTES: u32 = (GREETING_BYTES_MAX + OVERHEAD_BYTES) as u32;
 
 /// The configuration of a reachability probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KnockConfig {
+pub struct ReachProbeConfig {
     /// The parameters on which both ends must agree.
     pub cluster: Cluster,
     /// Timeouts and intervals.
@@ -45,37 +45,40 @@ pub struct KnockConfig {
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     Idle,
-    Greeting(Asking),
+    Greeting(ClientGreeting),
     Over(End),
 }
 
 /// Sends one node's reachability probes to one voter.
-pub struct Knock<'m> {
-    config: KnockConfig,
-    line: Line<'m>,
+pub struct ReachProbe<'m> {
+    config: ReachProbeConfig,
+    framed: FramedStream<'m>,
     phase: Phase,
     stream: Option<StreamId>,
     /// Number of connections made.
     attempt: u64,
     /// Deadline for the greeting.
     deadline: Instant,
-    leads: Option<Term>,
+    leader_term: Option<Term>,
 }
 
-impl<'m> Knock<'m> {
+impl<'m> ReachProbe<'m> {
     /// Carves the probe's buffers from `arena`.
-    pub fn carve(arena: &mut Arena<'m>, config: KnockConfig) -> Result<Knock<'m>, ArenaFull> {
+    pub fn carve(
+        arena: &mut Arena<'m>,
+        config: ReachProbeConfig,
+    ) -> Result<ReachProbe<'m>, ArenaFull> {
         let recv = arena.slice(RECORD_BYTES, |_| 0)?;
         // Space for the hello and the proof.
         let send = arena.slice(2 * RECORD_BYTES, |_| 0)?;
-        Ok(Knock {
+        Ok(ReachProbe {
             config,
-            line: Line::new(recv, send),
+            framed: FramedStream::new(recv, send),
             phase: Phase::Idle,
             stream: None,
             attempt: 0,
             deadline: Instant(0),
-            leads: None,
+            leader_term: None,
         })
     }
 
@@ -85,7 +88,7 @@ impl<'m> Knock<'m> {
     /// # Panics
     ///
     /// If there is already a connection. Close it first.
-    pub fn knock(
+    pub fn start(
         &mut self,
         now: Instant,
         stream: StreamId,
@@ -95,7 +98,7 @@ impl<'m> Knock<'m> {
         assert!(self.is_idle(), "a connection is still open");
         self.attempt += 1;
         let greeting = Greeting {
-            role: Role::Knock,
+            role: Role::ReachProbe,
             farewell: false,
             read_only: false,
             nonce: self.config.nonce,
@@ -107,9 +110,9 @@ impl<'m> Knock<'m> {
             requests_max: 0,
         };
         let cluster = &self.config.cluster;
-        let asking = Asking::begin(now, cluster, &greeting, random, &mut self.line);
+        let asking = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
         self.stream = Some(stream);
-        self.leads = None;
+        self.leader_term = None;
         self.deadline = now.plus(self.config.timing.greeting);
         self.phase = Phase::Greeting(asking);
     }
@@ -135,8 +138,8 @@ impl<'m> Knock<'m> {
     /// Returns the voter's term if it answered the last probe as the leader and supports
     /// `FEATURE_ONE_DEVICE`, which makes it rewrite its quorum block before it answers.
     #[must_use]
-    pub fn leads(&self) -> Option<Term> {
-        self.leads
+    pub fn leader_term(&self) -> Option<Term> {
+        self.leader_term
     }
 
     /// Returns true if `stream` is this probe's connection.
@@ -149,7 +152,7 @@ impl<'m> Knock<'m> {
     /// accepted.
     pub fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match (self.has(stream), &self.phase) {
-            (true, Phase::Greeting(_)) => self.line.recv_space(),
+            (true, Phase::Greeting(_)) => self.framed.recv_space(),
             (true, Phase::Idle | Phase::Over(_)) | (false, _) => &mut [],
         }
     }
@@ -160,7 +163,7 @@ impl<'m> Knock<'m> {
         if !self.has(stream) {
             return;
         }
-        self.line.on_received(len);
+        self.framed.on_received(len);
         if let Err(end) = self.advance(now) {
             self.end(end);
         }
@@ -170,7 +173,7 @@ impl<'m> Knock<'m> {
     #[must_use]
     pub fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match (self.has(stream), &self.phase) {
-            (true, Phase::Greeting(_)) => self.line.send_bytes(),
+            (true, Phase::Greeting(_)) => self.framed.send_bytes(),
             (true, Phase::Idle | Phase::Over(_)) | (false, _) => &[],
         }
     }
@@ -178,14 +181,14 @@ impl<'m> Knock<'m> {
     /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if self.has(stream) {
-            self.line.on_sent(len);
+            self.framed.on_sent(len);
         }
     }
 
     /// Ends the connection if the greeting has timed out.
     pub fn step(&mut self, now: Instant) {
         if self.poll_timeout().is_some_and(|deadline| deadline <= now) {
-            self.end(End::Late);
+            self.end(End::GreetingTimeout);
         }
     }
 
@@ -199,7 +202,7 @@ impl<'m> Knock<'m> {
     }
 
     /// Returns a connection that has ended and must be closed, with the reason. The reason is
-    /// [`End::Knocked`] if the voter answered the probe.
+    /// [`End::ProbeAnswered`] if the voter answered the probe.
     pub fn poll_close(&mut self) -> Option<(StreamId, End)> {
         let Phase::Over(end) = self.phase else {
             return None;
@@ -217,10 +220,10 @@ impl<'m> Knock<'m> {
 
     fn advance(&mut self, now: Instant) -> Result<(), End> {
         let Phase::Greeting(asking) = &mut self.phase else { return Ok(()) };
-        let admitted = asking.advance(now, &self.config.cluster, &mut self.line)?;
+        let admitted = asking.advance(now, &self.config.cluster, &mut self.framed)?;
         let Some(Admitted { term, features, .. }) = admitted else { return Ok(()) };
         let has_written = term != Term::NONE && features & FEATURE_ONE_DEVICE != 0;
-        self.leads = has_written.then_some(term);
-        Err(End::Knocked)
+        self.leader_term = has_written.then_some(term);
+        Err(End::ProbeAnswered)
     }
 }

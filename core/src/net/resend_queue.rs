@@ -13,7 +13,7 @@ use crate::format::wire::{Kind, Message, Part};
 
 /// A queued message.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Kept {
+pub(super) struct QueuedMessage {
     pub(super) seq: u64,
     pub(super) request: u64,
     pub(super) kind: Kind,
@@ -22,23 +22,29 @@ pub(super) struct Kept {
     bytes: u32,
 }
 
-impl Kept {
-    pub(super) const NONE: Kept =
-        Kept { seq: 0, request: 0, kind: Kind::ALL[0], part: Part::Request, offset: 0, bytes: 0 };
+impl QueuedMessage {
+    pub(super) const NONE: QueuedMessage = QueuedMessage {
+        seq: 0,
+        request: 0,
+        kind: Kind::ALL[0],
+        part: Part::Request,
+        offset: 0,
+        bytes: 0,
+    };
 }
 
 /// The retransmit queue for one direction of a session.
-pub(super) struct Log<'m> {
+pub(super) struct ResendQueue<'m> {
     space: &'m mut [u8],
-    entries: &'m mut [Kept],
+    entries: &'m mut [QueuedMessage],
     len: usize,
     /// Sequence number of the last message appended.
     last: u64,
 }
 
-impl<'m> Log<'m> {
-    pub(super) fn new(space: &'m mut [u8], entries: &'m mut [Kept]) -> Log<'m> {
-        Log { space, entries, len: 0, last: 0 }
+impl<'m> ResendQueue<'m> {
+    pub(super) fn new(space: &'m mut [u8], entries: &'m mut [QueuedMessage]) -> ResendQueue<'m> {
+        ResendQueue { space, entries, len: 0, last: 0 }
     }
 
     /// Discards all messages. The next message gets sequence number 1.
@@ -66,12 +72,13 @@ impl<'m> Log<'m> {
         }
         let (offset, bytes) = (offset as u32, emitter.used() as u32);
         self.last += 1;
-        self.entries[self.len] = Kept { seq: self.last, request, kind, part, offset, bytes };
+        self.entries[self.len] =
+            QueuedMessage { seq: self.last, request, kind, part, offset, bytes };
         self.len += 1;
     }
 
     /// Keeps only the entries for which `keep` returns true.
-    pub(super) fn retain(&mut self, keep: impl Fn(&Kept) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&QueuedMessage) -> bool) {
         let (mut len, mut used) = (0, 0);
         for index in 0..self.len {
             let mut entry = self.entries[index];
@@ -109,7 +116,7 @@ impl<'m> Log<'m> {
     }
 
     /// Returns all entries in order.
-    pub(super) fn entries(&self) -> &[Kept] {
+    pub(super) fn entries(&self) -> &[QueuedMessage] {
         &self.entries[..self.len]
     }
 
@@ -123,7 +130,7 @@ impl<'m> Log<'m> {
         let index = self.entries().partition_point(|entry| entry.seq <= seq);
         let entry = self.entries().get(index)?;
         let payload = &self.space[entry.offset as usize..][..entry.bytes as usize];
-        let Kept { seq, request, kind, part, .. } = *entry;
+        let QueuedMessage { seq, request, kind, part, .. } = *entry;
         Some(Message { seq, request, kind, part, payload })
     }
 

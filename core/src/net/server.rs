@@ -39,12 +39,12 @@ mod messages;
 pub use limits::{LimitsError, ServerSessionsLimits};
 pub use member::SessionId;
 
-use super::framed_stream::Line;
-use super::greeting::Answerer;
+use super::framed_stream::FramedStream;
+use super::greeting::Responder;
 use super::session::{Sessions, portion};
 use super::{Cluster, End, Timing};
 use crate::arena::{Arena, ArenaFull};
-use crate::client_index::Roster;
+use crate::client_index::ClientIndex;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Greeting, RANDOM_BYTES, Welcome};
 use crate::format::wire::message::Server;
@@ -90,7 +90,7 @@ pub struct ServerSessions<'m> {
     slots: &'m mut [Slot<'m>],
     members: &'m mut [Member<'m>],
     /// Maps a client id to its index in `members`.
-    clients: Roster<'m>,
+    clients: ClientIndex<'m>,
     /// Round-robin cursor into `members` for the search for messages.
     cursor: usize,
 }
@@ -109,20 +109,20 @@ impl<'m> ServerSessions<'m> {
         assert!(limits.validate().is_ok() && config.timing.is_valid());
         let count = limits.slots();
         let all = |each: u32| each.checked_mul(count).ok_or(ArenaFull);
-        let mut recv = arena.slice(all(limits.line.recv_bytes)?, |_| 0)?;
-        let mut send = arena.slice(all(limits.line.send_bytes)?, |_| 0)?;
+        let mut recv = arena.slice(all(limits.buffers.recv_bytes)?, |_| 0)?;
+        let mut send = arena.slice(all(limits.buffers.send_bytes)?, |_| 0)?;
         let mut sessions = Sessions::carve::<Server>(arena, limits.session, limits.members())?;
         let slots = arena.slice(count, |_| Slot {
             stream: StreamId(0),
             phase: Phase::Free,
-            line: Line::new(
-                portion(&mut recv, limits.line.recv_bytes),
-                portion(&mut send, limits.line.send_bytes),
+            framed: FramedStream::new(
+                portion(&mut recv, limits.buffers.recv_bytes),
+                portion(&mut send, limits.buffers.send_bytes),
             ),
             deadline: Instant(0),
         })?;
         let members = arena.slice(limits.members(), |_| Member::vacant(sessions.next()))?;
-        let clients = Roster::carve(arena, limits.clients_max.into())?;
+        let clients = ClientIndex::carve(arena, limits.clients_max.into())?;
         Ok(ServerSessions { limits, config, term: Term::NONE, slots, members, clients, cursor: 0 })
     }
 
@@ -152,7 +152,7 @@ impl<'m> ServerSessions<'m> {
         let displaced = displaced.then_some(slot.stream);
         slot.stream = stream;
         slot.phase = Phase::Hello { random };
-        slot.line.reset(now);
+        slot.framed.reset(now);
         slot.deadline = now.plus(self.config.timing.greeting);
         Ok(displaced)
     }
@@ -191,7 +191,7 @@ impl<'m> ServerSessions<'m> {
             | Phase::Proof(_)
             | Phase::Admission { .. }
             | Phase::Refusing(_)
-            | Phase::Open { .. } => slot.line.recv_space(),
+            | Phase::Open { .. } => slot.framed.recv_space(),
         }
     }
 
@@ -201,7 +201,7 @@ impl<'m> ServerSessions<'m> {
         let Some(index) = self.slot(stream) else {
             return;
         };
-        self.slots[index].line.on_received(len);
+        self.slots[index].framed.on_received(len);
         self.advance_or_end(now, index);
     }
 
@@ -218,14 +218,14 @@ impl<'m> ServerSessions<'m> {
             | Phase::Proof(_)
             | Phase::Admission { .. }
             | Phase::Refusing(_)
-            | Phase::Open { .. } => slot.line.send_bytes(),
+            | Phase::Open { .. } => slot.framed.send_bytes(),
         }
     }
 
     /// Reports that the first `len` bytes of `send_bytes` were sent.
     pub fn sent(&mut self, stream: StreamId, len: usize) {
         if let Some(index) = self.slot(stream) {
-            self.slots[index].line.on_sent(len);
+            self.slots[index].framed.on_sent(len);
         }
     }
 
@@ -248,14 +248,14 @@ impl<'m> ServerSessions<'m> {
     }
 
     fn step_slot(&mut self, now: Instant, index: usize) -> Result<(), End> {
-        let Slot { phase, line, deadline, .. } = &mut self.slots[index];
+        let Slot { phase, framed, deadline, .. } = &mut self.slots[index];
         match *phase {
-            Phase::Hello { .. } | Phase::Proof(_) if *deadline <= now => Err(End::Late),
+            Phase::Hello { .. } | Phase::Proof(_) if *deadline <= now => Err(End::GreetingTimeout),
             Phase::Refusing(end) if *deadline <= now => Err(end),
             Phase::Open { member } => {
                 let session = &mut self.members[usize::from(member)].session;
-                line.check_idle_timeout(now, &self.config.timing)?;
-                line.fill(now, &self.config.timing, session);
+                framed.check_idle_timeout(now, &self.config.timing)?;
+                framed.fill(now, &self.config.timing, session);
                 Ok(())
             }
             Phase::Free
@@ -273,7 +273,7 @@ impl<'m> ServerSessions<'m> {
         let deadlines = self.slots.iter().filter_map(|slot| match slot.phase {
             Phase::Free | Phase::Admission { .. } | Phase::Over(_) => None,
             Phase::Hello { .. } | Phase::Proof(_) | Phase::Refusing(_) => Some(slot.deadline),
-            Phase::Open { .. } => Some(slot.line.deadline(&self.config.timing)),
+            Phase::Open { .. } => Some(slot.framed.deadline(&self.config.timing)),
         });
         deadlines.min()
     }
@@ -306,7 +306,7 @@ impl<'m> ServerSessions<'m> {
         for step in 0..count {
             let index = (self.cursor + step) % count;
             let member = &mut self.members[index];
-            let line = member.slot.map(|slot| &self.slots[usize::from(slot)].line);
+            let line = member.slot.map(|slot| &self.slots[usize::from(slot)].framed);
             if !member.message_reported && line.is_some_and(|line| line.message().is_some()) {
                 member.message_reported = true;
                 self.cursor = (index + 1) % count;
@@ -382,18 +382,18 @@ impl<'m> ServerSessions<'m> {
             match slot.phase {
                 Phase::Free | Phase::Admission { .. } | Phase::Over(_) => return Ok(()),
                 Phase::Refusing(_) => {
-                    slot.line.discard();
+                    slot.framed.discard();
                     return Ok(());
                 }
                 Phase::Hello { random } => {
-                    let Some(body) = slot.line.body(now)? else {
+                    let Some(body) = slot.framed.body(now)? else {
                         return Ok(());
                     };
-                    let (challenge, outcome) = Answerer::on_hello(cluster, random, body)?;
-                    slot.line.consume();
+                    let (challenge, outcome) = Responder::on_hello(cluster, random, body)?;
+                    slot.framed.consume();
                     match outcome {
                         Ok(answerer) => {
-                            let fits = slot.line.push(now, challenge.as_bytes(), &[]);
+                            let fits = slot.framed.push(now, challenge.as_bytes(), &[]);
                             assert!(fits, "the buffer is empty and holds any record");
                             slot.phase = Phase::Proof(answerer);
                         }
@@ -404,11 +404,11 @@ impl<'m> ServerSessions<'m> {
                     }
                 }
                 Phase::Proof(mut answerer) => {
-                    let Some(body) = slot.line.body(now)? else {
+                    let Some(body) = slot.framed.body(now)? else {
                         return Ok(());
                     };
                     let proven = answerer.on_proof(cluster, body)?;
-                    slot.line.consume();
+                    slot.framed.consume();
                     if proven {
                         slot.phase = Phase::Admission { answerer, reported: false };
                     } else {
@@ -419,8 +419,8 @@ impl<'m> ServerSessions<'m> {
                 }
                 Phase::Open { member } => {
                     let member = &mut self.members[usize::from(member)];
-                    slot.line.advance(now, &mut member.session)?;
-                    return member.check_guest(&slot.line);
+                    slot.framed.advance(now, &mut member.session)?;
+                    return member.check_admin(&slot.framed);
                 }
             }
         }
@@ -432,9 +432,9 @@ impl<'m> ServerSessions<'m> {
             let member = &mut self.members[usize::from(member)];
             member.slot = None;
             member.end = end;
-            member.last_seen = self.slots[index].line.last_seen();
+            member.last_seen = self.slots[index].framed.last_seen();
             member.message_reported = false;
-            if member.occupant == Occupant::Guest {
+            if member.occupant == Occupant::Admin {
                 member.vacate();
             }
         }
@@ -456,7 +456,8 @@ impl<'m> ServerSessions<'m> {
     /// the connection has ended. A repeated farewell is then answered again.
     fn finish_farewell(&mut self, index: usize) {
         let member = &self.members[index];
-        if member.farewell_done && (member.slot.is_none() || member.session.kept() == 0) {
+        if member.farewell_done && (member.slot.is_none() || member.session.resend_queue_len() == 0)
+        {
             self.vacate(index, End::Farewell);
         }
     }

@@ -17,21 +17,22 @@
 //!   and the last queued.
 //! * All messages up to [`ack`](Session::ack) are recorded. A message recorded out of order is not
 //!   acknowledged until the earlier ones are recorded.
-//! * The window holds at most `asks_max` requests of the shared kinds and one of each other kind. A
-//!   request is in the window from [`request`](Session::request) until its answer is acknowledged.
+//! * The window holds at most `own_requests_max` requests of the shared kinds and one of each other
+//!   kind. A request is in the window from [`request`](Session::request) until its answer is
+//!   acknowledged.
 //! * `epoch` increases whenever the sequence numbers restart. Tickets of an earlier epoch have no
 //!   effect.
 
-use super::resend_queue::{Kept, Log};
-use super::{Breach, End};
+use super::resend_queue::{QueuedMessage, ResendQueue};
+use super::{End, ProtocolViolation};
 use crate::arena::{Arena, ArenaFull};
-use crate::format::wire::message::{Outcome, Payload, Speaker};
+use crate::format::wire::message::{Outcome, Payload, Side};
 use crate::format::wire::{Frame, Kind, Malformed, Message, Part, Party, Window};
 use crate::mutant::{Mutant, is_active};
 use core::marker::PhantomData;
 
-/// The sizes of a session's shared windows. The greeting fails if one end's `asks_max` exceeds the
-/// other's `answers_max`.
+/// The sizes of a session's shared windows. The greeting fails if one end's `own_requests_max`
+/// exceeds the other's `peer_requests_max`.
 ///
 /// A full window makes its owner wait for an answer, so no request in the shared window may wait
 /// for a later one. Lock messages are answered as soon as they are taken, whatever their outcome,
@@ -40,9 +41,9 @@ use core::marker::PhantomData;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionLimits {
     /// Maximum number of this end's requests whose answers are not yet acknowledged.
-    pub asks_max: u16,
+    pub own_requests_max: u16,
     /// Maximum number of the peer's requests whose answers are not yet acknowledged.
-    pub answers_max: u16,
+    pub peer_requests_max: u16,
 }
 
 /// Identifies a request among those of its sender.
@@ -91,7 +92,7 @@ impl Ticket {
 
 /// A message offered to the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Incoming<'p, P: Speaker> {
+pub enum Incoming<'p, P: Side> {
     /// A request from the peer.
     Request(P::Request<'p>),
     /// The peer's answer to this request.
@@ -120,14 +121,14 @@ struct Taken {
 /// A memory pool for a number of sessions.
 pub(super) struct Sessions<'m> {
     space: &'m mut [u8],
-    entries: &'m mut [Kept],
+    entries: &'m mut [QueuedMessage],
     taken: &'m mut [Taken],
     limits: SessionLimits,
 }
 
 impl<'m> Sessions<'m> {
     /// Carves memory for `count` sessions of this party.
-    pub(super) fn carve<S: Speaker>(
+    pub(super) fn carve<S: Side>(
         arena: &mut Arena<'m>,
         limits: SessionLimits,
         count: u32,
@@ -137,18 +138,18 @@ impl<'m> Sessions<'m> {
         let all = |each: u32| each.checked_mul(count).ok_or(ArenaFull);
         Ok(Sessions {
             space: arena.slice(all(bytes)?, |_| 0)?,
-            entries: arena.slice(all(messages)?, |_| Kept::NONE)?,
+            entries: arena.slice(all(messages)?, |_| QueuedMessage::NONE)?,
             taken: arena.slice(all(messages)?, |_| none)?,
             limits,
         })
     }
 
     /// Takes the next session from the pool.
-    pub(super) fn next<S: Speaker>(&mut self) -> Session<'m, S> {
+    pub(super) fn next<S: Side>(&mut self) -> Session<'m, S> {
         let (messages, bytes) = capacity::<S>(self.limits);
         let entries = portion(&mut self.entries, messages);
         Session {
-            log: Log::new(portion(&mut self.space, bytes), entries),
+            queue: ResendQueue::new(portion(&mut self.space, bytes), entries),
             taken: portion(&mut self.taken, messages),
             taken_len: 0,
             limits: self.limits,
@@ -159,14 +160,14 @@ impl<'m> Sessions<'m> {
             received: 0,
             request_last: 0,
             peer_request_last: 0,
-            speaker: PhantomData,
+            side: PhantomData,
         }
     }
 }
 
 /// One end of a session.
-pub(super) struct Session<'m, S: Speaker> {
-    log: Log<'m>,
+pub(super) struct Session<'m, S: Side> {
+    queue: ResendQueue<'m>,
     taken: &'m mut [Taken],
     taken_len: usize,
     limits: SessionLimits,
@@ -180,13 +181,13 @@ pub(super) struct Session<'m, S: Speaker> {
     request_last: u64,
     /// Id of the last request taken.
     peer_request_last: u64,
-    speaker: PhantomData<S>,
+    side: PhantomData<S>,
 }
 
-impl<'m, S: Speaker> Session<'m, S> {
+impl<'m, S: Side> Session<'m, S> {
     /// Discards all state, to start a session with another peer.
     pub(super) fn clear(&mut self) {
-        self.log.clear();
+        self.queue.clear();
         self.request_last = 0;
         self.renew();
     }
@@ -195,8 +196,8 @@ impl<'m, S: Speaker> Session<'m, S> {
     /// except those that are valid for one term only. Answers are dropped, because the new server
     /// did not send their requests.
     pub(super) fn renew(&mut self) {
-        self.log.retain(|kept| kept.part == Part::Request && !kept.kind.is_of_one_term());
-        self.log.renumber();
+        self.queue.retain(|kept| kept.part == Part::Request && !kept.kind.is_term_scoped());
+        self.queue.renumber();
         self.taken_len = 0;
         self.epoch += 1;
         self.acked = 0;
@@ -208,13 +209,13 @@ impl<'m, S: Speaker> Session<'m, S> {
 
     /// Lets `edit` change the unanswered requests of this kind before they are sent again.
     pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
-        self.log.edit_requests(kind, edit);
+        self.queue.edit_requests(kind, edit);
     }
 
     /// Resumes on a new connection. The peer has taken all messages up to `taken`.
-    pub(super) fn resume(&mut self, taken: u64) -> Result<(), Breach> {
+    pub(super) fn resume(&mut self, taken: u64) -> Result<(), ProtocolViolation> {
         if taken < self.acked || taken > self.sent_max {
-            return Err(Breach::Resume);
+            return Err(ProtocolViolation::Resume);
         }
         self.sent = taken;
         Ok(())
@@ -236,13 +237,13 @@ impl<'m, S: Speaker> Session<'m, S> {
     }
 
     /// Returns the number of messages kept for retransmission.
-    pub(super) fn kept(&self) -> usize {
-        self.log.entries().len()
+    pub(super) fn resend_queue_len(&self) -> usize {
+        self.queue.entries().len()
     }
 
     /// Returns true if a farewell is outstanding.
     pub(super) fn is_leaving(&self) -> bool {
-        self.asked().any(Kind::is_last)
+        self.own_window().any(Kind::is_last)
     }
 
     /// Checks that the window has room for a request of this kind.
@@ -250,7 +251,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         if self.is_leaving() {
             return Err(NotSent::Leaving);
         }
-        match fits(self.asked(), kind, self.limits.asks_max) {
+        match fits(self.own_window(), kind, self.limits.own_requests_max) {
             true => Ok(()),
             false => Err(NotSent::Full),
         }
@@ -261,7 +262,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         let kind = request.kind();
         self.can_request(kind)?;
         self.request_last += 1;
-        self.log.append(self.request_last, kind, Part::Request, Some(request));
+        self.queue.append(self.request_last, kind, Part::Request, Some(request));
         Ok(RequestId(self.request_last))
     }
 
@@ -289,7 +290,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         self.taken.copy_within(index + 1..self.taken_len, index);
         self.taken_len -= 1;
         let part = Part::Answer(outcome.error());
-        self.log.append(ticket.request, ticket.kind, part, answer);
+        self.queue.append(ticket.request, ticket.kind, part, answer);
         Ok(())
     }
 
@@ -306,31 +307,31 @@ impl<'m, S: Speaker> Session<'m, S> {
 
     /// Returns the next frame to send on this connection, with the current acknowledgement.
     pub(super) fn next(&self) -> Option<Frame<'_>> {
-        let message = self.log.after(self.sent)?;
+        let message = self.queue.after(self.sent)?;
         Some(Frame { ack: self.ack(), message: Some(message) })
     }
 
     /// Reports that the message returned by `next` was sent.
     pub(super) fn on_sent(&mut self) {
-        assert!(self.sent < self.log.last(), "`next` returned a message");
+        assert!(self.sent < self.queue.last(), "`next` returned a message");
         self.sent += 1;
         self.sent_max = self.sent_max.max(self.sent);
         if is_active(Mutant::AnswerKeptTillSent) {
             let sent = self.sent;
-            self.log.retain(|kept| kept.part == Part::Request || kept.seq > sent);
+            self.queue.retain(|kept| kept.part == Part::Request || kept.seq > sent);
         }
     }
 
     /// Processes an acknowledgement. Returns true if the peer is making progress: it acknowledged a
     /// new message, or has none left to acknowledge.
-    pub(super) fn on_ack(&mut self, ack: u64) -> Result<bool, Breach> {
+    pub(super) fn on_ack(&mut self, ack: u64) -> Result<bool, ProtocolViolation> {
         if ack < self.acked || ack > self.sent {
-            return Err(Breach::Ack);
+            return Err(ProtocolViolation::Ack);
         }
         let made_progress = ack > self.acked || ack == self.sent;
         if ack > self.acked {
             self.acked = ack;
-            self.log.retain(|kept| kept.part == Part::Request || kept.seq > ack);
+            self.queue.retain(|kept| kept.part == Part::Request || kept.seq > ack);
         }
         Ok(made_progress)
     }
@@ -341,24 +342,24 @@ impl<'m, S: Speaker> Session<'m, S> {
             return Ok(Verdict::Skip);
         }
         if message.seq != self.received + 1 {
-            return Err(Breach::Gap.into());
+            return Err(ProtocolViolation::Gap.into());
         }
         match message.part {
             Part::Request => {
-                if message.kind.asker() != S::Peer::PARTY {
-                    return Err(Breach::Asker.into());
+                if message.kind.sender() != S::Peer::PARTY {
+                    return Err(ProtocolViolation::WrongSender.into());
                 }
                 if message.request <= self.peer_request_last {
-                    return Err(Breach::RequestOrder.into());
+                    return Err(ProtocolViolation::RequestOrder.into());
                 }
-                if !fits(self.answering(), message.kind, self.limits.answers_max) {
-                    return Err(Breach::Window.into());
+                if !fits(self.peer_window(), message.kind, self.limits.peer_requests_max) {
+                    return Err(ProtocolViolation::Window.into());
                 }
             }
             Part::Answer(_) => {
-                let asked = self.log.entries().iter().find(|kept| answers(message, kept));
+                let asked = self.queue.entries().iter().find(|kept| answers(message, kept));
                 if asked.is_none_or(|kept| kept.seq > self.sent) {
-                    return Err(Breach::Unasked.into());
+                    return Err(ProtocolViolation::UnexpectedAnswer.into());
                 }
             }
         }
@@ -383,7 +384,7 @@ impl<'m, S: Speaker> Session<'m, S> {
         let Message { seq, request, kind, part, .. } = *message;
         let answer = part != Part::Request;
         if answer {
-            self.log.retain(|kept| !answers(message, kept));
+            self.queue.retain(|kept| !answers(message, kept));
         } else {
             self.peer_request_last = request;
         }
@@ -412,22 +413,22 @@ impl<'m, S: Speaker> Session<'m, S> {
     }
 
     /// Returns the kinds of the requests in this end's window.
-    fn asked(&self) -> impl Iterator<Item = Kind> {
-        let waiting = self.log.entries().iter().filter(|kept| kept.part == Part::Request);
+    fn own_window(&self) -> impl Iterator<Item = Kind> {
+        let waiting = self.queue.entries().iter().filter(|kept| kept.part == Part::Request);
         let taken = self.taken().iter().filter(|taken| taken.answer);
         waiting.map(|kept| kept.kind).chain(taken.map(|taken| taken.kind))
     }
 
     /// Returns the kinds of the requests in the peer's window.
-    fn answering(&self) -> impl Iterator<Item = Kind> {
-        let kept = self.log.entries().iter().filter(|kept| kept.part != Part::Request);
+    fn peer_window(&self) -> impl Iterator<Item = Kind> {
+        let kept = self.queue.entries().iter().filter(|kept| kept.part != Part::Request);
         let taken = self.taken().iter().filter(|taken| !taken.answer);
         kept.map(|kept| kept.kind).chain(taken.map(|taken| taken.kind))
     }
 }
 
 /// Returns true if `message` is the answer to the queued request `kept`.
-fn answers(message: &Message<'_>, kept: &Kept) -> bool {
+fn answers(message: &Message<'_>, kept: &QueuedMessage) -> bool {
     kept.part == Part::Request && kept.request == message.request && kept.kind == message.kind
 }
 
@@ -445,10 +446,11 @@ fn fits(mut window: impl Iterator<Item = Kind>, kind: Kind, shared_max: u16) -> 
 
 /// Returns the maximum number of queued messages of a session and the total size of their payloads:
 /// this end's requests and its answers to the peer's, with both windows full.
-fn capacity<S: Speaker>(limits: SessionLimits) -> (u32, u32) {
-    let (asks, ask_bytes) = window(S::PARTY, limits.asks_max, |kind| kind.request_bytes().max);
+fn capacity<S: Side>(limits: SessionLimits) -> (u32, u32) {
+    let (asks, ask_bytes) =
+        window(S::PARTY, limits.own_requests_max, |kind| kind.request_bytes().max);
     let (answers, answer_bytes) =
-        window(S::Peer::PARTY, limits.answers_max, |kind| kind.answer_bytes().max);
+        window(S::Peer::PARTY, limits.peer_requests_max, |kind| kind.answer_bytes().max);
     (asks + answers, ask_bytes + answer_bytes)
 }
 
@@ -456,7 +458,7 @@ fn capacity<S: Speaker>(limits: SessionLimits) -> (u32, u32) {
 /// `bytes_max`.
 fn window(asker: Party, shared_max: u16, bytes_max: impl Fn(Kind) -> usize) -> (u32, u32) {
     let (mut count, mut bytes, mut shared) = (u32::from(shared_max), 0, 0);
-    for kind in Kind::ALL.into_iter().filter(|kind| kind.asker() == asker) {
+    for kind in Kind::ALL.into_iter().filter(|kind| kind.sender() == asker) {
         match kind.window() {
             Window::One => {
                 count += 1;

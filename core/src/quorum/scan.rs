@@ -20,19 +20,19 @@ use crate::arena::{Arena, ArenaFull};
 use crate::crc32c::crc32c;
 use crate::error::Corruption;
 use crate::format::block::Volume;
-use crate::format::quorum::{Ballot, Incarnation, LEASE_MS_MAX, SLOTS, Slot, State, parse};
+use crate::format::quorum::{Incarnation, LEASE_MS_MAX, SLOTS, Slot, SlotRecord, State, parse};
 use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 
 /// The result of the last read of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sight {
+pub enum SlotView {
     /// The slot has not been read yet.
     Unread,
     /// No voter has used the slot yet.
     Blank,
     /// The slot holds this valid record.
-    Valid(Ballot),
+    Valid(SlotRecord),
     /// The block is not a valid quorum block of this volume and slot. A torn write cannot cause
     /// this: see [`crate::format::quorum`].
     Invalid(Corruption),
@@ -40,22 +40,24 @@ pub enum Sight {
     Unreadable(IoError),
 }
 
-impl Sight {
+impl SlotView {
     /// Returns the slot's record, if it has a valid one.
     #[must_use]
-    pub fn ballot(&self) -> Option<&Ballot> {
+    pub fn record(&self) -> Option<&SlotRecord> {
         match self {
-            Sight::Valid(record) => Some(record),
-            Sight::Unread | Sight::Blank | Sight::Invalid(_) | Sight::Unreadable(_) => None,
+            SlotView::Valid(record) => Some(record),
+            SlotView::Unread | SlotView::Blank | SlotView::Invalid(_) | SlotView::Unreadable(_) => {
+                None
+            }
         }
     }
 
     /// Returns true if the slot's state is known: it is blank or holds a valid record.
     #[must_use]
-    pub fn is_certain(&self) -> bool {
+    pub fn is_known(&self) -> bool {
         match self {
-            Sight::Blank | Sight::Valid(_) => true,
-            Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => false,
+            SlotView::Blank | SlotView::Valid(_) => true,
+            SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => false,
         }
     }
 }
@@ -70,7 +72,7 @@ enum Fingerprint {
 
 #[derive(Debug, Clone, Copy)]
 struct Seen {
-    view: Sight,
+    view: SlotView,
     /// The fingerprint from the last successful read, and the completion time of the first read
     /// that returned it.
     fingerprint: Option<(Fingerprint, Instant)>,
@@ -122,7 +124,7 @@ impl<'m> Scan<'m> {
             timeout: timing.scan_timeout(),
             tag_base,
             blocks: blocks.0,
-            seen: [Seen { view: Sight::Unread, fingerprint: None }; SLOTS],
+            seen: [Seen { view: SlotView::Unread, fingerprint: None }; SLOTS],
             left: Slots::NONE,
             number: 0,
             began: Instant::default(),
@@ -149,7 +151,7 @@ impl<'m> Scan<'m> {
         self.began
     }
 
-    pub(super) fn sight(&self, slot: Slot) -> &Sight {
+    pub(super) fn view(&self, slot: Slot) -> &SlotView {
         &self.seen[slot.index()].view
     }
 
@@ -181,7 +183,7 @@ impl<'m> Scan<'m> {
         self.left = self.left.without(slot);
         let (view, fingerprint) = match done.result {
             Ok(()) => self.classify(block, slot),
-            Err(error) => (Sight::Unreadable(error), None),
+            Err(error) => (SlotView::Unreadable(error), None),
         };
         let seen = &mut self.seen[slot.index()];
         seen.view = view;
@@ -197,7 +199,7 @@ impl<'m> Scan<'m> {
     /// Returns the time at which the scan times out, if only reads that may time out remain.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let is_awaited = |slot: &Slot| {
-            let seen = self.sight(*slot).ballot();
+            let seen = self.view(*slot).record();
             let is_used = seen.is_some_and(|record| record.state != State::Stopped);
             self.left.contains(*slot) && (self.voters.contains(*slot) || is_used)
         };
@@ -210,20 +212,21 @@ impl<'m> Scan<'m> {
         let is_due = self.deadline().is_some_and(|at| at <= now);
         if is_due {
             for slot in Slot::ALL.into_iter().filter(|slot| self.left.contains(*slot)) {
-                self.seen[slot.index()].view = Sight::Unreadable(IoError::Device);
+                self.seen[slot.index()].view = SlotView::Unreadable(IoError::Device);
             }
             self.left = Slots::NONE;
         }
         is_due
     }
 
-    fn classify(&self, block: &Block, slot: Slot) -> (Sight, Option<Fingerprint>) {
+    fn classify(&self, block: &Block, slot: Slot) -> (SlotView, Option<Fingerprint>) {
         match parse(block, &self.volume, self.base, slot) {
-            Ok(None) => (Sight::Blank, Some(Fingerprint::Blank)),
-            Ok(Some(record)) => {
-                (Sight::Valid(record), Some(Fingerprint::Version(record.seq, record.incarnation)))
-            }
-            Err(what) => (Sight::Invalid(what), Some(Fingerprint::Checksum(crc32c(&block.0)))),
+            Ok(None) => (SlotView::Blank, Some(Fingerprint::Blank)),
+            Ok(Some(record)) => (
+                SlotView::Valid(record),
+                Some(Fingerprint::Version(record.seq, record.incarnation)),
+            ),
+            Err(what) => (SlotView::Invalid(what), Some(Fingerprint::Checksum(crc32c(&block.0)))),
         }
     }
 
@@ -243,20 +246,20 @@ impl<'m> Scan<'m> {
     /// Returns the earliest start time of a scan that can prove the slot unchanged for a full lease
     /// of its voter.
     pub(super) fn quiet_at(&self, slot: Slot, timing: &Timing) -> Option<Instant> {
-        let lease_ms = match self.sight(slot) {
-            Sight::Valid(record) => record.lease_ms,
+        let lease_ms = match self.view(slot) {
+            SlotView::Valid(record) => record.lease_ms,
             // The lease in a corrupt block is unknown.
-            Sight::Invalid(_) => LEASE_MS_MAX,
-            Sight::Unread | Sight::Blank | Sight::Unreadable(_) => 0,
+            SlotView::Invalid(_) => LEASE_MS_MAX,
+            SlotView::Unread | SlotView::Blank | SlotView::Unreadable(_) => 0,
         };
         Some(self.unchanged_since(slot)?.plus(timing.window(lease_ms)))
     }
 
     /// Returns true if the last scan found the slot unchanged for a full lease of its voter.
     pub(super) fn is_quiet(&self, slot: Slot, timing: &Timing) -> bool {
-        let readable = match self.sight(slot) {
-            Sight::Blank | Sight::Valid(_) | Sight::Invalid(_) => true,
-            Sight::Unread | Sight::Unreadable(_) => false,
+        let readable = match self.view(slot) {
+            SlotView::Blank | SlotView::Valid(_) | SlotView::Invalid(_) => true,
+            SlotView::Unread | SlotView::Unreadable(_) => false,
         };
         readable && self.quiet_at(slot, timing).is_some_and(|at| at <= self.began)
     }

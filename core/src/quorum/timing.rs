@@ -127,14 +127,14 @@ impl Timing {
     /// Returns the interval at which a mount that has lost the leader sends a reachability probe to
     /// each voter.
     #[must_use]
-    pub const fn knock(&self) -> Duration {
+    pub const fn probe_interval(&self) -> Duration {
         Duration::from_millis(self.lease_ms as u64)
     }
 
     /// Returns the TTL of a reachability probe. It is long enough that one lost or late probe has
     /// no effect.
     #[must_use]
-    pub const fn knock_lifetime(&self) -> Duration {
+    pub const fn probe_ttl(&self) -> Duration {
         Duration::from_millis(self.lease_ms as u64 * 3)
     }
 

@@ -47,7 +47,7 @@ mod judge;
 mod write;
 
 use self::write::{DEVICE_CHECK, FLUSH, WRITE, Writing};
-use super::scan::{Scan, ScanBlocks, Sight};
+use super::scan::{Scan, ScanBlocks, SlotView};
 use super::timing::{Timing, TimingError, earlier, ms};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::Volume;
@@ -122,15 +122,15 @@ pub struct Config {
 
 /// A manual fence: an operator's confirmation that a previous user of the slot is permanently dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Vouched {
+pub enum ManualFence {
     /// No confirmation was given.
-    Nothing,
+    None,
     /// This incarnation is dead.
-    Gone(Incarnation),
+    Incarnation(Incarnation),
     /// Every previous user of the slot is dead, even if the block cannot identify it. Corruption
     /// may also hide that the slot was elected, so the operator asserts that no leader of an
     /// earlier term is still paused on any host.
-    Anyone,
+    All,
 }
 
 /// The scope of the owner's lock on the slot. The lock ensures that one voter runs in the slot at a
@@ -155,7 +155,7 @@ pub struct Identity {
     /// The scope of the lock that keeps other voters out of the slot.
     pub exclusion: Exclusion,
     /// The operator's manual fence, if any.
-    pub vouched: Vouched,
+    pub manual_fence: ManualFence,
     /// Seed for the jitter; different for each voter.
     pub seed: u64,
 }
@@ -177,14 +177,14 @@ pub enum Refusal {
     SlotInUse,
     /// The slot's last user ran on another host, did not shut down cleanly, and has not been
     /// fenced. Its late writes could overwrite this voter's.
-    Unproven {
+    Unfenced {
         /// The last user.
         incarnation: Incarnation,
         /// Its host.
         host: HostId,
     },
     /// The slot's block is corrupt, so its last user is unknown, and there is no manual fence.
-    Damaged,
+    Corrupt,
     /// Another voter uses this newer configuration generation.
     OutdatedConfig(u64),
     /// The round numbers are exhausted. Only a forged block can cause this.
@@ -208,8 +208,8 @@ impl Refusal {
         match self {
             Refusal::RoundsExhausted | Refusal::RootLost { .. } => true,
             Refusal::SlotInUse
-            | Refusal::Unproven { .. }
-            | Refusal::Damaged
+            | Refusal::Unfenced { .. }
+            | Refusal::Corrupt
             | Refusal::OutdatedConfig(_)
             | Refusal::VolumeGone => false,
         }
@@ -220,14 +220,14 @@ impl Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
     /// No renewal became durable in time.
-    LeaseOver,
+    LeaseExpired,
     /// Another voter claims or holds this term.
     LaterClaim(Term),
     /// More mounts have reached the voter in this slot for two leases.
     Outnumbered(Slot),
     /// Scans have failed or hung for longer than the maximum backoff. This leader cannot
     /// acknowledge commits, but another voter may be able to.
-    Blind,
+    ScansFailing,
     /// The owner found a root of this term, which is not earlier than the leader's own.
     Outranked(Term),
     /// The voter was refused.
@@ -271,7 +271,7 @@ pub enum Role {
     /// The voter takes part but does not lead. There may be no leader.
     Following,
     /// The voter is a candidate for this term.
-    Standing(Term),
+    Candidate(Term),
     /// The voter is the leader of this term.
     Leading(Term),
     /// The voter's term has ended, but its I/O may still be in flight.
@@ -286,12 +286,12 @@ pub enum Role {
 
 /// The most recent device problem, for `status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trouble {
+pub enum DeviceProblem {
     /// A write or flush of the own block failed.
     OwnWrite(IoError),
     /// A configured voter's block is unreadable or corrupt. No voter can be elected and no commit
     /// acknowledged until that voter rewrites it or is removed from the configuration.
-    Blind(Slot),
+    UnreadableSlot(Slot),
 }
 
 /// The buffers of a [`Voter`]: one block per slot for scans, the blocks for the device check, and
@@ -331,7 +331,7 @@ enum Phase {
     /// Makes the `Elected` record durable.
     Taking { term: Term, lease_end: Instant },
     /// Leads.
-    Leading(Office),
+    Leading(LeaderState),
     /// Waits until the owner has no I/O in flight. The voter then ends if `refusal` is set.
     Draining { term: Term, refusal: Option<Refusal> },
     /// Makes the `Resigned` record durable.
@@ -344,7 +344,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Office {
+struct LeaderState {
     term: Term,
     lease_end: Instant,
     endpoint: Option<Endpoint>,
@@ -419,7 +419,7 @@ pub struct Voter<'m> {
     claims_failed: u32,
     reads_failed: u32,
     writes_failed: u32,
-    trouble: Option<Trouble>,
+    device_problem: Option<DeviceProblem>,
     jitter: u64,
     notices: Deque<Notice, NOTICES>,
 }
@@ -471,7 +471,7 @@ impl<'m> Voter<'m> {
             claims_failed: 0,
             reads_failed: 0,
             writes_failed: 0,
-            trouble: None,
+            device_problem: None,
             jitter: identity.seed,
             notices: Deque::new(),
         })
@@ -485,7 +485,7 @@ impl<'m> Voter<'m> {
             Phase::Following { .. } => Role::Following,
             Phase::Claiming { term }
             | Phase::Verifying { term, .. }
-            | Phase::Taking { term, .. } => Role::Standing(*term),
+            | Phase::Taking { term, .. } => Role::Candidate(*term),
             Phase::Leading(leader) => Role::Leading(leader.term),
             Phase::Draining { term, .. } | Phase::Resigning { term } => Role::Draining(*term),
             Phase::Stopping { .. } => Role::Stopping,
@@ -498,26 +498,26 @@ impl<'m> Voter<'m> {
     /// data it has read. Call this before each submission and after each completion.
     #[must_use]
     pub fn may_act(&self, now: Instant) -> bool {
-        self.office().is_some_and(|leader| now < leader.lease_end)
+        self.leader_state().is_some_and(|leader| now < leader.lease_end)
     }
 
     /// Returns the lease expiry that [`may_act`](Self::may_act) checks, or `None` if the voter is
     /// not leading.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
-        self.office().map(|leader| leader.lease_end)
+        self.leader_state().map(|leader| leader.lease_end)
     }
 
     /// Returns the most recent device problem, unless it has cleared.
     #[must_use]
-    pub fn trouble(&self) -> Option<Trouble> {
-        self.trouble
+    pub fn device_problem(&self) -> Option<DeviceProblem> {
+        self.device_problem
     }
 
     /// Returns the result of the last read of `slot`.
     #[must_use]
-    pub fn sight(&self, slot: Slot) -> &Sight {
-        self.scan.sight(slot)
+    pub fn view(&self, slot: Slot) -> &SlotView {
+        self.scan.view(slot)
     }
 
     /// Returns true if the last scan found another configured voter that is live and not leaving,
@@ -528,7 +528,7 @@ impl<'m> Voter<'m> {
     }
 
     /// Sets or clears the flag that announces that this voter is about to release its slot. See
-    /// [`has_looked_around`](Self::has_looked_around).
+    /// [`has_scanned_since_leaving`](Self::has_scanned_since_leaving).
     pub fn announce_leaving(&mut self, leaving: bool) {
         if self.leaving != leaving {
             (self.leaving, self.leaving_scan) = (leaving, None);
@@ -539,7 +539,7 @@ impl<'m> Voter<'m> {
     /// durable. If two voters both wait for this, at least one sees the other's flag. Two voters
     /// that leave at the same time therefore cannot each take the other for its successor.
     #[must_use]
-    pub fn has_looked_around(&self) -> bool {
+    pub fn has_scanned_since_leaving(&self) -> bool {
         let ended = if self.scan.is_idle() { self.scan.number() + 1 } else { self.scan.number() };
         self.leaving_scan.is_some_and(|scan| scan < ended)
     }
@@ -552,7 +552,7 @@ impl<'m> Voter<'m> {
     /// Reports that a client has lost the leader. For a short time a follower then scans at the
     /// `retry_ms` interval, and faster for the first few scans. It thus promptly sees a killed
     /// leader's last renewal, or the `Stopped` record of a leader that shut down.
-    pub fn watch_closely(&mut self, now: Instant) {
+    pub fn start_fast_polling(&mut self, now: Instant) {
         if self.fast_poll_until <= now {
             self.fast_scans = 0;
         }
@@ -576,7 +576,7 @@ impl<'m> Voter<'m> {
     /// Records a confirmed commit of the current term, to be published by the next write. Ignored
     /// unless the voter is leading.
     pub fn commit_confirmed(&mut self, commit: CommitNo) {
-        if let Phase::Leading(Office { term, .. }) = self.phase {
+        if let Phase::Leading(LeaderState { term, .. }) = self.phase {
             self.confirmed = self.confirmed.max((term, commit));
         }
     }
@@ -627,7 +627,7 @@ impl<'m> Voter<'m> {
     /// If a later commit was confirmed before this term began, its root was durable and has been
     /// lost. In that case the voter is refused and releases its slot cleanly, and this returns
     /// true.
-    pub fn has_lost(&mut self, now: Instant, newest: (Term, CommitNo)) -> bool {
+    pub fn check_root_lost(&mut self, now: Instant, newest: (Term, CommitNo)) -> bool {
         let leads = matches!(self.phase, Phase::Leading(_));
         let has_lost = leads && newest < self.floor && !is_active(Mutant::LostRootIgnored);
         if has_lost {
@@ -640,7 +640,7 @@ impl<'m> Voter<'m> {
     /// so other voters need not wait for an I/O that never completes. Does nothing unless the voter
     /// is leading.
     pub fn step_down(&mut self, now: Instant) {
-        if let Phase::Leading(Office { term, .. }) = self.phase {
+        if let Phase::Leading(LeaderState { term, .. }) = self.phase {
             self.withdraw(now);
             self.phase = Phase::Draining { term, refusal: None };
         }
@@ -652,7 +652,7 @@ impl<'m> Voter<'m> {
     /// nothing.
     pub fn resign(&mut self, now: Instant) {
         match self.phase {
-            Phase::Leading(Office { term, .. }) | Phase::Draining { term, refusal: None } => {
+            Phase::Leading(LeaderState { term, .. }) | Phase::Draining { term, refusal: None } => {
                 self.phase = Phase::Resigning { term };
             }
             Phase::Draining { refusal: Some(refusal), .. } => self.release_slot(refusal),
@@ -740,7 +740,7 @@ impl<'m> Voter<'m> {
     /// [`poll_notice`](Self::poll_notice) must be called even if no event occurs.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let lease_end = self.office().map(|leader| leader.lease_end);
+        let lease_end = self.leader_state().map(|leader| leader.lease_end);
         let write = match self.writing {
             Writing::Idle => self.write_due(),
             Writing::FlushDue(_) => Some(Instant::default()),
@@ -772,7 +772,7 @@ impl<'m> Voter<'m> {
         }
     }
 
-    fn office(&self) -> Option<&Office> {
+    fn leader_state(&self) -> Option<&LeaderState> {
         if let Phase::Leading(leader) = &self.phase { Some(leader) } else { None }
     }
 }

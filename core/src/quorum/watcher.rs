@@ -6,7 +6,7 @@
 //!   been elected: a connection attempt would fail or reach a deposed leader.
 //! * An invalid or unreadable block counts as no leader. This is safe because a watcher makes no
 //!   election decisions. A block's statement about a finished term stays true however old it is.
-//! * While `looking` is set, the watcher scans once per interval, however often it is polled. The
+//! * While `polling` is set, the watcher scans once per interval, however often it is polled. The
 //!   interval starts short and grows to `scan_ms`, or beyond while the device fails. Otherwise the
 //!   watcher starts no scan.
 //! * A leader is *seen to write* if its block differs from `first`, the version read when polling
@@ -15,12 +15,12 @@
 //! The watcher does not check whether the leader is reachable over the network.
 
 use super::Slots;
-use super::scan::{Scan, ScanBlocks, Sight};
+use super::scan::{Scan, ScanBlocks, SlotView};
 use super::timing::{FAST_POLL_DOUBLINGS, Timing, TimingError, ms};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
 use crate::format::block::Volume;
-use crate::format::quorum::{Ballot, Incarnation, SLOTS, Slot, State};
+use crate::format::quorum::{Incarnation, SLOTS, Slot, SlotRecord, State};
 use core::time::Duration;
 use outrider_hal::{BlockNo, BlockRequest, Completion, Endpoint, Instant};
 
@@ -47,7 +47,7 @@ pub struct Leader {
 pub struct Watcher<'m> {
     timing: Timing,
     scan: Scan<'m>,
-    looking: bool,
+    polling: bool,
     /// Scans started since polling began.
     scans: u32,
     failures: u32,
@@ -88,7 +88,7 @@ impl<'m> Watcher<'m> {
         Ok(Watcher {
             timing,
             scan,
-            looking: true,
+            polling: true,
             scans: 0,
             failures: 0,
             leader: None,
@@ -97,22 +97,22 @@ impl<'m> Watcher<'m> {
     }
 
     /// Starts polling for a leader.
-    pub fn look(&mut self) {
-        if !self.looking {
+    pub fn start_polling(&mut self) {
+        if !self.polling {
             (self.scans, self.first) = (0, [None; SLOTS]);
         }
-        self.looking = true;
+        self.polling = true;
     }
 
     /// Stops polling. Used while the caller has a leader.
-    pub fn rest(&mut self) {
-        self.looking = false;
+    pub fn stop_polling(&mut self) {
+        self.polling = false;
     }
 
     /// Returns true if the watcher is polling.
     #[must_use]
-    pub fn is_looking(&self) -> bool {
-        self.looking
+    pub fn is_polling(&self) -> bool {
+        self.polling
     }
 
     /// Returns the newest listening leader as of the last complete scan. May change with each
@@ -140,14 +140,14 @@ impl<'m> Watcher<'m> {
     /// stopped, or has been unchanged for a full lease (or for `timeout`, if that is shorter). An
     /// unreadable block is assumed to be unwritable too.
     #[must_use]
-    pub fn is_deserted(&self, timeout: Duration) -> bool {
+    pub fn sees_no_running_voter(&self, timeout: Duration) -> bool {
         let is_quiet = |slot: Slot| {
-            let lease_ms = match self.scan.sight(slot) {
-                Sight::Unread => return false,
-                Sight::Blank | Sight::Unreadable(_) => return true,
-                Sight::Valid(record) if record.state == State::Stopped => return true,
-                Sight::Valid(record) => record.lease_ms,
-                Sight::Invalid(_) => self.timing.lease_ms,
+            let lease_ms = match self.scan.view(slot) {
+                SlotView::Unread => return false,
+                SlotView::Blank | SlotView::Unreadable(_) => return true,
+                SlotView::Valid(record) if record.state == State::Stopped => return true,
+                SlotView::Valid(record) => record.lease_ms,
+                SlotView::Invalid(_) => self.timing.lease_ms,
             };
             let quiet = self.timing.window(lease_ms).min(timeout);
             self.scan.unchanged_since(slot).is_some_and(|at| at.plus(quiet) <= self.scan.began())
@@ -165,21 +165,21 @@ impl<'m> Watcher<'m> {
     #[must_use]
     pub fn is_unchanged_since(&self, slot: Slot, at: Instant) -> bool {
         let since = self.scan.unchanged_since(slot);
-        self.scan.sight(slot).is_certain() && since.is_some_and(|since| since <= at)
+        self.scan.view(slot).is_known() && since.is_some_and(|since| since <= at)
     }
 
     fn version(&self, slot: Slot) -> Option<Version> {
-        match self.scan.sight(slot) {
-            Sight::Blank => Some(None),
-            Sight::Valid(record) => Some(Some((record.seq, record.incarnation))),
-            Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => None,
+        match self.scan.view(slot) {
+            SlotView::Blank => Some(None),
+            SlotView::Valid(record) => Some(Some((record.seq, record.incarnation))),
+            SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => None,
         }
     }
 
     /// Returns the result of the last read of `slot`.
     #[must_use]
-    pub fn sight(&self, slot: Slot) -> &Sight {
-        self.scan.sight(slot)
+    pub fn view(&self, slot: Slot) -> &SlotView {
+        self.scan.view(slot)
     }
 
     /// Returns true if a leader of term `since` or later is seen to have shut down with no client
@@ -188,7 +188,7 @@ impl<'m> Watcher<'m> {
     /// `docs/internals/proofs/sessions.md`.
     #[must_use]
     pub fn is_vacated(&self, since: Term) -> bool {
-        let mut records = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
+        let mut records = Slot::ALL.iter().filter_map(|slot| self.scan.view(*slot).record());
         records.any(|record| record.vacant && record.held >= since)
     }
 
@@ -204,7 +204,7 @@ impl<'m> Watcher<'m> {
             let first = self.first[slot.index()].or(self.version(slot));
             self.first[slot.index()] = first;
         }
-        let failed = |slot: &Slot| matches!(self.scan.sight(*slot), Sight::Unreadable(_));
+        let failed = |slot: &Slot| matches!(self.scan.view(*slot), SlotView::Unreadable(_));
         let failing = Slot::ALL.iter().all(failed);
         self.failures = if failing { self.failures.saturating_add(1) } else { 0 };
         self.leader = self.newest();
@@ -225,7 +225,7 @@ impl<'m> Watcher<'m> {
     /// Returns the time at which [`poll_request`](Self::poll_request) must be called again.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        if !self.looking {
+        if !self.polling {
             return None;
         }
         if !self.scan.is_idle() {
@@ -244,11 +244,11 @@ impl<'m> Watcher<'m> {
     }
 
     fn newest(&self) -> Option<Leader> {
-        let records = Slot::ALL.iter().filter_map(|slot| self.scan.sight(*slot).ballot());
+        let records = Slot::ALL.iter().filter_map(|slot| self.scan.view(*slot).record());
         let newest = records.max_by_key(|record| record.held)?;
         match newest.state {
             State::Listening => {
-                let Ballot { held: term, seq, incarnation, .. } = *newest;
+                let SlotRecord { held: term, seq, incarnation, .. } = *newest;
                 Some(Leader { term, endpoint: newest.endpoint?, seq, incarnation })
             }
             // A new claim in the slot means that the term it held has ended.

@@ -10,7 +10,7 @@ mod replays;
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
-use client_info::Cards;
+use client_info::ClientInfoTable;
 use eviction_epoch::EpochWriter;
 use members::Members;
 
@@ -18,7 +18,7 @@ use members::Members;
 pub(super) struct Clients<'m> {
     /// The clients with a record.
     pub(super) members: Members<'m>,
-    info: Cards<'m>,
+    info: ClientInfoTable<'m>,
     epoch_writer: EpochWriter<'m>,
     /// The client that the platform is fencing, until the platform reports the result.
     fencing: Option<ClientId>,
@@ -28,7 +28,7 @@ impl<'m> Clients<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Clients<'m>, ArenaFull> {
         Ok(Clients {
             members: Members::carve(arena, clients)?,
-            info: Cards::carve(arena, clients)?,
+            info: ClientInfoTable::carve(arena, clients)?,
             epoch_writer: EpochWriter::carve(arena)?,
             fencing: None,
         })

@@ -44,12 +44,12 @@ pub(super) mod remote;
 pub(super) mod space;
 
 use super::Server;
-use super::clients::members::{Member, Standing};
-use super::counters::MergeCounters;
+use super::clients::members::{Member, MemberState};
+use super::counters::CompactionCounters;
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
 use super::request::table::Work;
-use super::timers::{HELPER_BUSY, MERGE_RETRY};
+use super::timers::{COMPACTION_RETRY_DELAY, REMOTE_BUSY_DELAY};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::ClientId;
@@ -62,7 +62,7 @@ use crate::net::{RequestId, SessionId};
 use crate::store::trees::Trees;
 use budget::Placement;
 use heapless::Vec;
-use local::{Merger, Outcome};
+use local::{LocalCompaction, Outcome};
 use outrider_hal::Instant;
 use planner::{Executor, Next, Planner};
 use remote::Space;
@@ -72,7 +72,7 @@ pub(super) struct Compactions<'m> {
     /// Picks compactions, and tracks the remote ones.
     pub(super) planner: Planner<'m>,
     /// The server's own compaction.
-    pub(super) local: Merger<'m>,
+    pub(super) local: LocalCompaction<'m>,
 }
 
 impl<'m> Compactions<'m> {
@@ -83,7 +83,7 @@ impl<'m> Compactions<'m> {
     ) -> Result<Compactions<'m>, ArenaFull> {
         Ok(Compactions {
             planner: Planner::carve(arena, limits)?,
-            local: Merger::carve(arena, limits, volume)?,
+            local: LocalCompaction::carve(arena, limits, volume)?,
         })
     }
 
@@ -93,20 +93,20 @@ impl<'m> Compactions<'m> {
         self.planner.reset();
     }
 
-    pub(super) fn counters(&self) -> MergeCounters {
-        MergeCounters { blocks: self.local.blocks(), ..self.planner.counters() }
+    pub(super) fn counters(&self) -> CompactionCounters {
+        CompactionCounters { blocks: self.local.blocks(), ..self.planner.counters() }
     }
 
     /// Whether a compaction is running, or an on-demand round will start one.
     pub(super) fn is_compacting(&self) -> bool {
         self.planner.reclaim.effort().is_some()
-            || self.planner.is_at_work()
+            || self.planner.is_active()
             || self.is_local_running()
     }
 
     /// Whether transactions must wait for compaction.
     pub(super) fn throttles_writes(&self, trees: &Trees) -> bool {
-        self.planner.is_pressed(&trees.level_runs, self.is_local_running())
+        self.planner.throttles_writes(&trees.level_runs, self.is_local_running())
     }
 
     fn is_local_running(&self) -> bool {
@@ -121,40 +121,40 @@ impl Server<'_> {
         self.free_unstarted_space(now);
         self.begin_local_retry();
         let executor = self.executor(now);
-        self.office.compactions.planner.is_manned = executor.is_some();
-        let Some(aim) = self.office.compactions.planner.due(
+        self.leader.compactions.planner.has_executor = executor.is_some();
+        let Some(aim) = self.leader.compactions.planner.due(
             now,
             &self.store,
-            self.office.compactions.local.inputs(),
+            self.leader.compactions.local.inputs(),
         ) else {
             return;
         };
-        if self.office.compactions.planner.is_tight
-            && self.office.requests.needs_drain(&self.store.trees)
+        if self.leader.compactions.planner.is_tight
+            && self.leader.requests.needs_drain(&self.store.trees)
         {
             // The inputs of the last compaction, once free, are the space for the next.
-            return self.office.compactions.planner.defer(now);
+            return self.leader.compactions.planner.defer(now);
         }
         if let Some(executor) = executor
-            && let Ok(index) = self.office.requests.table.begin(Work::Compact, ClientId(0))
+            && let Ok(index) = self.leader.requests.table.begin(Work::PickCompaction, ClientId(0))
         {
             if let Executor::Client(client, _) = executor {
-                self.office.compactions.planner.last_asked = client;
+                self.leader.compactions.planner.last_asked = client;
             }
-            self.office.compactions.planner.begin(index, aim, executor);
+            self.leader.compactions.planner.begin(index, aim, executor);
         } else {
-            self.office.compactions.planner.put_off(now);
+            self.leader.compactions.planner.postpone(now);
         }
     }
 
     /// Retries locally a compaction that a client failed. If the request table is full, the runs
     /// are picked again later.
     fn begin_local_retry(&mut self) {
-        if self.office.compactions.local.is_resting()
-            && let Some(choice) = self.office.compactions.planner.take_doubted()
-            && let Ok(index) = self.office.requests.table.begin(Work::Merge, ClientId(0))
+        if self.leader.compactions.local.is_idle()
+            && let Some(choice) = self.leader.compactions.planner.take_local_retry()
+            && let Ok(index) = self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
         {
-            self.office.compactions.local.begin(index, &choice, Placement::default());
+            self.leader.compactions.local.begin(index, &choice, Placement::default());
         }
     }
 
@@ -162,9 +162,9 @@ impl Server<'_> {
     /// no client can compact or level 0 is at its limit.
     fn executor(&self, now: Instant) -> Option<Executor> {
         let willing = |member: &&Member| {
-            member.standing == Standing::Mounted
-                && !self.office.compactions.planner.is_tight
-                && member.helper.is_willing(now)
+            member.state == MemberState::Mounted
+                && !self.leader.compactions.planner.is_tight
+                && member.compactions.is_willing(now)
                 && self
                     .sessions
                     .find(member.client)
@@ -173,34 +173,34 @@ impl Server<'_> {
         let can = |member: &Member| {
             let session = self.sessions.find(member.client)?;
             let asks = self.sessions.can_request(session, Kind::Compact).is_ok();
-            let place = member.helper.vacant().filter(|_| asks)?;
+            let place = member.compactions.vacant().filter(|_| asks)?;
             Some((member.client, place))
         };
-        let is_free = self.office.compactions.planner.jobs.iter().any(|job| job.choice.is_none());
-        let members = || self.office.clients.members.all().iter().filter(willing);
-        let last = self.office.compactions.planner.last_asked;
+        let is_free = self.leader.compactions.planner.jobs.iter().any(|job| job.choice.is_none());
+        let members = || self.leader.clients.members.all().iter().filter(willing);
+        let last = self.leader.compactions.planner.last_asked;
         let candidates = members().filter_map(can).filter(|_| is_free);
         let next = candidates.min_by_key(|(client, _)| (*client <= last, *client));
         let by_itself = members().next().is_none()
-            || self.office.compactions.planner.is_crowded(&self.store.trees.level_runs);
+            || self.leader.compactions.planner.is_level_0_full(&self.store.trees.level_runs);
         let own =
-            (by_itself && self.office.compactions.local.is_resting()).then_some(Executor::Server);
+            (by_itself && self.leader.compactions.local.is_idle()).then_some(Executor::Server);
         next.map(|(client, place)| Executor::Client(client, place)).or(own)
     }
 
     /// Abandons the jobs of clients that are disconnected or overdue.
     fn abandon_overdue(&mut self, now: Instant) {
-        for at in 0..self.office.compactions.planner.jobs.len() {
-            let client = self.office.compactions.planner.jobs[at].client;
+        for at in 0..self.leader.compactions.planner.jobs.len() {
+            let client = self.leader.compactions.planner.jobs[at].client;
             let session = self.sessions.find(client);
             let is_up = session.is_some_and(|session| self.sessions.is_up(session));
-            let job = &mut self.office.compactions.planner.jobs[at];
+            let job = &mut self.leader.compactions.planner.jobs[at];
             job.down_since = if is_up { None } else { Some(job.down_since.unwrap_or(now)) };
             job.is_slow |= job.slow_at().is_some_and(|at| at <= now);
-            if job.lost_at().is_some_and(|at| at <= now) {
+            if job.abandon_at().is_some_and(|at| at <= now) {
                 job.choice = None;
-                self.office.compactions.planner.counters.lost += 1;
-                self.office.compactions.planner.look_again();
+                self.leader.compactions.planner.counters.lost += 1;
+                self.leader.compactions.planner.recheck();
                 let event = ServerEvent::CompactionFailed(client, ErrorCode::NotConnected);
                 self.events.push(event);
             }
@@ -209,21 +209,21 @@ impl Server<'_> {
 
     /// Begins to free the output space of jobs that clients have not started.
     fn free_unstarted_space(&mut self, now: Instant) {
-        for at in 0..self.office.clients.members.all().len() {
-            let Member { client, standing, helper, .. } = self.office.clients.members.all()[at];
+        for at in 0..self.leader.clients.members.all().len() {
+            let Member { client, state, compactions, .. } = self.leader.clients.members.all()[at];
             let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
-            if standing == Standing::Mounted
-                && let Some(place) = helper.spaces.iter().position(due)
+            if state == MemberState::Mounted
+                && let Some(place) = compactions.spaces.iter().position(due)
                 && self
-                    .office
+                    .leader
                     .requests
                     .table
-                    .begin(Work::GiveBack { place: place as u8 }, client)
+                    .begin(Work::CancelCompaction { place: place as u8 }, client)
                     .is_ok()
             {
                 // Retried if it fails.
-                self.office.clients.members.all_mut()[at].helper.spaces[place] =
-                    Space::Back(now.plus(MERGE_RETRY));
+                self.leader.clients.members.all_mut()[at].compactions.spaces[place] =
+                    Space::Back(now.plus(COMPACTION_RETRY_DELAY));
             }
         }
     }
@@ -231,39 +231,41 @@ impl Server<'_> {
     /// The time of the next compaction timeout.
     pub(super) fn compaction_timeout(&self) -> Option<Instant> {
         let spaces =
-            self.office.clients.members.all().iter().flat_map(|member| member.helper.spaces);
+            self.leader.clients.members.all().iter().flat_map(|member| member.compactions.spaces);
         let back = spaces.filter_map(|space| match space {
             Space::Back(from) => Some(from),
             Space::Free | Space::Asked(..) | Space::Out(_) => None,
         });
-        back.chain(self.office.compactions.planner.poll_timeout()).min()
+        back.chain(self.leader.compactions.planner.poll_timeout()).min()
     }
 
     /// Called when a step of the local compaction is durable.
     pub(super) fn on_merged(&mut self, now: Instant, index: usize) {
-        let error = match self.office.compactions.local.on_durable() {
-            Outcome::GoesOn => return self.office.requests.table.ready(index),
-            Outcome::Made => return self.office.compactions.planner.on_own(now, None),
-            Outcome::GivenUp(error) => error,
+        let error = match self.leader.compactions.local.on_durable() {
+            Outcome::Continues => return self.leader.requests.table.ready(index),
+            Outcome::Succeeded => return self.leader.compactions.planner.on_local_done(now, None),
+            Outcome::Failed(error) => error,
         };
-        if let Some(run) = self.office.compactions.local.unread(error) {
-            self.office.compactions.planner.on_unread(run);
-            self.events.push(ServerEvent::Unread(run, error));
+        if let Some(run) = self.leader.compactions.local.unreadable_input(error) {
+            self.leader.compactions.planner.on_unreadable(run);
+            self.events.push(ServerEvent::RunUnreadable(run, error));
         }
-        self.office.compactions.planner.on_own(now, Some(error));
+        self.leader.compactions.planner.on_local_done(now, Some(error));
         if error == Error::NoSpace {
-            self.give_up_readers(now);
+            self.revoke_pins(now);
         }
     }
 
     /// Called when the planner has finished. Starts the compaction that it picked, if any.
     pub(super) fn on_planned(&mut self, now: Instant) {
-        match self.office.compactions.planner.on_durable(now) {
+        match self.leader.compactions.planner.on_durable(now) {
             Next::Nothing => {}
             Next::Begin => {
-                if let Ok(index) = self.office.requests.table.begin(Work::Merge, ClientId(0)) {
-                    let planner = &self.office.compactions.planner;
-                    self.office.compactions.local.begin(index, planner.choice(), planner.placement);
+                if let Ok(index) =
+                    self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
+                {
+                    let planner = &self.leader.compactions.planner;
+                    self.leader.compactions.local.begin(index, planner.choice(), planner.placement);
                 }
             }
             Next::Ask(client, place) => self.request_remote(now, client, place),
@@ -273,32 +275,32 @@ impl Server<'_> {
     fn request_remote(&mut self, now: Instant, client: ClientId, place: u8) {
         let session = self.sessions.find(client);
         let name = session.and_then(|session| self.send_choice(session));
-        let id = self.office.compactions.planner.id;
-        let Some(member) = self.office.clients.members.find(client) else { return };
-        let space = &mut member.helper.spaces[usize::from(place)];
-        let free = self.office.compactions.planner.jobs.iter().position(|job| job.choice.is_none());
+        let id = self.leader.compactions.planner.id;
+        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let space = &mut member.compactions.spaces[usize::from(place)];
+        let free = self.leader.compactions.planner.jobs.iter().position(|job| job.choice.is_none());
         let (Some(name), Some(free)) = (name, free) else {
             // The request was not sent.
             *space = Space::Back(now);
             return;
         };
         *space = Space::Asked(id, Some(name));
-        self.office.compactions.planner.counters.asked += 1;
-        let choice = self.office.compactions.planner.choice().clone();
-        let grants = core::mem::take(&mut self.office.compactions.planner.taken.grants);
-        let job = &mut self.office.compactions.planner.jobs[free];
+        self.leader.compactions.planner.counters.asked += 1;
+        let choice = self.leader.compactions.planner.choice().clone();
+        let grants = core::mem::take(&mut self.leader.compactions.planner.taken.grants);
+        let job = &mut self.leader.compactions.planner.jobs[free];
         (job.client, job.id, job.choice, job.grants) = (client, id, Some(choice), grants);
         (job.asked_at, job.down_since) = (now, None);
-        (job.is_slow, job.is_doubted) = (false, false);
+        (job.is_slow, job.needs_local_retry) = (false, false);
     }
 
     fn send_choice(&mut self, session: SessionId) -> Option<RequestId> {
         let (choice, id) =
-            (self.office.compactions.planner.choice(), self.office.compactions.planner.id);
+            (self.leader.compactions.planner.choice(), self.leader.compactions.planner.id);
         let record = |run: &Run| CompactRunRecord::new(run.order, &run.entry);
         let uppers: Vec<_, UPPERS_MAX> = choice.uppers.iter().map(record).collect();
         let lowers: Vec<_, LOWERS_MAX> = choice.lowers.iter().map(record).collect();
-        let grants = self.office.compactions.planner.taken.grants.iter();
+        let grants = self.leader.compactions.planner.taken.grants.iter();
         let spaces: Vec<_, CHANGE_MAX> =
             grants.map(|(run, extent)| CompactSpaceRecord::new(*run, *extent)).collect();
         let fixed = Compact::fixed(id, choice.target, choice.drop_tombstones, choice.tail_after);
@@ -314,8 +316,8 @@ impl Server<'_> {
         name: RequestId,
         error: Option<ErrorCode>,
     ) {
-        let Some(member) = self.office.clients.members.find(client) else { return };
-        let helper = &mut member.helper;
+        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let helper = &mut member.compactions;
         for space in &mut helper.spaces {
             let Space::Asked(id, Some(of)) = *space else { continue };
             if of != name {
@@ -326,11 +328,11 @@ impl Server<'_> {
                 continue;
             };
             *space = Space::Back(now);
-            helper.ask_after = now.plus(HELPER_BUSY);
-            self.office.compactions.planner.counters.refused += 1;
-            if let Some(job) = self.office.compactions.planner.find(id) {
-                self.office.compactions.planner.jobs[job].choice = None;
-                self.office.compactions.planner.look_again();
+            helper.ask_after = now.plus(REMOTE_BUSY_DELAY);
+            self.leader.compactions.planner.counters.refused += 1;
+            if let Some(job) = self.leader.compactions.planner.find(id) {
+                self.leader.compactions.planner.jobs[job].choice = None;
+                self.leader.compactions.planner.recheck();
             }
         }
     }
@@ -339,9 +341,9 @@ impl Server<'_> {
     /// client gets no more requests, and its inputs become available to others. The caller releases
     /// its output space. Returns the number of compactions that it may have been running.
     pub(super) fn forget_compactions(&mut self, client: ClientId) -> u64 {
-        self.office.compactions.planner.forget(client);
-        let Some(member) = self.office.clients.members.find(client) else { return 0 };
-        let helper = core::mem::take(&mut member.helper);
+        self.leader.compactions.planner.forget(client);
+        let Some(member) = self.leader.clients.members.find(client) else { return 0 };
+        let helper = core::mem::take(&mut member.compactions);
         helper.spaces.iter().filter(|space| space.out().is_some()).count() as u64
     }
 }

@@ -12,9 +12,9 @@ use outrider_hal::Endpoint;
 #[derive(Debug, Clone, Copy)]
 pub struct ServerTiming {
     /// Group commit delay: a commit starts this long after the first request joined it.
-    pub gather: Duration,
+    pub group_commit: Duration,
     /// A commit starts this long after the first background change, for which no request waits.
-    pub tidy: Duration,
+    pub background_commit: Duration,
     /// Retry interval after listening on the endpoint failed.
     pub listen_retry: Duration,
     /// Retry interval for the last flush of a term.
@@ -32,8 +32,8 @@ pub struct ServerTiming {
 impl ServerTiming {
     /// For real devices.
     pub const NORMAL: ServerTiming = ServerTiming {
-        gather: Duration::from_millis(1),
-        tidy: Duration::from_secs(1),
+        group_commit: Duration::from_millis(1),
+        background_commit: Duration::from_secs(1),
         listen_retry: Duration::from_secs(1),
         flush_retry: Duration::from_millis(200),
         recovery: Duration::from_secs(30),

@@ -2,7 +2,7 @@
 
 /// Compaction statistics since the server started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct MergeCounters {
+pub struct CompactionCounters {
     /// Completed compactions, including trivial moves.
     pub merges: u64,
     /// Trivial moves, which do not rewrite the run.
@@ -57,17 +57,17 @@ pub struct Counters {
     /// Unreadable lists of freed extents.
     pub freed_unreadable: u64,
     /// Transactions and loans that were throttled.
-    pub held: u64,
+    pub throttled: u64,
     /// Compaction statistics.
-    pub merging: MergeCounters,
+    pub compaction: CompactionCounters,
     /// Evictions started.
     pub evictions: u64,
     /// Transactions replayed from journals.
     pub replayed: u64,
     /// Journals that lost entries.
-    pub journals_damaged: u64,
+    pub journals_corrupt: u64,
     /// Reachability probes received.
-    pub knocks: u64,
+    pub reach_probes: u64,
     /// Clients that were fenced.
     pub fences: u64,
     /// Readers' pins revoked for lack of space.

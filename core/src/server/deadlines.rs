@@ -6,7 +6,7 @@
 //!   in a busy loop.
 
 use super::Server;
-use super::clients::members::Standing;
+use super::clients::members::MemberState;
 use super::timers::Timer;
 use outrider_hal::Instant;
 
@@ -18,25 +18,27 @@ impl Server<'_> {
 
     /// The next deadline of this timer, if its expiry has an effect.
     fn fires_at(&self, timer: Timer) -> Option<Instant> {
-        let set = self.timers.set_to(timer);
-        let members = || self.office.clients.members.all().iter();
+        let set = self.timers.deadline(timer);
+        let members = || self.leader.clients.members.all().iter();
         match timer {
-            Timer::Gather | Timer::Tidy => set.filter(|_| self.store.open_commit().is_some()),
+            Timer::GroupCommit | Timer::BackgroundCommit => {
+                set.filter(|_| self.store.open_commit().is_some())
+            }
             Timer::Quarantine | Timer::QuarantineRetry | Timer::Listen => set,
             Timer::Flush => set.filter(|_| self.transfers.in_flight == 0),
             Timer::Leave => set.filter(|_| !self.is_stopping && self.serving().is_none()),
-            Timer::Silence => {
-                let mounted = members().filter(|member| member.standing == Standing::Mounted);
-                mounted.filter_map(|member| self.lost_at(member)).min()
+            Timer::RecoveryWindow => {
+                let mounted = members().filter(|member| member.state == MemberState::Mounted);
+                mounted.filter_map(|member| self.eviction_deadline(member)).min()
             }
-            Timer::Ghost => members().filter_map(|member| member.ghost_until).min(),
-            Timer::Eviction => {
-                let waiting = members().filter(|member| member.is_out());
+            Timer::LockRetention => members().filter_map(|member| member.retain_locks_until).min(),
+            Timer::EvictionRetry => {
+                let waiting = members().filter(|member| member.is_evicting_or_evicted());
                 waiting.map(|member| member.retry_at).filter(|at| *at > Instant(0)).min()
             }
-            Timer::Fence => self.serving().and_then(|_| self.office.clients.next_fence_at()),
-            Timer::Pin => self.office.admin.pin_deadline(),
-            Timer::Recall => self.office.requests.recalls_until(),
+            Timer::Fence => self.serving().and_then(|_| self.leader.clients.next_fence_at()),
+            Timer::Pin => self.leader.admin.pin_deadline(),
+            Timer::Recall => self.leader.requests.recall_deadline(),
         }
     }
 }

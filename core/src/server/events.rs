@@ -38,18 +38,18 @@ pub enum ServerEvent {
     Replayed(ClientId, u64),
     /// Journal replay cannot read this block. The read is retried, and the client's locks stay
     /// held.
-    JournalUnread(ClientId, BlockNo),
+    JournalUnreadable(ClientId, BlockNo),
     /// Journal replay ended without entries that are corrupt or were abandoned.
-    JournalDamaged(ClientId),
+    JournalCorrupt(ClientId),
     /// Two live clients on different hosts report the same machine-id.
-    Namesakes(ClientId, ClientId),
+    DuplicateMachineId(ClientId, ClientId),
     /// A client is being evicted because its file locks do not fit into this server's tables.
     FileLocksOverflow(ClientId),
     /// A client failed a compaction, returned an invalid result ([`ErrorCode::Invalid`]), or
     /// disconnected ([`ErrorCode::NotConnected`]).
     CompactionFailed(ClientId, ErrorCode),
     /// A run cannot be compacted because one of its blocks is unreadable or corrupt.
-    Unread(RunId, Error),
+    RunUnreadable(RunId, Error),
     /// The server lost its term.
     Deposed(Term, Loss),
     /// The end of the server's term is durable.
@@ -75,12 +75,12 @@ impl ServerEvent {
             | ServerEvent::Resigned(_)
             | ServerEvent::Stopped(Ok(())) => Level::Notice,
             ServerEvent::Evicted(_)
-            | ServerEvent::Namesakes(..)
+            | ServerEvent::DuplicateMachineId(..)
             | ServerEvent::FileLocksOverflow(_)
-            | ServerEvent::Unread(..)
+            | ServerEvent::RunUnreadable(..)
             | ServerEvent::Deposed(..) => Level::Warning,
-            ServerEvent::JournalUnread(..)
-            | ServerEvent::JournalDamaged(_)
+            ServerEvent::JournalUnreadable(..)
+            | ServerEvent::JournalCorrupt(_)
             | ServerEvent::Refused(_)
             | ServerEvent::Stopped(Err(_)) => Level::Error,
         }
@@ -103,16 +103,16 @@ impl fmt::Display for ServerEvent {
             ServerEvent::Replayed(client, entries) => {
                 write!(f, "{entries} entries of the journal of client {client} are replayed")
             }
-            ServerEvent::JournalUnread(client, blkno) => write!(
+            ServerEvent::JournalUnreadable(client, blkno) => write!(
                 f,
                 "the journal of client {client} waits for block {blkno}, which cannot be read; \
                  the client's locks stay held. Repair the device, or discard the client's last \
                  syncs with outrider fenced PATH {client}"
             ),
-            ServerEvent::JournalDamaged(client) => {
+            ServerEvent::JournalCorrupt(client) => {
                 write!(f, "the journal of client {client} is corrupt: its last syncs are lost")
             }
-            ServerEvent::Namesakes(one, other) => write!(
+            ServerEvent::DuplicateMachineId(one, other) => write!(
                 f,
                 "clients {one} and {other} run on two hosts with one machine-id, so a reboot of \
                  one host does not prove that the other is fenced; give each cloned machine its \
@@ -124,7 +124,7 @@ impl fmt::Display for ServerEvent {
             ServerEvent::CompactionFailed(client, error) => {
                 write!(f, "a compaction by client {client} failed: {error}")
             }
-            ServerEvent::Unread(run, error) => write!(
+            ServerEvent::RunUnreadable(run, error) => write!(
                 f,
                 "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
                  all other runs are still compacted"
@@ -152,24 +152,24 @@ fn write_end(f: &mut fmt::Formatter<'_>, end: End) -> fmt::Result {
         End::Closed => f.write_str("the connection was closed"),
         End::Record(what) => write!(f, "invalid record ({what:?})"),
         End::Malformed(what) => write!(f, "malformed message ({what:?})"),
-        End::Breach(what) => write!(f, "protocol violation ({what:?})"),
-        End::Silent => f.write_str("the connection timed out"),
-        End::Late => f.write_str("the greeting timed out"),
+        End::Violation(what) => write!(f, "protocol violation ({what:?})"),
+        End::IdleTimeout => f.write_str("the connection timed out"),
+        End::GreetingTimeout => f.write_str("the greeting timed out"),
         End::Refused { error, .. } => write!(f, "the client ended the session ({error})"),
         End::Refusing(error) => write!(f, "the server ended the session ({error})"),
         End::OldTerm(term) => write!(f, "term {term} is outdated"),
         End::Replaced => f.write_str("it has opened a newer connection"),
         End::Farewell => f.write_str("it has unmounted"),
-        End::Knocked => f.write_str("its reachability probe was answered"),
+        End::ProbeAnswered => f.write_str("its reachability probe was answered"),
         End::Dropped => f.write_str("the server closed the connection"),
     }
 }
 
 fn write_loss(f: &mut fmt::Formatter<'_>, loss: Loss) -> fmt::Result {
     match loss {
-        Loss::LeaseOver => f.write_str("the lease was not renewed in time"),
+        Loss::LeaseExpired => f.write_str("the lease was not renewed in time"),
         Loss::LaterClaim(term) => write!(f, "another server claims term {term}"),
-        Loss::Blind => f.write_str("the quorum slots cannot be read"),
+        Loss::ScansFailing => f.write_str("the quorum slots cannot be read"),
         Loss::Outnumbered(slot) => write!(f, "more clients can reach the server in slot {slot}"),
         Loss::Outranked(term) => write!(f, "term {term} has already begun"),
         Loss::Refused(_) => f.write_str("this server can no longer take part in elections"),
@@ -182,13 +182,13 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
         Refusal::SlotInUse => f.write_str(
             "the slot is in use on another host; stop that server, or give this one its own slot",
         ),
-        Refusal::Unproven { host, .. } => write!(
+        Refusal::Unfenced { host, .. } => write!(
             f,
             "the slot's previous server ran on another host ({:032x}), was not shut down cleanly \
              and may still write; restart it there, or make sure that it is fenced",
             u128::from_be_bytes(host.0)
         ),
-        Refusal::Damaged => f.write_str(
+        Refusal::Corrupt => f.write_str(
             "the slot's quorum block is corrupt; make sure that no other server uses the slot",
         ),
         Refusal::OutdatedConfig(generation) => write!(

@@ -8,8 +8,8 @@ use crate::format::super_block::ClusterLimits;
 use crate::lock;
 use crate::lsm::manifest::CHANGE_MAX;
 use crate::lsm::merge::PINS_PER_MERGE;
-use crate::lsm::picker::{PINS_PER_CHOOSE, Policy};
-use crate::net::{self, LineLimits, ServerSessionsLimits, SessionLimits};
+use crate::lsm::picker::{PINS_PER_PICK, Policy};
+use crate::net::{self, BufferLimits, ServerSessionsLimits, SessionLimits};
 use crate::store::finalize::MARGIN;
 
 /// The sizes of a server's pools, and its compaction thresholds.
@@ -20,9 +20,9 @@ pub struct ServerLimits {
     /// Connections and sessions.
     pub sessions: ServerSessionsLimits,
     /// The compaction triggers.
-    pub merging: Policy,
+    pub compaction: Policy,
     /// The number of level 0 runs at which transactions are throttled while compaction makes
-    /// progress. Far above `merging.level_0_runs`, since many runs only make reads slower.
+    /// progress. Far above `compaction.level_0_runs`, since many runs only make reads slower.
     pub level_0_max: u64,
     /// The maximum size of an output run in blocks: one segment, or less in tests.
     pub run_blocks: u64,
@@ -81,7 +81,7 @@ pub enum LimitsError {
 pub const PLAN_PINS: u32 = 480;
 const _: () = assert!(PLAN_PINS > 3 * PINS_PER_UPDATE + 3 * PINS_PER_READ);
 const _: () = assert!(PLAN_PINS >= CHANGE_MAX as u32 * (PINS_PER_UPDATE - 1) + 1 + 16 + 6);
-const _: () = assert!(PLAN_PINS >= PINS_PER_MERGE && PLAN_PINS >= PINS_PER_CHOOSE);
+const _: () = assert!(PLAN_PINS >= PINS_PER_MERGE && PLAN_PINS >= PINS_PER_PICK);
 
 /// The number of blocks that the largest plan may create. Each update creates a node on 6 levels
 /// and a root. A transaction has 29 updates. A compaction adds up to 29 runs, since it removes at
@@ -97,7 +97,7 @@ impl ServerLimits {
     pub const fn of(cluster: &ClusterLimits) -> ServerLimits {
         let clients = cluster.clients.get();
         let clients_max = if clients > u16::MAX as u32 { u16::MAX } else { clients as u16 };
-        let (half_open_max, guests_max, readers_max) = (8, 4, 2);
+        let (half_open_max, admins_max, readers_max) = (8, 4, 2);
         let requests = ServerLimits::requests(clients_max, half_open_max);
         ServerLimits {
             cache: block::Limits {
@@ -115,12 +115,12 @@ impl ServerLimits {
             sessions: ServerSessionsLimits {
                 clients_max,
                 // Readers of older roots, and status queries.
-                guests_max,
+                admins_max,
                 half_open_max,
-                session: SessionLimits { asks_max: 16, answers_max: 64 },
-                line: LineLimits::MIN,
+                session: SessionLimits { own_requests_max: 16, peer_requests_max: 64 },
+                buffers: BufferLimits::MIN,
             },
-            merging: Policy::STANDARD,
+            compaction: Policy::STANDARD,
             level_0_max: 1024,
             run_blocks: SEGMENT_BLOCKS,
             locks: lock::server::Limits {
@@ -171,7 +171,7 @@ impl ServerLimits {
         if self.cache.pins < PLAN_PINS || self.cache.creates < PLAN_CREATES {
             return Err(LimitsError::Plan);
         }
-        if self.level_0_max <= self.merging.level_0_runs {
+        if self.level_0_max <= self.compaction.level_0_runs {
             return Err(LimitsError::LevelZero);
         }
         if !(1..=SEGMENT_BLOCKS).contains(&self.run_blocks) {

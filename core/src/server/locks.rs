@@ -27,7 +27,12 @@ impl<'m> LockServices<'m> {
     ) -> Result<LockServices<'m>, ArenaFull> {
         let ServerSessionsLimits { clients_max, session, .. } = limits.sessions;
         Ok(LockServices {
-            cluster: ClusterLocks::carve(arena, &limits.locks, clients_max, session.answers_max)?,
+            cluster: ClusterLocks::carve(
+                arena,
+                &limits.locks,
+                clients_max,
+                session.peer_requests_max,
+            )?,
             files: FileLockServer::carve(arena, &limits.file_locks)?,
             orphans: Orphans::carve(arena, clients_max.into())?,
         })
@@ -48,18 +53,18 @@ impl<'m> LockServices<'m> {
     /// Releases the locks of an evicted client, except those under which it may still write.
     pub(super) fn on_evicted(&mut self, client: ClientId) {
         self.cluster.server.evict(client);
-        self.files.forget(client);
+        self.files.remove_client(client);
     }
 
     /// Releases the locks that were retained for an evicted client.
     pub(super) fn release_retained(&mut self, client: ClientId) {
-        self.cluster.server.release_ghost(client);
+        self.cluster.server.release_retained(client);
     }
 
     /// Releases all locks of a client whose farewell is durable.
     pub(super) fn on_left(&mut self, client: ClientId) {
         self.release_retained(client);
         self.cluster.server.farewell(client);
-        self.files.forget(client);
+        self.files.remove_client(client);
     }
 }

@@ -13,7 +13,7 @@ use crate::format::wire::greeting::RANDOM_BYTES;
 use blake2::{Blake2s256, Digest};
 use heapless::Deque;
 use outrider_hal::{Endpoint, StreamId};
-use reach_probes::Knocks;
+use reach_probes::ReachProbes;
 
 /// The network state of a server, apart from its sessions. It outlives terms.
 pub(super) struct Network<'m> {
@@ -24,7 +24,7 @@ pub(super) struct Network<'m> {
     is_listening: bool,
     /// Connections that were displaced or rejected, and must be closed.
     closes: Deque<StreamId, 16>,
-    probes: Knocks<'m>,
+    probes: ReachProbes<'m>,
     /// The number of challenges generated.
     challenges: u64,
     /// The server stops as soon as no client needs it.
@@ -44,7 +44,7 @@ impl<'m> Network<'m> {
             listen_address: config.listen.unwrap_or(endpoint),
             is_listening: false,
             closes: Deque::new(),
-            probes: Knocks::carve(arena, clients, config.quorum.knock_lifetime())?,
+            probes: ReachProbes::carve(arena, clients, config.quorum.probe_ttl())?,
             challenges: 0,
             is_leaving: false,
         })

@@ -70,7 +70,7 @@ use crate::store::loans::Loans;
 use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
 use claims::Claims;
-use freed::Entering;
+use freed::FreedDrain;
 use heapless::Vec;
 use table::{Slot, Table};
 use zerocopy::{FromBytes, IntoBytes};
@@ -82,7 +82,7 @@ const POOLS: [Pool; 4] = [Pool::Data, Pool::Runs, Pool::Inodes, Pool::RunIds];
 pub(super) struct Requests<'m> {
     pub(super) table: Table<'m>,
     /// The progress of draining the freed lists.
-    pub(super) drain: Entering,
+    pub(super) drain: FreedDrain,
     /// The last commit in which blocks were freed. The next commit drains them into the free trees.
     last_freeing_commit: CommitNo,
     claims: Claims,
@@ -98,7 +98,7 @@ impl<'m> Requests<'m> {
     ) -> Result<Requests<'m>, ArenaFull> {
         Ok(Requests {
             table: Table::carve(arena, limits)?,
-            drain: Entering::NEW,
+            drain: FreedDrain::NEW,
             last_freeing_commit: CommitNo(0),
             claims: Claims::default(),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
@@ -110,7 +110,7 @@ impl<'m> Requests<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
         self.claims.reset();
-        (self.drain, self.last_freeing_commit) = (Entering::NEW, CommitNo(0));
+        (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));
     }
 
     pub(super) fn inject(&mut self, chaos: Chaos) {
@@ -136,11 +136,11 @@ pub(super) enum Progress {
     /// The request is complete. The answer waits for the commit.
     Done,
     /// The request was executed before, possibly in the open commit.
-    Known,
+    AlreadyDone,
     /// The request is parked until its owner wakes it.
-    Waits,
+    Parked,
     /// A loan found no free space: see [`recall_space`].
-    Short,
+    OutOfSpace,
 }
 
 /// The reason why a handler made no progress.
@@ -221,7 +221,7 @@ fn is_new(number: u64, stored: u64) -> Result<bool, Halt> {
 }
 
 /// Stores a client's record, which has the request's number, and the request's answer.
-fn keep_answer<'a>(
+fn store_answer<'a>(
     client: ClientId,
     record: &'a ClientRecord,
     (part, answer): (ClientPart, &'a Answer),

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * All per-term state is in [`Office`] and is reset when the term ends: requests are dropped
+//! * All per-term state is in [`LeaderState`] and is reset when the term ends: requests are dropped
 //!   unanswered, connections are closed, and the next term starts from the device.
 //! * A term ends immediately. The voter resigns, and a new term can begin on this server, only
 //!   after all I/O has completed and is flushed.
@@ -25,22 +25,22 @@ use crate::format::quorum::Slot;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq, Term};
 use crate::quorum::Notice;
-use crate::store::fenced::Gone;
+use crate::store::fenced::FencedLeaders;
 use outrider_hal::Instant;
 
 /// The in-memory state of a leader: one field for each group of modules, and the shared progress.
-pub(super) struct Office<'m> {
+pub(super) struct LeaderState<'m> {
     pub(super) requests: Requests<'m>,
     pub(super) clients: Clients<'m>,
     pub(super) locks: LockServices<'m>,
     pub(super) admin: AdminState<'m>,
     pub(super) compactions: Compactions<'m>,
-    pub(super) course: Course,
+    pub(super) progress: TermProgress,
 }
 
 /// The progress of a term. Each term begins with the default.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Course {
+pub(super) struct TermProgress {
     /// The last commit that was confirmed.
     pub(super) confirmed: CommitNo,
     /// The manifest root of that commit.
@@ -54,31 +54,31 @@ pub(super) struct Course {
     pub(super) listening_since: Option<Instant>,
 }
 
-impl<'m> Office<'m> {
+impl<'m> LeaderState<'m> {
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
         config: &ServerConfig,
-    ) -> Result<Office<'m>, ArenaFull> {
-        Ok(Office {
+    ) -> Result<LeaderState<'m>, ArenaFull> {
+        Ok(LeaderState {
             requests: Requests::carve(arena, limits)?,
             clients: Clients::carve(arena, limits.sessions.clients_max.into())?,
             locks: LockServices::carve(arena, limits)?,
             admin: AdminState::carve(arena, limits)?,
             compactions: Compactions::carve(arena, limits, &config.volume)?,
-            course: Course::default(),
+            progress: TermProgress::default(),
         })
     }
 
     /// Resets all per-term state.
     fn reset(&mut self, cache: &mut Cache<'_>) {
-        let Office { requests, clients, locks, admin, compactions, course } = self;
+        let LeaderState { requests, clients, locks, admin, compactions, progress } = self;
         requests.reset(cache);
         compactions.reset();
         clients.reset();
         locks.reset();
         admin.reset();
-        *course = Course::default();
+        *progress = TermProgress::default();
     }
 }
 
@@ -132,10 +132,10 @@ impl<'m> Server<'m> {
             self.voter.outranked(now, newest);
             return self.end_term();
         }
-        if self.voter.has_lost(now, root.rank()) {
+        if self.voter.check_root_lost(now, root.rank()) {
             return self.end_term();
         }
-        match self.store.take_over(term, &self.gone()) {
+        match self.store.take_over(term, &self.fenced_leaders()) {
             Ok(()) => self.phase = Phase::TakingOver(term),
             Err(_) => self.end_term(),
         }
@@ -143,14 +143,14 @@ impl<'m> Server<'m> {
 
     /// Begins to accept clients, after all client records have been loaded.
     pub(super) fn serve(&mut self, now: Instant) {
-        let Phase::Reading(term) = self.phase else { return };
+        let Phase::LoadingClients(term) = self.phase else { return };
         self.phase = Phase::Serving(term);
-        let stable = self.office.clients.members.stable(self.store.trees.next_seq);
-        let course = &mut self.office.course;
+        let stable = self.leader.clients.members.stable(self.store.trees.next_seq);
+        let course = &mut self.leader.progress;
         (course.stable_closed, course.stable) = (stable, stable);
-        self.office.course.listening_since = self.is_listening().then_some(now);
-        self.office.admin.on_serving(now);
-        let clients = &mut self.office.clients;
+        self.leader.progress.listening_since = self.is_listening().then_some(now);
+        self.leader.admin.on_serving(now);
+        let clients = &mut self.leader.clients;
         for at in 0..clients.members.all().len() {
             clients.on_booted(now, clients.members.all()[at].client);
         }
@@ -165,18 +165,18 @@ impl<'m> Server<'m> {
 
     /// Ends the term and drops its in-memory state.
     pub(super) fn end_term(&mut self) {
-        if !self.is_in_office() {
+        if !self.is_in_term() {
             return;
         }
-        if let Some(term) = self.serving().filter(|_| self.office.clients.members.all().is_empty())
+        if let Some(term) = self.serving().filter(|_| self.leader.clients.members.all().is_empty())
         {
             self.voter.vacated(term);
         }
-        self.counters.dropped += self.office.requests.table.active().count() as u64;
-        self.office.reset(&mut self.store.cache);
+        self.counters.dropped += self.leader.requests.table.active().count() as u64;
+        self.leader.reset(&mut self.store.cache);
         self.sessions.begin(Term::NONE);
         self.timers.end_term();
-        self.give_up_retries();
+        self.cancel_retries();
         self.phase = Phase::Ending { is_flushed: !self.transfers.has_written };
         self.timers.set_at(Timer::Flush, Instant(0));
     }
@@ -204,16 +204,15 @@ impl<'m> Server<'m> {
 
     /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
     /// slots. A configured slot with unknown contents could belong to any of them.
-    pub(super) fn gone(&self) -> Gone {
+    pub(super) fn fenced_leaders(&self) -> FencedLeaders {
         let is_unknown = |slot: &Slot| {
-            self.config.volume.voter(slot.number()).is_some()
-                && !self.voter.sight(*slot).is_certain()
+            self.config.volume.voter(slot.number()).is_some() && !self.voter.view(*slot).is_known()
         };
         if Slot::ALL.iter().any(is_unknown) {
-            return Gone::NOBODY;
+            return FencedLeaders::NONE;
         }
-        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.sight(slot).ballot());
+        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());
         let acting = records.filter(|record| record.state.is_active());
-        Gone::all_but(acting.map(|record| record.term.round()))
+        FencedLeaders::all_but(acting.map(|record| record.term.round()))
     }
 }

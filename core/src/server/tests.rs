@@ -9,10 +9,10 @@ mod full;
 mod readers;
 
 use super::clients::members::Members;
-use super::compaction::local::{Merger, Outcome};
+use super::compaction::local::{LocalCompaction, Outcome};
 use super::compaction::planner::{Next, Planner};
 use super::limits::ServerLimits;
-use super::request::freed::{Entered, FIRST_FREED, enter_freed};
+use super::request::freed::{Drained, FIRST_FREED, drain_freed};
 use super::request::{Context, Halt, Progress, Scratch};
 use crate::block::{Chaos, Pins, RequestId};
 use crate::btree::rig::{Rng, carve};
@@ -52,14 +52,14 @@ fn volume() -> Super {
 }
 
 fn limits() -> ServerLimits {
-    let merging = Policy { level_0_runs: 4, level_0_blocks: 40, small_blocks: 4, fanout: 2 };
-    ServerLimits { merging, run_blocks: 6, ..ServerLimits::for_clients(1) }
+    let compaction = Policy { level_0_runs: 4, level_0_blocks: 40, small_blocks: 4, fanout: 2 };
+    ServerLimits { compaction, run_blocks: 6, ..ServerLimits::for_clients(1) }
 }
 
 struct Rig {
     store: Store<'static>,
     planner: Planner<'static>,
-    merger: Merger<'static>,
+    merger: LocalCompaction<'static>,
     members: Members<'static>,
     pins: Pins<'static>,
     /// The picker and the local compaction.
@@ -102,7 +102,7 @@ impl Rig {
         let mut rig = Rig {
             store,
             planner: carve(|arena| Planner::carve(arena, &limits)),
-            merger: carve(|arena| Merger::carve(arena, &limits, &volume())),
+            merger: carve(|arena| LocalCompaction::carve(arena, &limits, &volume())),
             members: carve(|arena| Members::carve(arena, 1)),
             pins: carve(|arena| Pins::carve(arena, &limits.cache)),
             jobs: [Job::new(PLAN, &limits), Job::new(MERGE, &limits)],
@@ -183,9 +183,9 @@ impl Rig {
         self.now = Instant(self.now.0 + 20_000_000);
         let due = self.planner.due(self.now, &self.store, self.merger.inputs());
         if let Some(aim) = due
-            && self.merger.is_resting()
+            && self.merger.is_idle()
         {
-            self.planner.begin_own(0, aim);
+            self.planner.begin_local(0, aim);
             self.jobs[0].ready = true;
         }
         self.jobs[1].ready |= self.merger.wake().is_some();
@@ -204,7 +204,7 @@ impl Rig {
             0 => self.planner.run(&mut cx, &mut self.members, self.merger.inputs()),
             _ => self.merger.run(&mut cx),
         };
-        if at == 1 && matches!(ran, Ok(Progress::Done)) && self.merger.has_changed() {
+        if at == 1 && matches!(ran, Ok(Progress::Done)) && self.merger.has_installed() {
             self.planner.on_changed();
         }
         if ran.is_ok() {
@@ -214,8 +214,8 @@ impl Rig {
         match ran {
             Ok(Progress::More) | Err(Halt::Stop(Stop::Wait(Wait::Again))) => job.ready = true,
             Ok(Progress::Done) => job.joined = self.store.open_commit(),
-            Ok(Progress::Known) => self.on_durable(at),
-            Ok(Progress::Waits) | Err(Halt::Stop(Stop::Wait(_))) => {}
+            Ok(Progress::AlreadyDone) => self.on_durable(at),
+            Ok(Progress::Parked) | Err(Halt::Stop(Stop::Wait(_))) => {}
             other => panic!("{other:?}"),
         }
     }
@@ -233,19 +233,19 @@ impl Rig {
             return;
         }
         match self.merger.on_durable() {
-            Outcome::GoesOn => self.jobs[1].ready = true,
-            Outcome::Made => self.planner.on_own(self.now, None),
-            Outcome::GivenUp(error) => {
-                if let Some(run) = self.merger.unread(error) {
-                    self.planner.on_unread(run);
+            Outcome::Continues => self.jobs[1].ready = true,
+            Outcome::Succeeded => self.planner.on_local_done(self.now, None),
+            Outcome::Failed(error) => {
+                if let Some(run) = self.merger.unreadable_input(error) {
+                    self.planner.on_unreadable(run);
                 }
-                self.planner.on_own(self.now, Some(error));
+                self.planner.on_local_done(self.now, Some(error));
             }
         }
     }
 
     fn is_compacting(&self) -> bool {
-        self.planner.is_at_work() || !self.merger.is_resting()
+        self.planner.is_active() || !self.merger.is_idle()
     }
 
     /// Runs a request to its end.
@@ -285,7 +285,7 @@ impl Rig {
             let part = Extent::new(whole.start(), blocks.min(whole.len()));
             let mut edits = cx.store.edits();
             edits.take(whole, part);
-            cx.store.make(&edits, cx.pins).map(|()| part)
+            cx.store.apply(&edits, cx.pins).map(|()| part)
         })
     }
 
@@ -293,7 +293,7 @@ impl Rig {
         self.run(|cx| {
             let mut edits = cx.store.edits();
             edits.free(extents);
-            cx.store.make(&edits, cx.pins)
+            cx.store.apply(&edits, cx.pins)
         })
         .unwrap();
     }
@@ -320,7 +320,7 @@ impl Rig {
             let first = entry.range().unwrap().0;
             let mut edits = cx.store.edits();
             edits.insert(ManifestKey { level: 0, first, order: order.into() }, entry.as_bytes());
-            cx.store.make(&edits, cx.pins)?;
+            cx.store.apply(&edits, cx.pins)?;
             cx.store.trees.next_seq = cx.store.trees.next_seq.next();
             Ok(())
         })
@@ -385,7 +385,7 @@ impl Rig {
     }
 
     /// Steps for one simulated minute, and until no compaction is in progress.
-    fn merge_all(&mut self) {
+    fn compact_all(&mut self) {
         let end = self.now.0 + 60_000_000_000;
         for _ in 0..200_000 {
             self.turn();
@@ -397,19 +397,19 @@ impl Rig {
     }
 
     /// Drains all freed extents. Returns the counts of skipped extents and unreadable lists.
-    fn enter_freed(&mut self) -> (u64, u64) {
+    fn drain_freed(&mut self) -> (u64, u64) {
         let (mut from, mut skipped, mut unreadable) = (FIRST_FREED, 0, 0);
         loop {
-            let entered = self.run(|cx| match enter_freed(cx, &mut from) {
+            let entered = self.run(|cx| match drain_freed(cx, &mut from) {
                 Ok(entered) => Ok(entered),
                 Err(Halt::Stop(stop)) => Err(stop),
                 Err(Halt::Refuse(error)) => panic!("{error}"),
             });
             match entered.unwrap() {
-                Entered::Free | Entered::Kept => {}
-                Entered::Skipped => skipped += 1,
-                Entered::Unreadable => unreadable += 1,
-                Entered::Nothing => return (skipped, unreadable),
+                Drained::Free | Drained::Deferred => {}
+                Drained::Skipped => skipped += 1,
+                Drained::Unreadable => unreadable += 1,
+                Drained::Nothing => return (skipped, unreadable),
             }
         }
     }
@@ -417,7 +417,7 @@ impl Rig {
 
 #[test]
 fn compaction_progresses_despite_io_errors() {
-    let mut totals = super::MergeCounters::default();
+    let mut totals = super::CompactionCounters::default();
     for seed in 0..8 {
         let mut rig = Rig::new(seed);
         rig.store.cache.inject((seed % 2 == 0).then(|| Chaos::new(seed, 9)));
@@ -427,11 +427,11 @@ fn compaction_progresses_despite_io_errors() {
             (0..rig.rng.below(300)).for_each(|_| rig.turn());
         }
         rig.errors = 0;
-        rig.merge_all();
+        rig.compact_all();
         rig.store.cache.inject(None);
         assert!(rig.read() == rig.model, "seed {seed}");
         assert!(rig.store.trees.quarantine.is_empty(), "seed {seed}: space was not freed");
-        assert!(!limits().merging.is_due(&rig.store.trees.level_runs), "seed {seed}");
+        assert!(!limits().compaction.is_due(&rig.store.trees.level_runs), "seed {seed}");
         let counters = rig.planner.counters();
         totals.merges += counters.merges;
         totals.moves += counters.moves;
@@ -473,17 +473,20 @@ fn compaction_without_space_does_not_throttle() {
     for _ in 0..12 {
         rig.record();
     }
-    rig.merge_all();
+    rig.compact_all();
     assert!(rig.planner.counters().failures > 0);
     assert!(rig.store.trees.quarantine.is_empty());
     let crowded = [u64::MAX; crate::format::root::LEVELS];
-    assert!(!rig.planner.is_pressed(&crowded, false), "a stalled compaction must not throttle");
+    assert!(
+        !rig.planner.throttles_writes(&crowded, false),
+        "a stalled compaction must not throttle"
+    );
     assert!(rig.store.trees.level_runs[0] >= 4 && rig.read() == rig.model);
     for extents in held.chunks(LIST_MAX) {
         rig.put_freed(extents);
     }
-    rig.enter_freed();
-    rig.merge_all();
+    rig.drain_freed();
+    rig.compact_all();
     assert!(rig.store.trees.level_runs[0] < 4 && rig.read() == rig.model);
 }
 
@@ -508,7 +511,7 @@ fn term_may_end_at_any_point_of_compaction() {
             rig.store.cache.release(&mut job.pins);
             job.pins.begin(job.request);
         }
-        rig.merge_all();
+        rig.compact_all();
         assert!(rig.read() == rig.model, "after {turns}");
     }
     assert!(in_a_merge > 10);
@@ -528,7 +531,7 @@ fn double_free_does_not_block_draining() {
     assert!(list(backwards.as_bytes()).is_err());
     rig.put_freed(&backwards);
     rig.put_freed(&taken[6..7]);
-    let (skipped, unreadable) = rig.enter_freed();
+    let (skipped, unreadable) = rig.drain_freed();
     assert_eq!((skipped, unreadable), (3, 1));
     assert_eq!(rig.store.trees.free.free_blocks(), free + 80);
 }

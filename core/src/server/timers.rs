@@ -15,25 +15,25 @@ use outrider_hal::Instant;
 
 /// Retry delay after a failed local compaction, or a failure to free a job's space. Also the
 /// initial backoff for a client whose compaction failed.
-pub(super) const MERGE_RETRY: Duration = Duration::from_secs(5);
+pub(super) const COMPACTION_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Poll interval of the compaction picker, unless a change triggers it earlier.
-pub(super) const MERGE_LOOK: Duration = Duration::from_secs(1);
+pub(super) const PICKER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Transactions are not throttled for a compaction that takes longer than this.
-pub(super) const MERGE_HOLD: Duration = Duration::from_secs(10);
+pub(super) const THROTTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client that refused a compaction gets no request for this long.
-pub(super) const HELPER_BUSY: Duration = Duration::from_secs(2);
+pub(super) const REMOTE_BUSY_DELAY: Duration = Duration::from_secs(2);
 /// A remote compaction is abandoned when its client has been disconnected for this long.
-pub(super) const HELPER_DOWN: Duration = Duration::from_secs(5);
+pub(super) const REMOTE_DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A remote compaction is abandoned when it has no result after this long.
-pub(super) const HELPER_LATE: Duration = Duration::from_secs(60);
+pub(super) const REMOTE_RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A timer. Each variant describes what starts it and what happens on expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timer {
     /// A request has joined the open commit: the commit is closed, with all that joined meanwhile.
-    Gather,
+    GroupCommit,
     /// A background change was made: the commit is closed.
-    Tidy,
+    BackgroundCommit,
     /// Periodic: the space quarantined for earlier leaders is checked again.
     Quarantine,
     /// That check could not start because another job was running: it is retried.
@@ -45,11 +45,11 @@ pub(super) enum Timer {
     /// The server is leaving and has not become the leader: it stops.
     Leave,
     /// A client is unresponsive: it is evicted.
-    Silence,
+    RecoveryWindow,
     /// A client was evicted: its retained locks on file ranges are released.
-    Ghost,
+    LockRetention,
     /// An eviction or a farewell failed: it is retried.
-    Eviction,
+    EvictionRetry,
     /// A fence failed for the first time: it is retried.
     Fence,
     /// A reader of an older root is unresponsive: it loses its pin.
@@ -60,16 +60,16 @@ pub(super) enum Timer {
 
 impl Timer {
     pub(super) const ALL: [Timer; 13] = [
-        Timer::Gather,
-        Timer::Tidy,
+        Timer::GroupCommit,
+        Timer::BackgroundCommit,
         Timer::Quarantine,
         Timer::QuarantineRetry,
         Timer::Listen,
         Timer::Flush,
         Timer::Leave,
-        Timer::Silence,
-        Timer::Ghost,
-        Timer::Eviction,
+        Timer::RecoveryWindow,
+        Timer::LockRetention,
+        Timer::EvictionRetry,
         Timer::Fence,
         Timer::Pin,
         Timer::Recall,
@@ -94,18 +94,18 @@ impl Timers {
     }
 
     /// The duration of this timer.
-    pub(super) fn lasts(&self, timer: Timer) -> Duration {
+    pub(super) fn duration(&self, timer: Timer) -> Duration {
         match timer {
-            Timer::Gather => self.timing.gather,
-            Timer::Tidy => self.timing.tidy,
+            Timer::GroupCommit => self.timing.group_commit,
+            Timer::BackgroundCommit => self.timing.background_commit,
             Timer::Quarantine => Duration::from_secs(10),
             Timer::QuarantineRetry => Duration::from_millis(200),
             Timer::Listen => self.timing.listen_retry,
             Timer::Flush => self.timing.flush_retry,
             Timer::Leave => self.election,
-            Timer::Silence => self.timing.recovery,
-            Timer::Ghost => self.timing.io_lifetime,
-            Timer::Eviction => Duration::from_secs(1),
+            Timer::RecoveryWindow => self.timing.recovery,
+            Timer::LockRetention => self.timing.io_lifetime,
+            Timer::EvictionRetry => Duration::from_secs(1),
             Timer::Fence => Duration::from_secs(10),
             Timer::Pin => self.timing.pin,
             // A client answers within milliseconds.
@@ -115,7 +115,7 @@ impl Timers {
 
     /// The deadline of this timer if it starts now.
     pub(super) fn after(&self, now: Instant, timer: Timer) -> Instant {
-        now.plus(self.lasts(timer))
+        now.plus(self.duration(timer))
     }
 
     /// Starts or restarts the timer.
@@ -141,12 +141,14 @@ impl Timers {
 
     /// Stops the timers of a term.
     pub(super) fn end_term(&mut self) {
-        use Timer::{Gather, Quarantine, QuarantineRetry, Tidy};
-        [Gather, Tidy, Quarantine, QuarantineRetry].into_iter().for_each(|timer| self.stop(timer));
+        use Timer::{BackgroundCommit, GroupCommit, Quarantine, QuarantineRetry};
+        [GroupCommit, BackgroundCommit, Quarantine, QuarantineRetry]
+            .into_iter()
+            .for_each(|timer| self.stop(timer));
     }
 
     /// The timer's deadline. `None` if it is not set, or has several instances.
-    pub(super) fn set_to(&self, timer: Timer) -> Option<Instant> {
+    pub(super) fn deadline(&self, timer: Timer) -> Option<Instant> {
         self.fires_at.get(timer as usize).copied().flatten()
     }
 

@@ -10,7 +10,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo, Term};
 use crate::lock::{ToClient, ToServer};
 use crate::net::SessionId;
-use crate::quorum::{Role, Sight};
+use crate::quorum::{Role, SlotView};
 use crate::trace::{Filter, TraceEvent, Traced, Tracer};
 use outrider_hal::Instant;
 
@@ -58,14 +58,14 @@ impl<'m> Traced<'m> for Server<'m> {
         trace.tracer.set_filter(now, filter);
         (trace.role, trace.phase, trace.slots) = Default::default();
         self.trace_election(now);
-        for index in 0..self.office.requests.table.slots.len() {
-            let stage = match self.office.requests.table.slots[index].stage {
+        for index in 0..self.leader.requests.table.slots.len() {
+            let stage = match self.leader.requests.table.slots[index].stage {
                 Stage::Free => continue,
                 Stage::Ready => "ready",
                 Stage::Parked => "waiting",
-                Stage::Held => "throttled",
+                Stage::Throttled => "throttled",
                 Stage::Joined(_) => "committing",
-                Stage::Doubted(_) => "corrupt-block",
+                Stage::CorruptBlock(_) => "corrupt-block",
             };
             self.trace_work(now, index, WorkStep::Pending(stage));
         }
@@ -95,11 +95,11 @@ impl Server<'_> {
     fn trace_slot(&mut self, now: Instant, slot: Slot) {
         let ServerTrace { tracer, slots, .. } = &mut self.trace;
         let seen = &mut slots[slot.index()];
-        let reason = match self.voter.sight(slot) {
-            Sight::Unread | Sight::Blank => return,
-            Sight::Invalid(_) => "corrupt",
-            Sight::Unreadable(_) => "io-error",
-            Sight::Valid(ballot) => {
+        let reason = match self.voter.view(slot) {
+            SlotView::Unread | SlotView::Blank => return,
+            SlotView::Invalid(_) => "corrupt",
+            SlotView::Unreadable(_) => "io-error",
+            SlotView::Valid(ballot) => {
                 let new = (ballot.state, ballot.term);
                 let event = match *seen {
                     SeenSlot::Valid { seq, .. } if seq == ballot.seq => return,
@@ -125,7 +125,7 @@ impl Server<'_> {
         if self.trace.role.replace(role) == Some(role) {
             return;
         }
-        if let Role::Standing(_) = role {
+        if let Role::Candidate(_) = role {
             for slot in Slot::ALL.into_iter().filter(|slot| *slot != self.config.slot) {
                 if let SeenSlot::Valid { state, term, changed_at, .. } =
                     self.trace.slots[slot.index()]
@@ -139,7 +139,7 @@ impl Server<'_> {
         let (role, term) = match role {
             Role::Starting => ("starting", None),
             Role::Following => ("standby", None),
-            Role::Standing(term) => ("candidate", Some(term)),
+            Role::Candidate(term) => ("candidate", Some(term)),
             Role::Leading(term) => ("leader", Some(term)),
             Role::Draining(term) => ("stepping-down", Some(term)),
             Role::Stopping => ("stopping", None),
@@ -155,7 +155,7 @@ impl Server<'_> {
         if !self.trace.tracer.is_enabled() {
             return;
         }
-        let slot = &self.office.requests.table.slots[index];
+        let slot = &self.leader.requests.table.slots[index];
         let (client, work) = (slot.client, work_name(&slot.work));
         // Only a client's request has a number. The field is stale for the server's own work.
         let number = if slot.asked.is_some() { slot.number } else { 0 };
@@ -210,7 +210,7 @@ fn phase_name(phase: Phase) -> &'static str {
         Phase::Following => "none",
         Phase::Loading(_) => "finding-root",
         Phase::TakingOver(_) => "first-commit",
-        Phase::Reading(_) => "loading-clients",
+        Phase::LoadingClients(_) => "loading-clients",
         Phase::Serving(_) => "serving",
         Phase::Ending { .. } => "ending-term",
     }
@@ -219,18 +219,18 @@ fn phase_name(phase: Phase) -> &'static str {
 fn work_name(work: &Work) -> &'static str {
     match work {
         Work::Load(_) => "load-clients",
-        Work::EnterFreed => "free-extents",
+        Work::DrainFreed => "free-extents",
         Work::FreeQuarantined { .. } => "free-quarantined",
-        Work::Compact => "pick-compaction",
-        Work::Merge => "local-compaction",
+        Work::PickCompaction => "pick-compaction",
+        Work::LocalCompaction => "local-compaction",
         Work::Compacted { .. } => "compaction-result",
         Work::CompactReady { .. } => "compaction-ready",
-        Work::GiveBack { .. } => "cancel-compaction",
+        Work::CancelCompaction { .. } => "cancel-compaction",
         Work::Greet { .. } => "greeting",
         Work::Loan => "loan",
         Work::Transaction { .. } => "transaction",
         Work::Farewell => "farewell",
         Work::Evict(_) => "eviction",
-        Work::Note(_) => "update-client",
+        Work::UpdateRecord(_) => "update-client",
     }
 }

@@ -8,7 +8,7 @@
 //!   never retried, because a later success would not prove that the earlier writes are durable.
 //! * A term's last flush is submitted only when `in_flight` is 0.
 
-use super::compaction::local::Merger;
+use super::compaction::local::LocalCompaction;
 use super::timers::Timer;
 use super::{Phase, Server};
 use crate::node::{Action, More};
@@ -24,7 +24,7 @@ const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
 const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
 /// The first tag of the local compaction's writes.
 const TAG_COMPACTION: Tag = Tag(TAG_EPOCH.0 + 1);
-const _: () = assert!(TAG_COMPACTION.0.checked_add(Merger::TAGS).is_some());
+const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
 #[derive(Default)]
@@ -64,7 +64,7 @@ impl<'m> Server<'m> {
         if let Some(stream) = self.net.poll_close() {
             return Some(Action::Close(stream));
         }
-        if !self.is_in_office() || !self.voter.may_act(now) {
+        if !self.is_in_term() || !self.voter.may_act(now) {
             return None;
         }
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
@@ -73,7 +73,7 @@ impl<'m> Server<'m> {
         let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
         let request = request.or_else(|| self.store.poll_request());
         let request =
-            request.or_else(|| self.office.compactions.local.poll_request(TAG_COMPACTION))?;
+            request.or_else(|| self.leader.compactions.local.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
         self.transfers.has_written |= matches!(request.op, BlockOp::Write(..));
         Some(Action::Block(request))
@@ -91,7 +91,7 @@ impl<'m> Server<'m> {
             self.voter.handle_completion(now, done);
         } else if done.result.is_err()
             && !matches!(done.op, BlockOp::Flush)
-            && self.is_in_office()
+            && self.is_in_term()
             && self.transfers.retries_left > 0
             && !self.transfers.retries.is_full()
         {
@@ -106,13 +106,13 @@ impl<'m> Server<'m> {
     fn on_transferred(&mut self, done: Completion<'m>) {
         self.transfers.in_flight -= 1;
         match done.tag >= TAG_COMPACTION {
-            true => self.office.compactions.local.handle_completion(TAG_COMPACTION, done),
+            true => self.leader.compactions.local.handle_completion(TAG_COMPACTION, done),
             false => self.store.handle_completion(done),
         }
     }
 
     /// Fails the pending retries at the end of a term.
-    pub(super) fn give_up_retries(&mut self) {
+    pub(super) fn cancel_retries(&mut self) {
         while let Some(failed) = self.transfers.retries.pop_front() {
             self.on_transferred(failed);
         }

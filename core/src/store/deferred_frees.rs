@@ -37,7 +37,7 @@ pub const LISTS_MAX: u32 = 512;
 
 /// The roots and runs that readers may reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keeping {
+pub struct PinnedRange {
     /// The oldest pinned commit. What it and earlier commits freed is in no pinned root.
     pub since: CommitNo,
     /// The newest pinned commit; the maximum value while a reader has not chosen its root.
@@ -61,8 +61,8 @@ impl DeferredList {
 }
 
 /// The deferred lists, and the pinned range that they serve.
-pub struct Kept<'m> {
-    pinned: Option<Keeping>,
+pub struct DeferredFrees<'m> {
+    pinned: Option<PinnedRange>,
     /// In key order.
     lists: &'m mut [DeferredList],
     len: usize,
@@ -74,9 +74,9 @@ pub struct Kept<'m> {
     released: Option<FreedKey>,
 }
 
-impl<'m> Kept<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Kept<'m>, ArenaFull> {
-        Ok(Kept {
+impl<'m> DeferredFrees<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<DeferredFrees<'m>, ArenaFull> {
+        Ok(DeferredFrees {
             pinned: None,
             lists: arena.slice(LISTS_MAX, |_| DeferredList::default())?,
             len: 0,
@@ -93,7 +93,7 @@ impl<'m> Kept<'m> {
     }
 
     /// Sets the pinned range, and releases the lists that it no longer covers.
-    pub(super) fn keep(&mut self, pinned: Option<Keeping>) {
+    pub(super) fn set_pinned(&mut self, pinned: Option<PinnedRange>) {
         self.pinned = pinned;
         let since = pinned.map_or(u64::MAX, |pinned| pinned.since.0);
         let over = self.deferred().partition_point(|list| list.commit <= since);
@@ -108,9 +108,9 @@ impl<'m> Kept<'m> {
     }
 
     /// Drops all pins and releases all lists, although readers are active.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn drop_pins(&mut self) {
         if self.pinned.is_some() {
-            self.keep(None);
+            self.set_pinned(None);
             self.is_lost = true;
         }
     }
@@ -133,12 +133,16 @@ impl<'m> Kept<'m> {
 
     /// Whether the list must be deferred on which `commit` frees these runs.
     #[must_use]
-    pub(crate) fn has_any(&self, commit: CommitNo, mut runs: impl Iterator<Item = RunId>) -> bool {
+    pub(crate) fn is_any_pinned(
+        &self,
+        commit: CommitNo,
+        mut runs: impl Iterator<Item = RunId>,
+    ) -> bool {
         self.pinned_before(commit).is_some_and(|pinned| runs.any(|run| run < pinned.runs))
     }
 
     /// The pinned range, if it applies to what `commit` frees.
-    fn pinned_before(&self, commit: CommitNo) -> Option<Keeping> {
+    fn pinned_before(&self, commit: CommitNo) -> Option<PinnedRange> {
         self.pinned.filter(|pinned| pinned.since < commit && !is_active(Mutant::PinIgnored))
     }
 
@@ -155,12 +159,12 @@ impl<'m> Kept<'m> {
     }
 
     /// Defers this list, which must be the newest.
-    pub(crate) fn note(&mut self, key: &FreedKey, extents: &[Extent]) {
+    pub(crate) fn defer(&mut self, key: &FreedKey, extents: &[Extent]) {
         if self.pinned.is_none() {
             return;
         }
         if self.is_full() {
-            return self.give_up();
+            return self.drop_pins();
         }
         let blocks = extents.iter().map(Extent::len).sum();
         let list = DeferredList { commit: key.commit.get(), part: key.part.get(), blocks };
@@ -175,7 +179,7 @@ impl<'m> Kept<'m> {
 
     /// Whether this list is deferred.
     #[must_use]
-    pub(crate) fn has(&self, key: &FreedKey) -> bool {
+    pub(crate) fn is_deferred(&self, key: &FreedKey) -> bool {
         let key = (key.commit.get(), key.part.get());
         self.deferred().binary_search_by_key(&key, DeferredList::key).is_ok()
     }

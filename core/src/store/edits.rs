@@ -31,7 +31,7 @@ use zerocopy::IntoBytes;
 
 /// A key together with its tree.
 #[derive(Debug, Clone, Copy)]
-pub enum Place {
+pub enum TreeKey {
     /// In the manifest.
     Manifest(ManifestKey),
     /// In the tree of clients.
@@ -46,26 +46,26 @@ pub enum Place {
     Quarantine(QuarantineKey),
 }
 
-impl Place {
+impl TreeKey {
     fn key(&self) -> &[u8] {
         match self {
-            Place::Manifest(key) => key.as_bytes(),
-            Place::Clients(key) => key.as_bytes(),
-            Place::Loans(key) => key.as_bytes(),
-            Place::OpenSeqs(key) => key.as_bytes(),
-            Place::Freed(key) => key.as_bytes(),
-            Place::Quarantine(key) => key.as_bytes(),
+            TreeKey::Manifest(key) => key.as_bytes(),
+            TreeKey::Clients(key) => key.as_bytes(),
+            TreeKey::Loans(key) => key.as_bytes(),
+            TreeKey::OpenSeqs(key) => key.as_bytes(),
+            TreeKey::Freed(key) => key.as_bytes(),
+            TreeKey::Quarantine(key) => key.as_bytes(),
         }
     }
 
     fn tree<'t>(&self, trees: &'t mut Trees) -> &'t mut Tree {
         match self {
-            Place::Manifest(_) => &mut trees.manifest,
-            Place::Clients(_) => &mut trees.clients,
-            Place::Loans(_) => &mut trees.loans,
-            Place::OpenSeqs(_) => &mut trees.open_seqs,
-            Place::Freed(_) => &mut trees.freed,
-            Place::Quarantine(_) => &mut trees.quarantine,
+            TreeKey::Manifest(_) => &mut trees.manifest,
+            TreeKey::Clients(_) => &mut trees.clients,
+            TreeKey::Loans(_) => &mut trees.loans,
+            TreeKey::OpenSeqs(_) => &mut trees.open_seqs,
+            TreeKey::Freed(_) => &mut trees.freed,
+            TreeKey::Quarantine(_) => &mut trees.quarantine,
         }
     }
 }
@@ -87,7 +87,7 @@ enum Space {
 #[derive(Default)]
 pub struct Edits<'a> {
     space: Space,
-    keys: Vec<(Place, Edit<'a>), { UPDATES_MAX as usize }>,
+    keys: Vec<(TreeKey, Edit<'a>), { UPDATES_MAX as usize }>,
     /// The key of the next freed list. `None` if the edits cannot [free](Edits::free) extents.
     next_freed: Option<FreedKey>,
     freed_blocks: u64,
@@ -101,22 +101,22 @@ impl<'a> Edits<'a> {
     }
 
     /// Inserts a key, which must not exist.
-    pub fn insert(&mut self, key: impl Into<Place>, value: &'a [u8]) {
+    pub fn insert(&mut self, key: impl Into<TreeKey>, value: &'a [u8]) {
         self.push(key.into(), Edit::Insert(value));
     }
 
     /// Replaces the value of a key, which must exist.
-    pub fn replace(&mut self, key: impl Into<Place>, value: &'a [u8]) {
+    pub fn replace(&mut self, key: impl Into<TreeKey>, value: &'a [u8]) {
         self.push(key.into(), Edit::Replace(value));
     }
 
     /// Inserts a key or replaces its value.
-    pub fn put(&mut self, key: impl Into<Place>, value: &'a [u8]) {
+    pub fn put(&mut self, key: impl Into<TreeKey>, value: &'a [u8]) {
         self.push(key.into(), Edit::Put(value));
     }
 
     /// Deletes a key, which must exist.
-    pub fn delete(&mut self, key: impl Into<Place>) {
+    pub fn delete(&mut self, key: impl Into<TreeKey>) {
         self.push(key.into(), Edit::Delete);
     }
 
@@ -151,11 +151,11 @@ impl<'a> Edits<'a> {
     }
 
     /// Cancels the change to the free space.
-    pub fn give_nothing(&mut self) {
+    pub fn cancel_give(&mut self) {
         self.space = Space::Unchanged;
     }
 
-    fn push(&mut self, place: Place, edit: Edit<'a>) {
+    fn push(&mut self, place: TreeKey, edit: Edit<'a>) {
         self.keys.push((place, edit)).expect("at most UPDATES_MAX edits");
     }
 
@@ -181,7 +181,7 @@ impl<'a> Edits<'a> {
         self.make_once(trees, cache, pins, |cache, plan, pins| cache.reserve(plan, pins))
     }
 
-    /// Like [`make`](Self::make), but may use the margin reserved for finalizing the commit.
+    /// Like [`make`](Self::apply), but may use the margin reserved for finalizing the commit.
     pub(super) fn make_closing(
         &self,
         trees: &mut Trees,
@@ -191,7 +191,7 @@ impl<'a> Edits<'a> {
         self.make_once(trees, cache, pins, |cache, plan, pins| cache.reserve_closing(plan, pins))
     }
 
-    /// Like [`make`](Self::make), with `reserve` making the reservation.
+    /// Like [`make`](Self::apply), with `reserve` making the reservation.
     pub(super) fn make_once(
         &self,
         trees: &mut Trees,
@@ -218,7 +218,7 @@ impl<'a> Edits<'a> {
             Space::Taken { whole, part } => {
                 Some(trees.free.plan_take(whole, part, plan, cache, pins)?)
             }
-            Space::Given(extent) => Some(trees.free.plan_give(extent, plan, cache, pins)?),
+            Space::Given(extent) => Some(trees.free.plan_free(extent, plan, cache, pins)?),
         };
         for (place, edit) in &self.keys {
             place.tree(trees).plan_edit(place.key(), edit, plan, cache, pins)?;
@@ -234,49 +234,49 @@ impl<'a> Edits<'a> {
         cache: &mut Cache<'_>,
     ) {
         if let Some(change) = space {
-            trees.free.make(&change, update, cache);
+            trees.free.apply(&change, update, cache);
         }
         for (place, edit) in &self.keys {
             place.tree(trees).edit(place.key(), edit, update, cache);
-            if let Place::Manifest(key) = place {
+            if let TreeKey::Manifest(key) = place {
                 count_edit(key, edit, &mut trees.level_runs);
             }
         }
     }
 }
 
-impl From<ManifestKey> for Place {
-    fn from(key: ManifestKey) -> Place {
-        Place::Manifest(key)
+impl From<ManifestKey> for TreeKey {
+    fn from(key: ManifestKey) -> TreeKey {
+        TreeKey::Manifest(key)
     }
 }
 
-impl From<ClientKey> for Place {
-    fn from(key: ClientKey) -> Place {
-        Place::Clients(key)
+impl From<ClientKey> for TreeKey {
+    fn from(key: ClientKey) -> TreeKey {
+        TreeKey::Clients(key)
     }
 }
 
-impl From<LoanKey> for Place {
-    fn from(key: LoanKey) -> Place {
-        Place::Loans(key)
+impl From<LoanKey> for TreeKey {
+    fn from(key: LoanKey) -> TreeKey {
+        TreeKey::Loans(key)
     }
 }
 
-impl From<OpenSeqKey> for Place {
-    fn from(key: OpenSeqKey) -> Place {
-        Place::OpenSeqs(key)
+impl From<OpenSeqKey> for TreeKey {
+    fn from(key: OpenSeqKey) -> TreeKey {
+        TreeKey::OpenSeqs(key)
     }
 }
 
-impl From<FreedKey> for Place {
-    fn from(key: FreedKey) -> Place {
-        Place::Freed(key)
+impl From<FreedKey> for TreeKey {
+    fn from(key: FreedKey) -> TreeKey {
+        TreeKey::Freed(key)
     }
 }
 
-impl From<QuarantineKey> for Place {
-    fn from(key: QuarantineKey) -> Place {
-        Place::Quarantine(key)
+impl From<QuarantineKey> for TreeKey {
+    fn from(key: QuarantineKey) -> TreeKey {
+        TreeKey::Quarantine(key)
     }
 }

@@ -13,19 +13,19 @@ use heapless::Vec;
 /// that has resigned or claimed a later round has no I/O of the earlier round in flight, whether it
 /// holds the same voter or a replacement. Every voter guarantees that when it writes its slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gone {
+pub struct FencedLeaders {
     known: bool,
     acting: Vec<u64, SLOTS>,
 }
 
-impl Gone {
+impl FencedLeaders {
     /// The empty set, used when the state of the slots is unknown.
-    pub const NOBODY: Gone = Gone { known: false, acting: Vec::new() };
+    pub const NONE: FencedLeaders = FencedLeaders { known: false, acting: Vec::new() };
 
     /// All leaders except those of these rounds, of which there is at most one for each slot.
     #[must_use]
-    pub fn all_but(rounds: impl IntoIterator<Item = u64>) -> Gone {
-        let mut fenced = Gone { known: true, acting: Vec::new() };
+    pub fn all_but(rounds: impl IntoIterator<Item = u64>) -> FencedLeaders {
+        let mut fenced = FencedLeaders { known: true, acting: Vec::new() };
         for round in rounds {
             fenced.known &= fenced.acting.push(round).is_ok();
         }
@@ -34,7 +34,7 @@ impl Gone {
 
     /// Whether the leader of this round, if it had one, is fenced.
     #[must_use]
-    pub fn has(&self, round: u64) -> bool {
+    pub fn contains(&self, round: u64) -> bool {
         self.acting().is_some_and(|acting| !acting.contains(&round))
     }
 

@@ -21,9 +21,9 @@
 //!   reaches its minimum without them. Otherwise the pins are dropped and the blocks join the
 //!   reserve. Readers therefore never reduce a commit's reserve.
 
-use super::deferred_frees::Kept;
-use super::edits::{Edits, Place};
-use super::fenced::Gone;
+use super::deferred_frees::DeferredFrees;
+use super::edits::{Edits, TreeKey};
+use super::fenced::FencedLeaders;
 use super::trees::Trees;
 use crate::block::{Cache, Margin, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -68,7 +68,7 @@ pub type Reserve = Vec<Extent, RESERVE_EXTENTS>;
 
 /// The progress of one commit's finalization.
 #[derive(Debug, Default)]
-pub struct Settling {
+pub struct Finalizer {
     /// Extents for the next commit that this one must not write.
     pub(super) taken: Vec<Extent, 4>,
     /// No more space is available for the reserve.
@@ -88,14 +88,14 @@ enum FreedClass {
 
 /// The known state of the earlier leaders.
 #[derive(Debug, Clone, Default)]
-pub struct Earlier {
+pub struct EarlierLeaders {
     /// The current round. Earlier leaders have lower ones.
-    pub than: u64,
+    pub round: u64,
     /// The earlier leaders that are fenced.
-    pub gone: Gone,
+    pub fenced: FencedLeaders,
 }
 
-impl Settling {
+impl Finalizer {
     /// The number of freed lists in this commit so far, which is the part number of the next one.
     #[must_use]
     pub fn lists(&self) -> u32 {
@@ -121,17 +121,17 @@ impl Settling {
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        deferred: &mut Kept<'_>,
-        earlier: &Earlier,
+        deferred: &mut DeferredFrees<'_>,
+        earlier: &EarlierLeaders,
     ) -> Result<Reserve, Stop> {
         loop {
             if deferred.version(commit) == 0 {
                 // No reader is left.
-                cache.space().forget_kept();
+                cache.space().free_kept();
             }
             let blocks = self.blocks(cache);
             let space = cache.space();
-            let pieces = space.pieces() + space.freed().len();
+            let pieces = space.extents_available() + space.freed().len();
             let freed = !space.freed().is_empty();
             let excess = pieces.saturating_sub(PIECES_MAX).min(space.returned());
             let is_short = match excess {
@@ -149,12 +149,12 @@ impl Settling {
                     true if may_fill => {
                         self.refill_or_drop_pins(trees, cache, pins, deferred, earlier)?
                     }
-                    true => deferred.give_up(),
+                    true => deferred.drop_pins(),
                 }
             } else if is_short && may_fill {
-                self.fill_up(RESERVE_TARGET, trees, cache, pins, deferred, earlier)?;
+                self.refill(RESERVE_TARGET, trees, cache, pins, deferred, earlier)?;
             } else if excess > 0 {
-                space.give_up(excess);
+                space.free_returned(excess);
             } else {
                 return self.collect(cache).ok_or(Error::NoSpace.into());
             }
@@ -177,7 +177,7 @@ impl Settling {
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        deferred: &mut Kept<'_>,
+        deferred: &mut DeferredFrees<'_>,
     ) -> Result<(), Stop> {
         let key = FreedKey { commit: commit.0.into(), part: self.lists.into() };
         let space = cache.space();
@@ -205,7 +205,7 @@ impl Settling {
         match (put, class) {
             // Readers have the lowest priority.
             (Err(Stop::Fail(Error::NoSpace)), FreedClass::Deferred) => {
-                deferred.give_up();
+                deferred.drop_pins();
                 return Ok(());
             }
             (put, FreedClass::Unpinned | FreedClass::Deferred) => put?,
@@ -213,7 +213,7 @@ impl Settling {
         self.lists += 1;
         match class {
             FreedClass::Unpinned => {}
-            FreedClass::Deferred => deferred.note(&key, &extents),
+            FreedClass::Deferred => deferred.defer(&key, &extents),
         }
         Ok(())
     }
@@ -225,11 +225,11 @@ impl Settling {
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        deferred: &mut Kept<'_>,
-        earlier: &Earlier,
+        deferred: &mut DeferredFrees<'_>,
+        earlier: &EarlierLeaders,
     ) -> Result<(), Stop> {
-        match self.fill_up(RESERVE_TARGET, trees, cache, pins, deferred, earlier) {
-            Err(Stop::Fail(Error::NoSpace)) => deferred.give_up(),
+        match self.refill(RESERVE_TARGET, trees, cache, pins, deferred, earlier) {
+            Err(Stop::Fail(Error::NoSpace)) => deferred.drop_pins(),
             filled => drop(filled?),
         }
         Ok(())
@@ -238,14 +238,14 @@ impl Settling {
     /// Allocates an extent for the next commit. Tries in order: a free extent of at most `blocks`,
     /// the quarantined space of a fenced leader, and a freed list. The last of these drops all
     /// pins.
-    pub fn fill_up(
+    pub fn refill(
         &mut self,
         blocks: u64,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        deferred: &mut Kept<'_>,
-        earlier: &Earlier,
+        deferred: &mut DeferredFrees<'_>,
+        earlier: &EarlierLeaders,
     ) -> Result<Option<Extent>, Stop> {
         let taken = match trees.free.find(blocks, cache, pins)? {
             Some(whole) => {
@@ -258,7 +258,7 @@ impl Settling {
             None => match take_quarantined(earlier, trees, cache, pins)? {
                 Some(extent) => Some(extent),
                 None => {
-                    deferred.give_up();
+                    deferred.drop_pins();
                     take_freed(trees, cache, pins)?
                 }
             },
@@ -306,12 +306,12 @@ fn take_freed(
 /// Takes the last extent of the first list quarantined for a fenced leader. `None` if there is no
 /// such list.
 fn take_quarantined(
-    earlier: &Earlier,
+    earlier: &EarlierLeaders,
     trees: &mut Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Option<Extent>, Stop> {
-    if earlier.gone.acting().is_none() {
+    if earlier.fenced.acting().is_none() {
         return Ok(None);
     }
     let kind = OwnerKind::Round as u8;
@@ -325,10 +325,10 @@ fn take_quarantined(
         let key = QuarantineKey::ref_from_bytes(item.key);
         let key = *key.map_err(|_| corrupt(Corruption::Bounds))?;
         let round = key.owner.get();
-        if key.kind != kind || round >= earlier.than {
+        if key.kind != kind || round >= earlier.round {
             return Ok(None);
         }
-        if earlier.gone.has(round) {
+        if earlier.fenced.contains(round) {
             let extents = list(item.value).map_err(corrupt)?;
             let extents = Vec::from_slice(extents).expect("a list is bounded");
             return take_last(key, &extents, trees, cache, pins).map(Some);
@@ -340,7 +340,7 @@ fn take_quarantined(
 
 /// Takes the last of `extents`, which are the list stored at `key`.
 fn take_last(
-    key: impl Into<Place>,
+    key: impl Into<TreeKey>,
     extents: &Vec<Extent, LIST_MAX>,
     trees: &mut Trees,
     cache: &mut Cache<'_>,

@@ -82,7 +82,7 @@ pub fn long_floor(floor: u64) -> u64 {
 
 /// Free blocks below which no freed extent is withheld for readers of older roots.
 #[must_use]
-pub fn keep_floor(volume_blocks: u64) -> u64 {
+pub fn pin_floor(volume_blocks: u64) -> u64 {
     data_floor(volume_blocks) + volume_blocks / 64
 }
 

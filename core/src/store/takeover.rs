@@ -24,10 +24,10 @@
 //!   fenced, as shown by the quorum area or by the absence of their quarantined space. The latest
 //!   of them is not enough: an older one may have been paused for two turns of the ring.
 
-use super::deferred_frees::Kept;
+use super::deferred_frees::DeferredFrees;
 use super::edits::Edits;
-use super::fenced::Gone;
-use super::finalize::{Earlier, RESERVE_TARGET, Settling};
+use super::fenced::FencedLeaders;
+use super::finalize::{EarlierLeaders, Finalizer, RESERVE_TARGET};
 use super::trees::Trees;
 use crate::block::{Cache, Pins};
 use crate::error::Stop;
@@ -44,7 +44,7 @@ use zerocopy::{FromBytes, IntoBytes};
 pub struct TakeoverJob {
     term: Term,
     commit: CommitNo,
-    fenced: Gone,
+    fenced: FencedLeaders,
     /// The round whose reserve this takeover writes.
     used: u64,
     step: Step,
@@ -69,13 +69,13 @@ pub enum Outcome {
     /// It succeeded, and allocated this extent for reserves, if any space was free.
     Done(Option<Extent>),
     /// An unfenced leader may still write our round's pair of the ring.
-    Unproven,
+    Unfenced,
 }
 
 impl TakeoverJob {
     /// Begins a takeover in `commit`, which writes to the takeover reserve of round `used`.
     #[must_use]
-    pub fn begin(term: Term, commit: CommitNo, fenced: Gone, used: u64) -> TakeoverJob {
+    pub fn begin(term: Term, commit: CommitNo, fenced: FencedLeaders, used: u64) -> TakeoverJob {
         TakeoverJob { term, commit, fenced, used, step: Step::Pair }
     }
 
@@ -83,18 +83,18 @@ impl TakeoverJob {
     pub fn run(
         &mut self,
         root: &Root,
-        settling: &mut Settling,
+        settling: &mut Finalizer,
         trees: &mut Trees,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        deferred: &mut Kept<'_>,
+        deferred: &mut DeferredFrees<'_>,
     ) -> Result<Outcome, Stop> {
         let commit = self.commit;
         loop {
             self.step = match self.step {
                 Step::Pair => {
                     if self.is_pair_shared(root, trees, cache, pins)? {
-                        return Ok(Outcome::Unproven);
+                        return Ok(Outcome::Unfenced);
                     }
                     Step::Reserve(0)
                 }
@@ -104,7 +104,7 @@ impl TakeoverJob {
                         None => Step::Round(root.term().round() + 1),
                         Some(list) => {
                             let round = root.term().round();
-                            let unowned = self.fenced.has(round) || root.term() == Term::NONE;
+                            let unowned = self.fenced.contains(round) || root.term() == Term::NONE;
                             if unowned || is_active(Mutant::ReserveNotQuarantined) {
                                 put_freed(commit, settling, list, trees, cache, pins)?;
                             } else {
@@ -116,7 +116,7 @@ impl TakeoverJob {
                 }
                 Step::Round(round) if round < self.term.round() && is_named(round, root) => {
                     match root.takeover(round).filter(|_| round != self.used) {
-                        Some(reserve) if self.fenced.has(round) => {
+                        Some(reserve) if self.fenced.contains(round) => {
                             put_freed(commit, settling, &[reserve], trees, cache, pins)?;
                         }
                         Some(reserve) => {
@@ -131,8 +131,9 @@ impl TakeoverJob {
                     let rounds = self.term.round() - root.term().round();
                     let rounds = rounds.min(TAKEOVER_ROUNDS as u64);
                     let blocks = RESERVE_TARGET + rounds * TAKEOVER_BLOCKS;
-                    let earlier = Earlier { than: self.term.round(), gone: self.fenced.clone() };
-                    let taken = settling.fill_up(blocks, trees, cache, pins, deferred, &earlier)?;
+                    let earlier =
+                        EarlierLeaders { round: self.term.round(), fenced: self.fenced.clone() };
+                    let taken = settling.refill(blocks, trees, cache, pins, deferred, &earlier)?;
                     return Ok(Outcome::Done(taken));
                 }
             };
@@ -181,7 +182,7 @@ fn is_named(round: u64, root: &Root) -> bool {
 /// for it, a round whose leader is fenced. Any earlier leader without its own reserve may have
 /// chosen the same one, so all of those must be fenced too.
 #[must_use]
-pub fn usable_round(root: &Root, term: Term, fenced: &Gone) -> Option<u64> {
+pub fn usable_round(root: &Root, term: Term, fenced: &FencedLeaders) -> Option<u64> {
     let (own, named) = (term.round(), root.term().round() + 1);
     let usable = |round: &u64| root.takeover(*round).is_some();
     if usable(&own) {
@@ -189,7 +190,7 @@ pub fn usable_round(root: &Root, term: Term, fenced: &Gone) -> Option<u64> {
     }
     let mut earlier = fenced.acting()?.iter().filter(|round| (named..own).contains(round));
     let mut named = named..own.min(named + TAKEOVER_ROUNDS as u64);
-    named.find(|round| usable(round) && fenced.has(*round)).filter(|_| earlier.all(usable))
+    named.find(|round| usable(round) && fenced.contains(*round)).filter(|_| earlier.all(usable))
 }
 
 /// The first round at or after `round` whose leader has quarantined space.
@@ -222,7 +223,7 @@ fn put_quarantine(
 
 fn put_freed(
     commit: CommitNo,
-    settling: &mut Settling,
+    settling: &mut Finalizer,
     list: &[Extent],
     trees: &mut Trees,
     cache: &mut Cache<'_>,

@@ -7,7 +7,7 @@ extern crate std;
 mod readers;
 
 use super::edits::Edits;
-use super::fenced::Gone;
+use super::fenced::FencedLeaders;
 use super::finalize::{FREE_MIN, RESERVE_MIN};
 use super::trees::Trees;
 use super::{Store, StoreEvent, TakeoverError};
@@ -214,8 +214,8 @@ impl Leader {
 
     /// The number for a list that is freed in this commit.
     fn next_freed_list(&mut self) -> u32 {
-        let lists = self.store.settling.lists();
-        self.store.settling.count_lists(lists + 1);
+        let lists = self.store.finalizer.lists();
+        self.store.finalizer.count_lists(lists + 1);
         lists
     }
 
@@ -318,15 +318,15 @@ fn newest_root(disk: &Disk) -> Root {
 }
 
 /// A visitor of each item of a tree.
-type Visit<'a> = dyn FnMut(&mut Census, &[u8], &[u8]) + 'a;
+type Visit<'a> = dyn FnMut(&mut BlockOwners, &[u8], &[u8]) + 'a;
 
 /// The owner of each block, found by a walk over the whole volume.
-struct Census {
+struct BlockOwners {
     owners: Vec<Option<&'static str>>,
     loans: Model,
 }
 
-impl Census {
+impl BlockOwners {
     fn add(&mut self, extent: Extent, owner: &'static str) {
         assert!(extent.is_inside(BLOCKS), "{owner}: {extent:?}");
         for blkno in extent.start().0..extent.end().0 {
@@ -342,7 +342,7 @@ impl Census {
         }
         let blkno = at.node.blkno();
         let block = &disk.blocks.get(&blkno.0).expect("a referenced node was written");
-        let promise = crate::format::block::Promise {
+        let promise = crate::format::block::ExpectedHeader {
             magic: crate::format::block::Magic::Btree,
             blkno,
             seq: Some(at.node.seq()),
@@ -366,8 +366,8 @@ impl Census {
 }
 
 /// Asserts that every block of the volume has exactly one owner. Returns the loans.
-fn census(disk: &Disk, root: &RootBlock) -> Model {
-    let mut census = Census { owners: vec![None; BLOCKS as usize], loans: Model::new() };
+fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
+    let mut census = BlockOwners { owners: vec![None; BLOCKS as usize], loans: Model::new() };
     let mut by_length = BTreeSet::new();
     let mut by_block = BTreeSet::new();
     census.tree(disk, &root.free_by_block, "node", &mut |census, key, value| {
@@ -482,7 +482,7 @@ impl World {
     fn check(&self) {
         let root = newest_root(&self.disk);
         assert!(root.rank() >= self.confirmed, "a confirmed commit is lost");
-        let loans = census(&self.disk, root.fields());
+        let loans = check_block_owners(&self.disk, root.fields());
         assert_eq!(Some(&loans), self.states.get(&root.rank()), "at {:?}", root.rank());
     }
 
@@ -504,11 +504,11 @@ impl World {
     }
 
     /// The fenced leaders according to the quorum area, which has seven slots.
-    fn fenced(&self) -> Gone {
+    fn fenced(&self) -> FencedLeaders {
         let leaders = self.paused.iter().chain(&self.leader).map(|leader| leader.term.round());
         let acting: BTreeSet<u64> =
             leaders.chain(self.stray.iter().map(|(owner, _)| *owner)).collect();
-        Gone::all_but(acting)
+        FencedLeaders::all_but(acting)
     }
 
     /// Steps a leader. Returns false if it no longer leads.
@@ -518,7 +518,7 @@ impl World {
             Some(StoreEvent::Loaded) => {
                 let root = leader.store.root().unwrap();
                 leader.model = self.states[&root.rank()].clone();
-                let fenced = if leader.knows_fenced { self.fenced() } else { Gone::NOBODY };
+                let fenced = if leader.knows_fenced { self.fenced() } else { FencedLeaders::NONE };
                 let next = (leader.term, root.commit().next());
                 match leader.store.take_over(leader.term, &fenced) {
                     Ok(()) => drop(self.states.insert(next, leader.model.clone())),
@@ -726,7 +726,7 @@ fn newest_root_is_found_despite_transient_read_corruption() {
     let mut world = World::new(8);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
-    first.store.take_over(Term::new(1, 0), &Gone::NOBODY).unwrap();
+    first.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();
     first_commit(&mut first, disk, rng);
     let newest = newest_root(disk).rank();
     for (times, is_found) in [(0, true), (1, true), (2, true), (3, false)] {
@@ -742,12 +742,12 @@ fn takeover_succeeds_after_any_number_of_failed_rounds() {
     let mut world = World::new(5);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
-    first.store.take_over(Term::new(1, 0), &Gone::NOBODY).unwrap();
+    first.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();
     first_commit(&mut first, disk, rng);
     // Each of these ends before its first commit is durable.
     for round in 2..=60 {
         let mut leader = loaded(round, disk, rng);
-        let taken = leader.store.take_over(Term::new(round, 0), &Gone::NOBODY);
+        let taken = leader.store.take_over(Term::new(round, 0), &FencedLeaders::NONE);
         assert_eq!(taken.is_ok(), round <= 32, "round {round}");
         (0..3).for_each(|_| leader.turn(disk, rng));
     }
@@ -759,18 +759,18 @@ fn takeover_succeeds_after_any_number_of_failed_rounds() {
     {
         let mut disk = Disk { blocks: disk.blocks.clone(), ..Disk::default() };
         let mut leader = loaded(61, &mut disk, rng);
-        let fenced = Gone::all_but(acting.iter().copied());
+        let fenced = FencedLeaders::all_but(acting.iter().copied());
         assert_eq!(leader.store.take_over(term, &fenced), expected, "{acting:?}");
         if expected.is_ok() {
             let commit = first_commit(&mut leader, &mut disk, rng);
             let root = newest_root(&disk);
             assert_eq!(root.rank(), (term, commit));
             assert!((62..62 + 31).all(|round| root.takeover(round).is_some()));
-            census(&disk, root.fields());
+            check_block_owners(&disk, root.fields());
         }
     }
     let mut leader = loaded(61, disk, rng);
-    leader.store.take_over(term, &Gone::all_but([29])).unwrap();
+    leader.store.take_over(term, &FencedLeaders::all_but([29])).unwrap();
     let refused = std::iter::repeat_with(|| {
         leader.turn(disk, rng);
         leader.store.poll_event()
@@ -793,7 +793,7 @@ fn quarantine_of_fenced_leaders_refills_reserve() {
     let mut leader = loop {
         round += 1;
         let mut leader = loaded(round, disk, rng);
-        leader.store.take_over(Term::new(round, 0), &Gone::NOBODY).unwrap();
+        leader.store.take_over(Term::new(round, 0), &FencedLeaders::NONE).unwrap();
         let commit = first_commit(&mut leader, disk, rng);
         leader.store.confirm(commit);
         if reserved(&leader) < RESERVE_MIN {
@@ -801,16 +801,16 @@ fn quarantine_of_fenced_leaders_refills_reserve() {
         }
     };
     assert!(!leader.store.is_commit_wanted(), "nothing is free");
-    leader.store.earlier_gone(Gone::NOBODY);
+    leader.store.set_fenced_leaders(FencedLeaders::NONE);
     assert!(!leader.store.is_commit_wanted(), "nothing is known");
-    leader.store.earlier_gone(Gone::all_but([round - 1]));
+    leader.store.set_fenced_leaders(FencedLeaders::all_but([round - 1]));
     while reserved(&leader) < RESERVE_MIN {
         assert!(leader.store.is_commit_wanted(), "{} blocks", reserved(&leader));
         leader.store.commit();
         let commit = first_commit(&mut leader, disk, rng);
         leader.store.confirm(commit);
     }
-    census(disk, newest_root(disk).fields());
+    check_block_owners(disk, newest_root(disk).fields());
 }
 
 /// Nodes that are created and deleted within a commit leave more single blocks than a root can
@@ -820,7 +820,7 @@ fn nodes_freed_within_commit_are_spilled() {
     let mut world = World::new(8);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut leader = loaded(1, disk, rng);
-    leader.store.take_over(Term::new(1, 0), &Gone::NOBODY).unwrap();
+    leader.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();
     let commit = first_commit(&mut leader, disk, rng);
     leader.store.confirm(commit);
     let value = [0; 896];
@@ -858,7 +858,7 @@ fn nodes_freed_within_commit_are_spilled() {
     assert!(leader.store.cache.space().returned() > RESERVE_EXTENTS);
     leader.store.commit();
     first_commit(&mut leader, disk, rng);
-    census(disk, newest_root(disk).fields());
+    check_block_owners(disk, newest_root(disk).fields());
 }
 
 /// Runs until the root of the next commit is submitted. Returns that write without executing it.
@@ -884,7 +884,7 @@ fn root_write_delayed_by_ring_turns_destroys_nothing() {
     let mut world = World::new(6);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut first = loaded(1, disk, rng);
-    first.store.take_over(Term::new(1, 0), &Gone::NOBODY).unwrap();
+    first.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();
     let commit = first_commit(&mut first, disk, rng);
     first.store.confirm(commit);
     let (blkno, late) = root_write(&mut first, disk, rng);
@@ -892,7 +892,7 @@ fn root_write_delayed_by_ring_turns_destroys_nothing() {
     // block.
     for round in 2..=98 {
         let term = Term::new(round, 0);
-        let fenced = if round == 65 { Gone::NOBODY } else { Gone::all_but([1]) };
+        let fenced = if round == 65 { FencedLeaders::NONE } else { FencedLeaders::all_but([1]) };
         let mut leader = loaded(round, disk, rng);
         leader.store.take_over(term, &fenced).unwrap();
         let mut commits = 0;
@@ -922,7 +922,7 @@ fn allocator_finds_best_fit_or_longest_extent() {
     let mut world = World::new(7);
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut leader = loaded(1, disk, rng);
-    leader.store.take_over(Term::new(1, 0), &Gone::NOBODY).unwrap();
+    leader.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();
     let (mut shorter, mut longer) = (0, 0);
     for number in 0..300 {
         let blocks = 1 + rng.below(300);

@@ -2,18 +2,18 @@
 
 extern crate std;
 
-use super::{Obstacle, Tune, forget_commits, stopped_ballot};
+use super::{Obstacle, Tune, forget_commits, stopped_record};
 use crate::btree::rig::carve;
 use crate::error::{Corruption, Error};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::quorum::{
-    Ballot, BootId, HostId, Incarnation, SEQ_MAX, SLOTS, Slot, State, emit_blank, parse,
+    BootId, HostId, Incarnation, SEQ_MAX, SLOTS, Slot, SlotRecord, State, emit_blank, parse,
 };
 use crate::format::super_block::tests::{BLOCKS, identity};
 use crate::format::super_block::{Changes, Super, Unverified};
 use crate::format::{Block, CommitNo, Term};
 use crate::node::{Action, Event, Node};
-use crate::quorum::Vouched;
+use crate::quorum::ManualFence;
 use core::net::Ipv6Addr;
 use outrider_hal::{BlockOp, Completion, Endpoint, Instant, IoError};
 use std::collections::BTreeMap;
@@ -23,11 +23,11 @@ const HERE: HostId = HostId([1; 16]);
 const ELSEWHERE: HostId = HostId([2; 16]);
 const KEY: [u8; 32] = [0x77; 32];
 
-fn ballot(slot: Slot, state: State, host: HostId) -> Ballot {
+fn slot_record(slot: Slot, state: State, host: HostId) -> SlotRecord {
     let held = Term::new(4, slot.number());
     let term = if state == State::Claiming { Term::new(9, slot.number()) } else { held };
     let at = Endpoint { addr: Ipv6Addr::LOCALHOST, port: 9 };
-    Ballot {
+    SlotRecord {
         slot,
         seq: 17,
         state,
@@ -60,7 +60,7 @@ fn device() -> (Super, BTreeMap<u64, Block>) {
         let mut block = Block::ZERO;
         match slot.number() {
             2 => {
-                let led = ballot(slot, State::Listening, ELSEWHERE);
+                let led = slot_record(slot, State::Listening, ELSEWHERE);
                 led.emit(&mut block, &volume.volume(), QUORUM_BLKNO);
             }
             _ => emit_blank(&mut block, &volume.volume(), QUORUM_BLKNO, slot),
@@ -76,16 +76,16 @@ fn changes() -> Changes {
     Changes { voters: Some(voters), lease_ms: Some(200), ..Changes::default() }
 }
 
-fn parsed(disk: &BTreeMap<u64, Block>, volume: &Super, slot: Slot) -> Option<Ballot> {
+fn parsed(disk: &BTreeMap<u64, Block>, volume: &Super, slot: Slot) -> Option<SlotRecord> {
     parse(&disk[&slot.blkno(QUORUM_BLKNO).0], &volume.volume(), QUORUM_BLKNO, slot).unwrap()
 }
 
 fn tune(volume: &Super, disk: &BTreeMap<u64, Block>) -> Tune<'static> {
     let slot = Slot::new(2).unwrap();
     let last = Ok(parsed(disk, volume, slot));
-    let gone = [Vouched::Gone(Incarnation([3; 16]))];
+    let gone = [ManualFence::Incarnation(Incarnation([3; 16]))];
     let mut records = [None; SLOTS];
-    records[2] = stopped_ballot(slot, last, HERE, &gone).unwrap();
+    records[2] = stopped_record(slot, last, HERE, &gone).unwrap();
     carve(|arena| Tune::carve(arena, volume, &changes(), KEY, records)).unwrap()
 }
 
@@ -186,43 +186,43 @@ fn io_error_aborts_change() {
 #[test]
 fn voter_without_clean_shutdown_must_be_fenced() {
     let slot = Slot::new(3).unwrap();
-    let gone = [Vouched::Gone(Incarnation([4; 16]))];
-    let other = [Vouched::Gone(Incarnation([9; 16]))];
-    assert_eq!(stopped_ballot(slot, Ok(None), HERE, &[]), Ok(None));
+    let gone = [ManualFence::Incarnation(Incarnation([4; 16]))];
+    let other = [ManualFence::Incarnation(Incarnation([9; 16]))];
+    assert_eq!(stopped_record(slot, Ok(None), HERE, &[]), Ok(None));
     for state in [State::Idle, State::Claiming, State::Elected, State::Listening, State::Resigned] {
         let idle = state == State::Idle;
-        let mut last = ballot(slot, state, ELSEWHERE);
+        let mut last = slot_record(slot, state, ELSEWHERE);
         if idle {
             (last.term, last.held) = (Term::NONE, Term::NONE);
         }
         let incarnation = last.incarnation;
-        let unproven = Err(Obstacle::Unproven { slot, incarnation, state });
-        assert_eq!(stopped_ballot(slot, Ok(Some(last)), HERE, &[]), unproven);
-        assert_eq!(stopped_ballot(slot, Ok(Some(last)), HERE, &other), unproven);
-        for (here, fences) in [(ELSEWHERE, &[][..]), (HERE, &gone), (HERE, &[Vouched::Anyone])] {
-            let new = stopped_ballot(slot, Ok(Some(last)), here, fences).unwrap().unwrap();
+        let unproven = Err(Obstacle::Unfenced { slot, incarnation, state });
+        assert_eq!(stopped_record(slot, Ok(Some(last)), HERE, &[]), unproven);
+        assert_eq!(stopped_record(slot, Ok(Some(last)), HERE, &other), unproven);
+        for (here, fences) in [(ELSEWHERE, &[][..]), (HERE, &gone), (HERE, &[ManualFence::All])] {
+            let new = stopped_record(slot, Ok(Some(last)), here, fences).unwrap().unwrap();
             assert_eq!((new.state, new.seq), (State::Stopped, 18));
             let (mut block, volume) = (Block::ZERO, Super::new(&identity()).unwrap().volume());
             new.emit(&mut block, &volume, QUORUM_BLKNO);
             assert_eq!(parse(&block, &volume, QUORUM_BLKNO, slot), Ok(Some(new)));
         }
     }
-    let stopped = ballot(slot, State::Stopped, ELSEWHERE);
-    assert_eq!(stopped_ballot(slot, Ok(Some(stopped)), HERE, &[]), Ok(None));
+    let stopped = slot_record(slot, State::Stopped, ELSEWHERE);
+    assert_eq!(stopped_record(slot, Ok(Some(stopped)), HERE, &[]), Ok(None));
     let corrupt = Err(Corruption::Checksum);
-    let obstacle = Err(Obstacle::Damaged(slot, Corruption::Checksum));
-    assert_eq!(stopped_ballot(slot, corrupt, ELSEWHERE, &gone), obstacle);
-    assert_eq!(stopped_ballot(slot, corrupt, HERE, &[Vouched::Anyone]), Ok(None));
+    let obstacle = Err(Obstacle::Corrupt(slot, Corruption::Checksum));
+    assert_eq!(stopped_record(slot, corrupt, ELSEWHERE, &gone), obstacle);
+    assert_eq!(stopped_record(slot, corrupt, HERE, &[ManualFence::All]), Ok(None));
 }
 
 /// A record that follows one with the maximum sequence number is still valid.
 #[test]
 fn rewritten_slot_wraps_its_sequence_number() {
     let slot = Slot::new(3).unwrap();
-    let last = Ballot { seq: SEQ_MAX, ..ballot(slot, State::Elected, HERE) };
-    let new = stopped_ballot(slot, Ok(Some(last)), HERE, &[]).unwrap().unwrap();
+    let last = SlotRecord { seq: SEQ_MAX, ..slot_record(slot, State::Elected, HERE) };
+    let new = stopped_record(slot, Ok(Some(last)), HERE, &[]).unwrap().unwrap();
     assert_eq!(new.seq, 1);
-    let forgot = forget_commits(Ballot { seq: SEQ_MAX, ..new });
+    let forgot = forget_commits(SlotRecord { seq: SEQ_MAX, ..new });
     let (mut block, volume) = (Block::ZERO, Super::new(&identity()).unwrap().volume());
     forgot.emit(&mut block, &volume, QUORUM_BLKNO);
     assert_eq!(parse(&block, &volume, QUORUM_BLKNO, slot), Ok(Some(forgot)));

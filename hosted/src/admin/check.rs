@@ -5,9 +5,9 @@
 //! * All findings describe one committed state; otherwise the check fails as too busy.
 //! * If there is a leader, that state is pinned while it is read.
 
-use crate::admin::pin::Pinning;
+use crate::admin::pin::RootPin;
 use crate::failure::Failure;
-use crate::volume::device::{Image, carved, drive};
+use crate::volume::device::{DeviceReader, carved, drive};
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
 use outrider_core::check::{ATTEMPTS, Check, Finding};
@@ -32,12 +32,12 @@ pub(crate) fn check_volume(
     device: &Path,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
-    let image = Image::open(device)?;
+    let image = DeviceReader::open(device)?;
     let volume = image.volume_or_spare()?;
     let mut check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.
-    let (mut pin, mut chosen) = (Pinning::begin(&image, &volume), false);
+    let (mut pin, mut chosen) = (RootPin::begin(&image, &volume), false);
     let mut taken = true;
     while taken && !check.is_done() {
         taken = false;
@@ -48,7 +48,7 @@ pub(crate) fn check_volume(
                 findings.clear();
                 // Release the old pin before requesting a new one.
                 drop(pin.take());
-                (pin, chosen) = (Pinning::begin(&image, &volume), false);
+                (pin, chosen) = (RootPin::begin(&image, &volume), false);
             }
             if let Some(root) = check.root().copied().filter(|_| !chosen) {
                 chosen = true;
@@ -63,9 +63,9 @@ pub(crate) fn check_volume(
                     findings.push(finding);
                 }
             }
-            if check.doubts_pin() {
+            if check.needs_pin_confirmation() {
                 taken = true;
-                check.pin_held(pin.as_mut().is_some_and(Pinning::holds));
+                check.pin_held(pin.as_mut().is_some_and(RootPin::holds));
             }
         })?;
     }
@@ -79,10 +79,10 @@ pub(crate) fn check_volume(
     if !check.is_done() {
         return Err(Failure::new(format!("the check of {name} did not complete")));
     }
-    let volume = Volume { image, found: volume };
+    let volume = Volume { device: image, super_block: volume };
     let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
-    let pinned = pin.as_mut().is_some_and(Pinning::holds);
+    let pinned = pin.as_mut().is_some_and(RootPin::holds);
     Ok(Checked { check, findings, pinned, unreplayed })
 }

@@ -5,11 +5,11 @@
 //! * Every call returns within [`LEADER_TIMEOUT`] or the given timeout, whatever the leader does.
 //! * Nothing is written to the device.
 //! * A connection's memory is freed with it, because some commands connect repeatedly.
-//! * Requests go only to a leader that is [seen to write](prove) to this device. The quorum blocks
-//!   of a copied volume name the original's leader, which does not serve the copy.
+//! * Requests go only to a leader that is [seen to write](verify_leader) to this device. The quorum
+//!   blocks of a copied volume name the original's leader, which does not serve the copy.
 
 use crate::failure::Failure;
-use crate::volume::device::{Image, system};
+use crate::volume::device::{DeviceReader, system_error};
 use outrider_core::arena::Arena;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
@@ -18,15 +18,15 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Statfs};
 use outrider_core::net::{
-    ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey, Incoming,
-    LineLimits, SessionLimits, Timing,
+    BufferLimits, ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey,
+    Incoming, SessionLimits, Timing,
 };
 use outrider_core::quorum::{self, Leader, Slots, Watcher, WatcherBlocks};
 use outrider_hal::{BlockOp, Clock, Completion, Entropy, Instant, IoError, StreamId};
 use outrider_hosted::mount::SNAPSHOT_XATTR;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
-use outrider_hosted::platform::memory::Passing;
-use outrider_hosted::sys::mountinfo::{mounts, over, resolve, telling_xattr};
+use outrider_hosted::platform::memory::ScratchRegion;
+use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve, status_xattr_name};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -68,9 +68,9 @@ impl Target {
     pub(crate) fn find(path: &Path) -> Result<Target, Failure> {
         // Use the mount table: stat blocks on a mount without a server, and fails on a mount whose
         // process has exited.
-        let table = mounts().map_err(|error| system(path, "find the mount of", &error))?;
-        let found = resolve(&table, path).map_err(|error| system(path, "access", &error))?;
-        if let Some(mount) = over(&table, &found).filter(|mount| mount.is_outrider()) {
+        let table = mounts().map_err(|error| system_error(path, "find the mount of", &error))?;
+        let found = resolve(&table, path).map_err(|error| system_error(path, "access", &error))?;
+        if let Some(mount) = containing_mount(&table, &found).filter(|mount| mount.is_outrider()) {
             let (device, at) = (mount.source.clone().into(), mount.path.clone());
             return Ok(Target { device, mounted: Some(at) });
         }
@@ -83,7 +83,7 @@ impl Target {
                      device"
                 )))
             }
-            Err(error) => Err(system(path, "access", &error)),
+            Err(error) => Err(system_error(path, "access", &error)),
         }
     }
 }
@@ -95,7 +95,7 @@ fn is_snapshot(at: &Path) -> bool {
     let at = at.to_owned();
     thread::spawn(move || {
         let mut value = [0; 1];
-        let len = rustix::fs::getxattr(&at, telling_xattr(&at, SNAPSHOT_XATTR), &mut value);
+        let len = rustix::fs::getxattr(&at, status_xattr_name(&at, SNAPSHOT_XATTR), &mut value);
         // The receiver may have timed out.
         let _ = sender.send(len == Ok(1) && value == *b"1");
     });
@@ -103,8 +103,8 @@ fn is_snapshot(at: &Path) -> bool {
 }
 
 /// Reads the leader from the quorum blocks.
-pub(crate) fn leader(image: &Image, volume: &Super) -> Result<Option<Leader>, Failure> {
-    let mut memory = Passing::default();
+pub(crate) fn leader(image: &DeviceReader, volume: &Super) -> Result<Option<Leader>, Failure> {
+    let mut memory = ScratchRegion::default();
     let blocks = memory.carve(WatcherBlocks::carve).expect("the memory was sized by measuring");
     let timing = quorum::Timing::of_lease(volume.fields().limits.lease_ms.get());
     let (volume, voters) = (volume.volume(), Slots::of(volume));
@@ -124,16 +124,20 @@ pub(crate) fn leader(image: &Image, volume: &Super) -> Result<Option<Leader>, Fa
 
 /// A leader that serves this device, rather than the original of a copy. Connecting requires one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Proven(Leader);
+pub(crate) struct VerifiedLeader(Leader);
 
 /// Waits until the leader rewrites its quorum block, and fails if that takes longer than its lease.
 /// A leader whose renewal interval is too long to wait for is accepted unverified.
-pub(crate) fn prove(image: &Image, volume: &Super, leader: &Leader) -> Result<Proven, String> {
+pub(crate) fn verify_leader(
+    image: &DeviceReader,
+    volume: &Super,
+    leader: &Leader,
+) -> Result<VerifiedLeader, String> {
     let timing = quorum::Timing::of_lease(volume.fields().limits.lease_ms.get());
     let renewal = Duration::from_millis(timing.renew_ms.into());
     let timeout = Duration::from_millis(timing.observe_ms.into()).min(LEADER_TIMEOUT);
     let Some(slot) = Slot::new(leader.term.slot()).filter(|_| renewal < timeout / 2) else {
-        return Ok(Proven(*leader));
+        return Ok(VerifiedLeader(*leader));
     };
     let until = BootClock.now().plus(timeout);
     while BootClock.now() < until {
@@ -142,7 +146,7 @@ pub(crate) fn prove(image: &Image, volume: &Super, leader: &Leader) -> Result<Pr
         if record.is_some_and(|record| {
             (record.seq, record.incarnation) != (leader.seq, leader.incarnation)
         }) {
-            return Ok(Proven(*leader));
+            return Ok(VerifiedLeader(*leader));
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -155,25 +159,27 @@ pub(crate) fn prove(image: &Image, volume: &Super, leader: &Leader) -> Result<Pr
 }
 
 /// Sends one request to the leader, and returns what `take` extracts from the reply.
-pub(crate) fn ask<T>(
+pub(crate) fn request<T>(
     volume: &Super,
-    leader: &Proven,
+    leader: &VerifiedLeader,
     request: &ClientRequest<'_>,
     take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
 ) -> Result<T, String> {
-    let answer = ask_for(LEADER_TIMEOUT, volume, leader, request, take)?;
+    let answer = request_with_timeout(LEADER_TIMEOUT, volume, leader, request, take)?;
     answer.map_err(|error| format!("request rejected ({error:?})"))
 }
 
-/// Like [`ask`], but with a timeout, and returns the error code of a rejected request.
-pub(crate) fn ask_for<T>(
+/// Like [`request_with_timeout`], but with a timeout, and returns the error code of a rejected
+/// request.
+pub(crate) fn request_with_timeout<T>(
     timeout: Duration,
     volume: &Super,
-    leader: &Proven,
+    leader: &VerifiedLeader,
     request: &ClientRequest<'_>,
     take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
 ) -> Result<Result<T, ErrorCode>, String> {
-    Asking::connect(&mut Passing::default(), volume, leader)?.ask(timeout, request, take)
+    AdminConnection::connect(&mut ScratchRegion::default(), volume, leader)?
+        .request_with_timeout(timeout, request, take)
 }
 
 /// Describes a failure to connect to the leader, with a hint.
@@ -188,9 +194,9 @@ fn connect_error(error: &io::Error) -> String {
 }
 
 /// Diagnoses why a mount has not been admitted, by contacting the leader as the mount does.
-pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
+pub(crate) fn diagnose_no_server(path: &Path, volume: &Super) -> String {
     let name = path.display();
-    let image = match Image::open(path) {
+    let image = match DeviceReader::open(path) {
         Ok(image) => image,
         Err(failure) => return failure.what,
     };
@@ -205,8 +211,8 @@ pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
         Ok(Some(leader)) => leader,
     };
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Status(_)).then_some(());
-    match prove(&image, volume, &at)
-        .and_then(|leader| ask(volume, &leader, &ClientRequest::Status, take))
+    match verify_leader(&image, volume, &at)
+        .and_then(|leader| request(volume, &leader, &ClientRequest::Status, take))
     {
         Err(why) => format!("cannot query the server of {name} at {}: {why}", at.endpoint),
         Ok(()) => format!(
@@ -217,14 +223,14 @@ pub(crate) fn why_no_server(path: &Path, volume: &Super) -> String {
 }
 
 /// An admin connection to the leader.
-pub(crate) struct Asking<'m> {
+pub(crate) struct AdminConnection<'m> {
     session: ClientSession<'m>,
     socket: TcpStream,
 }
 
-impl<'m> Asking<'m> {
+impl<'m> AdminConnection<'m> {
     /// Sends a request, and returns what `take` extracts from the reply, or the error code.
-    pub(crate) fn ask<T>(
+    pub(crate) fn request_with_timeout<T>(
         &mut self,
         timeout: Duration,
         request: &ClientRequest<'_>,
@@ -237,7 +243,7 @@ impl<'m> Asking<'m> {
             if now >= until {
                 return Err("request timed out".to_owned());
             }
-            self.turn(now)?;
+            self.step(now)?;
             if self.session.is_up() && !asked {
                 asked = self.session.request(request).is_ok();
                 continue;
@@ -261,30 +267,30 @@ impl<'m> Asking<'m> {
     }
 
     /// Keeps an idle connection alive. Must be called several times a second.
-    pub(crate) fn rest(&mut self) -> Result<(), String> {
-        self.turn(BootClock.now())?;
+    pub(crate) fn keep_alive(&mut self) -> Result<(), String> {
+        self.step(BootClock.now())?;
         self.receive()?;
-        self.turn(BootClock.now())
+        self.step(BootClock.now())
     }
 
     /// Sends a request with the default timeout.
-    pub(crate) fn question<T>(
+    pub(crate) fn request<T>(
         &mut self,
         request: &ClientRequest<'_>,
         take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
     ) -> Result<T, String> {
-        let answer = self.ask(LEADER_TIMEOUT, request, take)?;
+        let answer = self.request_with_timeout(LEADER_TIMEOUT, request, take)?;
         answer.map_err(|error| format!("request rejected ({error:?})"))
     }
 
     /// Whether the leader supports these protocol features.
     pub(crate) fn has(&self, features: u64) -> bool {
-        self.session.has(features)
+        self.session.has_features(features)
     }
 
     /// Requests the volume's space usage.
     pub(crate) fn space(&mut self) -> Result<Statfs, String> {
-        self.question(&ClientRequest::Statfs, |answer| match answer {
+        self.request(&ClientRequest::Statfs, |answer| match answer {
             ServerAnswer::Statfs(space) => Some(*space),
             _ => None,
         })
@@ -292,11 +298,11 @@ impl<'m> Asking<'m> {
 
     /// Connects to the leader, with the session's buffers in `memory`.
     pub(crate) fn connect(
-        memory: &'m mut Passing,
+        memory: &'m mut ScratchRegion,
         volume: &Super,
-        leader: &Proven,
-    ) -> Result<Asking<'m>, String> {
-        let Proven(leader) = leader;
+        leader: &VerifiedLeader,
+    ) -> Result<AdminConnection<'m>, String> {
+        let VerifiedLeader(leader) = leader;
         let failed = |error: std::io::Error| format!("cannot set up the connection: {error}");
         let mut entropy = SystemEntropy::open().map_err(failed)?;
         let (mut nonce, mut random) = ([0; 16], [0; 16]);
@@ -305,14 +311,14 @@ impl<'m> Asking<'m> {
         let config = ClientSessionConfig {
             cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
             timing: Timing::DEFAULT,
-            role: Role::Status,
+            role: Role::Admin,
             nonce,
             machine: Machine::default(),
             read_only: true,
         };
         let limits = ClientSessionLimits {
-            session: SessionLimits { asks_max: 1, answers_max: 64 },
-            line: LineLimits::MIN,
+            session: SessionLimits { own_requests_max: 1, peer_requests_max: 64 },
+            buffers: BufferLimits::MIN,
         };
         let to = SocketAddr::from(leader.endpoint);
         let socket = TcpStream::connect_timeout(&to, LEADER_TIMEOUT)
@@ -321,13 +327,13 @@ impl<'m> Asking<'m> {
         let mut session = memory.carve(carve).expect("the memory was sized by measuring");
         socket.set_read_timeout(Some(Duration::from_millis(20))).map_err(failed)?;
         socket.set_write_timeout(Some(LEADER_TIMEOUT)).map_err(failed)?;
-        session.has_read(leader.incarnation);
+        session.set_server_incarnation(leader.incarnation);
         session.connect(BootClock.now(), STREAM, random);
-        Ok(Asking { session, socket })
+        Ok(AdminConnection { session, socket })
     }
 
     /// Steps the session and sends its pending bytes.
-    fn turn(&mut self, now: Instant) -> Result<(), String> {
+    fn step(&mut self, now: Instant) -> Result<(), String> {
         self.session.step(now);
         if let Some((_, end)) = self.session.poll_close() {
             return Err(format!("connection ended ({end:?})"));

@@ -6,11 +6,11 @@
 //! * A query takes at most [`MOUNT_TIMEOUT`], however many mounts hang.
 //! * Repeated queries leave at most one blocked thread per mount.
 
-use crate::admin::virtual_xattr::asked;
-use crate::volume::exclusive::holders::stopped_mounts;
+use crate::admin::virtual_xattr::try_value;
+use crate::volume::exclusive::holders::paused_mounts;
 use outrider_hosted::mount::COUNTERS_XATTR;
 use outrider_hosted::sync::locked;
-use outrider_hosted::sys::mountinfo::{mounts, telling_xattr};
+use outrider_hosted::sys::mountinfo::{mounts, status_xattr_name};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,27 +24,27 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The health of a local mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answers {
+pub(crate) enum MountHealth {
     /// It responds, or this user may not query it. The fields count its held and awaited file
     /// locks.
-    Well { held: u64, awaited: u64 },
+    Responsive { held: u64, awaited: u64 },
     /// The client was evicted or refused, and fails every request.
-    Errors,
+    Evicted,
     /// Its process has exited.
     Dead,
     /// It does not respond. The list has the pids of this device's paused mount processes.
-    Late(Vec<u32>),
+    Hung(Vec<u32>),
 }
 
 /// A mount on this host.
 #[derive(Debug, Clone)]
-pub(crate) struct Here {
+pub(crate) struct LocalMount {
     pub(crate) at: PathBuf,
-    pub(crate) answers: Answers,
+    pub(crate) health: MountHealth,
 }
 
 /// Queries all mounts of `device`.
-pub(crate) fn ask(device: &Path) -> Vec<Here> {
+pub(crate) fn query(device: &Path) -> Vec<LocalMount> {
     static AWAITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let awaited = || locked(&AWAITED);
     let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());
@@ -67,24 +67,26 @@ pub(crate) fn ask(device: &Path) -> Vec<Here> {
     while let Ok((at, answers)) =
         answers.recv_timeout(until.saturating_duration_since(Instant::now()))
     {
-        here.push(Here { at, answers });
+        here.push(LocalMount { at, health: answers });
     }
     let is_late = |at: &PathBuf| here.iter().all(|mount| mount.at != *at);
     let late: Vec<PathBuf> = places.into_iter().filter(is_late).collect();
-    let stopped = if late.is_empty() { Vec::new() } else { stopped_mounts(&device) };
-    here.extend(late.into_iter().map(|at| Here { at, answers: Answers::Late(stopped.clone()) }));
+    let stopped = if late.is_empty() { Vec::new() } else { paused_mounts(&device) };
+    here.extend(
+        late.into_iter().map(|at| LocalMount { at, health: MountHealth::Hung(stopped.clone()) }),
+    );
     here
 }
 
-fn health(at: &Path) -> Answers {
-    match asked(at, &telling_xattr(at, COUNTERS_XATTR)) {
-        Err(Errno::NOTCONN) => Answers::Dead,
+fn health(at: &Path) -> MountHealth {
+    match try_value(at, &status_xattr_name(at, COUNTERS_XATTR)) {
+        Err(Errno::NOTCONN) => MountHealth::Dead,
         Ok(counters)
             if [&b"state.evicted "[..], b"state.refused "]
                 .iter()
                 .any(|s| counters.starts_with(s)) =>
         {
-            Answers::Errors
+            MountHealth::Evicted
         }
         counters => {
             let counters = String::from_utf8(counters.unwrap_or_default()).unwrap_or_default();
@@ -92,7 +94,7 @@ fn health(at: &Path) -> Answers {
                 |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
             let [held, awaited] =
                 ["file_locks.held ", "file_locks.awaited "].map(|name| count(name).unwrap_or(0));
-            Answers::Well { held, awaited }
+            MountHealth::Responsive { held, awaited }
         }
     }
 }

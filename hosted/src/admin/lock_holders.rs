@@ -6,17 +6,19 @@
 //! * A client that manages the file's locks alone is awaited for at most [`TIMEOUT`]. After that it
 //!   is listed without its processes.
 
-use crate::admin::connection::{self, Asking};
-use crate::admin::leader_status::cards;
-use crate::volume::device::Image;
+use crate::admin::connection::{self, AdminConnection};
+use crate::admin::leader_status::client_infos;
+use crate::volume::device::DeviceReader;
 use outrider_core::file_locks::server::Limits;
-use outrider_core::file_locks::{Ask, Message};
+use outrider_core::file_locks::{ClientOp, Message};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::greeting::FEATURE_HOLDERS;
-use outrider_core::format::wire::message::{Card, ClientRequest, HoldersRecord, ServerAnswer};
+use outrider_core::format::wire::message::{
+    ClientInfo, ClientRequest, HoldersRecord, ServerAnswer,
+};
 use outrider_core::quorum::Leader;
-use outrider_hosted::platform::memory::Passing;
+use outrider_hosted::platform::memory::ScratchRegion;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,18 +30,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 const HOLDERS_MAX: usize = (Limits::LARGE.locks + Limits::LARGE.waits + 2) as usize;
 
 /// A lock holder, a waiter, or a client that manages the file's locks alone.
-pub(crate) type Holder = Message<Ask>;
+pub(crate) type Holder = Message<ClientOp>;
 
 /// Lists the holders and the client information, retrying until every client has reported.
 pub(crate) fn query(
-    image: &Image,
+    image: &DeviceReader,
     volume: &Super,
     leader: &Leader,
     ino: u64,
-) -> Result<(Vec<Holder>, Vec<Card>), String> {
-    let mut memory = Passing::default();
-    let mut admin =
-        Asking::connect(&mut memory, volume, &connection::prove(image, volume, leader)?)?;
+) -> Result<(Vec<Holder>, Vec<ClientInfo>), String> {
+    let mut memory = ScratchRegion::default();
+    let mut admin = AdminConnection::connect(
+        &mut memory,
+        volume,
+        &connection::verify_leader(image, volume, leader)?,
+    )?;
     // The leader's protocol features are known after its first reply.
     admin.space()?;
     if !admin.has(FEATURE_HOLDERS) {
@@ -48,30 +53,33 @@ pub(crate) fn query(
     let until = Instant::now() + TIMEOUT;
     loop {
         let holders = list(&mut admin, ino)?;
-        if holders.iter().all(|holder| holder.what != Ask::Alone) || Instant::now() >= until {
-            return Ok((holders, cards(&mut admin)?));
+        if holders.iter().all(|holder| holder.what != ClientOp::Delegated)
+            || Instant::now() >= until
+        {
+            return Ok((holders, client_infos(&mut admin)?));
         }
         thread::sleep(RETRY_INTERVAL);
     }
 }
 
 /// The leader's current list: locks by file offset, then waiters in queue order.
-fn list(admin: &mut Asking<'_>, ino: u64) -> Result<Vec<Holder>, String> {
+fn list(admin: &mut AdminConnection<'_>, ino: u64) -> Result<Vec<Holder>, String> {
     let mut holders: Vec<Holder> = Vec::new();
     while holders.len() <= HOLDERS_MAX {
         let asked = HoldersRecord { ino: ino.into(), skip: (holders.len() as u64).into() };
-        let more = admin.ask(TIMEOUT, &ClientRequest::Holders(asked), |answer| {
-            let ServerAnswer::Holders(list) = answer else { return None };
-            list.records().iter().map(|it| Holder::parse(it).ok()).collect::<Option<Vec<_>>>()
-        })?;
+        let more =
+            admin.request_with_timeout(TIMEOUT, &ClientRequest::Holders(asked), |answer| {
+                let ServerAnswer::Holders(list) = answer else { return None };
+                list.records().iter().map(|it| Holder::parse(it).ok()).collect::<Option<Vec<_>>>()
+            })?;
         holders.extend(more.map_err(|error| match error {
             ErrorCode::Busy => {
                 "it is still recovering clients' locks; see outrider status".to_owned()
             }
             error => format!("request rejected ({error:?})"),
         })?);
-        if holders.pop_if(|last| last.what == Ask::Reported).is_some() {
-            let held = holders.partition_point(|holder| holder.what != Ask::Wait);
+        if holders.pop_if(|last| last.what == ClientOp::Reported).is_some() {
+            let held = holders.partition_point(|holder| holder.what != ClientOp::Wait);
             holders[..held].sort_by_key(|it| (it.lock.file, it.lock.span.first, it.lock.owner));
             return Ok(holders);
         }

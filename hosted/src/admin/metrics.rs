@@ -9,10 +9,10 @@ mod mount_metrics;
 mod page;
 
 use crate::admin::connection::{self, Target};
-use crate::admin::leader_status::Answer;
+use crate::admin::leader_status::LeaderStatus;
 use crate::failure::Failure;
-use crate::volume::device::Image;
-pub(crate) use mount_metrics::Told;
+use crate::volume::device::DeviceReader;
+pub(crate) use mount_metrics::MountMetrics;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::ClientStatusRecord;
@@ -23,18 +23,18 @@ use std::time::Duration;
 /// Renders the metrics of the volume at `path`, and of the mount if `path` is in one.
 pub(crate) fn collect(path: &Path) -> Result<Vec<u8>, Failure> {
     let target = Target::find(path)?;
-    let mount = target.mounted.as_deref().map(Told::ask).transpose()?;
+    let mount = target.mounted.as_deref().map(MountMetrics::query).transpose()?;
     render(&target.device, mount.as_ref())
 }
 
 /// Renders the metrics of the volume on `device`, and those of `mount`.
-pub(crate) fn render(device: &Path, mount: Option<&Told>) -> Result<Vec<u8>, Failure> {
-    let image = Image::open(device)?;
+pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<u8>, Failure> {
+    let image = DeviceReader::open(device)?;
     let found = image.volume()?;
     let mut page = Page::new(&found);
     let leader = connection::leader(&image, &found)?;
-    let proven = leader.and_then(|leader| connection::prove(&image, &found, &leader).ok());
-    let answer = proven.and_then(|leader| Answer::ask(&found, &leader).ok());
+    let proven = leader.and_then(|leader| connection::verify_leader(&image, &found, &leader).ok());
+    let answer = proven.and_then(|leader| LeaderStatus::query(&found, &leader).ok());
     let up = f64::from(u8::from(answer.is_some()));
     page.gauge("outrider_up", "Whether the leader responds", &[(&[], up)]);
     page.gauge(
@@ -61,8 +61,8 @@ fn bytes(blocks: u64) -> f64 {
 }
 
 /// Adds the metrics that the leader reports.
-fn volume(page: &mut Page, found: &Super, answer: &Answer) {
-    let Answer { status, space, clients, waits, .. } = answer;
+fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
+    let LeaderStatus { status, space, clients, waits, .. } = answer;
     page.gauge("outrider_volume_bytes", "Size of the volume", &[(&[], bytes(found.blocks()))]);
     page.gauge(
         "outrider_free_bytes",
@@ -91,9 +91,15 @@ fn volume(page: &mut Page, found: &Super, answer: &Answer) {
         "outrider_mounts",
         "Clients by state: connected, silent (unresponsive) or cut_off (evicted)",
         &[
-            (&[("state", "connected")], count(|client| client.is_connected() && !client.is_out())),
-            (&[("state", "silent")], count(|client| !client.is_connected() && !client.is_out())),
-            (&[("state", "cut_off")], count(ClientStatusRecord::is_out)),
+            (
+                &[("state", "connected")],
+                count(|client| client.is_connected() && !client.is_evicted()),
+            ),
+            (
+                &[("state", "silent")],
+                count(|client| !client.is_connected() && !client.is_evicted()),
+            ),
+            (&[("state", "cut_off")], count(ClientStatusRecord::is_evicted)),
         ],
     );
     page.gauge(

@@ -1,6 +1,6 @@
 //! Resolving an inode number to its paths, through a mount.
 
-use crate::admin::virtual_xattr::{asked, senseless, value};
+use crate::admin::virtual_xattr::{malformed_reply, try_value, value};
 use crate::failure::Failure;
 use outrider_core::client::op::query::{Link, Path};
 use outrider_core::format::Ino;
@@ -17,7 +17,7 @@ pub(crate) fn paths(at: &std::path::Path, ino: Ino) -> Result<Vec<Vec<u8>>, Fail
     while let Some(link) = from
         && let Some(bytes) = path_from(at, ino, link)?
     {
-        let path = Path::parse(&bytes).ok_or_else(|| senseless(at))?;
+        let path = Path::parse(&bytes).ok_or_else(|| malformed_reply(at))?;
         paths.push(path.bytes.to_vec());
         from = path.link.next();
     }
@@ -28,7 +28,7 @@ pub(crate) fn paths(at: &std::path::Path, ino: Ino) -> Result<Vec<Vec<u8>>, Fail
 fn path_from(at: &std::path::Path, ino: Ino, from: Link) -> Result<Option<Vec<u8>>, Failure> {
     let name = path_xattr(ino, from);
     for _ in 0..TRIES {
-        match asked(at, &name) {
+        match try_value(at, &name) {
             Ok(bytes) => return Ok(Some(bytes)),
             Err(Errno::NOENT) => return Ok(None),
             Err(Errno::AGAIN) => {}

@@ -8,8 +8,8 @@
 //!   the pin's lease may still be valid.
 //! * Only the leader's reply to a new request shows that the pin holds, never the local clock.
 
-use super::connection::{Asking, Proven, leader, prove};
-use crate::volume::device::Image;
+use super::connection::{AdminConnection, VerifiedLeader, leader, verify_leader};
+use crate::volume::device::DeviceReader;
 use outrider_core::format::CommitNo;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
@@ -34,17 +34,17 @@ struct Confirmation {
 }
 
 /// A pin, held until it is dropped.
-pub(crate) struct Pinning {
+pub(crate) struct RootPin {
     pin: Pin,
     /// `None` once the pin is being released.
     confirmations: Option<Sender<Confirmation>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Pinning {
+impl RootPin {
     /// Requests a pin from the leader, if one responds. The pin covers roots that are read from the
     /// ring after this call.
-    pub(crate) fn begin(image: &Image, volume: &Super) -> Option<Pinning> {
+    pub(crate) fn begin(image: &DeviceReader, volume: &Super) -> Option<RootPin> {
         let mut asked = None;
         for _ in 0..LEADERS_MAX {
             let leader = leader(image, volume).ok()??;
@@ -52,17 +52,17 @@ impl Pinning {
             if asked.replace(leader) == Some(leader) {
                 return None;
             }
-            if let Some(pinning) = Pinning::ask(image, volume, &leader) {
+            if let Some(pinning) = RootPin::acquire(image, volume, &leader) {
                 return Some(pinning);
             }
         }
         None
     }
 
-    fn ask(image: &Image, volume: &Super, leader: &Leader) -> Option<Pinning> {
-        let leader = prove(image, volume, leader).ok()?;
+    fn acquire(image: &DeviceReader, volume: &Super, leader: &Leader) -> Option<RootPin> {
+        let leader = verify_leader(image, volume, leader).ok()?;
         let mut connection = connect(volume, &leader)?;
-        let pin = ask(&mut connection, PinRequest::New).ok()?.ok()?;
+        let pin = request_pin(&mut connection, PinRequest::New).ok()?.ok()?;
         let (confirmations, asked) = channel();
         let now = Instant::now();
         let (volume, lease) = (*volume, Duration::from_millis(pin.lease_ms.into()));
@@ -70,7 +70,7 @@ impl Pinning {
         let mut renewer =
             Renewer { volume, leader, connection, pin, lease, renewed_at: now, commit };
         let thread = spawn(move || renewer.hold(&asked));
-        Some(Pinning { pin, confirmations: Some(confirmations), thread: Some(thread) })
+        Some(RootPin { pin, confirmations: Some(confirmations), thread: Some(thread) })
     }
 
     /// Narrows the pin to `root`, which must have been read after the pin began. Returns whether
@@ -95,7 +95,7 @@ impl Pinning {
     }
 }
 
-impl Drop for Pinning {
+impl Drop for RootPin {
     fn drop(&mut self) {
         self.confirmations = None;
         if let Some(thread) = self.thread.take() {
@@ -108,8 +108,8 @@ impl Drop for Pinning {
 /// The state of the renewal thread.
 struct Renewer {
     volume: Super,
-    leader: Proven,
-    connection: Option<Asking<'static>>,
+    leader: VerifiedLeader,
+    connection: Option<AdminConnection<'static>>,
     pin: Pin,
     lease: Duration,
     /// When the last successful request was sent.
@@ -118,7 +118,7 @@ struct Renewer {
 }
 
 impl Renewer {
-    /// Renews the pin until the [`Pinning`] is dropped or the pin is lost. After a loss the channel
+    /// Renews the pin until the [`RootPin`] is dropped or the pin is lost. After a loss the channel
     /// is closed, which callers read as "not held".
     fn hold(&mut self, confirmations: &Receiver<Confirmation>) {
         loop {
@@ -136,7 +136,7 @@ impl Renewer {
                     let is_alive = self
                         .connection
                         .as_mut()
-                        .is_some_and(|connection| connection.rest().is_ok());
+                        .is_some_and(|connection| connection.keep_alive().is_ok());
                     if !is_alive {
                         self.connection = None;
                     }
@@ -155,7 +155,8 @@ impl Renewer {
             let asked_at = Instant::now();
             let (term, number) = (self.pin.term, self.pin.number);
             let request = PinRequest::Renew { term, number, commit: self.commit };
-            let answer = self.connection.as_mut().map(|connection| ask(connection, request));
+            let answer =
+                self.connection.as_mut().map(|connection| request_pin(connection, request));
             match answer {
                 Some(Ok(Ok(pin))) => {
                     self.renewed_at = asked_at;
@@ -178,19 +179,24 @@ impl Renewer {
         let (term, number) = (self.pin.term, self.pin.number);
         if let Some(connection) = &mut self.connection {
             // If this request is lost, the pin expires with its lease.
-            let _ = ask(connection, PinRequest::End { term, number });
+            let _ = request_pin(connection, PinRequest::End { term, number });
         }
     }
 }
 
 /// Connects with leaked memory; a check makes few connections.
-fn connect(volume: &Super, leader: &Proven) -> Option<Asking<'static>> {
-    Asking::connect(Box::leak(Box::default()), volume, leader).ok()
+fn connect(volume: &Super, leader: &VerifiedLeader) -> Option<AdminConnection<'static>> {
+    AdminConnection::connect(Box::leak(Box::default()), volume, leader).ok()
 }
 
-fn ask(connection: &mut Asking<'_>, request: PinRequest) -> Result<Result<Pin, ErrorCode>, String> {
-    connection.ask(LEADER_TIMEOUT, &ClientRequest::Pin(request), |answer| match answer {
-        ServerAnswer::Pin(pin) => Some(*pin),
-        _ => None,
+fn request_pin(
+    connection: &mut AdminConnection<'_>,
+    request: PinRequest,
+) -> Result<Result<Pin, ErrorCode>, String> {
+    connection.request_with_timeout(LEADER_TIMEOUT, &ClientRequest::Pin(request), |answer| {
+        match answer {
+            ServerAnswer::Pin(pin) => Some(*pin),
+            _ => None,
+        }
     })
 }

@@ -6,9 +6,9 @@
 //!   writes.
 
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
-use outrider_hosted::sys::mountinfo::{mounts, telling_xattr};
+use outrider_hosted::sys::mountinfo::{mounts, status_xattr_name};
 use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
 use std::path::Path;
@@ -17,13 +17,13 @@ use std::path::Path;
 /// writable; it rejects writes itself if it is not.
 fn accepts_writes(at: &Path) -> bool {
     let mut value = [0];
-    getxattr(at, telling_xattr(at, READ_ONLY_XATTR), &mut value).is_err() || value == *b"0"
+    getxattr(at, status_xattr_name(at, READ_ONLY_XATTR), &mut value).is_err() || value == *b"0"
 }
 
 /// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
 /// list names them.
 pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| system(at, "remount", &error);
+    let failed = |error: std::io::Error| system_error(at, "remount", &error);
     let path = at.canonicalize().map_err(failed)?;
     let there = mounts().map_err(failed)?.into_iter().rfind(|mount| mount.path == path);
     let Some(there) = there.filter(|mount| mount.is_outrider()) else {

@@ -7,13 +7,15 @@
 //!   the daemon's: the volume is still in use, as after unmounting a bind mount.
 //! * If the daemon cannot be seen from here, the changes are made durable before the unmount.
 
-use crate::daemon::exit_report::{LEFT, LastWord};
+use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use outrider_hosted::mount::PID_XATTR;
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
-use outrider_hosted::sys::mountinfo::{Mounted, Stranger};
-use outrider_hosted::sys::mountinfo::{mounts, mounts_of, resolve, strangers, telling_xattr};
+use outrider_hosted::sys::mountinfo::{ForeignProcess, MountEntry};
+use outrider_hosted::sys::mountinfo::{
+    foreign_users, mounts, mounts_of, resolve, status_xattr_name,
+};
 use outrider_hosted::sys::procfs::is_own_namespace;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
@@ -43,7 +45,7 @@ pub(crate) struct Options {
 
 /// Unmounts the volume at `path`.
 pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
-    let failed = |error| system(path, "unmount", &error);
+    let failed = |error| system_error(path, "unmount", &error);
     let table = mounts().map_err(failed)?;
     let mount = find_mount(&table, path)?;
     let dir = &mount.path;
@@ -56,7 +58,7 @@ pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
     };
     detach(mount, options)?;
     // A forced unmount aborts the connection, which ends all other mounts of it too.
-    let remains = |before: &[Mounted], after: io::Result<Vec<Mounted>>| {
+    let remains = |before: &[MountEntry], after: io::Result<Vec<MountEntry>>| {
         let after = after.unwrap_or_default();
         !options.force && before.iter().any(|it| it.device == mount.device && after.contains(it))
     };
@@ -75,12 +77,12 @@ pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
 }
 
 /// The topmost mount at a path. It must be one of a volume.
-fn find_mount<'t>(table: &'t [Mounted], path: &Path) -> Result<&'t Mounted, Failure> {
+fn find_mount<'t>(table: &'t [MountEntry], path: &Path) -> Result<&'t MountEntry, Failure> {
     let at = |path: PathBuf| table.iter().rfind(|mount| mount.path == path);
     // `resolve` sends no request to a volume, but does not follow symlinks inside one.
     let mount = match resolve(table, path).ok().and_then(at) {
         Some(mount) => Some(mount),
-        None => at(fs::canonicalize(path).map_err(|error| system(path, "unmount", &error))?),
+        None => at(fs::canonicalize(path).map_err(|error| system_error(path, "unmount", &error))?),
     };
     mount
         .filter(|mount| mount.is_outrider())
@@ -104,7 +106,7 @@ fn lost(dir: &Path) -> Failure {
 }
 
 /// The mount is gone here, but the kernel still has references to it.
-fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
+fn still_mounted(dir: &Path, strangers: &[ForeignProcess]) -> Failure {
     let dir = dir.display();
     if strangers.is_empty() {
         return Failure::new(format!(
@@ -124,7 +126,7 @@ fn still_mounted(dir: &Path, strangers: &[Stranger]) -> Failure {
     ))
 }
 
-fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
+fn detach(mount: &MountEntry, options: &Options) -> Result<(), Failure> {
     let dir = &mount.path;
     let mut flags = UnmountFlags::NOFOLLOW;
     if options.lazy {
@@ -145,11 +147,11 @@ fn detach(mount: &Mounted, options: &Options) -> Result<(), Failure> {
             match unmount(dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH) {
                 // The daemon detached it first.
                 Err(Errno::INVAL) => Ok(()),
-                result => result.map_err(|error| system(dir, "unmount", &error.into())),
+                result => result.map_err(|error| system_error(dir, "unmount", &error.into())),
             }
         }
         Err(Errno::BUSY) => Err(in_use(dir)),
-        result => result.map_err(|error| system(dir, "unmount", &error.into())),
+        result => result.map_err(|error| system_error(dir, "unmount", &error.into())),
     }
 }
 
@@ -169,7 +171,7 @@ enum Daemon {
 }
 
 impl Daemon {
-    fn find(mount: &Mounted) -> Result<Daemon, Failure> {
+    fn find(mount: &MountEntry) -> Result<Daemon, Failure> {
         let marker = FoundMarker::find(mount);
         let pid = match marker.as_ref().map_or_else(|| ask_pid(&mount.path), |it| Ok(it.pid)) {
             Ok(pid) => pid,
@@ -179,9 +181,11 @@ impl Daemon {
         let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(pidfd) => Some(pidfd),
             Err(Errno::SRCH) => None,
-            Err(error) => return Err(system(&mount.path, "wait for the mount of", &error.into())),
+            Err(error) => {
+                return Err(system_error(&mount.path, "wait for the mount of", &error.into()));
+            }
         };
-        Ok(match pidfd.zip(LastWord::of(pid)) {
+        Ok(match pidfd.zip(ExitReport::of(pid)) {
             Some((pidfd, word)) => Daemon::Running(Process { pid, pidfd, word, marker }),
             None if marker.is_some() => Daemon::Dead,
             None => Daemon::Hidden,
@@ -193,7 +197,7 @@ impl Daemon {
 /// answer counts in the daemon's pid namespace, so it may name another process here.
 fn ask_pid(at: &Path) -> Result<Pid, Errno> {
     let mut text = [0; 16];
-    let len = rustix::fs::getxattr(at, telling_xattr(at, PID_XATTR), &mut text)?;
+    let len = rustix::fs::getxattr(at, status_xattr_name(at, PID_XATTR), &mut text)?;
     let pid = std::str::from_utf8(&text[..len]).ok().and_then(|text| text.parse().ok());
     let pid = pid.and_then(Pid::from_raw).filter(|pid| is_own_namespace() && !has_marker(*pid));
     pid.ok_or(Errno::SRCH)
@@ -203,13 +207,13 @@ fn ask_pid(at: &Path) -> Result<Pid, Errno> {
 struct Process {
     pid: Pid,
     pidfd: OwnedFd,
-    word: LastWord,
+    word: ExitReport,
     marker: Option<FoundMarker>,
 }
 
 impl Process {
     /// Waits for the daemon's exit. Fails if other references keep the file system mounted.
-    fn await_exit(&self, mount: &Mounted, is_aborted: bool) -> Result<(), Failure> {
+    fn await_exit(&self, mount: &MountEntry, is_aborted: bool) -> Result<(), Failure> {
         let mut polls = 0;
         loop {
             match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL)) {
@@ -217,29 +221,29 @@ impl Process {
                 Ok(0) => {
                     let is_mounted = match &self.marker {
                         Some(marker) => marker.is_present(),
-                        None => !strangers(&mount.device).is_empty(),
+                        None => !foreign_users(&mount.device).is_empty(),
                     };
                     polls = if is_mounted { polls + 1 } else { 0 };
                     if polls == POLLS {
-                        return Err(still_mounted(&mount.path, &strangers(&mount.device)));
+                        return Err(still_mounted(&mount.path, &foreign_users(&mount.device)));
                     }
                 }
                 Ok(_) => return Ok(()),
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    return Err(system(&mount.path, "wait for the mount of", &error.into()));
+                    return Err(system_error(&mount.path, "wait for the mount of", &error.into()));
                 }
             }
         }
     }
 
     /// Waits for the daemon's exit, unless the unmount was lazy, and reports any loss.
-    fn await_report(self, mount: &Mounted, options: &Options) -> Result<(), Failure> {
+    fn await_report(self, mount: &MountEntry, options: &Options) -> Result<(), Failure> {
         if !options.lazy {
             self.await_exit(mount, options.force)?;
         }
-        let report = self.word.hear();
-        match report.map_err(|error| system(&mount.path, "wait for the mount of", &error))? {
+        let report = self.word.read();
+        match report.map_err(|error| system_error(&mount.path, "wait for the mount of", &error))? {
             Some(word) if word == LEFT => Ok(()),
             Some(loss) => Err(Failure::new(loss)),
             None if options.lazy => Ok(()),

@@ -9,7 +9,7 @@
 use super::output;
 use super::walk_inodes::parse_last;
 use crate::admin::paths::paths;
-use crate::admin::virtual_xattr::{mount_of, senseless, value};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, value};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_core::client::fs::ROOT;
@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut after = options.after.unwrap_or(Position::FIRST);
     while let Some(first) = after.next() {
         let bytes = value(&at, &walk_xattr(feed, first, Position::LAST))?;
-        let page = Page::parse(&bytes).ok_or_else(|| senseless(&at))?;
+        let page = Page::parse(&bytes).ok_or_else(|| malformed_reply(&at))?;
         for place in page.entries() {
             output::put(format!("{}\n", line(&at, place)?).as_bytes())?;
         }

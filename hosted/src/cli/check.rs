@@ -12,7 +12,7 @@ use super::progress::Progress;
 use super::{findings, output};
 use crate::admin::check::{Checked, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use clap::Args;
 use outrider_core::check::{Check, Counts, Holder, Limit};
@@ -74,10 +74,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 
 /// Returns the message for a usable volume. Fails if the newest confirmed root is missing.
 fn usable(device: &Path) -> Result<String, Failure> {
-    let image = Image::open(device)?;
-    let found = image.volume()?;
-    let volume = Volume { image, found };
-    let (commit, name) = (volume.confirmed_root()?.commit(), volume.image.name());
+    let image = DeviceReader::open(device)?;
+    let super_block = image.volume()?;
+    let volume = Volume { device: image, super_block };
+    let (commit, name) = (volume.confirmed_root()?.commit(), volume.device.name());
     Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }
 

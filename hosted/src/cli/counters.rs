@@ -1,7 +1,7 @@
 //! `outrider counters`: a mount's event counters.
 
 use super::output;
-use crate::admin::virtual_xattr::{mount_of, senseless, text};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, text};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_hosted::mount::COUNTERS_XATTR;
@@ -25,8 +25,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let lines = text(&at, COUNTERS_XATTR)?;
     let mut counters = BTreeMap::new();
     for line in lines.lines() {
-        let (name, value) = line.split_once(' ').ok_or_else(|| senseless(&at))?;
-        let value: u64 = value.parse().map_err(|_| senseless(&at))?;
+        let (name, value) = line.split_once(' ').ok_or_else(|| malformed_reply(&at))?;
+        let value: u64 = value.parse().map_err(|_| malformed_reply(&at))?;
         counters.insert(name, value);
     }
     if options.json {

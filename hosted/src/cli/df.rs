@@ -1,13 +1,13 @@
 //! `outrider df`: the space usage of a volume, from a mount or from the leader.
 
 use super::output;
-use crate::admin::connection::{self, Asking, Target};
+use crate::admin::connection::{self, AdminConnection, Target};
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::device::{Image, system};
+use crate::volume::device::{DeviceReader, system_error};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_hosted::platform::memory::Passing;
+use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
 use serde_json::json;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let space = match &target.mounted {
         Some(path) => {
             let found = rustix::fs::statvfs(path);
-            let found = found.map_err(|error| system(path, "query", &error.into()))?;
+            let found = found.map_err(|error| system_error(path, "query", &error.into()))?;
             let scale = |blocks: u64| {
                 u64::try_from(u128::from(blocks) * u128::from(found.f_frsize) / BLOCK_BYTES as u128)
                     .unwrap_or(u64::MAX)
@@ -61,15 +61,15 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 
 /// Queries the leader for the volume's total and free blocks.
 fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
-    let image = Image::open(&target.device)?;
+    let image = DeviceReader::open(&target.device)?;
     let volume = image.volume()?;
     let name = image.name();
     let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
         Failure::new(format!("no server is running for {name}; start one with outrider server"))
     })?;
-    let mut memory = Passing::default();
-    let asked = connection::prove(&image, &volume, &leader)
-        .and_then(|leader| Asking::connect(&mut memory, &volume, &leader))
+    let mut memory = ScratchRegion::default();
+    let asked = connection::verify_leader(&image, &volume, &leader)
+        .and_then(|leader| AdminConnection::connect(&mut memory, &volume, &leader))
         .and_then(|mut admin| admin.space());
     let space = asked.map_err(|why| {
         let at = leader.endpoint;

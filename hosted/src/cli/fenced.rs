@@ -6,11 +6,11 @@
 
 use crate::admin::connection::{self, Target};
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use clap::Args;
 use outrider_core::format::ClientId;
 use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::message::{ClientRequest, Gone, ServerAnswer};
+use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
-    let image = Image::open(&target.device)?;
+    let image = DeviceReader::open(&target.device)?;
     let (volume, name) = (image.volume()?, image.name());
     let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
         Failure::new(format!(
@@ -42,9 +42,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     })?;
     let id = options.id;
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Fence).then_some(());
-    let request = ClientRequest::Fence(Gone { client: ClientId(id), nonce: None });
-    let answer = connection::prove(&image, &volume, &leader)
-        .and_then(|leader| connection::ask_for(LEADER_TIMEOUT, &volume, &leader, &request, take));
+    let request = ClientRequest::Fence(FenceConfirmation { client: ClientId(id), nonce: None });
+    let answer = connection::verify_leader(&image, &volume, &leader).and_then(|leader| {
+        connection::request_with_timeout(LEADER_TIMEOUT, &volume, &leader, &request, take)
+    });
     let answer = answer.map_err(|why| {
         let at = leader.endpoint;
         Failure::new(format!(

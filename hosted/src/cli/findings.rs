@@ -7,8 +7,8 @@
 //! * The JSON form is documented in `docs/reference/json.md`.
 
 use super::print::items::name;
-use crate::volume::device::corruption;
-use outrider_core::check::{Finding, Id, Limit, Wrong};
+use crate::volume::device::corruption_name;
+use outrider_core::check::{Finding, Id, Limit, Problem};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_hal::IoError;
 use serde_json::{Value, json};
@@ -70,12 +70,12 @@ pub(super) const fn meaning(id: Id) -> &'static str {
     }
 }
 
-const fn wrong(wrong: &Wrong) -> &'static str {
+const fn wrong(wrong: &Problem) -> &'static str {
     match wrong {
-        Wrong::Corrupt(what) => corruption(*what),
-        Wrong::Io(IoError::OutOfRange) => "out-of-range",
-        Wrong::Io(IoError::Device | IoError::Unsupported) => "io",
-        Wrong::Count { .. } => "count",
+        Problem::Corrupt(what) => corruption_name(*what),
+        Problem::Io(IoError::OutOfRange) => "out-of-range",
+        Problem::Io(IoError::Device | IoError::Unsupported) => "io",
+        Problem::Count { .. } => "count",
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn line(finding: &Finding) -> String {
         place += &format!(" {} item {key}", item(key));
     }
     let what = match &finding.wrong {
-        Wrong::Count { says, is } => format!("found {says}, expected {is}"),
+        Problem::Count { stored: says, expected: is } => format!("found {says}, expected {is}"),
         other => wrong(other).to_owned(),
     };
     format!("{}{place}: {}: {what}\n", id.name(), meaning(id))
@@ -121,8 +121,8 @@ pub(super) fn line(finding: &Finding) -> String {
 /// A finding as JSON.
 pub(super) fn value(finding: &Finding) -> Value {
     let counted = match finding.wrong {
-        Wrong::Count { says, is } => Some((says, is)),
-        Wrong::Corrupt(_) | Wrong::Io(_) => None,
+        Problem::Count { stored, expected } => Some((stored, expected)),
+        Problem::Corrupt(_) | Problem::Io(_) => None,
     };
     json!({
         "id": finding.id.name(),

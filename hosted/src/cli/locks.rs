@@ -3,7 +3,7 @@
 mod holders;
 
 use super::output;
-use crate::admin::virtual_xattr::{mount_of, senseless, text};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, text};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_hosted::mount::{FILE_LOCKS_XATTR, LOCKS_XATTR};
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         skip += lines.lines().count();
         if options.json {
             for line in lines.lines() {
-                all.push(show(line).ok_or_else(|| senseless(&at))?);
+                all.push(show(line).ok_or_else(|| malformed_reply(&at))?);
             }
         } else {
             output::put(lines.as_bytes())?;

@@ -5,11 +5,11 @@
 //! * No request is sent to a mount, so the command does not hang when the mount does.
 
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use clap::Args;
 use outrider_hosted::sys::log::Directives;
 use outrider_hosted::sys::log::control::{Daemon, Role, device_id};
-use outrider_hosted::sys::mountinfo::{mounts, over, resolve};
+use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -36,7 +36,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.path;
-    let daemons = select(path).map_err(|error| system(path, "find the processes of", &error))?;
+    let daemons =
+        select(path).map_err(|error| system_error(path, "find the processes of", &error))?;
     if daemons.is_empty() {
         return Err(Failure::new(format!(
             "found no mount or server of {} whose log filter this user can change; run this as \
@@ -62,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 fn select(path: &Path) -> io::Result<Vec<Daemon>> {
     let (table, mut daemons) = (mounts()?, Daemon::all());
     let path = resolve(&table, path)?;
-    let Some(mount) = over(&table, &path).filter(|mount| mount.is_outrider()) else {
+    let Some(mount) = containing_mount(&table, &path).filter(|mount| mount.is_outrider()) else {
         let device = device_id(&path)?;
         daemons.retain(|daemon| daemon.device == device);
         return Ok(daemons);

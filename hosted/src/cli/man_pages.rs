@@ -2,7 +2,7 @@
 
 use super::Program;
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use clap::{Args, CommandFactory};
 use std::path::PathBuf;
 
@@ -31,5 +31,5 @@ pub(crate) fn completions(options: &CompletionsOptions) -> Result<(), Failure> {
 
 pub(crate) fn man(options: &ManOptions) -> Result<(), Failure> {
     let written = clap_mangen::generate_to(Program::command(), &options.dir);
-    written.map_err(|error| system(&options.dir, "write manual pages into", &error))
+    written.map_err(|error| system_error(&options.dir, "write manual pages into", &error))
 }

@@ -5,7 +5,7 @@ use crate::admin::remount::remount;
 use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
 use crate::failure::Failure;
-use crate::volume::device::{Image, system};
+use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::check_writable;
 use clap::Args;
 use outrider_hosted::fuse;
@@ -107,7 +107,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let parsed = MountOptions::parse(&list, options.sloppy);
     let parsed = parsed.map_err(|error| Failure::new(error.to_string()))?;
     options.logging.apply();
-    if let Some(level) = parsed.tells_from {
+    if let Some(level) = parsed.log_level {
         log::set_level(level);
     }
     if let Some(directives) = &parsed.log {
@@ -120,18 +120,18 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
             return background::spawn(&daemon_arguments(options));
         }
         let entered = enter_namespace(namespace, &[device, dir]);
-        entered.map_err(|error| system(namespace, "enter the mount namespace", &error))?;
+        entered.map_err(|error| system_error(namespace, "enter the mount namespace", &error))?;
     }
     if parsed.remount {
         return if options.fake { Ok(0) } else { remount(dir, &list).map(|()| 0) };
     }
-    let open = if parsed.snapshot { Image::volume } else { Image::volume_to_use };
-    let volume = open(&Image::open(device)?)?;
+    let open = if parsed.snapshot { DeviceReader::volume } else { DeviceReader::volume_to_use };
+    let volume = open(&DeviceReader::open(device)?)?;
     // A service manager restarts the process without unmounting first.
-    if options.foreground && !options.fake && fuse::clear_away(dir, &mount::source(device)) {
+    if options.foreground && !options.fake && fuse::remove_dead_mount(dir, &mount::source(device)) {
         log::warn(&format!("replacing the dead mount at {}", dir.display()));
     }
-    fuse::mount_point(dir).map_err(|error| system(dir, "mount at", &error))?;
+    fuse::mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
     if let Some(slot) = parsed.quorum_slot {
         check_slot(device, &volume, slot)?;
     }

@@ -9,12 +9,12 @@ pub(super) mod items;
 pub(super) mod journal;
 
 use super::output;
-use crate::admin::pin::Pinning;
+use crate::admin::pin::RootPin;
 use crate::failure::{Failure, USAGE};
 use crate::size;
-use crate::volume::device::{Image, corruption, uuid};
+use crate::volume::device::{DeviceReader, corruption_name, uuid};
 use crate::volume::journals;
-use crate::volume::reader::{Place, Run, Volume, whole};
+use crate::volume::reader::{RingBlock, Run, Volume, whole};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;
@@ -71,9 +71,9 @@ pub(crate) enum Section {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let image = Image::open(&options.device)?;
-    let found = image.volume()?;
-    let volume = Volume { image, found };
+    let device = DeviceReader::open(&options.device)?;
+    let super_block = device.volume()?;
+    let volume = Volume { device, super_block };
     let takes = match options.section {
         Some(Section::Items) => 0..=2,
         Some(Section::Segment) => 1..=1,
@@ -101,7 +101,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     // While the pin is held, the blocks of every root that is read from here on stay unchanged.
     let _pin = match blocks_only {
         true => None,
-        false => Pinning::begin(&volume.image, &volume.found),
+        false => RootPin::begin(&volume.device, &volume.super_block),
     };
     let value = match options.section {
         Some(Section::Items) => return items(&volume, options),
@@ -156,7 +156,10 @@ impl Volume {
                 Section::Clients => ("clients", self.clients()?),
                 Section::Journals => (
                     "journals",
-                    journals::read(self, &self.newest()?)?.iter().map(journal::details).collect(),
+                    journals::read(self, &self.newest_root()?)?
+                        .iter()
+                        .map(journal::details)
+                        .collect(),
                 ),
                 Section::Items | Section::Segment | Section::Locks => continue,
             };
@@ -166,18 +169,20 @@ impl Volume {
     }
 
     fn show_super(&self) -> Value {
-        let fields = self.found.fields();
+        let fields = self.super_block.fields();
         let voters: Map<String, Value> = (0..7u8)
-            .filter_map(|slot| Some((slot.to_string(), self.found.voter(slot)?.to_string().into())))
+            .filter_map(|slot| {
+                Some((slot.to_string(), self.super_block.voter(slot)?.to_string().into()))
+            })
             .collect();
         let limits = &fields.limits;
         json!({
-            "fsid": format!("{:016x}", self.found.fsid()),
-            "uuid": uuid(&self.found).to_string(),
-            "label": self.found.label(),
-            "generation": self.found.generation(),
-            "blocks": self.found.blocks(),
-            "size": size::show(self.found.blocks().saturating_mul(BLOCK_BYTES as u64)),
+            "fsid": format!("{:016x}", self.super_block.fsid()),
+            "uuid": uuid(&self.super_block).to_string(),
+            "label": self.super_block.label(),
+            "generation": self.super_block.generation(),
+            "blocks": self.super_block.blocks(),
+            "size": size::show(self.super_block.blocks().saturating_mul(BLOCK_BYTES as u64)),
             "features": {
                 "compat": fields.compat.get(),
                 "ro_compat": fields.ro_compat.get(),
@@ -196,15 +201,15 @@ impl Volume {
     }
 
     pub(super) fn quorum(&self) -> Result<Value, Failure> {
-        let volume = self.found.volume();
+        let volume = self.super_block.volume();
         let show = |slot: Slot| {
-            let block = self.image.read(slot.blkno(QUORUM_BLKNO))?;
+            let block = self.device.read(slot.blkno(QUORUM_BLKNO))?;
             let record = match quorum::parse(&block, &volume, QUORUM_BLKNO, slot) {
                 Ok(Some(record)) => record,
                 Ok(None) => return Ok(json!({ "slot": slot.number(), "state": "blank" })),
                 Err(what) => {
                     let slot = slot.number();
-                    return Ok(json!({ "slot": slot, "damaged": corruption(what) }));
+                    return Ok(json!({ "slot": slot, "damaged": corruption_name(what) }));
                 }
             };
             Ok(json!({
@@ -229,10 +234,10 @@ impl Volume {
     }
 
     fn roots(&self) -> Result<Value, Failure> {
-        let newest = self.newest().ok().map(|root| root.rank());
-        let show = |(blkno, root): Place| match root {
+        let newest = self.newest_root().ok().map(|root| root.rank());
+        let show = |(blkno, root): RingBlock| match root {
             Ok(None) => None,
-            Err(what) => Some(json!({ "blkno": blkno.0, "damaged": corruption(what) })),
+            Err(what) => Some(json!({ "blkno": blkno.0, "damaged": corruption_name(what) })),
             Ok(Some(root)) => {
                 let mut value = show_root(&root);
                 value["blkno"] = blkno.0.into();
@@ -259,7 +264,7 @@ impl Volume {
     }
 
     fn alloc(&self) -> Result<Value, Failure> {
-        let (root, blocks) = (self.newest()?, self.found.blocks());
+        let (root, blocks) = (self.newest_root()?, self.super_block.blocks());
         let fields = root.fields();
         let mut free = Vec::new();
         self.each(&fields.free_by_block, 1, &mut |key, value| {
@@ -290,7 +295,7 @@ impl Volume {
     }
 
     fn clients(&self) -> Result<Value, Failure> {
-        let root = self.newest()?;
+        let root = self.newest_root()?;
         let fields = root.fields();
         let mut clients = Vec::new();
         self.each(&fields.clients, 4, &mut |key, value| {

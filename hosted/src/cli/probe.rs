@@ -10,7 +10,7 @@
 use super::output;
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::device::{Image, uuid};
+use crate::volume::device::{DeviceReader, uuid};
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::{Super, SuperError};
@@ -38,11 +38,14 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(device) = &options.device else { return output::put(rule()?.as_bytes()) };
-    let image = Image::open(device)?;
+    let image = DeviceReader::open(device)?;
     if options.udev {
         // A reformatted device belongs to its new contents.
-        let found =
-            if image.given_to().is_some() { Err(SuperError::NoVolume) } else { image.verify()? };
+        let found = if image.foreign_label().is_some() {
+            Err(SuperError::NoVolume)
+        } else {
+            image.verify()?
+        };
         return output::put_verbatim(properties(&found).as_bytes());
     }
     let volume = image.volume()?;

@@ -6,7 +6,7 @@ use crate::daemon::server::{self, Config};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};
-use outrider_core::quorum::Vouched;
+use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::log::to_system_log;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     /// message gives the id. Use `any` if the slot's quorum block is corrupt. If the previous
     /// server does come back, it can destroy metadata.
     #[arg(long, value_name = "ID", value_parser = parse_vouched)]
-    fenced: Option<Vouched>,
+    fenced: Option<ManualFence>,
     /// Program that fences an evicted client from the device. Exit code 0 confirms the fence.
     ///
     /// Space that was preallocated to an evicted client is quarantined until the client is fenced.
@@ -72,13 +72,13 @@ fn parse_slot(text: &str) -> Result<Slot, String> {
 }
 
 /// Parses the value of `--fenced`.
-pub(crate) fn parse_vouched(text: &str) -> Result<Vouched, String> {
+pub(crate) fn parse_vouched(text: &str) -> Result<ManualFence, String> {
     if text == "any" {
-        return Ok(Vouched::Anyone);
+        return Ok(ManualFence::All);
     }
     let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
     let id = id.ok_or("give the 32 hexadecimal digits of the id, or any")?;
-    Ok(Vouched::Gone(Incarnation(id.to_be_bytes())))
+    Ok(ManualFence::Incarnation(Incarnation(id.to_be_bytes())))
 }
 
 /// Runs the server, and returns the exit code.

@@ -1,9 +1,9 @@
 //! `outrider stat` and `outrider statfs`: Outrider-specific fields of an inode and of a volume.
 
 use super::output;
-use crate::admin::virtual_xattr::{mount_of, senseless, text, value};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, text, value};
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use clap::Args;
 use outrider_core::client::op::query::StatRecord;
 use outrider_core::format::BLOCK_BYTES;
@@ -84,7 +84,7 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
 /// The values of a file, in the order of [`FIELDS`].
 fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
     let bytes = value(path, STAT_XATTR)?;
-    let record = StatRecord::read_from_bytes(&bytes).map_err(|_| senseless(path))?;
+    let record = StatRecord::read_from_bytes(&bytes).map_err(|_| malformed_reply(path))?;
     let StatRecord { meta_seq, data_seq, data_version, online_blocks, offline_blocks } = record;
     Ok([meta_seq, data_seq, data_version, online_blocks, offline_blocks].map(|number| number.get()))
 }
@@ -92,21 +92,22 @@ fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
 pub(crate) fn statfs(options: &StatfsOptions) -> Result<(), Failure> {
     let at = mount_of(&options.path)?;
     let lines = text(&at, STATFS_XATTR)?;
-    let found = rustix::fs::statvfs(&at).map_err(|error| system(&at, "query", &error.into()))?;
+    let found =
+        rustix::fs::statvfs(&at).map_err(|error| system_error(&at, "query", &error.into()))?;
     let scale = |blocks: u64| {
         let bytes = u128::from(blocks) * u128::from(found.f_frsize);
         u64::try_from(bytes / BLOCK_BYTES as u128).unwrap_or(u64::MAX)
     };
     let mut value = Map::new();
     for line in lines.lines() {
-        let (name, field) = line.split_once(' ').ok_or_else(|| senseless(&at))?;
+        let (name, field) = line.split_once(' ').ok_or_else(|| malformed_reply(&at))?;
         let number = field.parse::<u64>().ok().filter(|_| name != "fsid");
         value.insert(name.to_owned(), number.map_or(json!(field), |number| json!(number)));
     }
     value.insert("total_blocks".to_owned(), scale(found.f_blocks).into());
     value.insert("free_blocks".to_owned(), scale(found.f_bfree).into());
     match &options.field {
-        Some(field) => output::show(value.get(field).ok_or_else(|| senseless(&at))?, false),
+        Some(field) => output::show(value.get(field).ok_or_else(|| malformed_reply(&at))?, false),
         None => output::show(&Value::Object(value), options.json),
     }
 }

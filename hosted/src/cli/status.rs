@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Every query to a mount has a short timeout, because operators run this command when one hangs.
-//! * The text, the JSON and the exit code all derive from one [`Picture`].
+//! * The text, the JSON and the exit code all derive from one [`Observations`].
 
 pub(super) mod names;
 mod show;
@@ -13,27 +13,27 @@ mod version;
 use super::output;
 use super::print::journal;
 use crate::admin::connection::{self, Target};
-use crate::admin::leader_status::Answer;
+use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts;
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
-use crate::volume::servers::{self, Standing};
+use crate::volume::servers::{self, SlotState};
 use crate::volume::{features, journals};
 use clap::Args;
 use names::{Names, plain};
 use outrider_core::format::key::Key;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
+use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use outrider_hosted::sys::host::{self, show_id};
 use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use verdict::{Picture, judge, unserved};
+use verdict::{Observations, judge, why_no_leader};
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
@@ -83,21 +83,21 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
-    let image = Image::open(&target.device)?;
-    let found = image.volume()?;
-    let leader = connection::leader(&image, &found)?;
+    let image = DeviceReader::open(&target.device)?;
+    let super_block = image.volume()?;
+    let leader = connection::leader(&image, &super_block)?;
     let answer = match &leader {
-        Some(leader) => connection::prove(&image, &found, leader)
-            .and_then(|leader| Answer::ask(&found, &leader)),
+        Some(leader) => connection::verify_leader(&image, &super_block, leader)
+            .and_then(|leader| LeaderStatus::query(&super_block, &leader)),
         None => Err("no server is running".to_owned()),
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
-    let voters = servers::watch(&image, &found, leads)?;
-    let host = host::machine(&found).ok().map(|machine| machine.host);
+    let voters = servers::watch(&image, &super_block, leads)?;
+    let host = host::machine(&super_block).ok().map(|machine| machine.host);
     let device = target.device.display().to_string();
     let is_down = |leader: &Leader| {
         voters.iter().any(|voter| {
-            voter.slot.number() == leader.term.slot() && voter.standing != Standing::Runs
+            voter.slot.number() == leader.term.slot() && voter.state != SlotState::Running
         })
     };
     let why = match (&answer, &leader) {
@@ -105,54 +105,54 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         (Err(why), Some(leader)) if !is_down(leader) => {
             format!("the server at {} is not responding: {why}", leader.endpoint)
         }
-        (Err(_), leader) => unserved(&device, &voters, leader.is_some()),
+        (Err(_), leader) => why_no_leader(&device, &voters, leader.is_some()),
         (Ok(_), _) => String::new(),
     };
-    let picture = Picture {
+    let picture = Observations {
         device: &device,
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
-        mounts_here: &local_mounts::ask(&target.device),
+        mounts_here: &local_mounts::query(&target.device),
         slowest_read: image.slowest_read(),
         names: Names {
-            here: host.into_iter().chain(host::earlier_name(&found)).collect(),
-            cards: answer.as_ref().map_or(Vec::new(), |answer| answer.cards.clone()),
+            here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
+            client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
         },
         clock_ms: host::clock_ms(),
     };
     let verdict = judge(&picture);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
-    let volume = Volume { image, found };
+    let volume = Volume { device: image, super_block };
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
-    let read = || journals::read(&volume, &volume.newest()?);
+    let read = || journals::read(&volume, &volume.newest_root()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
     if !options.json {
         let text = match options.brief {
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
-                show::page(&found, mounted, leader.as_ref(), &picture, &verdict, &journals)
+                show::page(&super_block, mounted, leader.as_ref(), &picture, &verdict, &journals)
             }
         };
         output::put_verbatim(before.as_bytes())?;
         output::put(text.as_bytes())?;
         return Ok(if options.brief { verdict.state.severity() } else { status });
     }
-    let lifetime = IoLifetime::of(&target.device, &found);
+    let lifetime = IoLifetime::of(&target.device, &super_block);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let running = voters.iter().filter(|voter| voter.standing == Standing::Runs);
+    let running = voters.iter().filter(|voter| voter.state == SlotState::Running);
     let leader = leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &picture.names));
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
         "device": device,
-    "features": features::names(found.fields().incompat.get()),
+    "features": features::names(super_block.fields().incompat.get()),
         "mounted": target.mounted.map(|path| path.display().to_string()),
         "leader": leader,
         "trouble": answer.as_ref().err(),
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
-        "slots_here": slots_here(&target.device, &found)?,
+        "slots_here": slots_here(&target.device, &super_block)?,
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
@@ -171,14 +171,14 @@ fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
 
 /// A client as JSON.
 fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
-    let info = names.card(record);
+    let info = names.client_info(record);
     let version = names.client_version(record);
-    let standing = match ClientStanding::parse(record.standing) {
-        Some(ClientStanding::Greeting) => "greeting",
-        Some(ClientStanding::Mounted) => "mounted",
-        Some(ClientStanding::Leaving) => "leaving",
-        Some(ClientStanding::Evicting) => "evicting",
-        Some(ClientStanding::Evicted) | None => "evicted",
+    let standing = match ClientLifecycle::parse(record.standing) {
+        Some(ClientLifecycle::Greeting) => "greeting",
+        Some(ClientLifecycle::Mounted) => "mounted",
+        Some(ClientLifecycle::Leaving) => "leaving",
+        Some(ClientLifecycle::Evicting) => "evicting",
+        Some(ClientLifecycle::Evicted) | None => "evicted",
     };
     let awaited = "farewell, reboot of its host, fence, or outrider fenced";
     json!({
@@ -190,7 +190,7 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
         "blocks_quarantined": record.blocks_quarantined.get(),
         "locked_ms": record.locked_ms.get(),
         "fences_failed": record.fences_failed.get(),
-        "proof_awaited": record.is_out().then_some(awaited),
+        "proof_awaited": record.is_evicted().then_some(awaited),
         "host": show_id(record.host_id),
         "boot": show_id(record.boot_id),
         "host_name": info.map(|info| plain(info.host())),
@@ -217,18 +217,18 @@ fn show_wait(record: &LockWaitRecord) -> Value {
         "waits_ms": record.waits_ms.get(),
         "holder": holder,
         "holds": holder.map(|_| mode(record.held)),
-        "holder_evicted": record.flags & LockWaitRecord::GHOST != 0,
+        "holder_evicted": record.flags & LockWaitRecord::HOLDER_EVICTED != 0,
     })
 }
 
 /// The leader as JSON, with its status if it responded.
-fn show_leader(leader: &Leader, answer: Option<&Answer>, names: &Names) -> Value {
+fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) -> Value {
     let mut value = json!({
         "term": leader.term.to_string(),
         "endpoint": leader.endpoint.to_string(),
         "answers": answer.is_some(),
     });
-    if let Some(Answer { status, space, clients, waits, .. }) = answer {
+    if let Some(LeaderStatus { status, space, clients, waits, .. }) = answer {
         let version = names.leader_version();
         let more = json!({
             "term": status.term.to_string(),

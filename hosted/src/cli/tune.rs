@@ -4,12 +4,12 @@ use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
 use super::output;
 use super::server::parse_vouched;
 use crate::failure::{Failure, USAGE};
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, tune};
 use clap::Args;
 use outrider_core::format::super_block::{Changes, Super};
-use outrider_core::quorum::Vouched;
+use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
 use std::path::PathBuf;
 
@@ -59,24 +59,24 @@ pub(crate) struct Options {
     /// gives its ID. `any` covers all servers and clients, as for an unused copy from a snapshot or
     /// backup. A server that is not really fenced can corrupt metadata.
     #[arg(long, value_name = "ID", value_parser = parse_vouched)]
-    fenced: Vec<Vouched>,
+    fenced: Vec<ManualFence>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
-    let image = Image::open(path)?;
-    let found = image.volume_to_use()?;
+    let device = DeviceReader::open(path)?;
+    let super_block = device.volume_to_use()?;
     let name = path.display();
-    if !found.is_writable() {
+    if !super_block.is_writable() {
         return Err(Failure::new(format!(
             "{name} has features that this version can only read; use a newer outrider"
         )));
     }
-    let changes = changes(options, &found)?;
+    let changes = changes(options, &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
-    let generation = tune(path, &Volume { image, found }, &changes, &overrides)?;
+    let generation = tune(path, &Volume { device, super_block }, &changes, &overrides)?;
     output::put(format!("{}: configuration {generation}\n", plain(name)).as_bytes())
 }
 

@@ -2,7 +2,7 @@
 
 use crate::admin::unmount;
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use clap::Args;
 use outrider_hosted::sys::mountinfo::enter_namespace;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     if let Some(namespace) = &options.namespace {
         let entered = enter_namespace(namespace, &[&options.dir]);
-        entered.map_err(|error| system(namespace, "enter the mount namespace", &error))?;
+        entered.map_err(|error| system_error(namespace, "enter the mount namespace", &error))?;
     }
     unmount::run(&options.dir, &unmount::Options { lazy: options.lazy, force: options.force })
 }

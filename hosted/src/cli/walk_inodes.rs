@@ -5,7 +5,7 @@
 //! * The index is read one page at a time, so a long walk does not block other requests.
 
 use super::output;
-use crate::admin::virtual_xattr::{mount_of, senseless, value};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, value};
 use crate::failure::Failure;
 use clap::{Args, ValueEnum};
 use outrider_core::client::op::query::{Feed, Page, Position};
@@ -91,7 +91,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut first = options.first;
     let stable = loop {
         let bytes = value(&at, &walk_xattr(feed, first, options.last))?;
-        let page = Page::parse(&bytes).ok_or_else(|| senseless(&at))?;
+        let page = Page::parse(&bytes).ok_or_else(|| malformed_reply(&at))?;
         if options.json {
             inodes.extend(
                 page.entries()

@@ -22,7 +22,7 @@
 //!   before it has joined the quorum, the mount fails.
 
 use outrider_core::format::quorum::Slot;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::{locked, unpoisoned};
 use outrider_hosted::sys::log::{pass_filter_to, warn};
 use std::io::{self, BufRead, BufReader, Write};
@@ -85,7 +85,7 @@ struct Shared {
     /// Signalled when `released` is set.
     on_release: Condvar,
     /// Rung when `server` changes.
-    waker: Bell,
+    waker: Waker,
 }
 
 impl Shared {
@@ -95,7 +95,7 @@ impl Shared {
 
     fn set_server_state(&self, server: ServerState) {
         locked(&self.state).server = server;
-        self.waker.ring();
+        self.waker.wake();
     }
 
     /// Starts a new server after the delay. Returns `None` once the server is released.
@@ -132,7 +132,7 @@ impl EmbeddedServer {
     pub(crate) fn start(
         device: &Path,
         settings: Settings,
-        waker: Bell,
+        waker: Waker,
     ) -> io::Result<EmbeddedServer> {
         let device = std::path::absolute(device)?;
         let (child, stdin, stdout) = spawn(&device, &settings)?;

@@ -19,29 +19,29 @@ pub(crate) const LEFT: &str = "left";
 
 /// The exit report of this process or of another one.
 #[derive(Debug)]
-pub(crate) struct LastWord(File);
+pub(crate) struct ExitReport(File);
 
-impl LastWord {
+impl ExitReport {
     /// Creates this process's report, which is empty.
-    pub(crate) fn new() -> io::Result<LastWord> {
-        Ok(LastWord(File::from(memfd_create(NAME, MemfdFlags::CLOEXEC)?)))
+    pub(crate) fn new() -> io::Result<ExitReport> {
+        Ok(ExitReport(File::from(memfd_create(NAME, MemfdFlags::CLOEXEC)?)))
     }
 
     /// Writes one line, which supersedes the earlier ones.
-    pub(crate) fn say(&mut self, what: &str) -> io::Result<()> {
+    pub(crate) fn write(&mut self, what: &str) -> io::Result<()> {
         self.0.write_all(format!("{}\n", plain(what)).as_bytes())
     }
 
     /// Opens the report of another process. `None` if it has none, or this user may not read it.
     #[must_use]
-    pub(crate) fn of(process: Pid) -> Option<LastWord> {
+    pub(crate) fn of(process: Pid) -> Option<ExitReport> {
         let process = Process::listed(process.as_raw_pid().cast_unsigned());
         let (path, _) = process.descriptors().find(|(_, target)| *target == memfd_target(NAME))?;
-        File::open(path).ok().map(LastWord)
+        File::open(path).ok().map(ExitReport)
     }
 
     /// Reads the last line, if there is one.
-    pub(crate) fn hear(mut self) -> io::Result<Option<String>> {
+    pub(crate) fn read(mut self) -> io::Result<Option<String>> {
         let mut text = String::new();
         self.0.read_to_string(&mut text)?;
         Ok(text.lines().next_back().map(str::to_owned))
@@ -50,18 +50,18 @@ impl LastWord {
 
 #[cfg(test)]
 mod tests {
-    use super::LastWord;
+    use super::ExitReport;
 
     #[test]
     fn last_line_is_readable_after_the_writer_closes() {
-        let mut report = LastWord::new().unwrap();
-        let own = || LastWord::of(rustix::process::getpid()).unwrap();
+        let mut report = ExitReport::new().unwrap();
+        let own = || ExitReport::of(rustix::process::getpid()).unwrap();
         let (nothing, last) = (own(), own());
-        assert_eq!(nothing.hear().unwrap(), None);
-        report.say("one").unwrap();
-        report.say("two").unwrap();
+        assert_eq!(nothing.read().unwrap(), None);
+        report.write("one").unwrap();
+        report.write("two").unwrap();
         drop(report);
-        assert_eq!(last.hear().unwrap().as_deref(), Some("two"));
-        assert!(LastWord::of(rustix::process::getpid()).is_none());
+        assert_eq!(last.read().unwrap().as_deref(), Some("two"));
+        assert!(ExitReport::of(rustix::process::getpid()).is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! The metrics exporter that runs inside a mount or server process.
 
 use super::metrics_http;
-use crate::admin::metrics::{Told, render};
+use crate::admin::metrics::{MountMetrics, render};
 use crate::failure::Failure;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -10,18 +10,18 @@ use std::thread;
 
 /// An exporter that is bound but not serving yet. It binds at startup, so that an address in use is
 /// reported before any other work is done.
-pub(crate) struct Beside(TcpListener);
+pub(crate) struct MetricsExporter(TcpListener);
 
-impl Beside {
-    pub(crate) fn listen(at: SocketAddr) -> Result<Beside, Failure> {
-        metrics_http::listen(at).map(Beside)
+impl MetricsExporter {
+    pub(crate) fn listen(at: SocketAddr) -> Result<MetricsExporter, Failure> {
+        metrics_http::listen(at).map(MetricsExporter)
     }
 
     /// Starts a thread that serves the volume's and the mount's metrics until the process exits.
     pub(crate) fn serve(
         self,
         device: PathBuf,
-        mount: impl Fn() -> Option<Told> + Send + 'static,
+        mount: impl Fn() -> Option<MountMetrics> + Send + 'static,
     ) -> io::Result<()> {
         let serve = move || metrics_http::run(&self.0, || render(&device, mount().as_ref()));
         thread::Builder::new().name("metrics".to_owned()).spawn(serve).map(drop)

@@ -30,23 +30,23 @@ mod status;
 mod watchdog_feed;
 
 use super::embedded_server::{EmbeddedServer, ServerState, Settings};
-use super::exit_report::{LEFT, LastWord};
-use super::metrics_exporter::Beside;
+use super::exit_report::{ExitReport, LEFT};
+use super::metrics_exporter::MetricsExporter;
 use super::superblock::Handler;
 use super::syncfs::SyncQueue;
-use crate::admin::metrics::Told;
+use crate::admin::metrics::MountMetrics;
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::hold;
 use driver::MountDriver;
 use outrider_core::client::mount::Mount as Node;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
-use outrider_hosted::mount::{FrontEnd, MountOptions, NoServer};
-use outrider_hosted::platform::memory::{keep_resident, serve_reclaim, share_heap};
+use outrider_hosted::mount::{Dispatcher, MountOptions, NoServer};
+use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
-use outrider_hosted::platform::pause::watch_or_tell;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::pause::start_detection;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log::{control, warn};
 use outrider_hosted::sys::signals::Signals;
 use status::Shared;
@@ -61,7 +61,7 @@ use watchdog_feed::WatchdogFeed;
 
 type NodeHandle = Handle<Node<'static>>;
 /// The handler of this mount's FUSE requests.
-type Requests = FrontEnd<NodeHandle>;
+type Requests = Dispatcher<NodeHandle>;
 
 /// The parameters of a mount.
 pub(crate) struct Config<'a> {
@@ -92,14 +92,14 @@ pub(crate) fn source(device: &Path) -> String {
 /// Mounts the volume, and serves it until it is unmounted and the client has left.
 pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let Config { device, options, .. } = *config;
-    let failed = |error| system(device, "mount", &error);
+    let failed = |error| system_error(device, "mount", &error);
     if config.background {
         // Fails only for a process group leader, which a new child is not.
         let _ = rustix::process::setsid();
     }
-    serve_reclaim();
+    set_io_flusher();
     share_heap();
-    let metrics = options.metrics.map(Beside::listen).transpose()?;
+    let metrics = options.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, config.volume)?;
     let mut signals = Signals::catch().map_err(failed)?;
     if config.background {
@@ -107,10 +107,10 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     }
     // Resolved now: once the volume is mounted there, a lookup could block on this process.
     let at = config.dir.canonicalize().map_err(failed)?;
-    let node_waker = Bell::new().map_err(failed)?;
+    let node_waker = Waker::new().map_err(failed)?;
     let role = control::Role::Mount(at.display().to_string());
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
-    let mut exit_report = LastWord::new().map_err(failed)?;
+    let mut exit_report = ExitReport::new().map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let (pump, data) = setup::build_node(config, &node_waker)?;
@@ -125,7 +125,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let requests_slot = driver.requests();
     let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
     let node = runner.handle();
-    let requests = FrontEnd::new(node.clone(), data).map_err(failed)?;
+    let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     keep_resident();
     let _ = requests_slot.set(Arc::clone(&requests));
     if let Some(metrics) = metrics {
@@ -142,7 +142,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
                 warn(&messages::without_syncfs(&at, &mount));
             }
             if !options.snapshot {
-                watch_or_tell().map_err(failed)?;
+                start_detection().map_err(failed)?;
             }
             phases::serve(config, mount, &at, &node, &shared, &mut signals, &mut exit_report)
                 .map_err(failed)
@@ -152,7 +152,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     node.with(|node, now| node.leave(now));
     let left = phases::leave(device, &shared, &mut signals);
     // Without a report, `outrider umount` still sees that the process has exited.
-    let _ = exit_report.say(left.as_ref().map_or_else(|failure| &*failure.what, |()| LEFT));
+    let _ = exit_report.write(left.as_ref().map_or_else(|failure| &*failure.what, |()| LEFT));
     shared.stop.store(true, Ordering::SeqCst);
     node.wake();
     runner.join().map_err(failed)?;
@@ -164,11 +164,15 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     served.and(left)
 }
 
-fn serve_metrics(metrics: Beside, device: &Path, requests: &Arc<Requests>) -> io::Result<()> {
+fn serve_metrics(
+    metrics: MetricsExporter,
+    device: &Path,
+    requests: &Arc<Requests>,
+) -> io::Result<()> {
     let requests = Arc::downgrade(requests);
     metrics.serve(std::path::absolute(device)?, move || {
         let requests = requests.upgrade()?;
-        Some(Told { counters: requests.counters(), latencies: requests.latencies() })
+        Some(MountMetrics { counters: requests.counters(), latencies: requests.latencies() })
     })
 }
 
@@ -176,34 +180,38 @@ fn serve_metrics(metrics: Beside, device: &Path, requests: &Arc<Requests>) -> io
 fn start_server(
     config: &Config<'_>,
     slot: Slot,
-    waker: &Bell,
+    waker: &Waker,
     signals: &mut Signals,
 ) -> Result<EmbeddedServer, Failure> {
     let Config { device, options, .. } = *config;
     let settings = Settings {
         slot,
-        watchdog: options.witness,
+        watchdog: options.watchdog,
         system_log: config.background,
         fence: options.fence.clone(),
     };
     let server = EmbeddedServer::start(device, settings, waker.clone());
-    let server = server.map_err(|error| system(device, "start a server of", &error))?;
+    let server = server.map_err(|error| system_error(device, "start a server of", &error))?;
     loop {
         match server.state() {
             ServerState::Failed(why) => return Err(Failure::new(why)),
             ServerState::Ready | ServerState::Staying | ServerState::Exited => return Ok(server),
             ServerState::Starting => {}
         }
-        if signals.wait(waker, None).map_err(|error| system(device, "mount", &error))?.is_some() {
+        if signals
+            .wait(waker, None)
+            .map_err(|error| system_error(device, "mount", &error))?
+            .is_some()
+        {
             return Err(messages::interrupted(device));
         }
     }
 }
 
 /// Waits until the embedded server has exited or stays for other clients, or for a second signal.
-fn wait_for_server(server: &EmbeddedServer, waker: &Bell, signals: &mut Signals) {
+fn wait_for_server(server: &EmbeddedServer, waker: &Waker, signals: &mut Signals) {
     let is_done = || matches!(server.state(), ServerState::Exited | ServerState::Staying);
-    while !signals.insist() && !is_done() {
+    while !signals.is_repeated() && !is_done() {
         if signals.wait(waker, None).is_err() {
             return;
         }

@@ -18,22 +18,22 @@ mod setup;
 
 use super::embedded_server::FAILED;
 use super::fence::{fencer, is_program};
-use super::metrics_exporter::Beside;
+use super::metrics_exporter::MetricsExporter;
 use super::watchdog::{Watchdog, server_grace};
 use crate::failure::Failure;
-use crate::volume::device::{Image, system};
+use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::{check_writable, hold};
 use driver::ServerDriver;
 use event_log::EventLog;
 use io_lifetime::IoLifetime;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
-use outrider_core::quorum::Vouched;
+use outrider_core::quorum::ManualFence;
 use outrider_core::server::Server;
 use outrider_hal::Endpoint;
 use outrider_hosted::platform::node::Runner;
-use outrider_hosted::platform::pause::watch_or_tell;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::pause::start_detection;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::control;
 use outrider_hosted::sys::signals::Signals;
@@ -54,7 +54,7 @@ pub(crate) struct Config<'a> {
     /// The address to listen on, if it is not the slot's.
     pub(crate) listen: Option<SocketAddr>,
     /// The operator's confirmation that the slot's previous server is fenced.
-    pub(crate) fenced: Option<Vouched>,
+    pub(crate) fenced: Option<ManualFence>,
     /// The fencing program.
     pub(crate) fence: Option<&'a Path>,
     pub(crate) metrics: Option<SocketAddr>,
@@ -93,21 +93,21 @@ pub(crate) fn check_slot(device: &Path, volume: &Super, slot: Slot) -> Result<En
 
 fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let Config { device, slot, .. } = *config;
-    let failed = |error| system(device, "serve", &error);
-    let volume = Image::open(device)?.volume_to_use()?;
+    let failed = |error| system_error(device, "serve", &error);
+    let volume = DeviceReader::open(device)?.volume_to_use()?;
     let configured = check_slot(device, &volume, slot)?;
     if let Some(program) = config.fence.filter(|program| !is_program(program)) {
         let program = program.display();
         return Err(Failure::new(format!("--fence: {program} is not an executable file")));
     }
     check_writable(device, "")?;
-    let metrics = config.metrics.map(Beside::listen).transpose()?;
+    let metrics = config.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, &volume)?;
     let slot_locks = setup::lock_slot(config, &volume)?;
     let lifetime = IoLifetime::of(device, &volume);
     let node_config = setup::node_config(config, &volume, slot_locks.exclusion(), &lifetime)?;
     lifetime.log(device, slot);
-    let (node_waker, main_waker) = (Bell::new().map_err(failed)?, Bell::new().map_err(failed)?);
+    let (node_waker, main_waker) = (Waker::new().map_err(failed)?, Waker::new().map_err(failed)?);
     let role = control::Role::Server(slot.number().into());
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
@@ -132,7 +132,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
         node.with(|server, now| server.fenced(now, client, is_fenced));
     };
     let fencer = fencer.map(|fencer| fencer.start(on_result)).transpose().map_err(failed)?;
-    watch_or_tell().map_err(failed)?;
+    start_detection().map_err(failed)?;
 
     let outcome = match config.embedded {
         true => main_loop::embedded(runner, &mut signals, &main_waker, &outcome),

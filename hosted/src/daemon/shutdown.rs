@@ -9,7 +9,7 @@
 //!   mount that is leaving, or that was detached with files still open.
 
 use crate::volume::exclusive::holders;
-use crate::volume::exclusive::holders::number;
+use crate::volume::exclusive::holders::device_number;
 use outrider_hosted::sys::mountinfo::mounts;
 use std::fs;
 use std::io::Read;
@@ -39,7 +39,7 @@ fn is_in_table(device: &Path) -> bool {
 
 /// Identifies a block device by its number, and a file by its file system and inode.
 fn identity(device: &Path) -> Option<(u64, u64)> {
-    match number(device) {
+    match device_number(device) {
         Some(number) => Some((0, number)),
         None => fs::metadata(device).ok().map(|found| (found.dev(), found.ino())),
     }

@@ -8,22 +8,22 @@
 //! * A root that lacks commits which servers have confirmed is refused.
 
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
-use outrider_core::client::mount::Frozen;
+use outrider_core::client::mount::SnapshotVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use std::path::Path;
 
 /// Reads the root, and the journals that are not replayed yet.
-pub(crate) fn read(path: &Path, found: &Super) -> Result<Frozen<'static>, Failure> {
-    let volume = Volume { image: Image::open(path)?, found: *found };
+pub(crate) fn read(path: &Path, found: &Super) -> Result<SnapshotVolume<'static>, Failure> {
+    let volume = Volume { device: DeviceReader::open(path)?, super_block: *found };
     let root = volume.confirmed_root()?;
     // Files are readable even if these two values are not.
     let open = volume.first_open(&root).unwrap_or(Some(Seq(0)));
     let lent = volume.lent(&root).unwrap_or(0);
     // Without the journals, synced files would be missing. They live as long as the mount.
     let logged: Vec<_> = journals::read(&volume, &root)?.iter().flat_map(Journal::runs).collect();
-    Ok(Frozen::new(&root, found.blocks(), open, lent, logged.leak()))
+    Ok(SnapshotVolume::new(&root, found.blocks(), open, lent, logged.leak()))
 }

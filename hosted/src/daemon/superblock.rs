@@ -9,7 +9,7 @@
 //!   daemon then goes on in the background.
 
 use outrider_hosted::fuse::{PendingReply, SuperblockHandler};
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
@@ -21,9 +21,9 @@ use std::time::Duration;
 pub(crate) struct Handler {
     syncs: Sender<PendingReply>,
     /// Wakes the thread that drives the node.
-    node: Bell,
+    node: Waker,
     /// Wakes the main thread.
-    main: Bell,
+    main: Waker,
     timeout: Duration,
     marker: Mutex<Option<Marker>>,
 }
@@ -31,8 +31,8 @@ pub(crate) struct Handler {
 impl Handler {
     pub(crate) fn new(
         syncs: Sender<PendingReply>,
-        node: Bell,
-        main: Bell,
+        node: Waker,
+        main: Waker,
         timeout: Duration,
     ) -> Handler {
         Handler { syncs, node, main, timeout, marker: Mutex::new(None) }
@@ -68,7 +68,7 @@ impl Handler {
 impl SuperblockHandler for Handler {
     fn handle_syncfs(&self, reply: PendingReply) {
         match self.syncs.send(reply) {
-            Ok(()) => self.node.ring(),
+            Ok(()) => self.node.wake(),
             // The node has stopped.
             Err(SendError(reply)) => reply.send(Err(rustix::io::Errno::IO)),
         }
@@ -80,6 +80,6 @@ impl SuperblockHandler for Handler {
             true => reply.send(Ok(())),
             false => self.reply_later(reply),
         }
-        self.main.ring();
+        self.main.wake();
     }
 }

@@ -37,26 +37,26 @@ pub struct Connection {
 
 /// Another process's handles on a connection. Each is present only if the system permits it.
 #[derive(Debug)]
-pub struct Spare {
+pub struct SpareConnection {
     device: Option<OwnedFd>,
     abort: Option<File>,
     _pin: Option<NamespacePin>,
 }
 
-impl Spare {
+impl SpareConnection {
     /// Acquires the handles from `process`, a pidfd of the running mount.
     #[must_use]
-    pub fn take(process: &OwnedFd, connection: Connection) -> Spare {
+    pub fn take(process: &OwnedFd, connection: Connection) -> SpareConnection {
         let _pin = NamespacePin::new().ok();
         let abort = open_abort_file(connection.number);
         let device = pidfd_getfd(process, connection.fd, PidfdGetfdFlags::empty()).ok();
         // If the connection has already ended, its number may be another mount's by now.
         let abort = abort.filter(|_| !device.as_ref().is_some_and(has_ended));
-        Spare { device, abort, _pin }
+        SpareConnection { device, abort, _pin }
     }
 
     /// Fails all requests to a dead or dying mount, and aborts the connection.
-    pub fn wind_up(&self) {
+    pub fn shut_down(&self) {
         self.device.iter().for_each(refuse_all);
         if let Some(abort) = &self.abort {
             // The connection may have ended already.

@@ -41,7 +41,7 @@ impl Relatime {
     }
 
     /// Names the file system once it is mounted.
-    pub(super) fn of(self, device: &str) -> Relatime {
+    pub(super) fn with_device(self, device: &str) -> Relatime {
         Relatime { device: device.to_owned(), ..self }
     }
 

@@ -49,7 +49,7 @@ impl Buffer {
 
     /// Shortens the buffer to at most `len` bytes.
     #[must_use]
-    pub fn cut(mut self, len: usize) -> Buffer {
+    pub fn truncate(mut self, len: usize) -> Buffer {
         self.len = self.len.min(len);
         self
     }

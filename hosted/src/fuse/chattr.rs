@@ -19,7 +19,7 @@ type Fsxattr = [u32; 7];
 
 /// One of the two equivalent ioctl pairs.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Dialect {
+pub(super) struct FlagsAbi {
     get: u32,
     set: u32,
     /// Size of the argument. Its first word holds the flag bits below.
@@ -30,15 +30,15 @@ pub(super) struct Dialect {
 
 /// `FS_IOC_GETFLAGS` and `FS_IOC_FSGETXATTR`, with their setters.
 #[allow(clippy::unnecessary_cast, reason = "not all systems number ioctls in 32 bits")]
-const ABIS: &[Dialect] = &[
-    Dialect {
+const ABIS: &[FlagsAbi] = &[
+    FlagsAbi {
         get: read::<c_long>(b'f', 1) as u32,
         set: write::<c_long>(b'f', 2) as u32,
         bytes: size_of::<u32>(),
         immutable: 0x10,
         append_only: 0x20,
     },
-    Dialect {
+    FlagsAbi {
         get: read::<Fsxattr>(b'X', 31) as u32,
         set: write::<Fsxattr>(b'X', 32) as u32,
         bytes: size_of::<Fsxattr>(),
@@ -52,7 +52,7 @@ pub(super) fn decode(
     ino: Ino,
     args: &IoctlIn,
     passed: &[u8],
-) -> Result<(Op, Option<&'static Dialect>), Errno> {
+) -> Result<(Op, Option<&'static FlagsAbi>), Errno> {
     if let Some(abi) = ABIS.iter().find(|abi| abi.get == args.cmd) {
         return Ok((Op::Getattr { ino }, Some(abi)));
     }
@@ -71,7 +71,7 @@ pub(super) fn decode(
 }
 
 /// Appends the reply body.
-pub(super) fn encode(protection: Protection, getter: Option<&Dialect>, body: &mut Vec<u8>) {
+pub(super) fn encode(protection: Protection, getter: Option<&FlagsAbi>, body: &mut Vec<u8>) {
     body.extend(IoctlOut::default().as_bytes());
     let Some(abi) = getter else { return };
     let bit = |set, bit| if set { bit } else { 0 };

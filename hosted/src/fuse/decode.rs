@@ -5,14 +5,14 @@
 //! * No input causes a panic. A short, unknown or out-of-range request is rejected with an errno.
 
 use super::buffer::Buffer;
-use super::chattr::{self, Dialect};
+use super::chattr::{self, FlagsAbi};
 use super::wire::{self, InHeader, fattr, opcode, open};
 use outrider_core::client::op::{
     FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
     OpenHow, RenameMode, SetAttr, SetTime, TARGET_BYTES_MAX, VALUE_BYTES_MAX, Whence, WriteAt,
     XattrMode, XattrNameBuf,
 };
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::format::{ClientId, Ino};
@@ -22,13 +22,13 @@ use zerocopy::FromBytes;
 /// A decoded request.
 pub(super) enum Message {
     /// A file operation, with its buffer and the format of its reply.
-    Operation(Op, Memory, Form),
+    Operation(Op, BufferSpec, ReplyFormat),
     /// Inodes, and the lookup counts to subtract from them.
     Forget(Vec<(Ino, u64)>),
     /// FLUSH: releases the fcntl(2) locks of this inode and owner, then runs the operation.
     Close(Ino, u64, Op),
     /// A file lock request.
-    Lock(Want, FileLock),
+    Lock(LockCommand, FileLock),
     /// The thread waiting for the request with this id has received a signal.
     Interrupt(u64),
     /// Make all changes of the mount durable.
@@ -41,21 +41,21 @@ pub(super) enum Message {
 
 /// The buffer that an operation needs.
 #[derive(Debug)]
-pub(super) enum Memory {
+pub(super) enum BufferSpec {
     /// No buffer.
     None,
     /// An output buffer of this size.
-    Room(usize),
+    Output(usize),
     /// A copy of the request's payload.
     Payload(Buffer),
     /// This many bytes of WRITE data, after the first [`HEAD_BYTES`], already in the reader's
     /// receive buffer.
-    Landed(usize),
+    Received(usize),
 }
 
 /// The wire format of a reply, where the core's reply does not determine it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum ReplyFormat {
     /// The core's reply determines the format.
     Plain,
     /// Data of an O_DIRECT read, which must come from the device.
@@ -63,9 +63,9 @@ pub(super) enum Form {
     /// A directory listing.
     Entries,
     /// STATX attributes, which include the birth time.
-    Birth,
+    Statx,
     /// An ioctl reply, with the file's protection if the ioctl is a getter.
-    Ioctl(Option<&'static Dialect>),
+    Ioctl(Option<&'static FlagsAbi>),
     /// An open file. The fields determine its `FOPEN_*` flags.
     File { writes: bool, direct: bool, caching: Caching },
 }
@@ -74,19 +74,25 @@ pub(super) enum Form {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caching {
     /// The open drops cached pages. Reads and writes bypass the cache.
-    Drops,
+    DropAndBypass,
     /// The open keeps cached pages. Reads and writes bypass the cache.
-    Keeps,
+    Bypass,
     /// Reads go through the cache.
-    Reads,
+    ReadThrough,
 }
 
-impl Form {
+impl ReplyFormat {
     /// Makes the kernel send FLUSH on every close of the file, because the process may hold locks.
-    pub(super) fn closed_aloud(self) -> Form {
+    pub(super) fn with_flush_on_close(self) -> ReplyFormat {
         match self {
-            Form::File { direct, caching, .. } => Form::File { writes: true, direct, caching },
-            Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => self,
+            ReplyFormat::File { direct, caching, .. } => {
+                ReplyFormat::File { writes: true, direct, caching }
+            }
+            ReplyFormat::Plain
+            | ReplyFormat::Direct
+            | ReplyFormat::Entries
+            | ReplyFormat::Statx
+            | ReplyFormat::Ioctl(_) => self,
         }
     }
 }
@@ -157,7 +163,7 @@ pub(super) fn decode(header: &InHeader, body: &[u8], data_len: usize) -> Message
 }
 
 fn plain(op: Op) -> Message {
-    Message::Operation(op, Memory::None, Form::Plain)
+    Message::Operation(op, BufferSpec::None, ReplyFormat::Plain)
 }
 
 fn decode_forget(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
@@ -186,20 +192,24 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
         },
         opcode::GETATTR => Op::Getattr { ino },
         opcode::STATX => {
-            return Ok(Message::Operation(Op::Getattr { ino }, Memory::None, Form::Birth));
+            return Ok(Message::Operation(
+                Op::Getattr { ino },
+                BufferSpec::None,
+                ReplyFormat::Statx,
+            ));
         }
         opcode::SETATTR => decode_setattr(ino, &parts.record()?)?,
         opcode::IOCTL => {
             let (op, getter) = chattr::decode(ino, &parts.record()?, parts.0)?;
-            return Ok(Message::Operation(op, Memory::None, Form::Ioctl(getter)));
+            return Ok(Message::Operation(op, BufferSpec::None, ReplyFormat::Ioctl(getter)));
         }
         opcode::ACCESS => {
             let args: wire::AccessIn = parts.record()?;
             Op::Access { ino, mask: (args.mask & 7) as u8 }
         }
         opcode::READLINK => {
-            let output = Memory::Room(TARGET_BYTES_MAX);
-            return Ok(Message::Operation(Op::Readlink { ino }, output, Form::Plain));
+            let output = BufferSpec::Output(TARGET_BYTES_MAX);
+            return Ok(Message::Operation(Op::Readlink { ino }, output, ReplyFormat::Plain));
         }
         opcode::SYMLINK => {
             let name = parts.name()?;
@@ -207,8 +217,12 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
             if target.len() > TARGET_BYTES_MAX {
                 return Err(Errno::NAMETOOLONG);
             }
-            let payload = Memory::Payload(Buffer::copy(target));
-            return Ok(Message::Operation(Op::Symlink { dir: ino, name }, payload, Form::Plain));
+            let payload = BufferSpec::Payload(Buffer::copy(target));
+            return Ok(Message::Operation(
+                Op::Symlink { dir: ino, name },
+                payload,
+                ReplyFormat::Plain,
+            ));
         }
         opcode::MKNOD => {
             let args: wire::MknodIn = parts.record()?;
@@ -314,32 +328,32 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
                 file(&how, args.flags),
             )
         }
-        opcode::OPENDIR => (Op::Opendir { ino }, Form::Plain),
+        opcode::OPENDIR => (Op::Opendir { ino }, ReplyFormat::Plain),
         opcode::RELEASE | opcode::RELEASEDIR => {
             let args: wire::ReleaseIn = parts.record()?;
             let handle = Handle(args.fh);
             if header.opcode == opcode::RELEASE {
-                (Op::Release { ino, handle }, Form::Plain)
+                (Op::Release { ino, handle }, ReplyFormat::Plain)
             } else {
-                (Op::Releasedir { ino, handle }, Form::Plain)
+                (Op::Releasedir { ino, handle }, ReplyFormat::Plain)
             }
         }
         _ => {
             let args: wire::ReadIn = parts.record()?;
             let plus = header.opcode == opcode::READDIRPLUS;
             let op = Op::Readdir { ino, handle: Handle(args.fh), from: args.offset, plus };
-            let output = Memory::Room(args.size.min(IO_BYTES_MAX) as usize);
-            return Ok(Message::Operation(op, output, Form::Entries));
+            let output = BufferSpec::Output(args.size.min(IO_BYTES_MAX) as usize);
+            return Ok(Message::Operation(op, output, ReplyFormat::Entries));
         }
     };
-    Ok(Message::Operation(op, Memory::None, format))
+    Ok(Message::Operation(op, BufferSpec::None, format))
 }
 
-fn file(how: &OpenHow, flags: u32) -> Form {
-    Form::File {
+fn file(how: &OpenHow, flags: u32) -> ReplyFormat {
+    ReplyFormat::File {
         writes: how.access.writes(),
         direct: flags & open::DIRECT != 0,
-        caching: Caching::Drops,
+        caching: Caching::DropAndBypass,
     }
 }
 
@@ -378,8 +392,12 @@ fn decode_data(
                 0 => Op::ReadPages { ino, handle, at, len, stores: false },
                 _ => Op::Read { ino, handle, at, len },
             };
-            let format = if args.flags & open::DIRECT != 0 { Form::Direct } else { Form::Plain };
-            return Ok(Message::Operation(op, Memory::None, format));
+            let format = if args.flags & open::DIRECT != 0 {
+                ReplyFormat::Direct
+            } else {
+                ReplyFormat::Plain
+            };
+            return Ok(Message::Operation(op, BufferSpec::None, format));
         }
         opcode::WRITE => {
             let args: wire::WriteIn = parts.record()?;
@@ -402,7 +420,7 @@ fn decode_data(
                 // No FSYNC follows: the kernel sends one only after a cached write.
                 sync: args.flags & open::DATA_SYNC != 0,
             };
-            return Ok(Message::Operation(op, Memory::Landed(data_len), Form::Plain));
+            return Ok(Message::Operation(op, BufferSpec::Received(data_len), ReplyFormat::Plain));
         }
         opcode::FLUSH => {
             let args: wire::FlushIn = parts.record()?;
@@ -442,10 +460,10 @@ fn decode_data(
 fn decode_lock(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
     let args: wire::LkIn = parts.record()?;
     let want = match (args.kind, header.opcode) {
-        (_, opcode::GETLK) => Want::Test,
-        (wire::lock::NONE, _) => Want::Give,
-        (_, opcode::SETLK) => Want::Try,
-        _ => Want::Wait,
+        (_, opcode::GETLK) => LockCommand::Test,
+        (wire::lock::NONE, _) => LockCommand::Unlock,
+        (_, opcode::SETLK) => LockCommand::Try,
+        _ => LockCommand::Wait,
     };
     let kind = match args.kind {
         wire::lock::SHARED | wire::lock::NONE => Kind::Shared,
@@ -458,8 +476,8 @@ fn decode_lock(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
     }
     // The kernel can reuse a closed file's owner id before it sends RELEASE, so use the handle.
     let (family, id) = match args.lk_flags & wire::lock::FLOCK != 0 {
-        true => (Family::Whole, args.fh),
-        false => (Family::Ranges, args.owner),
+        true => (Family::Flock, args.fh),
+        false => (Family::Fcntl, args.owner),
     };
     let lock = FileLock {
         file: File { ino: Ino(header.nodeid), family },
@@ -475,8 +493,8 @@ fn decode_lock(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
 fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errno> {
     let ino = Ino(header.nodeid);
     let output = |size: u32| match size {
-        0 => Memory::None,
-        _ => Memory::Room((size as usize).min(XATTR_LIST_MAX)),
+        0 => BufferSpec::None,
+        _ => BufferSpec::Output((size as usize).min(XATTR_LIST_MAX)),
     };
     let (op, buffer) = match header.opcode {
         opcode::SETXATTR => {
@@ -492,7 +510,7 @@ fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Err
             if value.len() > VALUE_BYTES_MAX {
                 return Err(Errno::TOOBIG);
             }
-            (Op::Setxattr { ino, name, mode }, Memory::Payload(Buffer::copy(value)))
+            (Op::Setxattr { ino, name, mode }, BufferSpec::Payload(Buffer::copy(value)))
         }
         opcode::GETXATTR => {
             let args: wire::GetxattrIn = parts.record()?;
@@ -502,9 +520,9 @@ fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Err
             let args: wire::GetxattrIn = parts.record()?;
             (Op::Listxattr { ino }, output(args.size))
         }
-        _ => (Op::Removexattr { ino, name: parts.xattr_name()? }, Memory::None),
+        _ => (Op::Removexattr { ino, name: parts.xattr_name()? }, BufferSpec::None),
     };
-    Ok(Message::Operation(op, buffer, Form::Plain))
+    Ok(Message::Operation(op, buffer, ReplyFormat::Plain))
 }
 
 /// The kernel's limit for a list of xattr names. It exceeds the longest value.
@@ -549,7 +567,7 @@ pub(super) fn errno(error: OpError) -> Errno {
 
 #[cfg(test)]
 mod tests {
-    use super::{InHeader, Memory, Message, decode, opcode};
+    use super::{BufferSpec, InHeader, Message, decode, opcode};
     use outrider_core::client::op::{NameBuf, NewMode, Op, OpenAccess, OpenHow, WriteAt};
     use outrider_core::format::Ino;
     use proptest::prelude::*;
@@ -584,7 +602,7 @@ mod tests {
             data_len in 0..300usize,
         ) {
             let message = decode(&header(opcode), &body, data_len);
-            if let Message::Operation(_, Memory::Room(output), _) = message {
+            if let Message::Operation(_, BufferSpec::Output(output), _) = message {
                 prop_assert!(output <= 1 << 20);
             }
         }

@@ -13,15 +13,15 @@
 
 use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
-use super::decode::{self, Caching, Form};
+use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
 use super::mounting::{self, Detach, MountPoint, Options};
-use super::reader_token::Intake;
+use super::reader_token::ReaderToken;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
 use crate::sync::locked;
-use negotiate::{LOCKS, WANTED, greet};
-use outrider_core::client::op::{OpError, Reply, RequestId, Valid};
+use negotiate::{LOCKS, WANTED, negotiate_init};
+use outrider_core::client::op::{OpError, Reply, ReplyTtl, RequestId};
 use outrider_core::lock::client::kernel_cache::BRIEF;
 use reader::Reader;
 use rustix::fd::{AsRawFd, OwnedFd};
@@ -48,16 +48,16 @@ const READERS: usize = 4;
 #[derive(Debug)]
 pub(super) struct Device {
     pub(super) fd: OwnedFd,
-    in_flight: Mutex<BTreeMap<u64, Form>>,
+    in_flight: Mutex<BTreeMap<u64, ReplyFormat>>,
     /// The kernel supports expire-only invalidation of entries.
-    pub(super) expires: AtomicBool,
+    pub(super) can_expire: AtomicBool,
     caching: Caching,
     caches_mutable_files: bool,
     /// The connection was aborted while the file system was mounted.
     aborted: AtomicBool,
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
-    writes_copies: AtomicBool,
-    intake: Intake,
+    writes_back_copies: AtomicBool,
+    token: ReaderToken,
     /// A program has requested an fcntl(2) lock, which any close by its process releases. Until
     /// then, closing a read-only descriptor needs no FLUSH.
     has_locked: AtomicBool,
@@ -83,11 +83,11 @@ impl Device {
         writev(&self.fd, parts).map(|_| ())
     }
 
-    fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, Form>> {
+    fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, ReplyFormat>> {
         locked(&self.in_flight)
     }
 
-    fn write_answer(&self, unique: u64, error: i32, body: &[IoSlice<'_>]) -> Delivery {
+    fn write_reply(&self, unique: u64, error: i32, body: &[IoSlice<'_>]) -> Delivery {
         let bytes: usize = body.iter().map(|part| part.len()).sum();
         let len = (size_of::<OutHeader>() + bytes) as u32;
         let header = OutHeader { len, error, unique };
@@ -101,7 +101,7 @@ impl Device {
     }
 
     fn refuse(&self, unique: u64, errno: Errno) -> Delivery {
-        self.write_answer(unique, -errno.raw_os_error(), &[])
+        self.write_reply(unique, -errno.raw_os_error(), &[])
     }
 }
 
@@ -113,26 +113,33 @@ impl Replies {
     /// Replies with an operation's result and the contents of its buffer. Attributes get the
     /// [shortest TTL](BRIEF).
     pub fn reply(&self, id: RequestId, result: Result<Reply, OpError>, lent: &[u8]) -> Delivery {
-        self.reply_for(id, result, lent, &Valid { attributes: BRIEF, ..Valid::default() })
+        self.reply_with_ttl(
+            id,
+            result,
+            lent,
+            &ReplyTtl { attributes: BRIEF, ..ReplyTtl::default() },
+        )
     }
 
     /// Like [`reply`](Self::reply), with explicit TTLs. `NotFound` with an entry TTL becomes a
     /// negative entry, which is valid only as the reply to a LOOKUP.
-    pub fn reply_for(
+    pub fn reply_with_ttl(
         &self,
         id: RequestId,
         result: Result<Reply, OpError>,
         lent: &[u8],
-        valid: &Valid,
+        valid: &ReplyTtl,
     ) -> Delivery {
         let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
         let mut body = Vec::new();
         match result {
-            Err(OpError::NotFound) if !valid.names.is_zero() => encode::nothing(valid, &mut body),
+            Err(OpError::NotFound) if !valid.names.is_zero() => {
+                encode::negative_entry(valid, &mut body)
+            }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
             Ok(reply) => encode::encode(&reply, format, lent, valid, &mut body),
         }
-        self.0.write_answer(id.0, 0, &[IoSlice::new(&body)])
+        self.0.write_reply(id.0, 0, &[IoSlice::new(&body)])
     }
 
     /// [`Options::caching`].
@@ -148,9 +155,9 @@ impl Replies {
     }
 
     /// Sets the page cache use of the file that a request opens. Call it before the reply. The
-    /// default [drops](Caching::Drops) cached pages.
-    pub fn open_with(&self, id: RequestId, with: Caching) {
-        if let Some(Form::File { caching, .. }) = self.0.in_flight().get_mut(&id.0) {
+    /// default [drops](Caching::DropAndBypass) cached pages.
+    pub fn set_open_caching(&self, id: RequestId, with: Caching) {
+        if let Some(ReplyFormat::File { caching, .. }) = self.0.in_flight().get_mut(&id.0) {
             *caching = with;
         }
     }
@@ -160,14 +167,14 @@ impl Replies {
     pub fn is_direct(&self, id: RequestId) -> bool {
         matches!(
             self.0.in_flight().get(&id.0),
-            Some(Form::Direct | Form::File { direct: true, .. })
+            Some(ReplyFormat::Direct | ReplyFormat::File { direct: true, .. })
         )
     }
 
     /// Whether the request is an ioctl, whose reply has no attributes.
     #[must_use]
     pub fn is_ioctl(&self, id: RequestId) -> bool {
-        matches!(self.0.in_flight().get(&id.0), Some(Form::Ioctl(_)))
+        matches!(self.0.in_flight().get(&id.0), Some(ReplyFormat::Ioctl(_)))
     }
 
     /// Replies to a read. Fewer bytes than requested mean EOF.
@@ -177,27 +184,27 @@ impl Replies {
         }
         // The reply to an asynchronous read locks the destination pages, which may be waiting for
         // write-back to this mount.
-        self.0.intake.lay_down();
-        self.0.write_answer(id.0, 0, data)
+        self.0.token.release();
+        self.0.write_reply(id.0, 0, data)
     }
 
     /// Hands the reader token to another thread, if the calling thread is a reader and another is
     /// available. Returns whether the caller may now block on the device.
     #[must_use]
-    pub fn step_aside(&self) -> bool {
-        self.0.intake.step_aside(&self.0.fd)
+    pub fn hand_off(&self) -> bool {
+        self.0.token.hand_off(&self.0.fd)
     }
 
     /// Whether write-backs can still arrive for pages that the kernel has already dropped.
     #[must_use]
-    pub fn writes_copies(&self) -> bool {
-        self.0.writes_copies.load(Ordering::Relaxed)
+    pub fn writes_back_copies(&self) -> bool {
+        self.0.writes_back_copies.load(Ordering::Relaxed)
     }
 
     /// Waits until the file system has received all requests that the kernel has queued so far.
     /// Must not be called on a reader thread.
-    pub fn catch_up(&self) {
-        self.0.intake.catch_up(&self.0.fd);
+    pub fn drain_requests(&self) {
+        self.0.token.drain_requests(&self.0.fd);
     }
 
     /// The number of requests without a reply.
@@ -226,20 +233,20 @@ impl Mount {
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
-        let intake = Intake::new(READERS)?;
+        let token = ReaderToken::new(READERS)?;
         let relatime = Relatime::new(options)?;
         let (fd, point) = mounting::attach(at, options)?;
         let device = Arc::new(Device {
             fd,
             in_flight: Mutex::default(),
-            expires: AtomicBool::new(false),
+            can_expire: AtomicBool::new(false),
             caching: options.caching,
             caches_mutable_files: options.caches_mutable_files,
             aborted: AtomicBool::new(false),
-            writes_copies: AtomicBool::new(false),
-            intake,
+            writes_back_copies: AtomicBool::new(false),
+            token,
             has_locked: AtomicBool::new(false),
-            relatime: relatime.map(|relatime| relatime.of(point.device())),
+            relatime: relatime.map(|relatime| relatime.with_device(point.device())),
             superblock: Superblock::default(),
         });
         let (maps_shared, has_locks, readers) = (false, false, Mutex::default());
@@ -247,21 +254,21 @@ impl Mount {
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
-        let reads_pages = options.caching == Caching::Reads;
+        let reads_pages = options.caching == Caching::ReadThrough;
         let pages = if reads_pages { init::AUTO_INVAL_DATA } else { 0 };
-        let agreed = greet(&mount.device, WANTED | pages | locks | acls | idmap)?;
+        let agreed = negotiate_init(&mount.device, WANTED | pages | locks | acls | idmap)?;
         if agreed & idmap != idmap {
             let what = "-o idmap needs Linux 6.12 or later; mount without it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
         if reads_pages {
             // A failure only makes reads slower.
-            let _ = mount.point.read_ahead(BUFFER_BYTES);
+            let _ = mount.point.set_readahead(BUFFER_BYTES);
         }
         mount.maps_shared = agreed & init::DIRECT_IO_ALLOW_MMAP != 0;
         let has_locks = agreed & LOCKS != 0;
         mount.has_locks = has_locks;
-        mount.device.expires.store(agreed & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
+        mount.device.can_expire.store(agreed & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&mount.device)));
         let pool = Arc::new(Pool::default());
         ioctl_fionbio(&mount.device.fd, true)?;
@@ -272,7 +279,7 @@ impl Mount {
                 device,
                 filesystem,
                 has_locks,
-                landing: pool.take(),
+                receive_buffer: pool.take(),
                 pool: Arc::clone(&pool),
             };
             let thread = std::thread::Builder::new()
@@ -308,7 +315,7 @@ impl Mount {
     }
 
     /// Identifies the connection to a process that may have to [shut it
-    /// down](super::Spare::wind_up).
+    /// down](super::Spare::shut_down).
     #[must_use]
     pub fn connection(&self) -> Connection {
         Connection { fd: self.device.fd.as_raw_fd(), number: self.point.number() }
@@ -351,20 +358,20 @@ impl Mount {
 
     /// Unmounts, or fails with EBUSY if the mount is in use. Does nothing if it is already gone.
     pub fn unmount(&self) -> io::Result<()> {
-        self.take_away(|| self.point.detach(Detach::IfIdle))
+        self.unless_destroyed(|| self.point.detach(Detach::IfIdle))
     }
 
     /// Unmounts lazily: the mount lives on until its last user is done.
     pub fn detach(&self) -> io::Result<()> {
-        self.take_away(|| self.point.detach(Detach::Lazily))
+        self.unless_destroyed(|| self.point.detach(Detach::Lazily))
     }
 
     /// Aborts the connection: all requests in flight, and all later ones, fail.
     pub fn abort(&self) -> io::Result<()> {
-        self.take_away(|| self.point.abort())
+        self.unless_destroyed(|| self.point.abort())
     }
 
-    fn take_away(&self, call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    fn unless_destroyed(&self, call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         // After DESTROY the path and the device number may belong to another mount.
         if self.is_destroyed() { Ok(()) } else { self.device.superblock.own_call(call) }
     }

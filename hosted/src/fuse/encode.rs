@@ -2,15 +2,15 @@
 //!
 //! # Invariants
 //!
-//! * Every TTL in a message comes from its [`Valid`].
+//! * Every TTL in a message comes from its [`ReplyTtl`].
 
 use super::chattr;
-use super::decode::{Caching, Form};
+use super::decode::{Caching, ReplyFormat};
 use super::wire::{
     self, AttrOut, DirentOut, EntryOut, GetattrOut, OpenOut, StatxAttr, StatxOut, StatxTime,
 };
 use outrider_core::client::op::{
-    Attr, EntryReader, Handle, ListEntry, Reply, Statfs, Valid, entry_bytes,
+    Attr, EntryReader, Handle, ListEntry, Reply, ReplyTtl, Statfs, entry_bytes,
 };
 use outrider_core::file_locks::{FileLock, Kind};
 use outrider_core::format::BLOCK_BYTES;
@@ -22,13 +22,21 @@ use zerocopy::IntoBytes;
 const FILE_IO_BYTES: u32 = 128 << 10;
 
 /// Appends the reply body. `lent` is the contents of the operation's buffer.
-pub(super) fn encode(reply: &Reply, format: Form, lent: &[u8], valid: &Valid, body: &mut Vec<u8>) {
+pub(super) fn encode(
+    reply: &Reply,
+    format: ReplyFormat,
+    lent: &[u8],
+    valid: &ReplyTtl,
+    body: &mut Vec<u8>,
+) {
     match reply {
         Reply::Empty => {}
         Reply::Entry(attr) => body.extend(entry(attr, valid).as_bytes()),
-        Reply::Attr(attr) if format == Form::Birth => body.extend(statx(attr, valid).as_bytes()),
+        Reply::Attr(attr) if format == ReplyFormat::Statx => {
+            body.extend(statx(attr, valid).as_bytes())
+        }
         Reply::Attr(attr) => {
-            if let Form::Ioctl(getter) = format {
+            if let ReplyFormat::Ioctl(getter) = format {
                 return chattr::encode(attr.protection, getter, body);
             }
             let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
@@ -41,10 +49,14 @@ pub(super) fn encode(reply: &Reply, format: Form, lent: &[u8], valid: &Valid, bo
             body.extend(opened(*handle, format).as_bytes());
         }
         Reply::Bytes => match format {
-            Form::Entries => {
+            ReplyFormat::Entries => {
                 EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
             }
-            Form::Plain | Form::Direct | Form::Birth | Form::Ioctl(_) | Form::File { .. } => {
+            ReplyFormat::Plain
+            | ReplyFormat::Direct
+            | ReplyFormat::Statx
+            | ReplyFormat::Ioctl(_)
+            | ReplyFormat::File { .. } => {
                 body.extend(lent);
             }
         },
@@ -85,7 +97,7 @@ fn attributes(attr: &Attr) -> AttrOut {
 /// `STATX_BASIC_STATS | STATX_BTIME`.
 const STATX_MASK: u32 = 0x7ff | 0x800;
 
-fn statx(attr: &Attr, valid: &Valid) -> StatxOut {
+fn statx(attr: &Attr, valid: &ReplyTtl) -> StatxOut {
     let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
     let AttrOut { ino, size, blocks, mode, nlink, uid, gid, rdev, blksize, .. } = attributes(attr);
     let time = |time: &Time| StatxTime { sec: time.sec, nsec: time.nsec, reserved: 0 };
@@ -112,12 +124,12 @@ fn statx(attr: &Attr, valid: &Valid) -> StatxOut {
 }
 
 /// The attribute TTL, in seconds and nanoseconds.
-fn attr_valid(attr: &Attr, valid: &Valid) -> (u64, u32) {
-    let valid = valid.of(attr);
+fn attr_valid(attr: &Attr, valid: &ReplyTtl) -> (u64, u32) {
+    let valid = valid.for_attr(attr);
     (valid.as_secs(), valid.subsec_nanos())
 }
 
-fn entry(attr: &Attr, valid: &Valid) -> EntryOut {
+fn entry(attr: &Attr, valid: &ReplyTtl) -> EntryOut {
     let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
     EntryOut {
         nodeid: attr.ino.0,
@@ -131,25 +143,29 @@ fn entry(attr: &Attr, valid: &Valid) -> EntryOut {
 }
 
 /// Appends a negative entry.
-pub(super) fn nothing(valid: &Valid, body: &mut Vec<u8>) {
+pub(super) fn negative_entry(valid: &ReplyTtl, body: &mut Vec<u8>) {
     let (entry_valid, entry_valid_nsec) = (valid.names.as_secs(), valid.names.subsec_nanos());
     body.extend(EntryOut { entry_valid, entry_valid_nsec, ..EntryOut::default() }.as_bytes());
 }
 
-fn opened(handle: Handle, format: Form) -> OpenOut {
+fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
     let open_flags = match format {
-        Form::File { writes, caching, .. } => {
+        ReplyFormat::File { writes, caching, .. } => {
             // The mount orders the writes to a file itself.
             let direct = wire::FOPEN_DIRECT_IO | wire::FOPEN_PARALLEL_DIRECT_WRITES;
             let pages = match caching {
-                Caching::Drops => direct,
-                Caching::Keeps => direct | wire::FOPEN_KEEP_CACHE,
-                Caching::Reads => wire::FOPEN_KEEP_CACHE,
+                Caching::DropAndBypass => direct,
+                Caching::Bypass => direct | wire::FOPEN_KEEP_CACHE,
+                Caching::ReadThrough => wire::FOPEN_KEEP_CACHE,
             };
             // A read-only descriptor has no write error to report on close.
             pages | if writes { 0 } else { wire::FOPEN_NOFLUSH }
         }
-        Form::Plain | Form::Direct | Form::Entries | Form::Birth | Form::Ioctl(_) => 0,
+        ReplyFormat::Plain
+        | ReplyFormat::Direct
+        | ReplyFormat::Entries
+        | ReplyFormat::Statx
+        | ReplyFormat::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }
 }
@@ -184,7 +200,7 @@ fn statfs(numbers: &Statfs) -> wire::StatfsOut {
     }
 }
 
-fn put_entry(list_entry: &ListEntry<'_>, valid: &Valid, body: &mut Vec<u8>) {
+fn put_entry(list_entry: &ListEntry<'_>, valid: &ReplyTtl, body: &mut Vec<u8>) {
     let start = body.len();
     if let Some(attr) = &list_entry.attr {
         body.extend(entry(attr, valid).as_bytes());

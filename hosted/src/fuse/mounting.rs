@@ -6,7 +6,7 @@
 //!   because another can be mounted at or over the same path.
 //!
 //! After its process has died (even by SIGKILL), a mount fails every call with ENOTCONN.
-//! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`clear_away`] remove it.
+//! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`remove_dead_mount`] remove it.
 
 use super::Caching;
 use crate::sys::mountinfo::mounts;
@@ -74,7 +74,8 @@ pub struct Options {
     pub idmap: bool,
     /// Page cache use of files that are opened read-only.
     pub caching: Caching,
-    /// [`Caching::Reads`] applies also to files that are neither immutable nor opened to be run.
+    /// [`Caching::ReadThrough`] applies also to files that are neither immutable nor opened to be
+    /// run.
     pub caches_mutable_files: bool,
 }
 
@@ -94,7 +95,7 @@ impl Default for Options {
             file_locks: false,
             acls: false,
             idmap: false,
-            caching: Caching::Drops,
+            caching: Caching::DropAndBypass,
             caches_mutable_files: false,
         }
     }
@@ -150,7 +151,7 @@ pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
 /// Unmounts a dead process's mount of `source` at this path, so that a restarted mount can take its
 /// place. Returns whether it did.
 #[must_use]
-pub fn clear_away(at: &Path, source: &str) -> bool {
+pub fn remove_dead_mount(at: &Path, source: &str) -> bool {
     let is_dead = mount_point(at).is_err_and(|error| error.kind() == io::ErrorKind::NotConnected);
     let stale = || {
         let path = fs::canonicalize(at).ok()?;
@@ -304,13 +305,13 @@ impl MountPoint {
     }
 
     /// Whether our mount is the topmost at the path.
-    fn is_there(&self) -> io::Result<bool> {
+    fn is_mounted(&self) -> io::Result<bool> {
         Ok(device_at(&self.path)?.as_ref() == Some(&self.device))
     }
 
     /// Unmounts. Does nothing if our mount is no longer at the path.
     pub(super) fn detach(&self, how: Detach) -> io::Result<()> {
-        if !self.is_there()? {
+        if !self.is_mounted()? {
             return Ok(());
         }
         if self.by_helper {
@@ -342,7 +343,7 @@ impl MountPoint {
     }
 
     /// Sets the kernel's readahead, which defaults to 128 KiB. Needs root.
-    pub(super) fn read_ahead(&self, bytes: usize) -> io::Result<()> {
+    pub(super) fn set_readahead(&self, bytes: usize) -> io::Result<()> {
         let (device, suffix) = (&self.device, if self.is_fuseblk { "-fuseblk" } else { "" });
         fs::write(
             format!("/sys/class/bdi/{device}{suffix}/read_ahead_kb"),
@@ -356,7 +357,7 @@ impl MountPoint {
         if let Some(abort) = &self.abort {
             return Ok(rustix::io::write(abort, b"1").map(drop)?);
         }
-        if !self.is_there()? {
+        if !self.is_mounted()? {
             return Ok(());
         }
         match unmount(&self.path, UnmountFlags::NOFOLLOW | UnmountFlags::FORCE) {

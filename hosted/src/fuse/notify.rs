@@ -19,7 +19,7 @@ pub struct Notifier(Arc<Device>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notified {
     /// The kernel has invalidated the target.
-    Forgotten,
+    Invalidated,
     /// The kernel has not cached the inode or name. A reply that creates it may still be unapplied.
     Unknown,
 }
@@ -45,19 +45,19 @@ impl Notifier {
     /// unmount what is mounted on the name.
     #[must_use]
     pub fn can_expire(&self) -> bool {
-        self.0.expires.load(Ordering::Relaxed)
+        self.0.can_expire.load(Ordering::Relaxed)
     }
 
     /// Invalidates an inode's attributes.
-    pub fn drop_attributes(&self, ino: Ino) -> io::Result<Notified> {
+    pub fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified> {
         let args = wire::InvalInodeOut { ino: ino.0, off: -1, len: 0 };
         self.send(notify::INVAL_INODE, &[args.as_bytes()])
     }
 
     /// Invalidates an inode's attributes, and the pages of a byte range. Dirty pages are written
     /// back first.
-    pub fn drop_range(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
-        let Ok(off) = i64::try_from(bytes.start) else { return self.drop_attributes(ino) };
+    pub fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
+        let Ok(off) = i64::try_from(bytes.start) else { return self.invalidate_attributes(ino) };
         // Length 0 means up to EOF.
         let len = i64::try_from(bytes.end).map_or(0, |end| end - off);
         let args = wire::InvalInodeOut { ino: ino.0, off, len };
@@ -78,7 +78,7 @@ impl Notifier {
         let mut slices = vec![IoSlice::new(header.as_bytes())];
         slices.extend(parts.iter().map(|part| IoSlice::new(part)));
         match self.0.write(&slices) {
-            Ok(()) => Ok(Notified::Forgotten),
+            Ok(()) => Ok(Notified::Invalidated),
             Err(Errno::NOENT) => Ok(Notified::Unknown),
             Err(error) => Err(error.into()),
         }

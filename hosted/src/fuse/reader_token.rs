@@ -48,7 +48,7 @@ std::thread_local! {
 
 /// The token shared by the readers of one connection.
 #[derive(Debug)]
-pub(super) struct Intake {
+pub(super) struct ReaderToken {
     is_taken: AtomicBool,
     /// The epoll instance on which followers sleep. After each hand-off, the next request wakes
     /// one.
@@ -60,16 +60,16 @@ pub(super) struct Intake {
     sequence: AtomicU64,
 }
 
-impl Intake {
+impl ReaderToken {
     /// A token for this many readers.
-    pub(super) fn new(readers: usize) -> io::Result<Intake> {
+    pub(super) fn new(readers: usize) -> io::Result<ReaderToken> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let hand_offs_left = readers.saturating_sub(2).into();
-        Ok(Intake { is_taken: false.into(), epoll, hand_offs_left, sequence: 0.into() })
+        Ok(ReaderToken { is_taken: false.into(), epoll, hand_offs_left, sequence: 0.into() })
     }
 
     /// Blocks until the calling thread holds the token.
-    pub(super) fn await_turn(&self, device: &OwnedFd) {
+    pub(super) fn acquire(&self, device: &OwnedFd) {
         let before = ROLE.replace(Role::Holder);
         if before == Role::Holder {
             return;
@@ -101,7 +101,7 @@ impl Intake {
 
     /// Like [`end`](Self::end), and releases the token before a call that rarely blocks. Wakes no
     /// follower.
-    pub(super) fn lay_down(&self) {
+    pub(super) fn release(&self) {
         if ROLE.get() == Role::Holder {
             self.end();
             ROLE.set(Role::Released);
@@ -111,12 +111,12 @@ impl Intake {
 
     /// Releases the token before a blocking call, and has the next request wake a follower. Returns
     /// whether the caller may block: it is a reader, and another can take over.
-    pub(super) fn step_aside(&self, device: &OwnedFd) -> bool {
+    pub(super) fn hand_off(&self, device: &OwnedFd) -> bool {
         let take = |places: usize| places.checked_sub(1);
         if matches!(ROLE.get(), Role::Holder | Role::Released)
             && self.hand_offs_left.fetch_update(SeqCst, SeqCst, take).is_ok()
         {
-            self.lay_down();
+            self.release();
             ROLE.set(Role::HandedOff);
             self.arm(device);
         }
@@ -124,7 +124,7 @@ impl Intake {
     }
 
     /// The calling reader exits: releases the token if it holds it, and wakes a follower.
-    pub(super) fn pass_turn(&self, device: &OwnedFd) {
+    pub(super) fn exit(&self, device: &OwnedFd) {
         if ROLE.replace(Role::None) == Role::Holder {
             self.sequence.fetch_add(self.sequence.load(SeqCst) % 2, SeqCst);
             self.is_taken.store(false, SeqCst);
@@ -140,7 +140,7 @@ impl Intake {
     }
 
     /// Waits until the requests that are queued now have been dispatched.
-    pub(super) fn catch_up(&self, device: &OwnedFd) {
+    pub(super) fn drain_requests(&self, device: &OwnedFd) {
         let mut fds = [PollFd::new(device, PollFlags::IN)];
         let at_once = Some(&Timespec { tv_sec: 0, tv_nsec: 0 });
         wait_until(|| poll(&mut fds, at_once).is_ok() && fds[0].revents() != PollFlags::IN);
@@ -155,7 +155,7 @@ fn wait_until(mut is_done: impl FnMut() -> bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::Intake;
+    use super::ReaderToken;
     use rustix::event::{EventfdFlags, eventfd};
     use std::sync::mpsc::channel;
     use std::thread;
@@ -165,20 +165,20 @@ mod tests {
     fn token_is_exclusive_and_last_readers_cannot_hand_off() {
         // Always readable.
         let device = eventfd(1, EventfdFlags::empty()).unwrap();
-        let token = Intake::new(3).unwrap();
-        assert!(!token.step_aside(&device), "the thread is not a reader yet");
-        token.await_turn(&device);
+        let token = ReaderToken::new(3).unwrap();
+        assert!(!token.hand_off(&device), "the thread is not a reader yet");
+        token.acquire(&device);
         let (sender, receiver) = channel();
         thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {
-                    token.await_turn(&device);
-                    sender.send(token.step_aside(&device)).unwrap();
-                    token.lay_down();
+                    token.acquire(&device);
+                    sender.send(token.hand_off(&device)).unwrap();
+                    token.release();
                 });
             }
             assert!(receiver.recv_timeout(Duration::from_millis(50)).is_err());
-            assert!(token.step_aside(&device));
+            assert!(token.hand_off(&device));
             assert_eq!([receiver.recv(), receiver.recv()], [Ok(false); 2]);
         });
     }

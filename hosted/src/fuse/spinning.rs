@@ -28,7 +28,7 @@ pub(super) struct Spinning {
 
 impl Spinning {
     /// Called when no request is queued. Returns whether to poll again at once.
-    pub(super) fn goes_on(&mut self, now: Instant) -> bool {
+    pub(super) fn should_spin(&mut self, now: Instant) -> bool {
         if self.sleeps > 0 {
             self.sleeps -= 1;
             return false;
@@ -58,7 +58,8 @@ mod tests {
     fn wait(spinning: &mut Spinning, gap: u64) -> (u64, u32) {
         let (begun, mut spun, mut sleeps) = (Instant::now(), 0, 0);
         for _ in 0..1000 {
-            let slept = (0..gap).find(|at| !spinning.goes_on(begun + Duration::from_micros(*at)));
+            let slept =
+                (0..gap).find(|at| !spinning.should_spin(begun + Duration::from_micros(*at)));
             spun += slept.unwrap_or(gap);
             sleeps += u32::from(slept.is_some());
             spinning.note_request();

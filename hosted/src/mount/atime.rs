@@ -39,7 +39,7 @@ impl State {
         self.queued.remove(&ino);
         self.running.insert(id, ino);
         let caller = Caller::checked(0, 0, 0);
-        (id, Request { caller, now, op: Op::UpdateAtime { ino }, lent: None })
+        (id, Request { caller, now, op: Op::UpdateAtime { ino }, buffer: None })
     }
 
     fn next_queued(&self) -> Option<(Ino, Time)> {

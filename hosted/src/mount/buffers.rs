@@ -16,7 +16,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard};
 
 /// A buffer. Those of the pool start at a page boundary.
-pub type Piece = &'static mut [u8];
+pub type PoolBuf = &'static mut [u8];
 
 /// Alignment for direct I/O.
 const ALIGN: usize = 4096;
@@ -34,33 +34,33 @@ const CLASSES: [(usize, usize); 4] = [
 ];
 
 /// Allocates buffers that are never freed, because the core needs `'static` buffers.
-pub(super) fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<Piece>> {
+pub(super) fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<PoolBuf>> {
     Ok(zeroed(bytes * count)?.chunks_mut(bytes).rev().collect())
 }
 
 /// The free buffers.
 #[derive(Debug)]
-pub(super) struct Memory {
-    free: Mutex<[Vec<Piece>; CLASSES.len()]>,
+pub(super) struct BufferPool {
+    free: Mutex<[Vec<PoolBuf>; CLASSES.len()]>,
     on_heap: Mutex<HeapBuffers>,
 }
 
-impl Memory {
+impl BufferPool {
     /// Allocates the whole pool.
-    pub(super) fn new() -> io::Result<Memory> {
+    pub(super) fn new() -> io::Result<BufferPool> {
         let mut free = CLASSES.map(|_| Vec::new());
         for (class, (bytes, count)) in free.iter_mut().zip(CLASSES) {
             *class = alloc_static(bytes, count)?;
         }
-        Ok(Memory { free: Mutex::new(free), on_heap: Mutex::default() })
+        Ok(BufferPool { free: Mutex::new(free), on_heap: Mutex::default() })
     }
 
-    fn free(&self) -> MutexGuard<'_, [Vec<Piece>; CLASSES.len()]> {
+    fn free(&self) -> MutexGuard<'_, [Vec<PoolBuf>; CLASSES.len()]> {
         locked(&self.free)
     }
 
     /// The smallest free buffer of at least `bytes`.
-    pub(super) fn take(&self, bytes: usize) -> Option<Piece> {
+    pub(super) fn take(&self, bytes: usize) -> Option<PoolBuf> {
         let mut free = self.free();
         let classes = CLASSES.iter().zip(free.iter_mut());
         classes.filter(|((len, _), _)| *len >= bytes).find_map(|(_, bufs)| bufs.pop())
@@ -71,7 +71,7 @@ impl Memory {
     }
 
     /// A buffer of at least `bytes` for the core.
-    pub(super) fn lend(&self, bytes: usize) -> Piece {
+    pub(super) fn alloc_for_core(&self, bytes: usize) -> PoolBuf {
         let class = CLASSES.iter().position(|(len, _)| *len >= bytes);
         let pooled = class.and_then(|class| {
             let bufs = &mut self.free()[class];
@@ -82,13 +82,13 @@ impl Memory {
     }
 
     /// A buffer for the core from the largest class of at most `bytes`, or else the smallest class.
-    pub(super) fn lend_within(&self, bytes: usize) -> Piece {
+    pub(super) fn alloc_for_core_within(&self, bytes: usize) -> PoolBuf {
         let lens = CLASSES.iter().map(|(len, _)| *len);
-        self.lend(lens.filter(|len| *len <= bytes).max().unwrap_or(PIECE_BYTES_MIN))
+        self.alloc_for_core(lens.filter(|len| *len <= bytes).max().unwrap_or(BUFFER_BYTES_MIN))
     }
 
     /// Frees a buffer.
-    pub(super) fn give(&self, buf: Piece) {
+    pub(super) fn release(&self, buf: PoolBuf) {
         let Some(buf) = self.on_heap().free(buf) else { return };
         let class = CLASSES.iter().position(|(len, _)| *len == buf.len());
         let class = class.expect("a buffer's length matches a size class");
@@ -97,50 +97,50 @@ impl Memory {
 }
 
 /// The size of the smallest buffer. A READDIR request must accept at least this much.
-pub(super) const PIECE_BYTES_MIN: usize = CLASSES[0].0;
+pub(super) const BUFFER_BYTES_MIN: usize = CLASSES[0].0;
 /// The size of the largest buffer.
 #[cfg(test)]
 const BUFFER_BYTES_MAX: usize = CLASSES[CLASSES.len() - 1].0;
 
 #[cfg(test)]
 mod tests {
-    use super::{ALIGN, BUFFER_BYTES_MAX, CLASSES, Memory};
+    use super::{ALIGN, BUFFER_BYTES_MAX, BufferPool, CLASSES};
 
     #[test]
     fn buffers_are_aligned_and_sized_by_class() {
-        let pool = Memory::new().unwrap();
+        let pool = BufferPool::new().unwrap();
         for (requested, given) in [(0, 4096), (1, 4096), (4097, 32768), (65536, 65536)] {
             let buf = pool.take(requested).unwrap();
             assert_eq!((buf.len(), buf.as_ptr().addr() % ALIGN), (given, 0));
-            pool.give(buf);
+            pool.release(buf);
         }
         assert!(pool.take(BUFFER_BYTES_MAX + 1).is_none());
         for (limit, given) in [(4096, 4096), (40_000, 32768), (1 << 20, 65536)] {
-            let buf = pool.lend_within(limit);
+            let buf = pool.alloc_for_core_within(limit);
             assert_eq!(buf.len(), given);
-            pool.give(buf);
+            pool.release(buf);
         }
     }
 
     #[test]
     fn core_buffers_never_run_out_and_leave_half_the_pool_for_reads() {
-        let pool = Memory::new().unwrap();
-        let lent: Vec<_> = (0..1000).map(|at| pool.lend(CLASSES[at % 3].0)).collect();
-        let free = |pool: &Memory| pool.free().each_ref().map(Vec::len);
+        let pool = BufferPool::new().unwrap();
+        let lent: Vec<_> = (0..1000).map(|at| pool.alloc_for_core(CLASSES[at % 3].0)).collect();
+        let free = |pool: &BufferPool| pool.free().each_ref().map(Vec::len);
         assert_eq!(free(&pool), [64, 16, 16, 16]);
-        lent.into_iter().for_each(|buf| pool.give(buf));
+        lent.into_iter().for_each(|buf| pool.release(buf));
         assert_eq!(free(&pool), CLASSES.map(|(_, count)| count));
         assert!(pool.on_heap().is_empty());
     }
 
     #[test]
     fn exhausted_pool_recovers_when_a_buffer_is_freed() {
-        let pool = Memory::new().unwrap();
+        let pool = BufferPool::new().unwrap();
         let mut taken: Vec<_> = std::iter::from_fn(|| pool.take(1)).collect();
         assert_eq!(taken.len(), CLASSES.iter().map(|(_, count)| count).sum::<usize>());
         assert!(pool.take(0).is_none());
         let large = taken.iter().position(|buf| buf.len() == BUFFER_BYTES_MAX).unwrap();
-        pool.give(taken.swap_remove(large));
+        pool.release(taken.swap_remove(large));
         assert_eq!(pool.take(1).unwrap().len(), BUFFER_BYTES_MAX);
     }
 }

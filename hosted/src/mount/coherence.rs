@@ -22,12 +22,12 @@
 use crate::fuse::{Buffer, Caching, Notified};
 use crate::sync::locked;
 use metadata::{Metadata, Subject};
-use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, Request, RequestId, Valid};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
-use records::Place;
+use records::EntryKey;
 use std::io;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -107,9 +107,9 @@ pub enum Action {
     /// [Run](Coherence::run) this task on a thread that may block.
     Run(Task),
     /// Report to the core that the reply barrier of this recall has passed.
-    RepliesApplied(Recall),
+    RepliesApplied(Invalidation),
     /// Report to the core that this recall is complete.
-    Invalidated(Recall),
+    Invalidated(Invalidation),
 }
 
 /// Work that can block in the kernel.
@@ -118,9 +118,9 @@ pub struct Task(Work);
 
 #[derive(Debug)]
 enum Work {
-    InvalidateMetadata(Recall),
+    InvalidateMetadata(Invalidation),
     InvalidateAllAttributes,
-    ExpireEntry(Place),
+    ExpireEntry(EntryKey),
     InvalidatePages(InvalidationId),
     /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
     RetryPages(InvalidationId),
@@ -150,7 +150,7 @@ pub struct Outcome<'a> {
     /// The entries, if it is a directory listing.
     pub listing: &'a [u8],
     /// The longest TTLs that the locks allow.
-    pub valid: Valid,
+    pub valid: ReplyTtl,
 }
 
 /// Which opens read through the page cache.
@@ -224,13 +224,15 @@ impl Coherence {
         policy: PagePolicy,
         (id, tracked): (RequestId, &Tracked),
         outcome: Outcome<'_>,
-        write: impl FnOnce(&Valid, Option<Caching>),
+        write: impl FnOnce(&ReplyTtl, Option<Caching>),
     ) -> Vec<Action> {
         let open = |ino, handle, access| {
             let is_stable = access == OpenAccess::Execute
-                || outcome.valid.seen.is_some_and(|file| file.immutable);
+                || outcome.valid.file_state.is_some_and(|file| file.immutable);
             let most = match policy.most {
-                Caching::Reads if !is_stable && !policy.caches_mutable_files => Caching::Keeps,
+                Caching::ReadThrough if !is_stable && !policy.caches_mutable_files => {
+                    Caching::Bypass
+                }
                 most => most,
             };
             Some(locked(&self.pages).open((ino, handle), access, most))
@@ -264,7 +266,7 @@ impl Coherence {
     }
 
     /// Takes the core's request to invalidate what is cached under a lock.
-    pub fn recall(&self, recall: Recall) -> Option<Action> {
+    pub fn recall(&self, recall: Invalidation) -> Option<Action> {
         match recall.pages {
             Some(kept) => Some(locked(&self.pages).recall(recall, kept)),
             None => self.metadata.admit(recall).then(|| Work::InvalidateMetadata(recall).into()),

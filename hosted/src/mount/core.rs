@@ -1,15 +1,15 @@
 //! The dispatcher's interface to the core, which tests implement with a fake.
 
-use super::buffers::Piece;
-use super::control::status::Facts;
+use super::buffers::PoolBuf;
+use super::control::status::VolumeStatus;
 use crate::platform::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
 use outrider_core::client::op::{Answer, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::lock::client::View;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::cell::Cell;
 
@@ -21,32 +21,32 @@ pub trait Core {
         &mut self,
         now: Instant,
         id: RequestId,
-        request: Request<Piece>,
-    ) -> Result<(), Request<Piece>>;
+        request: Request<PoolBuf>,
+    ) -> Result<(), Request<PoolBuf>>;
 
     /// The next answer for a request in flight.
-    fn poll_answer(&mut self) -> Option<(RequestId, Answer<Piece>)>;
+    fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)>;
 
     /// Resumes a request in flight.
     fn resume(&mut self, now: Instant, id: RequestId, resume: Resume);
 
     /// Reports whether write-behind has pending writes.
-    fn note_behind(&mut self, has_pending: bool);
+    fn note_write_behind(&mut self, has_pending: bool);
 
     /// Submits a file lock request. Returns false if there is no slot for it.
-    fn ask_file_lock(&mut self, id: RequestId, want: Want, lock: &FileLock) -> bool;
+    fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool;
 
     /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
     /// The next request to invalidate the kernel's caches.
-    fn poll_recall(&mut self) -> Option<Recall>;
+    fn poll_recall(&mut self) -> Option<Invalidation>;
 
     /// Reports that all threads have applied the replies that this invalidation covers.
-    fn heard(&mut self, now: Instant, recall: &Recall);
+    fn replies_applied(&mut self, now: Instant, recall: &Invalidation);
 
     /// Reports that this invalidation is complete.
-    fn forgotten(&mut self, now: Instant, recall: &Recall);
+    fn invalidated(&mut self, now: Instant, recall: &Invalidation);
 
     /// The lifecycle state.
     fn state(&self) -> MountState;
@@ -55,7 +55,7 @@ pub trait Core {
     fn counters(&self) -> Counters;
 
     /// The core's view of its volume.
-    fn facts(&self) -> Facts;
+    fn volume_status(&self) -> VolumeStatus;
 
     /// The cluster locks.
     fn locks(&self) -> Vec<View>;
@@ -86,12 +86,12 @@ impl Core for Mount<'static> {
         &mut self,
         now: Instant,
         id: RequestId,
-        request: Request<Piece>,
-    ) -> Result<(), Request<Piece>> {
+        request: Request<PoolBuf>,
+    ) -> Result<(), Request<PoolBuf>> {
         Mount::submit(self, now, id, request)
     }
 
-    fn poll_answer(&mut self) -> Option<(RequestId, Answer<Piece>)> {
+    fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)> {
         Mount::poll_answer(self)
     }
 
@@ -99,28 +99,28 @@ impl Core for Mount<'static> {
         Mount::resume(self, now, id, resume);
     }
 
-    fn note_behind(&mut self, has_pending: bool) {
-        Mount::note_behind(self, has_pending);
+    fn note_write_behind(&mut self, has_pending: bool) {
+        Mount::set_write_behind(self, has_pending);
     }
 
-    fn ask_file_lock(&mut self, id: RequestId, want: Want, lock: &FileLock) -> bool {
-        Mount::ask_file_lock(self, id, want, lock).is_ok()
+    fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool {
+        Mount::submit_file_lock(self, id, want, lock).is_ok()
     }
 
     fn close_file_locks(&mut self, ino: Ino, owner: u64) {
         Mount::close_file_locks(self, ino, owner);
     }
 
-    fn poll_recall(&mut self) -> Option<Recall> {
-        Mount::poll_recall(self)
+    fn poll_recall(&mut self) -> Option<Invalidation> {
+        Mount::poll_invalidation(self)
     }
 
-    fn heard(&mut self, now: Instant, recall: &Recall) {
-        Mount::heard(self, now, recall);
+    fn replies_applied(&mut self, now: Instant, recall: &Invalidation) {
+        Mount::replies_applied(self, now, recall);
     }
 
-    fn forgotten(&mut self, now: Instant, recall: &Recall) {
-        Mount::forgotten(self, now, recall);
+    fn invalidated(&mut self, now: Instant, recall: &Invalidation) {
+        Mount::invalidated(self, now, recall);
     }
 
     fn state(&self) -> MountState {
@@ -131,8 +131,8 @@ impl Core for Mount<'static> {
         Mount::counters(self)
     }
 
-    fn facts(&self) -> Facts {
-        Facts {
+    fn volume_status(&self) -> VolumeStatus {
+        VolumeStatus {
             fsid: self.config().volume.fsid(),
             client: self.client(),
             stable: self.stable(),

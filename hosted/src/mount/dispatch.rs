@@ -8,7 +8,7 @@
 //! | 2 | `register` | here | records it as [`Pending`]; a page read or a write then waits in its file's queue in [`Coherence`] |
 //! | 3 | `admit` | [`admission`] | queues it while the core has no slot for its user |
 //! | 4 | `submit` | [`admission`] | passes it to the core, under the core's lock |
-//! | 5 | [`FrontEnd::deliver`] | here | routes each answer of the core: a transfer to 6, a result to 8; a credentials check is answered in place |
+//! | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of the core: a transfer to 6, a result to 8; a credentials check is answered in place |
 //! | 6 | `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write before it reaches the device |
 //! | 7 | `end_transfer` | [`transfers`] | resumes the core, which leads back to 5 |
 //! | 8 | `complete` | [`reply`] | removes the [`Pending`] record |
@@ -23,21 +23,21 @@
 
 use super::atime::AtimeQueue;
 use super::blocking_pool::BlockingPool;
-use super::buffers::{Memory, Piece};
-use super::coherence::failed_writes::{FailedWrites, written_through};
+use super::buffers::{BufferPool, PoolBuf};
+use super::coherence::failed_writes::{FailedWrites, write_handle};
 use super::coherence::{Action, Coherence, Linux};
 use super::control::queries;
-use super::control::status::{Counted, Tally};
+use super::control::status::{RequestStats, RequestTimer};
 use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
-use super::io::workers::Movers;
+use super::io::workers::IoPool;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use admission::Queue;
 use outrider_core::client::op::{Answer, Op, OpError, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_hal::Instant;
@@ -67,15 +67,15 @@ struct Starved {
 }
 
 /// A batch of answers from the core.
-type Answers = VecDeque<(RequestId, Answer<Piece>)>;
+type Answers = VecDeque<(RequestId, Answer<PoolBuf>)>;
 
 /// The request dispatcher of a mount.
-pub struct FrontEnd<H: CoreHandle> {
+pub struct Dispatcher<H: CoreHandle> {
     this: Weak<Self>,
     core: H,
     replies: OnceLock<Replies>,
-    buffers: Memory,
-    workers: Arc<Movers>,
+    buffers: BufferPool,
+    workers: Arc<IoPool>,
     queue: Mutex<Queue>,
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
@@ -91,24 +91,24 @@ pub struct FrontEnd<H: CoreHandle> {
     failing: AtomicBool,
     /// A program has requested a file lock.
     has_locked: AtomicBool,
-    stats: Tally,
+    stats: RequestStats,
 }
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// A dispatcher for a core and the device with its file data. It handles requests once it is
     /// [attached](Self::attach).
     ///
     /// # Errors
     ///
     /// If its threads or buffers cannot be created.
-    pub fn new(core: H, device: DataDevice) -> io::Result<Arc<FrontEnd<H>>> {
-        let (pool, buffers) = (Arc::new(BlockingPool::new("inval")?), Memory::new()?);
-        let dispatcher = Arc::new_cyclic(|this| FrontEnd {
+    pub fn new(core: H, device: DataDevice) -> io::Result<Arc<Dispatcher<H>>> {
+        let (pool, buffers) = (Arc::new(BlockingPool::new("inval")?), BufferPool::new()?);
+        let dispatcher = Arc::new_cyclic(|this| Dispatcher {
             this: Weak::clone(this),
             core,
             replies: OnceLock::new(),
             buffers,
-            workers: Movers::new(device),
+            workers: IoPool::new(device),
             queue: Mutex::default(),
             pending: Mutex::default(),
             starved: Mutex::default(),
@@ -121,19 +121,25 @@ impl<H: CoreHandle> FrontEnd<H> {
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
-            stats: Tally::default(),
+            stats: RequestStats::default(),
         });
         for index in 0..IO_WORKERS {
             dispatcher.spawn(format!("io-{index}"), |this| {
                 this.workers.run(
-                    |id, data, result| this.deliver(&mut this.end_transfer(id, Some(data), result)),
-                    || this.drive_core(|core, _| core.note_behind(this.workers.is_behind())),
+                    |id, data, result| {
+                        this.handle_answers(&mut this.end_transfer(id, Some(data), result))
+                    },
+                    || {
+                        this.drive_core(|core, _| {
+                            core.note_write_behind(this.workers.has_pending_writes())
+                        })
+                    },
                 );
             })?;
         }
         dispatcher.spawn("io-uring".to_owned(), |this| {
             this.workers.run_ring(|id, data, end| {
-                this.deliver(&mut this.end_transfer(id, Some(data), end));
+                this.handle_answers(&mut this.end_transfer(id, Some(data), end));
             });
         })?;
         dispatcher.spawn("atime".to_owned(), |this| {
@@ -187,13 +193,13 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     /// Handles answers from the core, and all further answers that they cause. The core's driver
     /// also calls this with those that it collects.
-    pub fn deliver(&self, answers: &mut Answers) {
+    pub fn handle_answers(&self, answers: &mut Answers) {
         let mut freed = false;
         loop {
             while let Some((id, answer)) = answers.pop_front() {
                 match answer {
-                    Answer::Done { result, lent, valid } => {
-                        self.complete(id, result, lent, valid);
+                    Answer::Done { result, buffer, ttl } => {
+                        self.complete(id, result, buffer, ttl);
                         freed = true;
                     }
                     Answer::Transfer(transfer) => {
@@ -221,18 +227,18 @@ impl<H: CoreHandle> FrontEnd<H> {
             answers.extend(std::iter::from_fn(|| core.poll_answer()));
             recalls.extend(std::iter::from_fn(|| core.poll_recall()));
         });
-        self.recall(recalls);
+        self.start_invalidations(recalls);
         (result, answers)
     }
 
     /// Like [`call_core`](Self::call_core), and handles the answers.
     fn drive_core(&self, act: impl FnOnce(&mut H::Core, Instant)) {
         let ((), mut answers) = self.call_core(act);
-        self.deliver(&mut answers);
+        self.handle_answers(&mut answers);
     }
 
     /// Records a request, and passes it to admission once no cached page conflicts with it.
-    fn register(&self, id: RequestId, mut request: Request<Buffer>, timer: Option<Counted>) {
+    fn register(&self, id: RequestId, mut request: Request<Buffer>, timer: Option<RequestTimer>) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
         let is_ioctl = matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
             && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
@@ -253,35 +259,35 @@ impl<H: CoreHandle> FrontEnd<H> {
     }
 }
 
-impl<H: CoreHandle> Filesystem for FrontEnd<H> {
+impl<H: CoreHandle> Filesystem for Dispatcher<H> {
     fn handle_request(&self, id: RequestId, mut request: Request<Buffer>) {
         if let Err(error) = queries::authorize(&mut request) {
             return self.reply_xattr(id, Err(error), None);
         }
         if let Some(query) = queries::parse(&request.op) {
             request.op = Op::Query(query);
-            if request.lent.is_none() {
+            if request.buffer.is_none() {
                 return self.reply_query_size(id);
             }
         }
         let timer = self.stats.note_request(&request.op);
         if let Some(value) = self.status_xattr(&request) {
-            let capacity = request.lent.map(|lent| lent.buf.len());
+            let capacity = request.buffer.map(|lent| lent.buf.len());
             return self.reply_xattr(id, value, capacity);
         }
         if let Op::Forget { .. } = request.op {
-            let Request { caller, now: time, op, lent: _ } = request;
-            let request = Request { caller, now: time, op, lent: None };
+            let Request { caller, now: time, op, buffer: _ } = request;
+            let request = Request { caller, now: time, op, buffer: None };
             // The core rejects a FORGET only after it has shut down.
             return self.drive_core(|core, now| drop(core.submit(now, id, request)));
         }
         let pid = request.caller.pid;
-        let rejection = match self.failed_writes.explain(pid, &request.op) {
+        let rejection = match self.failed_writes.is_rollback(pid, &request.op) {
             true => Some(OpError::Interrupted),
             false => self.rejection(&request),
         };
         if let Some(error) = rejection {
-            if let Some(handle) = written_through(&request.op) {
+            if let Some(handle) = write_handle(&request.op) {
                 self.failed_writes.add(handle, pid);
             }
             if let Some(replies) = self.replies.get() {
@@ -292,15 +298,15 @@ impl<H: CoreHandle> Filesystem for FrontEnd<H> {
         self.register(id, request, Some(timer));
     }
 
-    fn handle_lock(&self, id: RequestId, pid: u32, want: Want, lock: &FileLock) {
+    fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock) {
         self.has_locked.store(true, Ordering::SeqCst);
         let pending = Pending::new(pid, RequestKind::Lock, Some(self.stats.note_lock()));
         locked(&self.pending).insert(id, pending);
-        if self.is_failing() && want != Want::Give {
+        if self.is_failing() && want != LockCommand::Unlock {
             return self.fail(id, OpError::Io, None);
         }
-        let (taken, mut answers) = self.call_core(|core, _| core.ask_file_lock(id, want, lock));
-        self.deliver(&mut answers);
+        let (taken, mut answers) = self.call_core(|core, _| core.request_file_lock(id, want, lock));
+        self.handle_answers(&mut answers);
         if !taken {
             return self.fail(id, OpError::NoLocks, None);
         }

@@ -62,7 +62,7 @@ pub struct MountOptions {
     /// The fencing program of the embedded server. Requires `quorum_slot`.
     pub fence: Option<PathBuf>,
     /// Run a watchdog process.
-    pub witness: bool,
+    pub watchdog: bool,
     /// The kernel caches dentries and attributes.
     pub cache: bool,
     /// With `cache`, whether the page cache serves all read-only opens or none. By default it
@@ -73,7 +73,7 @@ pub struct MountOptions {
     /// The address of the metrics exporter.
     pub metrics: Option<SocketAddr>,
     /// The log level set by `verbose` or `quiet`.
-    pub tells_from: Option<Level>,
+    pub log_level: Option<Level>,
     /// The log filter, applied after `verbose` or `quiet`.
     pub log: Option<Directives>,
 }
@@ -99,12 +99,12 @@ impl Default for MountOptions {
             no_server: None,
             quorum_slot: None,
             fence: None,
-            witness: true,
+            watchdog: true,
             cache: true,
             page_cache: None,
             idmap: false,
             metrics: None,
-            tells_from: None,
+            log_level: None,
             log: None,
         }
     }
@@ -118,9 +118,9 @@ pub enum OptionError {
     /// The option's value is invalid or missing.
     Value(String),
     /// The first option requires the second.
-    Without(&'static str, &'static str),
+    Requires(&'static str, &'static str),
     /// `ro` conflicts with an embedded server, which writes to the device.
-    ReadOnlyVoter,
+    ReadOnlyServer,
     /// `snapshot` conflicts with `rw`.
     WritableSnapshot,
     /// The option is known but not supported.
@@ -136,10 +136,10 @@ impl std::fmt::Display for OptionError {
             OptionError::Value(option) => {
                 write!(f, "invalid value in mount option {option}; see outrider mount --help")
             }
-            OptionError::Without(option, other) => {
+            OptionError::Requires(option, other) => {
                 write!(f, "mount option {option} requires {other}=NR, because only a server fences")
             }
-            OptionError::ReadOnlyVoter => f.write_str(
+            OptionError::ReadOnlyServer => f.write_str(
                 "ro conflicts with quorum_slot_nr, because a server writes to the volume; use \
                  outrider server to run a server without a mount",
             ),
@@ -213,10 +213,10 @@ impl MountOptions {
         }
         options.read_only |= options.snapshot;
         if options.fence.is_some() && options.quorum_slot.is_none() {
-            return Err(OptionError::Without("fence", "quorum_slot_nr"));
+            return Err(OptionError::Requires("fence", "quorum_slot_nr"));
         }
         if options.read_only && options.quorum_slot.is_some() {
-            return Err(OptionError::ReadOnlyVoter);
+            return Err(OptionError::ReadOnlyServer);
         }
         Ok(options)
     }
@@ -259,16 +259,16 @@ impl MountOptions {
             ("locallocks", None) => self.cluster_locks = false,
             ("journal", None) => self.journal = true,
             ("nojournal", None) => self.journal = false,
-            ("watchdog" | "witness", None) => self.witness = true,
-            ("nowatchdog" | "nowitness", None) => self.witness = false,
+            ("watchdog" | "witness", None) => self.watchdog = true,
+            ("nowatchdog" | "nowitness", None) => self.watchdog = false,
             ("cache", None) => self.cache = true,
             ("nocache", None) => self.cache = false,
             ("pagecache", None) => self.page_cache = Some(true),
             ("nopagecache", None) => self.page_cache = Some(false),
             ("idmap", None) => self.idmap = true,
             ("noidmap", None) => self.idmap = false,
-            ("verbose", None) => self.tells_from = Some(Level::Info),
-            ("quiet", None) => self.tells_from = Some(Level::Warning),
+            ("verbose", None) => self.log_level = Some(Level::Info),
+            ("quiet", None) => self.log_level = Some(Level::Warning),
             ("log", value) => {
                 let more = self.log.unwrap_or_default().and(value.unwrap_or_default());
                 self.log = Some(more.map_err(|_| wrong())?);
@@ -368,7 +368,7 @@ mod tests {
         for (list, expected) in
             [("", None), ("verbose", Some(Level::Info)), ("verbose,quiet", Some(Level::Warning))]
         {
-            assert_eq!(parse(list).unwrap().tells_from, expected, "{list}");
+            assert_eq!(parse(list).unwrap().log_level, expected, "{list}");
         }
         assert!(parse("quiet=1").is_err());
     }
@@ -387,9 +387,9 @@ mod tests {
         for (list, expected) in
             [("", true), ("nowatchdog", false), ("nowitness", false), ("nowitness,watchdog", true)]
         {
-            assert_eq!(parse(list).unwrap().witness, expected, "{list}");
+            assert_eq!(parse(list).unwrap().watchdog, expected, "{list}");
         }
-        assert!(parse(&["nowatchdog", "witness"].join(",")).unwrap().witness);
+        assert!(parse(&["nowatchdog", "witness"].join(",")).unwrap().watchdog);
     }
 
     #[test]
@@ -423,7 +423,7 @@ mod tests {
         for list in ["snapshot,rw", "rw,snapshot", "ro,snapshot,rw"] {
             assert_eq!(parse(list), Err(OptionError::WritableSnapshot), "{list}");
         }
-        assert_eq!(parse("snapshot,quorum_slot_nr=0"), Err(OptionError::ReadOnlyVoter));
+        assert_eq!(parse("snapshot,quorum_slot_nr=0"), Err(OptionError::ReadOnlyServer));
         assert!(parse("snapshot=1").is_err());
     }
 
@@ -477,7 +477,7 @@ mod tests {
         let parsed = parse("fence=/bin/true,quorum_slot_nr=2").unwrap();
         assert_eq!(parsed.fence, Some("/bin/true".into()));
         let alone = parse("fence=/bin/true");
-        assert_eq!(alone, Err(OptionError::Without("fence", "quorum_slot_nr")));
+        assert_eq!(alone, Err(OptionError::Requires("fence", "quorum_slot_nr")));
         for wrong in ["fence", "fence=", "fence=true"] {
             assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
         }
@@ -494,6 +494,6 @@ mod tests {
         assert!(MountOptions::parse("quorum_slot_nr=x", true).is_err());
         assert!(MountOptions::parse("quorum_slot_nr=7", true).is_err());
         assert_eq!(parse("quorum_slot_nr=6").unwrap().quorum_slot, Slot::new(6));
-        assert_eq!(parse("quorum_slot_nr=6,ro"), Err(OptionError::ReadOnlyVoter));
+        assert_eq!(parse("quorum_slot_nr=6,ro"), Err(OptionError::ReadOnlyServer));
     }
 }

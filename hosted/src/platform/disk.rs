@@ -23,9 +23,9 @@
 //!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
 //!   io_uring.
 
-use crate::platform::wait::Bell;
-use crate::platform::write_behind::Behind;
-use neighbours::{Requests, take_neighbours};
+use crate::platform::wait::Waker;
+use crate::platform::write_behind::WriteBehind;
+use neighbours::{Requests, take_adjacent};
 use outrider_hal::{BLOCK_BYTES, BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use ring::Ring;
 use rustix::fs::OFlags;
@@ -60,9 +60,9 @@ pub enum Access {
 /// merged, until they are [started](Self::start).
 pub struct FileDevice {
     blocks: u64,
-    waker: Bell,
+    waker: Waker,
     /// File data that the mount's I/O workers have yet to write.
-    write_behind: Arc<Behind>,
+    write_behind: Arc<WriteBehind>,
     /// Requests that are submitted but not started.
     queued: Requests,
     ring: Option<Ring>,
@@ -90,16 +90,16 @@ pub fn count_blocks(mut file: &File) -> io::Result<u64> {
 
 impl FileDevice {
     /// Opens the device. `waker` is woken when there are completions.
-    pub fn open(path: &Path, access: Access, waker: Bell) -> io::Result<FileDevice> {
-        FileDevice::open_behind(path, access, waker, Arc::default())
+    pub fn open(path: &Path, access: Access, waker: Waker) -> io::Result<FileDevice> {
+        FileDevice::open_with_write_behind(path, access, waker, Arc::default())
     }
 
     /// Like [`open`](Self::open), for a mount whose I/O workers use write-behind.
-    pub fn open_behind(
+    pub fn open_with_write_behind(
         path: &Path,
         access: Access,
-        waker: Bell,
-        write_behind: Arc<Behind>,
+        waker: Waker,
+        write_behind: Arc<WriteBehind>,
     ) -> io::Result<FileDevice> {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
@@ -112,8 +112,8 @@ impl FileDevice {
     /// Sets a hook that a disk thread calls after a transfer, instead of using the waker. That
     /// thread then executes the requests that the hook starts, so a chain of writes and flushes
     /// wakes no other thread.
-    pub fn follow_with(&self, hook: impl Fn() + Send + Sync + 'static) {
-        self.threads.follow_with(Box::new(hook));
+    pub fn set_completion_hook(&self, hook: impl Fn() + Send + Sync + 'static) {
+        self.threads.set_completion_hook(Box::new(hook));
     }
 
     /// A descriptor to poll in addition to the waker, if reads use io_uring.
@@ -138,11 +138,11 @@ impl FileDevice {
             };
             let mut reads;
             (reads, self.queued) = self.queued.drain(..).partition(is_free);
-            while let Some(neighbours) = take_neighbours(&mut reads, self.threads.joins()) {
+            while let Some(neighbours) = take_adjacent(&mut reads, self.threads.can_merge()) {
                 ring.read(neighbours);
             }
             if !ring.submit() {
-                self.waker.ring();
+                self.waker.wake();
             }
         }
         self.start();
@@ -164,7 +164,7 @@ impl BlockDevice<'static> for FileDevice {
         } else {
             let BlockRequest { tag, op } = request;
             self.ready.push_back(Completion { tag, op, result: Err(IoError::OutOfRange) });
-            self.waker.ring();
+            self.waker.wake();
         }
         Ok(())
     }
@@ -208,9 +208,9 @@ pub(crate) fn transfer_error(error: &io::Error) -> IoError {
 
 #[cfg(test)]
 mod tests {
-    use super::neighbours::{Requests, TOGETHER, place, take_neighbours};
+    use super::neighbours::{MERGED_MAX, Requests, take_adjacent, target};
     use super::{Access, FileDevice};
-    use crate::platform::wait::{Bell, wait};
+    use crate::platform::wait::{Waker, wait};
     use outrider_hal::{
         Block, BlockDevice, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag,
     };
@@ -220,7 +220,7 @@ mod tests {
 
     struct Rig {
         device: FileDevice,
-        waker: Bell,
+        waker: Waker,
         dir: tempfile::TempDir,
     }
 
@@ -228,7 +228,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         std::fs::File::create(&path).unwrap().set_len(BLOCKS * 4096 + 100).unwrap();
-        let waker = Bell::new().unwrap();
+        let waker = Waker::new().unwrap();
         Rig { device: FileDevice::open(&path, access, waker.clone()).unwrap(), waker, dir }
     }
 
@@ -303,11 +303,11 @@ mod tests {
         let requests = ops.into_iter().map(|op| BlockRequest { tag: Tag(0), op });
         waiting.extend(requests);
         waiting.extend(
-            (0..TOGETHER as u64 + 1).map(|at| BlockRequest { tag: Tag(0), op: read(100 + at) }),
+            (0..MERGED_MAX as u64 + 1).map(|at| BlockRequest { tag: Tag(0), op: read(100 + at) }),
         );
         let mut next = |merge| {
-            let outstanding = take_neighbours(&mut waiting, merge)?;
-            Some(outstanding.iter().map(|request| place(&request.op)).collect::<Vec<_>>())
+            let outstanding = take_adjacent(&mut waiting, merge)?;
+            Some(outstanding.iter().map(|request| target(&request.op)).collect::<Vec<_>>())
         };
         let reads = |from, to| (from..to).map(|at| Some((false, at))).collect::<Vec<_>>();
         assert_eq!(next(true).unwrap(), reads(4, 7));
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(next(true).unwrap(), [None]);
         assert_eq!(next(true).unwrap(), reads(9, 10));
         assert_eq!(next(false).unwrap(), reads(100, 101));
-        assert_eq!(next(true).unwrap(), reads(101, 101 + TOGETHER as u64));
+        assert_eq!(next(true).unwrap(), reads(101, 101 + MERGED_MAX as u64));
         assert!(next(true).is_none());
     }
 

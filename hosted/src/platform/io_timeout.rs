@@ -31,7 +31,7 @@ const CONTROLLER: [&str; 2] = ["fast_io_fail_tmo", "ctrl_loss_tmo"];
 /// The longest write delay of the block device with this number. `None` if its driver reports no
 /// timeout.
 #[must_use]
-pub fn held_for(sys: &Path, device: u64) -> Option<Duration> {
+pub fn max_write_delay(sys: &Path, device: u64) -> Option<Duration> {
     let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     device_delay(sys, &sys.join("dev/block").join(number).canonicalize().ok()?)
 }
@@ -87,7 +87,7 @@ fn text(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{INFINITE, held_for};
+    use super::{INFINITE, max_write_delay};
     use std::fs;
     use std::os::unix::fs::symlink;
     use std::path::Path;
@@ -125,7 +125,7 @@ mod tests {
         }
 
         fn delay(&self, minor: u32) -> Option<Duration> {
-            held_for(self.0.path(), rustix::fs::makedev(8, minor))
+            max_write_delay(self.0.path(), rustix::fs::makedev(8, minor))
         }
     }
 

@@ -5,7 +5,7 @@
 //! pages, TLB misses dominate.
 
 use memmap2::{Advice, MmapMut, MmapOptions};
-use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, lend};
+use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, as_region};
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ const HUGE_PAGE: usize = 2 << 20;
 /// If there is not enough memory.
 pub fn region(bytes: usize) -> io::Result<&'static mut [MaybeUninit<u8>]> {
     const { assert!(REGION_ALIGN <= PAGE_ALIGN) };
-    zeroed(bytes).map(lend)
+    zeroed(bytes).map(as_region)
 }
 
 /// Maps the region that a measuring arena has counted. Its lazy part gets small pages and reserves
@@ -41,7 +41,7 @@ pub fn measured_region(measure: &Arena<'_>) -> io::Result<&'static mut [MaybeUni
     // A kernel without huge pages refuses both, and needs neither.
     let _ = map.advise_range(Advice::HugePage, 0, huge);
     let _ = map.advise_range(Advice::NoHugePage, huge, whole - huge);
-    Ok(lend(&mut Box::leak(Box::new(map))[..bytes]))
+    Ok(as_region(&mut Box::leak(Box::new(map))[..bytes]))
 }
 
 /// Maps zeroed, page-aligned memory that is never freed.
@@ -57,7 +57,7 @@ pub(crate) fn zeroed(bytes: usize) -> io::Result<&'static mut [u8]> {
 
 /// Marks this thread, and those that it starts, as needed for memory reclaim (`PR_SET_IO_FLUSHER`).
 /// Their allocations then do not wait for write-back of dirty pages.
-pub fn serve_reclaim() {
+pub fn set_io_flusher() {
     // Needs root. The kernel keeps few dirty pages for an unprivileged mount, as for any FUSE
     // mount.
     let _ = configure_io_flusher_behavior(true);
@@ -96,7 +96,7 @@ impl HeapBuffers {
         buffer
     }
 
-    /// Frees a buffer, or returns it if it did not come from [`lend`](Self::lend).
+    /// Frees a buffer, or returns it if it did not come from [`lend`](Self::as_region).
     #[expect(unsafe_code, reason = "a leaked box has no safe way back")]
     pub(crate) fn free(&mut self, buffer: &'static mut [u8]) -> Option<&'static mut [u8]> {
         if !self.lent.remove(&(buffer.as_ptr().addr(), buffer.len())) {
@@ -117,9 +117,9 @@ impl HeapBuffers {
 
 /// Memory for a short-lived arena. It is freed on drop.
 #[derive(Debug, Default)]
-pub struct Passing(Box<[MaybeUninit<u8>]>);
+pub struct ScratchRegion(Box<[MaybeUninit<u8>]>);
 
-impl Passing {
+impl ScratchRegion {
     /// Runs `carve` twice: once to measure, then on a region of the measured size.
     ///
     /// # Errors
@@ -141,12 +141,12 @@ impl Passing {
 
 #[cfg(test)]
 mod tests {
-    use super::Passing;
+    use super::ScratchRegion;
     use outrider_core::arena::ArenaFull;
 
     #[test]
     fn scratch_region_is_resized_for_each_use() {
-        let mut memory = Passing::default();
+        let mut memory = ScratchRegion::default();
         for count in [3, 70_000, 1] {
             let numbers = memory.carve(|arena| arena.slice(count, |at| at)).unwrap();
             assert_eq!(numbers.last(), Some(&(count - 1)));

@@ -35,7 +35,7 @@
 use crate::platform::clock::BootClock;
 use crate::platform::disk::FileDevice;
 use crate::platform::net::TcpNetwork;
-use crate::platform::wait::{Bell, wait};
+use crate::platform::wait::{Waker, wait};
 use crate::sync::locked;
 use crate::sys::log::Forwarder;
 use outrider_core::node::Node;
@@ -79,7 +79,7 @@ struct Shared<N> {
     /// released the node queues here behind the current waiter.
     queue: Mutex<()>,
     driven: Mutex<Driven<N>>,
-    waker: Bell,
+    waker: Waker,
 }
 
 struct Driven<N> {
@@ -145,7 +145,7 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         let result = act(driven.pump.node_mut(), now);
         driven.forward_trace();
         drop(driven);
-        self.0.waker.ring();
+        self.0.waker.wake();
         result
     }
 
@@ -166,14 +166,14 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         driven.next_turn = driven.next_turn.min(wanted);
         drop(driven);
         if wakes {
-            self.0.waker.ring();
+            self.0.waker.wake();
         }
         result
     }
 
     /// Wakes the pump thread, so that [`Owner::collect`] runs.
     pub fn wake(&self) {
-        self.0.waker.ring();
+        self.0.waker.wake();
     }
 }
 
@@ -189,7 +189,7 @@ impl<N: Node<'static> + Traced<'static> + Send + 'static> Runner<N> {
     /// # Errors
     ///
     /// If the thread cannot be started.
-    pub fn start(pump: HostedPump<N>, waker: Bell, owner: impl Owner<N>) -> io::Result<Runner<N>> {
+    pub fn start(pump: HostedPump<N>, waker: Waker, owner: impl Owner<N>) -> io::Result<Runner<N>> {
         let mut driven = Driven { pump, next_turn: NextTurn::Now, forwarder: Forwarder::default() };
         driven.forward_trace();
         let driven = Mutex::new(driven);
@@ -294,12 +294,12 @@ fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
     let turns = Arc::new(Mutex::new(Some(turns)));
     let (shared_turns, waker) = (Arc::clone(&turns), shared.waker.clone());
     let mut driven = shared.lock();
-    driven.pump.device_mut().follow_with(move || {
+    driven.pump.device_mut().set_completion_hook(move || {
         if !shared_turns
             .try_lock()
             .is_ok_and(|mut turns| turns.as_mut().is_some_and(Turns::run_inline))
         {
-            waker.ring();
+            waker.wake();
         }
     });
     let sockets = driven.pump.network_mut().readiness();
@@ -329,7 +329,7 @@ mod tests {
     use crate::platform::disk::{Access, FileDevice};
     use crate::platform::memory::region;
     use crate::platform::net::TcpNetwork;
-    use crate::platform::wait::Bell;
+    use crate::platform::wait::Waker;
     use outrider_core::arena::Arena;
     use outrider_core::node::{Action, Event, More, Node};
     use outrider_core::pump::{Pump, PumpLimits};
@@ -419,7 +419,7 @@ mod tests {
     fn pump_thread_is_woken_only_for_an_earlier_deadline() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
-        let waker = Bell::new().unwrap();
+        let waker = Waker::new().unwrap();
         let device = FileDevice::open(file.path(), Access::ReadWrite, waker.clone()).unwrap();
         let mut arena = Arena::new(region(1 << 16).unwrap()).unwrap();
         let (node, network) = (Sleeper::default(), TcpNetwork::new().unwrap());

@@ -36,7 +36,7 @@ fn spawn_detector() -> io::Result<bool> {
     if !info.split_whitespace().any(|flag| flag == "hypervisor") {
         return Ok(true);
     }
-    let Some(host) = Outside::find(Path::new("/sys/class"), Path::new("/dev")) else {
+    let Some(host) = HostClock::find(Path::new("/sys/class"), Path::new("/dev")) else {
         return Ok(false);
     };
     let compare = move || {
@@ -60,7 +60,7 @@ fn spawn_detector() -> io::Result<bool> {
 /// # Errors
 ///
 /// If the thread cannot be started.
-pub fn watch_or_tell() -> io::Result<()> {
+pub fn start_detection() -> io::Result<()> {
     if !spawn_detector()? {
         notice(
             "this virtual machine has no clock that keeps running while it is paused (ptp_kvm, or \
@@ -83,34 +83,34 @@ fn pause_since((guest, host): (Duration, Duration), now: Duration, host_now: Dur
 
 /// A clock that keeps running while this machine is paused.
 #[derive(Debug)]
-enum Outside {
+enum HostClock {
     Hypervisor(File),
     /// The sysfs file with its value in seconds.
     RealTime(PathBuf),
 }
 
-impl Outside {
+impl HostClock {
     /// The best clock that sysfs shows under `class`.
-    fn find(class: &Path, dev: &Path) -> Option<Outside> {
+    fn find(class: &Path, dev: &Path) -> Option<HostClock> {
         let devices = fs::read_dir(class.join("ptp")).into_iter().flatten().flatten();
         for device in devices {
             let name = fs::read_to_string(device.path().join("clock_name")).unwrap_or_default();
             if HYPERVISORS.contains(&name.trim())
                 && let Ok(clock) = File::open(dev.join(device.file_name()))
             {
-                return Some(Outside::Hypervisor(clock));
+                return Some(HostClock::Hypervisor(clock));
             }
         }
-        let clock = Outside::RealTime(class.join("rtc/rtc0/since_epoch"));
+        let clock = HostClock::RealTime(class.join("rtc/rtc0/since_epoch"));
         clock.now().is_some().then_some(clock)
     }
 
     fn now(&self) -> Option<Duration> {
         match self {
-            Outside::Hypervisor(clock) => {
+            HostClock::Hypervisor(clock) => {
                 clock_gettime_dynamic(DynamicClockId::Dynamic(clock.as_fd())).ok()?.try_into().ok()
             }
-            Outside::RealTime(file) => {
+            HostClock::RealTime(file) => {
                 Some(Duration::from_secs(fs::read_to_string(file).ok()?.trim().parse().ok()?))
             }
         }
@@ -119,7 +119,7 @@ impl Outside {
 
 #[cfg(test)]
 mod tests {
-    use super::{Outside, pause_since};
+    use super::{HostClock, pause_since};
     use std::fs;
     use std::time::Duration;
 
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn rtc_is_the_fallback_without_hypervisor_clock() {
         let class = tempfile::tempdir().unwrap();
-        let found = || Outside::find(class.path(), class.path());
+        let found = || HostClock::find(class.path(), class.path());
         assert!(found().is_none());
         let clock = class.path().join("rtc/rtc0");
         fs::create_dir_all(&clock).unwrap();
@@ -150,8 +150,8 @@ mod tests {
         fs::create_dir_all(&card).unwrap();
         fs::write(card.join("clock_name"), "ice\n").unwrap();
         fs::write(class.path().join("ptp0"), "").unwrap();
-        assert!(matches!(found(), Some(Outside::RealTime(_))));
+        assert!(matches!(found(), Some(HostClock::RealTime(_))));
         fs::write(card.join("clock_name"), "KVM virtual PTP\n").unwrap();
-        assert!(matches!(found(), Some(Outside::Hypervisor(_))));
+        assert!(matches!(found(), Some(HostClock::Hypervisor(_))));
     }
 }

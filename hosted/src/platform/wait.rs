@@ -18,16 +18,16 @@ use std::time::Duration;
 
 /// An eventfd that wakes the pump thread from any thread.
 #[derive(Debug, Clone)]
-pub struct Bell(Arc<OwnedFd>);
+pub struct Waker(Arc<OwnedFd>);
 
-impl Bell {
+impl Waker {
     /// A waker with no pending wake-up.
-    pub fn new() -> io::Result<Bell> {
-        Ok(Bell(Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?)))
+    pub fn new() -> io::Result<Waker> {
+        Ok(Waker(Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?)))
     }
 
     /// Ends the current sleep, or else the next one.
-    pub fn ring(&self) {
+    pub fn wake(&self) {
         // A full counter means that 2^64 - 2 wake-ups are already pending.
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
     }
@@ -38,7 +38,7 @@ impl Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for Waker {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -50,7 +50,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// Sleeps until one of `sources` is readable, `waker` is woken, or `until` passes (never, if
 /// `None`). May return early.
 pub fn wait(
-    waker: &Bell,
+    waker: &Waker,
     sources: &[BorrowedFd<'_>],
     now: Instant,
     until: Option<Instant>,

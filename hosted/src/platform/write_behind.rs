@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! * A transfer is ordered after every pending write to its blocks that was accepted earlier.
-//!   `is_before` tests for one, and `settle_block` waits for it.
+//!   `is_before` tests for one, and `wait_for_block` waits for it.
 //! * A flush starts when every write accepted before it has finished, and fails if one of them
 //!   failed. A write that fails later fails the next flush.
 //! * At most `WRITES_MAX` writes and `BYTES_MAX` bytes are pending. After `BUSY_MAX` without a gap,
@@ -14,7 +14,7 @@
 //!   pending.
 
 use crate::sync::{locked, unpoisoned};
-use outrider_core::client::op::{Place, Stretch};
+use outrider_core::client::op::{IoRange, Place};
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BlockNo, IoError};
 use std::fmt;
@@ -31,16 +31,16 @@ const BUSY_MAX: Duration = Duration::from_millis(500);
 
 /// A write's position in the order of acceptance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Turn(u64);
+pub(crate) struct WriteSeq(u64);
 
-impl Turn {
+impl WriteSeq {
     /// The position that no write precedes.
-    pub(crate) const FIRST: Turn = Turn(0);
+    pub(crate) const FIRST: WriteSeq = WriteSeq(0);
 }
 
 #[derive(Debug)]
 struct Write {
-    seq: Turn,
+    seq: WriteSeq,
     extents: Vec<Extent>,
     bytes: usize,
 }
@@ -62,62 +62,62 @@ struct Writes {
 
 /// The pending writes of one mount.
 #[derive(Default)]
-pub struct Behind {
+pub struct WriteBehind {
     writes: Mutex<Writes>,
     ended: Condvar,
     count: AtomicUsize,
     wait_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-impl fmt::Debug for Behind {
+impl fmt::Debug for WriteBehind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.writes.fmt(f)
     }
 }
 
 /// The extents of these ranges, without holes and without extents whose end overflows.
-pub(crate) fn extents(ranges: &[Stretch]) -> Vec<Extent> {
-    let extent = |range: &Stretch| match range.place {
+pub(crate) fn extents(ranges: &[IoRange]) -> Vec<Extent> {
+    let extent = |range: &IoRange| match range.place {
         Place::Hole => None,
-        Place::Blocks(first) | Place::Fresh(first) => Some(Extent::new(first, range.blocks())),
+        Place::Blocks(first) | Place::Unwritten(first) => Some(Extent::new(first, range.blocks())),
     };
     let extents = ranges.iter().filter_map(extent);
     extents.filter(|extent| extent.checked_end().is_some()).collect()
 }
 
 /// Whether the two lists have a block in common.
-pub(crate) fn meet(some: &[Extent], others: &[Extent]) -> bool {
+pub(crate) fn overlap(some: &[Extent], others: &[Extent]) -> bool {
     let overlaps =
         |one: &Extent, other: &Extent| one.contains(other.start()) || other.contains(one.start());
     some.iter().any(|one| others.iter().any(|other| overlaps(one, other)))
 }
 
-impl Behind {
+impl WriteBehind {
     fn writes(&self) -> MutexGuard<'_, Writes> {
         locked(&self.writes)
     }
 
     /// Sets the hook that is called before a thread waits for a write, so that the I/O workers stop
     /// delaying it.
-    pub(crate) fn hurry_with(&self, wait_hook: impl Fn() + Send + Sync + 'static) {
+    pub(crate) fn set_wait_hook(&self, wait_hook: impl Fn() + Send + Sync + 'static) {
         assert!(self.wait_hook.set(Box::new(wait_hook)).is_ok(), "the wait hook is already set");
     }
 
     /// Whether any write is pending.
-    pub fn is_there(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         self.count.load(Ordering::SeqCst) > 0
     }
 
     /// Accepts a write, which the caller must execute and then [`end`](Self::end). `None` if a
     /// limit is reached.
-    pub(crate) fn begin(&self, extents: &[Extent], bytes: usize) -> Option<Turn> {
+    pub(crate) fn begin(&self, extents: &[Extent], bytes: usize) -> Option<WriteSeq> {
         let mut writes = self.writes();
         let fits = writes.pending.len() < WRITES_MAX && writes.bytes + bytes <= BYTES_MAX;
         let busy_since = *writes.busy_since.get_or_insert_with(Instant::now);
         if !fits || busy_since.elapsed() > BUSY_MAX {
             return None;
         }
-        let seq = Turn(writes.seqs);
+        let seq = WriteSeq(writes.seqs);
         writes.seqs += 1;
         writes.bytes += bytes;
         writes.pending.push(Write { seq, extents: extents.to_vec(), bytes });
@@ -126,7 +126,7 @@ impl Behind {
     }
 
     /// Records that a write has finished. Returns whether none is pending any more.
-    pub(crate) fn end(&self, seq: Turn, result: Result<(), IoError>) -> bool {
+    pub(crate) fn end(&self, seq: WriteSeq, result: Result<(), IoError>) -> bool {
         let mut writes = self.writes();
         if let Some(at) = writes.pending.iter().position(|write| write.seq == seq) {
             writes.bytes -= writes.pending.swap_remove(at).bytes;
@@ -146,14 +146,14 @@ impl Behind {
     }
 
     /// The position of a synchronous transfer that is issued now.
-    pub(crate) fn next_seq(&self) -> Turn {
-        if self.is_there() { Turn(self.writes().seqs) } else { Turn::FIRST }
+    pub(crate) fn next_seq(&self) -> WriteSeq {
+        if self.has_pending() { WriteSeq(self.writes().seqs) } else { WriteSeq::FIRST }
     }
 
     /// Whether a write accepted before `seq` is pending on one of these blocks.
-    pub(crate) fn is_before(&self, seq: Turn, extents: &[Extent]) -> bool {
-        let is_before = |write: &Write| write.seq < seq && meet(&write.extents, extents);
-        self.is_there() && self.writes().pending.iter().any(is_before)
+    pub(crate) fn has_earlier_write(&self, seq: WriteSeq, extents: &[Extent]) -> bool {
+        let is_before = |write: &Write| write.seq < seq && overlap(&write.extents, extents);
+        self.has_pending() && self.writes().pending.iter().any(is_before)
     }
 
     fn wait(&self, is_waited_for: impl Fn(&Write) -> bool) -> MutexGuard<'_, Writes> {
@@ -169,13 +169,13 @@ impl Behind {
 
     /// Whether a write to this block is pending.
     pub(crate) fn has_block(&self, blkno: BlockNo) -> bool {
-        self.is_before(self.next_seq(), &[Extent::new(blkno, 1)])
+        self.has_earlier_write(self.next_seq(), &[Extent::new(blkno, 1)])
     }
 
     /// Waits until no write to this block is pending.
-    pub(crate) fn settle_block(&self, blkno: BlockNo) {
+    pub(crate) fn wait_for_block(&self, blkno: BlockNo) {
         if self.has_block(blkno) {
-            drop(self.wait(|write| meet(&write.extents, &[Extent::new(blkno, 1)])));
+            drop(self.wait(|write| overlap(&write.extents, &[Extent::new(blkno, 1)])));
         }
     }
 
@@ -184,11 +184,11 @@ impl Behind {
     /// # Errors
     ///
     /// If a write has failed since the last flush, or the mount has shut down.
-    pub(crate) fn settle(&self) -> Result<(), IoError> {
+    pub(crate) fn drain(&self) -> Result<(), IoError> {
         self.drain_before(self.next_seq())
     }
 
-    fn drain_before(&self, seq: Turn) -> Result<(), IoError> {
+    fn drain_before(&self, seq: WriteSeq) -> Result<(), IoError> {
         let mut writes = self.wait(|write| write.seq < seq);
         match std::mem::take(&mut writes.has_failed) || writes.is_abandoned {
             true => Err(IoError::Device),
@@ -205,7 +205,7 @@ impl Behind {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUSY_MAX, BYTES_MAX, Behind, WRITES_MAX};
+    use super::{BUSY_MAX, BYTES_MAX, WRITES_MAX, WriteBehind};
     use outrider_core::format::extent::Extent;
     use outrider_hal::{BlockNo, IoError};
     use std::sync::Arc;
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn flush_waits_for_earlier_writes_and_reports_their_failure() {
-        let write_behind = Arc::new(Behind::default());
+        let write_behind = Arc::new(WriteBehind::default());
         let first = write_behind.begin(&[extent(4, 2)], 1).unwrap();
         let (flushes, seq) = (Arc::clone(&write_behind), write_behind.next_seq());
         let later = write_behind.begin(&[extent(8, 1)], 1).unwrap();
@@ -242,14 +242,14 @@ mod tests {
             move || assert_eq!(flushes.drain_before(seq), Err(IoError::Device)),
             || assert!(!write_behind.end(first, Err(IoError::Device))),
         );
-        assert!(write_behind.is_there());
+        assert!(write_behind.has_pending());
         assert!(write_behind.end(later, Ok(())));
-        assert_eq!(write_behind.settle(), Ok(()), "a failure is reported once");
+        assert_eq!(write_behind.drain(), Ok(()), "a failure is reported once");
     }
 
     #[test]
     fn transfer_waits_for_pending_write_to_its_block() {
-        let write_behind = Arc::new(Behind::default());
+        let write_behind = Arc::new(WriteBehind::default());
         let seq = write_behind.begin(&[extent(4, 2), extent(9, 1)], 1).unwrap();
         for (extent, overlaps) in [
             (extent(3, 1), false),
@@ -258,23 +258,26 @@ mod tests {
             (extent(0, 99), true),
         ] {
             assert_eq!(
-                write_behind.is_before(write_behind.next_seq(), &[extent]),
+                write_behind.has_earlier_write(write_behind.next_seq(), &[extent]),
                 overlaps,
                 "{extent:?}"
             );
-            assert!(!write_behind.is_before(seq, &[extent]), "a write does not wait for itself");
+            assert!(
+                !write_behind.has_earlier_write(seq, &[extent]),
+                "a write does not wait for itself"
+            );
         }
-        write_behind.settle_block(BlockNo(6));
+        write_behind.wait_for_block(BlockNo(6));
         let reads = Arc::clone(&write_behind);
         assert_blocks(
-            move || reads.settle_block(BlockNo(9)),
+            move || reads.wait_for_block(BlockNo(9)),
             || assert!(write_behind.end(seq, Ok(()))),
         );
     }
 
     #[test]
     fn pending_writes_are_bounded_in_count_bytes_and_time() {
-        let write_behind = Behind::default();
+        let write_behind = WriteBehind::default();
         let first = write_behind.begin(&[], BYTES_MAX).unwrap();
         assert_eq!(write_behind.begin(&[], 1), None);
         write_behind.end(first, Ok(()));
@@ -289,9 +292,9 @@ mod tests {
 
     #[test]
     fn shutdown_fails_a_waiting_flush() {
-        let write_behind = Arc::new(Behind::default());
+        let write_behind = Arc::new(WriteBehind::default());
         let _turn = write_behind.begin(&[extent(4, 2)], 1).unwrap();
         let flushes = Arc::clone(&write_behind);
-        assert_blocks(move || assert!(flushes.settle().is_err()), || write_behind.abandon());
+        assert_blocks(move || assert!(flushes.drain().is_err()), || write_behind.abandon());
     }
 }

@@ -10,7 +10,7 @@
 //!   of that id, the volume's key, and the hardware id if there is one, which a hypervisor changes
 //!   for each copy of a virtual machine. Copies without a hardware id must not share a machine id
 //!   (`systemd-machine-id-setup`); containers that share one must share the network namespace.
-//! * Early 0.1 builds omit the hardware id. Such names are recognised: [`earlier_name`].
+//! * Early 0.1 builds omit the hardware id. Such names are recognised: [`legacy_host_id`].
 //! * A machine without an id is named after its boot. After a reboot an operator has to confirm
 //!   that a server which did not shut down cleanly is gone.
 
@@ -22,7 +22,7 @@ use nix::libc;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
-use outrider_core::quorum::{Exclusion, Identity, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence};
 use outrider_hal::Entropy;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -50,7 +50,7 @@ const RUNTIME_DIR: &str = "/run/outrider";
 pub fn identity(
     volume: &Super,
     entropy: &mut SystemEntropy,
-    vouched: Vouched,
+    manual_fence: ManualFence,
     exclusion: Exclusion,
 ) -> io::Result<Identity> {
     let Machine { host, boot } = machine(volume)?;
@@ -62,7 +62,7 @@ pub fn identity(
         host,
         boot,
         exclusion,
-        vouched,
+        manual_fence,
         seed: u64::from_le_bytes(seed),
     })
 }
@@ -89,7 +89,7 @@ pub fn clock_ms() -> u64 {
 
 /// This host's name without the hardware id, as early 0.1 builds record it.
 #[must_use]
-pub fn earlier_name(volume: &Super) -> Option<HostId> {
+pub fn legacy_host_id(volume: &Super) -> Option<HostId> {
     Some(name(volume, machine_id()?, None))
 }
 
@@ -147,7 +147,7 @@ pub fn runtime_dir() -> io::Result<&'static Path> {
 
 /// The socket name through which this host's users of a block device share its exclusive open.
 #[must_use]
-pub fn claim_name(volume: &Super, device: u64) -> String {
+pub fn exclusive_open_name(volume: &Super, device: u64) -> String {
     let name = digest(b"outrider device", volume, &device.to_le_bytes());
     format!("outrider/{:032x}", u128::from_be_bytes(name))
 }
@@ -217,7 +217,7 @@ mod tests {
     use crate::platform::clock::SystemEntropy;
     use outrider_core::format::quorum::{HostId, Slot};
     use outrider_core::format::super_block::{ClusterLimits, Identity, Super};
-    use outrider_core::quorum::{Exclusion, Vouched};
+    use outrider_core::quorum::{Exclusion, ManualFence};
     use outrider_hal::Endpoint;
     use std::net::Ipv4Addr;
 
@@ -241,7 +241,7 @@ mod tests {
     fn host_id_is_stable_on_a_volume_and_differs_between_volumes() {
         let mut entropy = SystemEntropy::open().unwrap();
         let mut identify = |fsid| {
-            identity(&volume(fsid), &mut entropy, Vouched::Nothing, Exclusion::Host).unwrap()
+            identity(&volume(fsid), &mut entropy, ManualFence::None, Exclusion::Host).unwrap()
         };
         let (first, second, elsewhere) = (identify(1), identify(1), identify(2));
         assert_eq!((first.host, first.boot), (second.host, second.boot));

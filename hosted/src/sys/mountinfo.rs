@@ -15,14 +15,14 @@ use std::path::{Component, Path, PathBuf};
 
 /// The prefix of the xattr names that Linux lets any user read, without a permission check that
 /// would send a request to the file system.
-pub const READABLE: &str = "system.";
+pub const UNCHECKED_XATTR_PREFIX: &str = "system.";
 
 /// The maximum number of symbolic links in one path; see path_resolution(7).
 const LINKS_MAX: u32 = 40;
 
 /// An entry of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mounted {
+pub struct MountEntry {
     /// The mount's id. The kernel reuses it after an unmount.
     pub id: u32,
     /// The `major:minor` of the file system.
@@ -39,12 +39,12 @@ pub struct Mounted {
     pub source: OsString,
     /// It has `default_permissions`: the kernel checks permissions, and requests the attributes for
     /// that from the mount.
-    pub checked: bool,
+    pub has_default_permissions: bool,
     /// It is writable, and not `noatime`.
     pub updates_atime: bool,
 }
 
-impl Mounted {
+impl MountEntry {
     /// Whether it is an Outrider mount.
     #[must_use]
     pub fn is_outrider(&self) -> bool {
@@ -57,7 +57,7 @@ impl Mounted {
 /// # Errors
 ///
 /// If the table cannot be read.
-pub fn mounts() -> io::Result<Vec<Mounted>> {
+pub fn mounts() -> io::Result<Vec<MountEntry>> {
     table(&Process::current())
 }
 
@@ -66,7 +66,7 @@ pub fn mounts() -> io::Result<Vec<Mounted>> {
 /// # Errors
 ///
 /// If the process has exited.
-pub fn mounts_of(process: Pid) -> io::Result<Vec<Mounted>> {
+pub fn mounts_of(process: Pid) -> io::Result<Vec<MountEntry>> {
     table(&Process::listed(process.as_raw_pid().cast_unsigned()))
 }
 
@@ -94,14 +94,14 @@ pub fn enter_namespace(namespace: &Path, paths: &[&Path]) -> io::Result<()> {
 }
 
 /// The mount table of a process.
-fn table(process: &Process) -> io::Result<Vec<Mounted>> {
+fn table(process: &Process) -> io::Result<Vec<MountEntry>> {
     let table = fs::read(process.path("mountinfo"))?;
     Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
 /// A process in another mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stranger {
+pub struct ForeignProcess {
     /// Its process id.
     pub pid: u32,
     /// Its name.
@@ -111,7 +111,7 @@ pub struct Stranger {
 /// One process of each other mount namespace in which the file system `major:minor` is mounted.
 /// Processes that this user may not inspect are left out.
 #[must_use]
-pub fn strangers(device: &str) -> Vec<Stranger> {
+pub fn foreign_users(device: &str) -> Vec<ForeignProcess> {
     let mut seen = vec![Process::current().namespace("mnt").ok()];
     let mut users = Vec::new();
     for (pid, process) in Process::all(Path::new("/proc")) {
@@ -123,7 +123,7 @@ pub fn strangers(device: &str) -> Vec<Stranger> {
         let table = table(&process).unwrap_or_default();
         if table.iter().any(|mount| mount.device == device) {
             let name = process.read("comm").unwrap_or_default();
-            users.push(Stranger { pid, name: name.trim_end().to_owned() });
+            users.push(ForeignProcess { pid, name: name.trim_end().to_owned() });
         }
     }
     users
@@ -132,15 +132,18 @@ pub fn strangers(device: &str) -> Vec<Stranger> {
 /// The name under which to read a status xattr of the mount at `at`. It avoids the kernel's
 /// permission check, so the mount can answer even while its other requests are blocked.
 #[must_use]
-pub fn telling_xattr(at: &Path, name: &str) -> String {
+pub fn status_xattr_name(at: &Path, name: &str) -> String {
     let table = mounts().unwrap_or_default();
-    let checked = table.iter().rfind(|mount| mount.path == at).is_some_and(|mount| mount.checked);
-    if checked { format!("{READABLE}{name}") } else { name.to_owned() }
+    let checked = table
+        .iter()
+        .rfind(|mount| mount.path == at)
+        .is_some_and(|mount| mount.has_default_permissions);
+    if checked { format!("{UNCHECKED_XATTR_PREFIX}{name}") } else { name.to_owned() }
 }
 
 /// The mount that contains an absolute path without symbolic links.
 #[must_use]
-pub fn over<'t>(table: &'t [Mounted], path: &Path) -> Option<&'t Mounted> {
+pub fn containing_mount<'t>(table: &'t [MountEntry], path: &Path) -> Option<&'t MountEntry> {
     let over = table.iter().filter(|mount| path.starts_with(&mount.path));
     // Of the mounts with the longest path, the last covers the others.
     over.max_by_key(|mount| mount.path.components().count())
@@ -154,7 +157,7 @@ pub fn over<'t>(table: &'t [Mounted], path: &Path) -> Option<&'t Mounted> {
 /// # Errors
 ///
 /// If the links form a loop.
-pub fn resolve(table: &[Mounted], path: &Path) -> io::Result<PathBuf> {
+pub fn resolve(table: &[MountEntry], path: &Path) -> io::Result<PathBuf> {
     let parts = |path: &Path| -> Vec<OsString> {
         let parts = path.components().filter(|part| *part != Component::CurDir);
         parts.rev().map(|part| part.as_os_str().to_owned()).collect()
@@ -167,7 +170,7 @@ pub fn resolve(table: &[Mounted], path: &Path) -> io::Result<PathBuf> {
             continue;
         }
         at.push(part);
-        if over(table, &at).is_some_and(Mounted::is_outrider) {
+        if containing_mount(table, &at).is_some_and(MountEntry::is_outrider) {
             continue;
         }
         if let Ok(target) = fs::read_link(&at) {
@@ -183,7 +186,7 @@ pub fn resolve(table: &[Mounted], path: &Path) -> io::Result<PathBuf> {
 }
 
 /// See proc_pid_mountinfo(5).
-fn parse(line: &[u8]) -> Option<Mounted> {
+fn parse(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|byte| *byte == b' ');
     let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
     let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
@@ -194,11 +197,21 @@ fn parse(line: &[u8]) -> Option<Mounted> {
     let kind = String::from_utf8_lossy(fields.next()?).into_owned();
     let source = unescape(fields.next()?);
     let options = String::from_utf8_lossy(fields.next().unwrap_or_default());
-    let checked = options.split(',').any(|option| option == "default_permissions");
+    let has_default_permissions = options.split(',').any(|option| option == "default_permissions");
     let owner = options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok());
     let mut all = flags.split(',').chain(options.split(','));
     let updates_atime = !all.any(|option| matches!(option, "ro" | "noatime"));
-    Some(Mounted { updates_atime, id, device, path, flags, owner, kind, source, checked })
+    Some(MountEntry {
+        updates_atime,
+        id,
+        device,
+        path,
+        flags,
+        owner,
+        kind,
+        source,
+        has_default_permissions,
+    })
 }
 
 /// Spaces, tabs, newlines and backslashes are encoded as a backslash and three octal digits.
@@ -218,14 +231,14 @@ fn unescape(field: &[u8]) -> OsString {
 
 #[cfg(test)]
 mod tests {
-    use super::{Mounted, mounts, over, parse, resolve, strangers};
+    use super::{MountEntry, containing_mount, foreign_users, mounts, parse, resolve};
     use std::os::unix::fs::symlink;
     use std::path::Path;
 
     #[test]
     fn mount_table_is_parsed() {
         assert!(mounts().unwrap().iter().any(|mount| mount.path == Path::new("/proc")));
-        assert_eq!(strangers("no device"), []);
+        assert_eq!(foreign_users("no device"), []);
         let line = br"36 35 0:52 / /mnt/a\040b rw,nosuid shared:1 - fuse.outrider /dev/x\134y rw";
         let mount = parse(line).unwrap();
         assert_eq!((mount.device.as_str(), &*mount.path), ("0:52", Path::new("/mnt/a b")));
@@ -233,9 +246,9 @@ mod tests {
             (mount.kind.as_str(), mount.source.to_str()),
             ("fuse.outrider", Some(r"/dev/x\y"))
         );
-        assert!(!mount.checked);
+        assert!(!mount.has_default_permissions);
         let line = b"36 35 0:52 / /mnt rw shared:1 - fuse.outrider /dev/x rw,default_permissions";
-        assert!(parse(line).unwrap().checked);
+        assert!(parse(line).unwrap().has_default_permissions);
         let line = b"37 35 7:2 /sub /mnt ro,nodev - fuseblk.outrider /dev/x rw,user_id=5";
         let mount = parse(line).unwrap();
         assert!(mount.is_outrider());
@@ -247,7 +260,7 @@ mod tests {
     fn links_are_followed_up_to_a_volume() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().canonicalize().unwrap();
-        let mount = |path: &str, kind: &str| Mounted {
+        let mount = |path: &str, kind: &str| MountEntry {
             updates_atime: false,
             id: 1,
             flags: "rw".to_owned(),
@@ -256,7 +269,7 @@ mod tests {
             path: dir.join(path),
             kind: kind.to_owned(),
             source: "/dev/x".into(),
-            checked: true,
+            has_default_permissions: true,
         };
         let table = [mount("", "ext4"), mount("at", "fuse.outrider"), mount("at/over", "ext4")];
         std::fs::create_dir(dir.join("at")).unwrap();
@@ -273,7 +286,11 @@ mod tests {
         ] {
             let found = resolve(&table, &dir.join(path)).unwrap();
             assert_eq!(found, dir.join(leads_to), "{path}");
-            assert_eq!(over(&table, &found).unwrap().is_outrider(), is_outrider, "{path}");
+            assert_eq!(
+                containing_mount(&table, &found).unwrap().is_outrider(),
+                is_outrider,
+                "{path}"
+            );
         }
         assert!(resolve(&table, &dir.join("circle")).is_err());
     }

@@ -8,7 +8,7 @@
 //! * A signal that was ignored when the program started stays ignored, so nohup(1) works.
 
 use crate::platform::clock::BootClock;
-use crate::platform::wait::{Bell, wait};
+use crate::platform::wait::{Waker, wait};
 use crate::sys::procfs::Process;
 use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -64,7 +64,7 @@ impl Signals {
     }
 
     /// Stops watching the pipe: its reader has the output, and may exit.
-    pub fn forget_reader(&mut self) {
+    pub fn unwatch_reader(&mut self) {
         self.awaited = None;
     }
 
@@ -74,7 +74,7 @@ impl Signals {
     /// # Errors
     ///
     /// If polling or reading fails.
-    pub fn wait(&mut self, bell: &Bell, until: Option<Instant>) -> io::Result<Option<Request>> {
+    pub fn wait(&mut self, bell: &Waker, until: Option<Instant>) -> io::Result<Option<Request>> {
         let now = BootClock.now();
         self.requests.listen(now);
         let sources = [Some(self.socket.as_fd()), self.awaited.as_ref().map(AsFd::as_fd)];
@@ -86,7 +86,7 @@ impl Signals {
 
     /// Whether a repeated request has arrived.
     #[must_use]
-    pub fn insist(&self) -> bool {
+    pub fn is_repeated(&self) -> bool {
         matches!(self.requests.last, Some((Request::Again, _)))
     }
 

@@ -20,7 +20,7 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::disk::{Access, FileDevice, open_file};
 use outrider_hosted::platform::memory::region;
-use outrider_hosted::platform::wait::{Bell, wait};
+use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
 use rustix::fs::ioctl_blksszget;
 use rustix::process::geteuid;
@@ -34,7 +34,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// A block device or image file, opened for reading.
-pub(crate) struct Image {
+pub(crate) struct DeviceReader {
     file: File,
     blocks: u64,
     path: PathBuf,
@@ -43,22 +43,23 @@ pub(crate) struct Image {
 }
 
 /// The failure for a system error on `path`. `doing` is the verb of the message.
-pub(crate) fn system(path: &Path, doing: &str, error: &io::Error) -> Failure {
+pub(crate) fn system_error(path: &Path, doing: &str, error: &io::Error) -> Failure {
     let is_denied = error.kind() == ErrorKind::PermissionDenied;
     let hint = if is_denied && !geteuid().is_root() { "; run it as root" } else { "" };
     Failure::new(format!("cannot {doing} {}: {error}{hint}", path.display()))
 }
 
-impl Image {
+impl DeviceReader {
     /// Opens a device for reading.
-    pub(crate) fn open(path: &Path) -> Result<Image, Failure> {
+    pub(crate) fn open(path: &Path) -> Result<DeviceReader, Failure> {
         let file = open_file(path, Access::ReadOnly);
-        Image::of(file.map_err(|error| system(path, "open", &error))?, path)
+        DeviceReader::from_file(file.map_err(|error| system_error(path, "open", &error))?, path)
     }
 
     /// Wraps an open device.
-    pub(crate) fn of(mut file: File, path: &Path) -> Result<Image, Failure> {
-        let kind = file.metadata().map_err(|error| system(path, "access", &error))?.file_type();
+    pub(crate) fn from_file(mut file: File, path: &Path) -> Result<DeviceReader, Failure> {
+        let kind =
+            file.metadata().map_err(|error| system_error(path, "access", &error))?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             let name = path.display();
             let hint =
@@ -68,7 +69,7 @@ impl Image {
         let name = plain(path.display());
         if kind.is_block_device() {
             let bytes = ioctl_blksszget(&file);
-            let bytes = bytes.map_err(|error| system(path, "access", &error.into()))?;
+            let bytes = bytes.map_err(|error| system_error(path, "access", &error.into()))?;
             if bytes as usize > BLOCK_BYTES {
                 return Err(Failure::new(format!(
                     "{name} has a logical block size of {bytes} bytes, but the maximum is \
@@ -76,9 +77,16 @@ impl Image {
                 )));
             }
         }
-        let bytes = file.seek(SeekFrom::End(0)).map_err(|error| system(path, "read", &error))?;
+        let bytes =
+            file.seek(SeekFrom::End(0)).map_err(|error| system_error(path, "read", &error))?;
         let blocks = bytes / BLOCK_BYTES as u64;
-        Ok(Image { file, blocks, path: path.to_owned(), name, slowest_read: Cell::default() })
+        Ok(DeviceReader {
+            file,
+            blocks,
+            path: path.to_owned(),
+            name,
+            slowest_read: Cell::default(),
+        })
     }
 
     /// Size in whole blocks.
@@ -114,14 +122,14 @@ impl Image {
 
     /// The foreign format whose label is on the device, if one was written over the volume without
     /// touching its super block.
-    pub(crate) fn given_to(&self) -> Option<&'static str> {
+    pub(crate) fn foreign_label(&self) -> Option<&'static str> {
         HEAD_BLKNOS.into_iter().find_map(|blkno| label(blkno, &self.read(blkno).ok()?.0))
     }
 
     /// The volume on the device. Fails if the device has been reformatted.
     pub(crate) fn volume_to_use(&self) -> Result<Super, Failure> {
         let (volume, name) = (self.volume()?, &self.name);
-        let Some(what) = self.given_to() else { return Ok(volume) };
+        let Some(what) = self.foreign_label() else { return Ok(volume) };
         Err(Failure::new(format!(
             "{name} now holds {what}, written over a volume; if that was a mistake, run outrider \
              check, and remove the signature with wipefs -a"
@@ -188,7 +196,7 @@ impl Image {
             SuperError::NoVolume => return self.no_volume(),
             SuperError::Corrupt(what) => format!(
                 "the super block of {name} is corrupt ({}); run outrider check",
-                corruption(what)
+                corruption_name(what)
             ),
             SuperError::UnknownFeatures(bits) => format!(
                 "{name} has features that this version does not support (incompat {bits:#x}); use \
@@ -229,8 +237,8 @@ pub(crate) fn drive<N: Node<'static>>(
     access: Access,
     mut each: impl FnMut(&mut N),
 ) -> Result<(), Failure> {
-    let failed = |error: io::Error| system(path, "use", &error);
-    let bell = Bell::new().map_err(failed)?;
+    let failed = |error: io::Error| system_error(path, "use", &error);
+    let bell = Waker::new().map_err(failed)?;
     let mut device = FileDevice::open(path, access, bell.clone()).map_err(failed)?;
     let ring = device.readiness();
     let mut held: Option<BlockRequest<'static>> = None;
@@ -272,7 +280,7 @@ fn next_request(node: &mut impl Node<'static>) -> Option<BlockRequest<'static>> 
 }
 
 /// The name of a kind of corruption. It appears in JSON, so it must not change.
-pub(crate) const fn corruption(what: Corruption) -> &'static str {
+pub(crate) const fn corruption_name(what: Corruption) -> &'static str {
     match what {
         Corruption::Checksum => "checksum",
         Corruption::Kind => "kind",

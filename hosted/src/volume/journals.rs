@@ -31,7 +31,7 @@ pub(crate) struct Journal {
 
 /// Reads the journals of all clients that are recorded in `root`.
 pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
-    if !volume.found.has_journals() {
+    if !volume.super_block.has_journals() {
         return Ok(Vec::new());
     }
     let mut records = BTreeMap::new();
@@ -50,17 +50,17 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
                 records.remove(&key.client.get()).filter(ClientRecord::has_journal)
         {
             let blocks = Extent::new(list(value)?[0].start(), record.journal_blocks.get().into());
-            if !blocks.is_inside(volume.found.blocks()) {
+            if !blocks.is_inside(volume.super_block.blocks()) {
                 return Err(Corruption::Bounds);
             }
-            let (client, volume) = (ClientId(key.client.get()), volume.found.volume());
+            let (client, volume) = (ClientId(key.client.get()), volume.super_block.volume());
             journals.push(Journal { client, blocks, record, volume, head: Vec::new() });
         }
         Ok(())
     })?;
     for journal in &mut journals {
         for at in 0..ENTRY_BLOCKS {
-            journal.head.push(*volume.image.read(journal.blocks.start().plus(at))?);
+            journal.head.push(*volume.device.read(journal.blocks.start().plus(at))?);
         }
     }
     Ok(journals)

@@ -7,15 +7,15 @@
 
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::device::{Image, carved, corruption, drive, system};
-use crate::volume::exclusive::acquire::open_alone;
+use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
+use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
 use crate::volume::signature;
 use outrider_core::error::Error;
 use outrider_core::format::item::Time;
 use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
 use outrider_core::format::super_block::{ClusterLimits, Identity};
-use outrider_core::mkfs::{Mkfs, Recipe};
+use outrider_core::mkfs::{Mkfs, MkfsParams};
 use outrider_hal::{BLOCK_BYTES, Endpoint, Entropy};
 use outrider_hosted::platform::clock::SystemEntropy;
 use outrider_hosted::platform::disk::Access;
@@ -45,7 +45,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let exists = found.is_ok();
     match (&found, config.size) {
         (Err(error), _) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(system(path, "access", error));
+            return Err(system_error(path, "access", error));
         }
         (Err(_), None) => {
             let instead = match path.parent() == Some(Path::new("/dev")) {
@@ -61,12 +61,16 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
         (Err(_) | Ok(_), Some(bytes)) => check_size(bytes, "SIZE")?,
         (Ok(_), None) => {}
     }
-    let file = open_alone(path, !exists)?;
-    let image = Image::of(file.try_clone().map_err(|error| system(path, "use", &error))?, path)?;
+    let file = open_exclusive(path, !exists)?;
+    let image = DeviceReader::from_file(
+        file.try_clone().map_err(|error| system_error(path, "use", &error))?,
+        path,
+    )?;
     let present = image.blocks() * BLOCK_BYTES as u64;
     let bytes = config.size.unwrap_or(present);
     check_size(bytes, &name.to_string())?;
-    let held = signature::find(&file, present).map_err(|error| system(path, "read", &error))?;
+    let held =
+        signature::find(&file, present).map_err(|error| system_error(path, "read", &error))?;
     if let Some(what) = held.filter(|_| config.force == 0) {
         return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
     }
@@ -80,7 +84,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
             // Remove the file that this command just created.
             let _ = std::fs::remove_file(path);
         }
-        return Err(system(path, "resize", &error));
+        return Err(system_error(path, "resize", &error));
     }
     let blocks = (bytes / BLOCK_BYTES as u64).min(BLOCKS_MAX);
     let identity = identity(config, blocks)?;
@@ -91,7 +95,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
 /// Refuses to overwrite a volume whose server is running on any host.
 fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
     // Reopen for direct I/O: the page cache may be stale.
-    let image = Image::open(path)?;
+    let image = DeviceReader::open(path)?;
     let Ok(volume) = image.volume_or_spare() else { return Ok(()) };
     match in_use::running_server(&image, &volume)? {
         None => Ok(()),
@@ -152,9 +156,9 @@ fn format(path: &Path, identity: Identity) -> Result<(), Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let now = Time { sec, nsec: since.subsec_nanos() };
-    let recipe = Recipe { identity, now };
+    let recipe = MkfsParams { identity, now };
     let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
-        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
+        Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;
     let mut outcome = None;
     drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {

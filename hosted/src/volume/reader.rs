@@ -5,11 +5,11 @@
 //! * Nothing is written. Corrupt metadata is reported, never interpreted.
 //! * A tree is read node by node and only while its keys ascend, so every traversal terminates.
 
-use super::device::{Image, corruption};
+use super::device::{DeviceReader, corruption_name};
 use super::exclusive::in_use::QuorumBlocks;
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
-use outrider_core::format::block::{self, Magic, Promise};
+use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::btree::{self, Node, TreeRoot};
 use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};
 use outrider_core::format::records::{
@@ -23,8 +23,8 @@ use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 /// A volume opened for offline reading.
 pub(crate) struct Volume {
-    pub(crate) image: Image,
-    pub(crate) found: Super,
+    pub(crate) device: DeviceReader,
+    pub(crate) super_block: Super,
 }
 
 /// A run in the manifest.
@@ -46,17 +46,17 @@ where
 type Each<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Corruption> + 'a;
 
 impl Volume {
-    pub(crate) fn damaged(&self, blkno: BlockNo, what: Corruption) -> Failure {
-        let (name, what) = (self.image.name(), corruption(what));
+    pub(crate) fn corrupt(&self, blkno: BlockNo, what: Corruption) -> Failure {
+        let (name, what) = (self.device.name(), corruption_name(what));
         Failure::new(format!("block {blkno} of {name} is corrupt ({what}); run outrider check"))
     }
 
     /// Reads all blocks of the root ring.
-    pub(crate) fn ring(&self) -> Result<Vec<Place>, Failure> {
-        let (volume, blocks) = (self.found.volume(), self.found.blocks());
+    pub(crate) fn ring(&self) -> Result<Vec<RingBlock>, Failure> {
+        let (volume, blocks) = (self.super_block.volume(), self.super_block.blocks());
         let read = |at| {
             let blkno = ROOT_BLKNO.plus(at);
-            let block = self.image.read(blkno)?;
+            let block = self.device.read(blkno)?;
             Ok((
                 blkno,
                 match block.0 == [0; BLOCK_BYTES] {
@@ -69,10 +69,10 @@ impl Volume {
     }
 
     /// The newest valid root.
-    pub(crate) fn newest(&self) -> Result<Root, Failure> {
+    pub(crate) fn newest_root(&self) -> Result<Root, Failure> {
         let roots = self.ring()?.into_iter().filter_map(|(_, root)| root.ok().flatten());
         roots.max_by_key(Root::rank).ok_or_else(|| {
-            let name = self.image.name();
+            let name = self.device.name();
             Failure::new(format!("{name} has no valid root; run outrider check"))
         })
     }
@@ -81,14 +81,14 @@ impl Volume {
     /// durable changes, and its blocks may have been reused.
     pub(crate) fn confirmed_root(&self) -> Result<Root, Failure> {
         // The leader writes its quorum block after the root, so read it before the root.
-        let confirmed = QuorumBlocks::read(&self.image)?.confirmed(&self.found);
-        let root = self.newest()?;
+        let confirmed = QuorumBlocks::read(&self.device)?.confirmed(&self.super_block);
+        let root = self.newest_root()?;
         match root.rank() < confirmed {
             false => Ok(root),
             true => Err(Failure::new(format!(
                 "{} lacks commit {}, which its servers have confirmed: the newest root is commit \
                  {}. Is it a copy that was not taken atomically? Run outrider check",
-                self.image.name(),
+                self.device.name(),
                 confirmed.1,
                 root.commit()
             ))),
@@ -118,10 +118,10 @@ impl Volume {
         each: &mut Each<'_>,
     ) -> Result<(), Failure> {
         let blkno = at.blkno();
-        let corrupt = |what| self.damaged(blkno, what);
-        let block = self.image.read(blkno)?;
-        let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
-        block::open(&block, &self.found.volume(), &promise).map_err(corrupt)?;
+        let corrupt = |what| self.corrupt(blkno, what);
+        let block = self.device.read(blkno)?;
+        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
+        block::open(&block, &self.super_block.volume(), &promise).map_err(corrupt)?;
         btree::parse(&block).map_err(corrupt)?;
         let node = Node::new(&block);
         if node.kind() != kind || node.level() != level {
@@ -144,10 +144,10 @@ impl Volume {
 
     /// The runs, in the order of the manifest.
     pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
-        let (root, mut runs) = (self.newest()?, Vec::new());
+        let (root, mut runs) = (self.newest_root()?, Vec::new());
         self.each(&root.fields().manifest, 3, &mut |key, value| {
             let entry = *whole::<ManifestEntry>(value)?;
-            entry.check(self.found.blocks())?;
+            entry.check(self.super_block.blocks())?;
             runs.push(Run { key: *whole(key)?, entry });
             Ok(())
         })?;
@@ -155,8 +155,8 @@ impl Volume {
     }
 
     /// The ID and state of each recorded client.
-    pub(crate) fn recorded(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
-        let root = self.newest()?;
+    pub(crate) fn recorded_clients(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
+        let root = self.newest_root()?;
         let mut clients = Vec::new();
         self.each(&root.fields().clients, 4, &mut |key, value| {
             let key = whole::<ClientKey>(key)?;
@@ -201,9 +201,9 @@ impl Volume {
 
     /// Reads a block of a run, unverified.
     pub(crate) fn block(&self, run: &Run, index: u32) -> Result<Box<Block>, Failure> {
-        self.image.read(run.entry.extent().start().plus(index.into()))
+        self.device.read(run.entry.extent().start().plus(index.into()))
     }
 }
 
 /// A block of the root ring and its contents: blank, a root, or corrupt.
-pub(crate) type Place = (BlockNo, Result<Option<Root>, Corruption>);
+pub(crate) type RingBlock = (BlockNo, Result<Option<Root>, Corruption>);

@@ -35,8 +35,8 @@ impl<'v> RunCursor<'v> {
         let blkno = self.run.entry.extent().start().plus(self.next.into());
         let at = RunBlock { blkno, run: self.run.entry.run(), index: self.next };
         let block = self.volume.block(&self.run, self.next)?;
-        let corrupt = |what| self.volume.damaged(blkno, what);
-        let items = Items::open(&block, &self.volume.found.volume(), &at).map_err(corrupt)?;
+        let corrupt = |what| self.volume.corrupt(blkno, what);
+        let items = Items::open(&block, &self.volume.super_block.volume(), &at).map_err(corrupt)?;
         if self.last.is_some_and(|last| last >= *items.get(0).0) {
             return Err(corrupt(Corruption::Order));
         }

@@ -5,7 +5,7 @@
 //! * The watch ends once every server that should be running has written, or after one lease.
 
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, State, parse};
@@ -19,34 +19,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A configured server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Voter {
+pub(crate) struct ServerSlot {
     pub(crate) slot: Slot,
     /// Its listening address.
     pub(crate) at: Endpoint,
-    pub(crate) standing: Standing,
+    pub(crate) state: SlotState,
 }
 
 /// A server's state, according to its quorum block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum SlotState {
     /// It has never run.
     New,
     /// It was shut down cleanly.
     Stopped,
     /// It is running.
-    Runs,
+    Running,
     /// It has stopped writing its block, without a clean shutdown.
-    Silent,
+    Down,
     /// Its block is corrupt, which prevents elections.
-    Damaged,
+    Corrupt,
 }
 
 /// Watches the blocks of all servers except `runs`, which is known to be running.
 pub(crate) fn watch(
-    image: &Image,
+    image: &DeviceReader,
     volume: &Super,
     runs: Option<Slot>,
-) -> Result<Vec<Voter>, Failure> {
+) -> Result<Vec<ServerSlot>, Failure> {
     let began = Instant::now();
     let first = QuorumBlocks::read(image)?;
     // A running server writes every half lease; a whole lease allows for delays.
@@ -54,17 +54,18 @@ pub(crate) fn watch(
     let mut voters = Vec::new();
     for (slot, block) in first.iter() {
         let Some(at) = volume.voter(slot.number()) else { continue };
-        let standing = match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
-            _ if runs == Some(slot) => Standing::Runs,
-            Ok(None) => Standing::New,
-            Ok(Some(record)) if record.state == State::Stopped => Standing::Stopped,
-            Ok(Some(_)) => Standing::Silent,
+        let state = match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
+            _ if runs == Some(slot) => SlotState::Running,
+            Ok(None) => SlotState::New,
+            Ok(Some(record)) if record.state == State::Stopped => SlotState::Stopped,
+            Ok(Some(_)) => SlotState::Down,
             // A running server may still rewrite it.
-            Err(_) => Standing::Damaged,
+            Err(_) => SlotState::Corrupt,
         };
-        voters.push(Voter { slot, at, standing });
+        voters.push(ServerSlot { slot, at, state });
     }
-    let is_awaited = |voter: &Voter| matches!(voter.standing, Standing::Silent | Standing::Damaged);
+    let is_awaited =
+        |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);
     while voters.iter().any(is_awaited) && began.elapsed() < lease {
         sleep(POLL_INTERVAL);
         let now = QuorumBlocks::read(image)?;
@@ -72,7 +73,7 @@ pub(crate) fn watch(
             if before.0 != after.0
                 && let Some(voter) = voters.iter_mut().find(|voter| voter.slot == slot)
             {
-                voter.standing = Standing::Runs;
+                voter.state = SlotState::Running;
             }
         }
     }

@@ -6,7 +6,7 @@
 //! * An ambiguous tag is an error.
 //! * All devices are probed in parallel, under one timeout.
 
-use super::device::{self, Image};
+use super::device::{self, DeviceReader};
 use crate::failure::Failure;
 use outrider_core::format::super_block::Super;
 use std::fs;
@@ -112,7 +112,7 @@ impl std::fmt::Display for Tag {
 }
 
 fn probe(device: &Path) -> Probe {
-    match Image::open(device).and_then(|image| image.verify()) {
+    match DeviceReader::open(device).and_then(|image| image.verify()) {
         Ok(Ok(volume)) => Probe::Volume(Box::new(volume)),
         Ok(Err(_)) => Probe::Other,
         Err(_) => Probe::Failed,

@@ -8,16 +8,16 @@
 //!   [`Overrides::fenced`] overrides the records of servers and clients.
 
 use crate::failure::Failure;
-use crate::volume::device::{Image, carved, corruption, drive, system};
-use crate::volume::exclusive::acquire::open_alone;
+use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
+use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::reader::Volume;
 use outrider_core::error::Error;
 use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{Ballot, HostId, SLOTS, Slot, parse};
+use outrider_core::format::quorum::{HostId, SLOTS, Slot, SlotRecord, parse};
 use outrider_core::format::super_block::{Changes, Super};
-use outrider_core::quorum::Vouched;
-use outrider_core::tune::{Obstacle, Tune, forget_commits, stopped_ballot};
+use outrider_core::quorum::ManualFence;
+use outrider_core::tune::{Obstacle, Tune, forget_commits, stopped_record};
 use outrider_hal::Entropy;
 use outrider_hosted::platform::clock::SystemEntropy;
 use outrider_hosted::platform::disk::Access;
@@ -28,7 +28,7 @@ use std::path::Path;
 /// The operator's overrides of the safety checks.
 pub(crate) struct Overrides<'a> {
     /// The servers that are confirmed to be fenced.
-    pub(crate) fenced: &'a [Vouched],
+    pub(crate) fenced: &'a [ManualFence],
     /// Accept a newest root that is older than a confirmed commit.
     pub(crate) forget_commits: bool,
 }
@@ -41,11 +41,11 @@ pub(crate) fn tune(
     overrides: &Overrides<'_>,
 ) -> Result<u64, Failure> {
     let name = path.display();
-    let _alone = open_alone(path, false)?;
-    let locks = Locks::take(path, &volume.found)?;
-    let records = records(overrides, &volume.image, &volume.found, &locks)?;
-    let recorded = volume.recorded()?;
-    let all_fenced = overrides.fenced.contains(&Vouched::Anyone);
+    let _alone = open_exclusive(path, false)?;
+    let locks = Locks::take(path, &volume.super_block)?;
+    let records = records(overrides, &volume.device, &volume.super_block, &locks)?;
+    let recorded = volume.recorded_clients()?;
+    let all_fenced = overrides.fenced.contains(&ManualFence::All);
     if !all_fenced && let Some((client, state)) = recorded.first() {
         let remedy = match overrides.forget_commits {
             false => {
@@ -59,7 +59,7 @@ pub(crate) fn tune(
             recorded.len()
         )));
     }
-    apply(path, &volume.found, changes, records)
+    apply(path, &volume.super_block, changes, records)
 }
 
 /// Slot locks, which keep this host's servers out and prove that its earlier servers have exited.
@@ -71,7 +71,7 @@ struct Locks {
 
 impl Locks {
     fn take(path: &Path, volume: &Super) -> Result<Locks, Failure> {
-        let failed = |error| system(path, "change", &error);
+        let failed = |error| system_error(path, "change", &error);
         let (mut slots, mut files) = (Vec::new(), Vec::new());
         for slot in Slot::ALL {
             let in_use = || {
@@ -97,20 +97,20 @@ impl Locks {
 /// The quorum blocks to write before the configuration changes.
 fn records(
     overrides: &Overrides<'_>,
-    image: &Image,
+    image: &DeviceReader,
     found: &Super,
     locks: &Locks,
-) -> Result<[Option<Ballot>; SLOTS], Failure> {
+) -> Result<[Option<SlotRecord>; SLOTS], Failure> {
     let blocks = QuorumBlocks::read(image)?;
     let (mut records, mut lease_ms) = ([None; SLOTS], 0);
     for (slot, block) in blocks.iter() {
         let parsed = parse(block, &found.volume(), QUORUM_BLKNO, slot);
         let mut fenced = overrides.fenced.to_vec();
-        fenced.extend(blocks.ended_here(found, slot));
+        fenced.extend(blocks.exited_here(found, slot));
         if locks.excludes_all(slot) {
-            fenced = vec![Vouched::Anyone];
+            fenced = vec![ManualFence::All];
         }
-        let new = stopped_ballot(slot, parsed, locks.host, &fenced).map_err(explain)?;
+        let new = stopped_record(slot, parsed, locks.host, &fenced).map_err(explain)?;
         if let Some(record) = new {
             if record.host != locks.host && !locks.excludes_all(slot) {
                 lease_ms = lease_ms.max(record.lease_ms);
@@ -135,16 +135,16 @@ fn records(
 
 fn explain(obstacle: Obstacle) -> Failure {
     Failure::new(match obstacle {
-        Obstacle::Unproven { slot, state, incarnation } => format!(
+        Obstacle::Unfenced { slot, state, incarnation } => format!(
             "the server of slot {slot} was not shut down cleanly{}; start and stop it or, if it is \
              fenced, confirm with --fenced {}",
             if state.is_active() { ", and claims to be the leader" } else { "" },
             show_id(incarnation.0)
         ),
-        Obstacle::Damaged(slot, what) => format!(
+        Obstacle::Corrupt(slot, what) => format!(
             "the quorum block of slot {slot} is corrupt ({}), so its last server is unknown; if no \
              server of that slot is running, confirm with --fenced any",
-            corruption(what)
+            corruption_name(what)
         ),
     })
 }
@@ -154,7 +154,7 @@ fn apply(
     path: &Path,
     found: &Super,
     changes: &Changes,
-    records: [Option<Ballot>; SLOTS],
+    records: [Option<SlotRecord>; SLOTS],
 ) -> Result<u64, Failure> {
     let mut entropy = SystemEntropy::open()
         .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
@@ -162,7 +162,7 @@ fn apply(
     entropy.fill(&mut key);
     let tune = carved(|arena| Tune::carve(arena, found, changes, key, records))?;
     let mut tune = tune.map_err(|what| {
-        Failure::new(format!("invalid volume configuration ({})", corruption(what)))
+        Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;
     let mut outcome = None;
     drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;

@@ -9,9 +9,9 @@
 //! asserted.
 
 use outrider_core::crc32c::crc32c;
-use outrider_core::format::block::{Magic, Promise, Volume, open, seal};
+use outrider_core::format::block::{ExpectedHeader, Magic, Volume, open, seal};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
-use outrider_tests::scenario::scale::{Scale, Took};
+use outrider_tests::scenario::scale::{RecoveryTimes, Scale};
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -70,7 +70,8 @@ fn block_open() {
     }
     let mut opened = || {
         for (blkno, block) in (0..).zip(&blocks) {
-            let promise = Promise { magic: Magic::Btree, blkno: BlockNo(blkno), seq: Some(3) };
+            let promise =
+                ExpectedHeader { magic: Magic::Btree, blkno: BlockNo(blkno), seq: Some(3) };
             black_box(open(block, &VOLUME, &promise)).expect("sealed above");
         }
     };
@@ -103,11 +104,19 @@ fn block_open() {
 fn scale() {
     let size = Scale { mounts: 200, locks: 10_000 };
     let start = Instant::now();
-    let took = match size.gather(1).run() {
+    let took = match size.build(1).run() {
         Ok(took) => took,
         Err(what) => return println!("  failed: {what}"),
     };
-    let Took { granted, gathering, election, welcome, recovery, recovered, server_bytes } = took;
+    let RecoveryTimes {
+        granted,
+        acquisition: gathering,
+        election,
+        welcome,
+        recovery,
+        recovered,
+        server_bytes,
+    } = took;
     println!("  {} mounts with {} locks each, {granted} in all", size.mounts, size.locks);
     println!("  memory of a server            {:>10} MiB", server_bytes >> 20);
     println!("  all granted after             {gathering:>14.3?}");

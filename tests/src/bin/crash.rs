@@ -14,8 +14,8 @@
 
 use clap::Parser;
 use outrider_tests::crash::Bounds;
-use outrider_tests::crash::cuts::Cuts;
-use outrider_tests::crash::workload::{Act, all};
+use outrider_tests::crash::cuts::CrashTester;
+use outrider_tests::crash::workload::{WorkloadOp, all};
 use std::process::ExitCode;
 
 /// Cuts the power at every write of small workloads, and checks recovery.
@@ -55,14 +55,14 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> Result<(), String> {
-    let mut cuts = Cuts::new()?;
+    let mut cuts = CrashTester::new()?;
     let bounds = Bounds::USUAL;
     if !options.acts.is_empty() {
         let named = |name: &String| {
-            let act = Act::ALL.into_iter().find(|act| format!("{act:?}") == *name);
-            act.ok_or_else(|| format!("there is no {name}; there are {:?}", Act::ALL))
+            let act = WorkloadOp::ALL.into_iter().find(|act| format!("{act:?}") == *name);
+            act.ok_or_else(|| format!("there is no {name}; there are {:?}", WorkloadOp::ALL))
         };
-        let acts: Vec<Act> = options.acts.iter().map(named).collect::<Result<_, _>>()?;
+        let acts: Vec<WorkloadOp> = options.acts.iter().map(named).collect::<Result<_, _>>()?;
         cuts.of_workload(&acts, &bounds)?;
         cuts.of_recoveries(&acts, &bounds)?;
     } else {

@@ -263,7 +263,7 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
     }
     println!("faults that happened:\n{}", coverage.report());
     let undone = |what: &&&str| work.get(**what).is_none_or(|count| *count == 0);
-    let undone: Vec<_> = scenario.demanded_work.iter().filter(undone).collect();
+    let undone: Vec<_> = scenario.required_work.iter().filter(undone).collect();
     if options.demand && !undone.is_empty() {
         return Err(format!("{}: required work never occurred: {undone:?}", scenario.name));
     }

@@ -14,7 +14,7 @@
 //! * Operations fail only with ENOSPC, or by losing a race for a name. Delete, truncate and sync
 //!   never fail with ENOSPC.
 //! * A file holds what was written to it, and zeros where it was extended.
-//! * Each operation completes within [`STANDSTILL`].
+//! * Each operation completes within [`OPERATION_TIMEOUT`].
 //! * Deletes work on a full volume, and their space is free within [`SETTLED`].
 //! * `check` is clean both on the full volume and on the emptied one.
 //! * Within [`RESTED`] after the mounts have left, each block category has the count of a new
@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 /// Threads that work in each mount.
 const THREADS: u64 = 4;
 /// Timeout of one operation.
-const STANDSTILL: Duration = Duration::from_secs(30);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for deleting all files.
 const DELETED: Duration = Duration::from_secs(120);
 /// Time allowed for deleted space to become free.
@@ -158,12 +158,12 @@ fn rest(outrider: &Path, volume: &Path) -> Result<(), String> {
     if !mkfs.status().is_ok_and(|status| status.success()) {
         return Err("a new volume can't be made".to_owned());
     }
-    let new = Holders::of(outrider, &path)?.ok_or("the new volume is busy")?;
+    let new = BlockCounts::of(outrider, &path)?.ok_or("the new volume is busy")?;
     println!("new:  {new}");
     let begun = Instant::now();
     loop {
         thread::sleep(Duration::from_secs(2));
-        let found = Holders::of(outrider, volume)?;
+        let found = BlockCounts::of(outrider, volume)?;
         let is_over = begun.elapsed() > RESTED;
         if let Some(found) = found.filter(|found| found == &new || is_over) {
             println!("rest: {found}, {:.0} s later", begun.elapsed().as_secs_f64());
@@ -193,17 +193,17 @@ fn counts(outrider: &Path, volume: &Path) -> Result<Option<serde_json::Value>, S
 }
 
 /// Block counts by category.
-struct Holders(BTreeMap<String, u64>);
+struct BlockCounts(BTreeMap<String, u64>);
 
-impl Holders {
+impl BlockCounts {
     /// The counts of `check`. `None` if the volume is too busy.
-    fn of(outrider: &Path, volume: &Path) -> Result<Option<Holders>, String> {
+    fn of(outrider: &Path, volume: &Path) -> Result<Option<BlockCounts>, String> {
         let Some(counts) = counts(outrider, volume)? else { return Ok(None) };
         let blocks = counts["blocks"].as_object().ok_or("check does not count blocks")?;
         let count = |(name, count): (&String, &serde_json::Value)| {
             count.as_u64().map(|count| (name.clone(), count))
         };
-        Ok(blocks.iter().map(count).collect::<Option<_>>().map(Holders))
+        Ok(blocks.iter().map(count).collect::<Option<_>>().map(BlockCounts))
     }
 
     /// Blocks that are free or in the commit reserve.
@@ -212,9 +212,9 @@ impl Holders {
     }
 }
 
-impl PartialEq for Holders {
-    fn eq(&self, other: &Holders) -> bool {
-        let others = |of: &Holders| {
+impl PartialEq for BlockCounts {
+    fn eq(&self, other: &BlockCounts) -> bool {
+        let others = |of: &BlockCounts| {
             let mut others = of.0.clone();
             others.retain(|name, _| name != "free" && name != "reserve");
             others
@@ -223,7 +223,7 @@ impl PartialEq for Holders {
     }
 }
 
-impl std::fmt::Display for Holders {
+impl std::fmt::Display for BlockCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} free or in reserve;", self.spare())?;
         self.0.iter().try_for_each(|(name, blocks)| write!(f, " {name} {blocks}"))
@@ -365,7 +365,7 @@ impl Work {
                 break;
             }
             let since = busy.iter().min().copied().unwrap_or(now);
-            if now.saturating_sub(since) > STANDSTILL.as_millis() as u64 {
+            if now.saturating_sub(since) > OPERATION_TIMEOUT.as_millis() as u64 {
                 // A thread blocked in the kernel cannot be joined.
                 eprintln!("soak: an operation has not ended for {} ms", now - since);
                 std::process::exit(1);

@@ -22,8 +22,8 @@ use outrider_core::format::wire::message::{
 };
 use outrider_core::format::{BLOCK_BYTES, Block, ClientId, Term};
 use outrider_core::net::{
-    ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits, Cluster,
-    ClusterKey, Incoming, LineLimits, SessionLimits, Timing,
+    BufferLimits, ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits,
+    Cluster, ClusterKey, Incoming, SessionLimits, Timing,
 };
 use outrider_core::server::ServerLimits;
 use outrider_hal::{Instant, StreamId};
@@ -116,10 +116,10 @@ impl Visitor {
             machine: Machine::default(),
             read_only: false,
         };
-        let asks = ServerLimits::for_clients(1).sessions.session.asks_max;
+        let asks = ServerLimits::for_clients(1).sessions.session.own_requests_max;
         let limits = ClientSessionLimits {
-            session: SessionLimits { asks_max: 1, answers_max: asks },
-            line: LineLimits::MIN,
+            session: SessionLimits { own_requests_max: 1, peer_requests_max: asks },
+            buffers: BufferLimits::MIN,
         };
         let mut measure = Arena::measuring();
         let full = |_| "the session's arena is too small".to_owned();
@@ -205,7 +205,7 @@ impl Visitor {
             let len = tcp.write(bytes).map_err(|error| error.to_string())?;
             self.link.sent(stream, len);
         }
-        if self.link.is_parted()
+        if self.link.is_farewell_done()
             && let (Some((term, client)), Some(statfs)) = (self.greeted, self.statfs)
         {
             return Ok(Some((term, client, statfs)));
@@ -232,12 +232,12 @@ impl Visitor {
         match self.link.head() {
             Some(Incoming::Request(request)) => {
                 answer = Some(match request {
-                    ServerRequest::LockTell(_) => ClientAnswer::LockTell,
+                    ServerRequest::LockNotify(_) => ClientAnswer::LockNotify,
                     ServerRequest::Recover(_) => {
                         ClientAnswer::Recover(HeldLocks::new(&[]).expect("none are in order"))
                     }
                     ServerRequest::Recall => ClientAnswer::Recall(0),
-                    ServerRequest::FileLockTell(_) => ClientAnswer::FileLockTell,
+                    ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
                 });

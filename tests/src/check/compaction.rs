@@ -6,7 +6,7 @@ use crate::sim::platform::Platform;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::compact::Counters as Done;
-use outrider_core::server::{MergeCounters, Server};
+use outrider_core::server::{CompactionCounters, Server};
 use std::collections::BTreeMap;
 
 /// Counter of compactions that clients completed.
@@ -22,7 +22,7 @@ pub const DROPPED: &str = "compactions dropped";
 /// Counter of compactions that a mount dropped because the leader changed or it unmounted.
 pub const ABANDONED: &str = "compactions mounts dropped";
 /// Counter of compactions interrupted by the end of a term or the loss of their client.
-pub const HALF_WAY: &str = "compactions ended half-way";
+pub const INTERRUPTED: &str = "compactions ended half-way";
 /// Counter of requests that a client refused.
 pub const REFUSED: &str = "compactions refused";
 /// Counter of results that the leader rejected.
@@ -34,12 +34,12 @@ pub const UNKNOWN: &str = "compactions unknown";
 
 /// The compaction checker.
 #[derive(Default)]
-pub struct Compactions {
-    servers: BTreeMap<(HostId, u32), MergeCounters>,
+pub struct CompactionChecker {
+    servers: BTreeMap<(HostId, u32), CompactionCounters>,
     mounts: BTreeMap<(HostId, u32), Done>,
 }
 
-impl Checker for Compactions {
+impl Checker for CompactionChecker {
     fn name(&self) -> &'static str {
         "compactions"
     }
@@ -47,7 +47,7 @@ impl Checker for Compactions {
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let boot = (host, world.boots(host));
         if let Some(server) = world.guest::<Server<'static>>(host) {
-            let counters = server.counters().merging;
+            let counters = server.counters().compaction;
             self.servers.insert(boot, counters);
             if counters.contradictions > 0 {
                 return Err("a run was an input of two compactions".to_owned());
@@ -59,8 +59,8 @@ impl Checker for Compactions {
         Ok(())
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
-        let servers = |of: fn(&MergeCounters) -> u64| self.servers.values().map(of).sum();
+    fn stats(&self) -> Vec<(&'static str, u64)> {
+        let servers = |of: fn(&CompactionCounters) -> u64| self.servers.values().map(of).sum();
         let mounts = |of: fn(&Done) -> u64| self.mounts.values().map(of).sum();
         vec![
             (BEGUN, servers(|counters| counters.asked)),
@@ -69,7 +69,10 @@ impl Checker for Compactions {
             (EVICTED, servers(|counters| counters.evicted)),
             (DROPPED, servers(|counters| counters.dropped)),
             // An evicted client may have been unresponsive first. Count it once.
-            (HALF_WAY, servers(|counters| counters.dropped + counters.lost.max(counters.evicted))),
+            (
+                INTERRUPTED,
+                servers(|counters| counters.dropped + counters.lost.max(counters.evicted)),
+            ),
             (REFUSED, servers(|counters| counters.refused)),
             (REJECTED, servers(|counters| counters.rejected)),
             (LATE, servers(|counters| counters.late)),

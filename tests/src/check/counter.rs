@@ -9,21 +9,21 @@ use std::collections::BTreeMap;
 
 /// The checker of the replicated counter.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct CounterChecker {
     announced: BTreeMap<HostId, u64>,
     counted: u64,
     garbled: BTreeMap<(HostId, u32), u64>,
 }
 
-impl Counters {
+impl CounterChecker {
     /// A checker with no observations.
     #[must_use]
-    pub fn new() -> Counters {
-        Counters::default()
+    pub fn new() -> CounterChecker {
+        CounterChecker::default()
     }
 }
 
-impl Checker for Counters {
+impl Checker for CounterChecker {
     fn name(&self) -> &'static str {
         "counters"
     }
@@ -59,7 +59,7 @@ impl Checker for Counters {
         })
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         vec![("counts announced", self.counted), ("frames garbled", self.garbled.values().sum())]
     }
 }

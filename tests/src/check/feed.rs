@@ -26,14 +26,14 @@ struct Part {
 
 /// The part of a feed that any reader has read.
 #[derive(Debug, Default)]
-struct Known {
+struct KnownFeed {
     /// In order, without gaps.
     parts: Vec<Part>,
     /// The entries of each range at its first read.
     entries: BTreeSet<Position>,
 }
 
-impl Known {
+impl KnownFeed {
     /// Returns whether a page is consistent with earlier reads, and records any new range.
     fn compare(&mut self, first: Position, begun: Time, ended: Time, page: &Page<'_>) -> bool {
         let is_new = |at: &Position| {
@@ -55,11 +55,11 @@ impl Known {
 /// The observations of all readers.
 #[derive(Debug, Default)]
 pub struct Log {
-    feeds: BTreeMap<Feed, Known>,
+    feeds: BTreeMap<Feed, KnownFeed>,
     stable: BTreeMap<HostId, Seq>,
     pages: u64,
     entries: u64,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Log {
@@ -77,44 +77,44 @@ impl Log {
         let sorted = places.is_sorted_by(|a, b| a < b);
         let inside = page.entries().all(|at| first <= at && at <= page.through);
         if !sorted || !inside || page.through.seq > page.stable {
-            self.demand(format!("malformed page of {feed:?} at {host}: {page:?}"));
+            self.fail(format!("malformed page of {feed:?} at {host}: {page:?}"));
         }
         let known = self.feeds.entry(feed).or_default();
         if !known.compare(first, begun, ended, page) {
             let what = format!("new entry in stable range of {feed:?} at {host}: {page:?}");
-            self.demand(what);
+            self.fail(what);
         }
         let stable = self.stable.entry(host).or_default();
         *stable = page.stable.max(*stable);
     }
 
-    fn demand(&mut self, what: String) {
-        self.wrong.get_or_insert(what);
+    fn fail(&mut self, what: String) {
+        self.violation.get_or_insert(what);
     }
 }
 
 /// The change feed checker.
-pub struct Feeds {
+pub struct FeedChecker {
     log: Rc<RefCell<Log>>,
     /// Each reader's stable sequence number when faults stopped.
     baseline: RefCell<Option<BTreeMap<HostId, Seq>>>,
 }
 
-impl Feeds {
+impl FeedChecker {
     /// A checker of this log.
     #[must_use]
-    pub fn new(log: Rc<RefCell<Log>>) -> Feeds {
-        Feeds { log, baseline: RefCell::new(None) }
+    pub fn new(log: Rc<RefCell<Log>>) -> FeedChecker {
+        FeedChecker { log, baseline: RefCell::new(None) }
     }
 }
 
-impl Checker for Feeds {
+impl Checker for FeedChecker {
     fn name(&self) -> &'static str {
         "feeds"
     }
 
     fn after_step(&mut self, _: &World, _: HostId) -> Result<(), String> {
-        self.log.borrow().wrong.clone().map_or(Ok(()), Err)
+        self.log.borrow().violation.clone().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, _: &World) -> Option<String> {
@@ -125,7 +125,7 @@ impl Checker for Feeds {
         stalled.map(|(host, stable)| format!("{host}: stable number is stuck at {stable}"))
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         let most = log.stable.values().max().map_or(0, |stable| stable.0);
         vec![

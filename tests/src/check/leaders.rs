@@ -13,7 +13,7 @@ use crate::check::Checker;
 use crate::sim::time::Time;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::format::block::{Magic, Promise, open};
+use outrider_core::format::block::{ExpectedHeader, Magic, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};
 use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};
 use outrider_core::format::root::Root;
@@ -27,7 +27,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Longer than a voter waits for the previous leader's lease before it takes over.
-const FOLLOWED: Duration = Duration::from_secs(30);
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A server's clock as observed at its last step.
 #[derive(Debug, Clone, Copy)]
@@ -41,11 +41,11 @@ struct Clock {
     /// The last term in which it served.
     served: Option<Term>,
     /// The server's lease accounting in `term` is unreliable.
-    wrong: bool,
+    unreliable: bool,
 }
 
 /// The leader checker.
-pub struct Leaders {
+pub struct LeaderChecker {
     volume: Super,
     clocks: BTreeMap<HostId, Clock>,
     commits: BTreeMap<(HostId, u32), u64>,
@@ -61,11 +61,11 @@ pub struct Leaders {
     failovers: u64,
 }
 
-impl Leaders {
+impl LeaderChecker {
     /// A checker of this volume.
     #[must_use]
-    pub fn new(volume: Super) -> Leaders {
-        Leaders {
+    pub fn new(volume: Super) -> LeaderChecker {
+        LeaderChecker {
             volume,
             clocks: BTreeMap::new(),
             commits: BTreeMap::new(),
@@ -80,21 +80,22 @@ impl Leaders {
     }
 
     /// The term in which this server may act now, if its clock is reliable.
-    fn acts(&self, world: &World, host: HostId) -> Option<Term> {
+    fn acting_term(&self, world: &World, host: HostId) -> Option<Term> {
         let server = world.guest::<Server<'static>>(host)?;
         let clock = self.clocks.get(&host)?;
         let now = world.clock(host);
         let right = clock.boots == world.boots(host) && !is_slow(clock.seen, (world.now(), now));
         let term = server.serving().filter(|_| server.voter().may_act(now))?;
-        let wrong = clock.wrong && clock.term == Some(term);
+        let wrong = clock.unreliable && clock.term == Some(term);
         (right && world.is_running(host) && !wrong).then_some(term)
     }
 
     /// Checks that no other server acts while this one does.
-    fn check_office(&mut self, world: &World, host: HostId) -> Result<(), String> {
+    fn check_single_leader(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let Some(server) = world.guest::<Server<'static>>(host) else { return Ok(()) };
         let (boots, seen) = (world.boots(host), (world.now(), world.clock(host)));
-        let fresh = Clock { boots, seen, jumped: None, term: None, served: None, wrong: false };
+        let fresh =
+            Clock { boots, seen, jumped: None, term: None, served: None, unreliable: false };
         let clock = self.clocks.entry(host).or_insert(fresh);
         if clock.boots != boots {
             *clock = fresh;
@@ -108,10 +109,10 @@ impl Leaders {
             self.served = served;
         }
         // The time since the last step belongs to the term observed then.
-        clock.wrong |= is_slow(clock.seen, seen);
+        clock.unreliable |= is_slow(clock.seen, seen);
         clock.seen = seen;
         let term = match server.voter().role() {
-            Role::Standing(term) | Role::Leading(term) | Role::Draining(term) => Some(term),
+            Role::Candidate(term) | Role::Leading(term) | Role::Draining(term) => Some(term),
             Role::Starting
             | Role::Following
             | Role::Stopping
@@ -119,15 +120,15 @@ impl Leaders {
             | Role::Refused(_) => None,
         };
         if term != clock.term {
-            (clock.term, clock.wrong) = (term, false);
+            (clock.term, clock.unreliable) = (term, false);
         }
         if served != clock.served {
             clock.served = served;
-            clock.wrong |= clock.jumped.is_some_and(|at| seen.0.since(at) < FOLLOWED);
+            clock.unreliable |= clock.jumped.is_some_and(|at| seen.0.since(at) < TAKEOVER_WAIT_MAX);
         }
-        let Some(term) = self.acts(world, host) else { return Ok(()) };
+        let Some(term) = self.acting_term(world, host) else { return Ok(()) };
         let other = world.hosts().filter(|other| *other != host);
-        match other.filter_map(|other| self.acts(world, other)).next() {
+        match other.filter_map(|other| self.acting_term(world, other)).next() {
             Some(other) => Err(format!("leaders of {term} and {other} act concurrently")),
             None => Ok(()),
         }
@@ -186,7 +187,7 @@ impl Leaders {
         self.nodes += 1;
         let blkno = at.node.blkno();
         let block = world.disk().durable().block(blkno.0);
-        let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
+        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
         let opened = open(block, &self.volume.volume(), &promise).and_then(|()| parse(block));
         opened.map_err(|what| format!("block {blkno} is not durable: {what:?}"))?;
         let node = Node::new(block);
@@ -217,17 +218,17 @@ fn has_jumped(before: (Time, Instant), after: (Time, Instant)) -> bool {
     after.1.since(before.1) > elapsed + elapsed / 200 + Duration::from_millis(1)
 }
 
-impl Checker for Leaders {
+impl Checker for LeaderChecker {
     fn name(&self) -> &'static str {
         "leaders"
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        self.check_office(world, host)?;
+        self.check_single_leader(world, host)?;
         self.check_roots(world, host)
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         vec![
             ("failovers", self.failovers),
             ("commits confirmed", self.commits.values().sum()),

@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 /// Counter of roots read completely while pinned.
-pub const WHOLE: &str = "pinned roots read";
+pub const COMPLETE: &str = "pinned roots read";
 /// Counter of lost pins.
 pub const LOST: &str = "pins lost";
 /// Counter of reads invalidated by a later term.
@@ -23,7 +23,7 @@ const SUPERSEDED: &str = "pinned reads superseded";
 #[derive(Debug, Default)]
 pub struct Log {
     /// Roots read completely.
-    pub whole: u64,
+    pub complete: u64,
     /// Blocks read.
     pub blocks: u64,
     /// Pins refused.
@@ -32,42 +32,42 @@ pub struct Log {
     pub lost: u64,
     /// Reads invalidated by a later term.
     pub superseded: u64,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Log {
     /// Records a violation.
-    pub fn demand(&mut self, what: String) {
-        self.wrong.get_or_insert(what);
+    pub fn fail(&mut self, what: String) {
+        self.violation.get_or_insert(what);
     }
 
     fn ended(&self) -> u64 {
-        self.whole + self.refused + self.lost + self.superseded
+        self.complete + self.refused + self.lost + self.superseded
     }
 }
 
 /// The pinned root checker.
-pub struct Readers {
+pub struct PinChecker {
     log: Rc<RefCell<Log>>,
     /// Number of finished reads when faults stopped.
     baseline: Cell<Option<u64>>,
 }
 
-impl Readers {
+impl PinChecker {
     /// A checker of this log.
     #[must_use]
-    pub fn new(log: Rc<RefCell<Log>>) -> Readers {
-        Readers { log, baseline: Cell::new(None) }
+    pub fn new(log: Rc<RefCell<Log>>) -> PinChecker {
+        PinChecker { log, baseline: Cell::new(None) }
     }
 }
 
-impl Checker for Readers {
+impl Checker for PinChecker {
     fn name(&self) -> &'static str {
         "readers"
     }
 
     fn after_step(&mut self, _: &World, _: HostId) -> Result<(), String> {
-        self.log.borrow().wrong.clone().map_or(Ok(()), Err)
+        self.log.borrow().violation.clone().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, _: &World) -> Option<String> {
@@ -77,10 +77,10 @@ impl Checker for Readers {
         (ended < baseline + 2).then(|| "readers do not finish".to_owned())
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         vec![
-            (WHOLE, log.whole),
+            (COMPLETE, log.complete),
             ("pinned blocks read", log.blocks),
             ("pins refused", log.refused),
             (LOST, log.lost),

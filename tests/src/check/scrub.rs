@@ -1,7 +1,7 @@
 //! Scrub checker: corruption and I/O errors are detected only if they were injected.
 
 use crate::check::Checker;
-use crate::scenario::scrub::{DAMAGE, GOAL, Scrubber};
+use crate::scenario::scrub::{CORRUPTION, GOAL, Scrubber};
 use crate::sim::faults::Fault;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
@@ -9,17 +9,17 @@ use std::collections::BTreeMap;
 
 /// The checker of the scrubbers.
 #[derive(Debug, Default)]
-pub struct Scrubs {
+pub struct ScrubChecker {
     tallies: BTreeMap<(HostId, u32), (u64, u64, u64)>,
 }
 
-impl Scrubs {
+impl ScrubChecker {
     fn sum(&self, part: impl Fn(&(u64, u64, u64)) -> u64) -> u64 {
         self.tallies.values().map(part).sum()
     }
 }
 
-impl Checker for Scrubs {
+impl Checker for ScrubChecker {
     fn name(&self) -> &'static str {
         "scrubs"
     }
@@ -27,7 +27,7 @@ impl Checker for Scrubs {
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let Some(node) = world.guest::<Scrubber>(host) else { return Ok(()) };
         self.tallies.insert((host, world.boots(host)), node.tally());
-        let injected: u64 = DAMAGE.iter().map(|fault| world.coverage().count(*fault)).sum();
+        let injected: u64 = CORRUPTION.iter().map(|fault| world.coverage().count(*fault)).sum();
         let (detected, errors) = (self.sum(|tally| tally.1), self.sum(|tally| tally.2));
         if detected > 0 && injected == 0 {
             return Err(format!("{host} detected corruption, but none was injected"));
@@ -46,7 +46,7 @@ impl Checker for Scrubs {
         })
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         vec![
             ("good reads", self.sum(|tally| tally.0)),
             ("corruption detected", self.sum(|tally| tally.1)),

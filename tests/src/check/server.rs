@@ -4,7 +4,7 @@
 //!
 //! # Invariants
 //!
-//! * Block accounting (`Census`) starts from a confirmed root and uses the disk's current
+//! * Block accounting (`BlockAccounting`) starts from a confirmed root and uses the disk's current
 //!   content, including cached writes.
 //! * A client's record holds the number of its last applied transaction. The expected file extents
 //!   and runs follow only from the logged requests up to that number.
@@ -12,14 +12,14 @@
 mod happened;
 
 use crate::check::Checker;
-use crate::scenario::server::merge::{Made, Reader};
+use crate::scenario::server::merge::{BuiltRun, Reader};
 use crate::scenario::server::{BLOCKS, FAREWELLS, GRANTS, Mount, SERVERS, volume};
 use crate::sim::rng::Rng;
 use crate::sim::time::Time;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use happened::Happened;
-use outrider_core::format::block::{Magic, Promise, open};
+use happened::Applied;
+use outrider_core::format::block::{ExpectedHeader, Magic, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::KeyBytes;
@@ -44,7 +44,7 @@ use zerocopy::FromBytes;
 /// A transaction as its mount built it.
 #[derive(Debug, Clone)]
 struct Planned {
-    runs: Vec<Made>,
+    runs: Vec<BuiltRun>,
     used: Vec<(u64, u64)>,
     freed: Vec<(u64, u64)>,
 }
@@ -62,7 +62,7 @@ pub struct Log {
     gone: BTreeSet<ClientId>,
     nonces: BTreeMap<ClientId, [u8; 16]>,
     /// The boot count of each client's machine when the client joined.
-    lives: BTreeMap<ClientId, u32>,
+    boots: BTreeMap<ClientId, u32>,
     clients_max: ClientId,
     /// The sequence number opened when each transaction was recorded. It orders the runs.
     opened: BTreeMap<(ClientId, u64), Seq>,
@@ -76,7 +76,7 @@ pub struct Log {
     /// the time of the release, by the leader that received it or by an earlier leader. Later terms
     /// do not count. Mounts that still hold leases from a paused leader cannot see its successor's
     /// commits, which do not touch what they have locked.
-    left: BTreeMap<LockName, CommitNo>,
+    released_at: BTreeMap<LockName, CommitNo>,
     /// The newest manifest that the leader of each term has announced to any mount.
     announced: BTreeMap<Term, CommitNo>,
     /// The term in which each orphan inode was created. Inode numbers start at 1.
@@ -93,7 +93,7 @@ pub struct Log {
     orphans: u64,
     /// Locks that were reported to a new server.
     pub reported: u64,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Log {
@@ -113,25 +113,25 @@ impl Log {
     }
 
     /// Records a violation unless `holds`. Only the first is kept.
-    pub fn demand(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds && self.wrong.is_none() {
-            self.wrong = Some(what());
+    pub fn require(&mut self, holds: bool, what: impl FnOnce() -> String) {
+        if !holds && self.violation.is_none() {
+            self.violation = Some(what());
         }
     }
 
     /// The boot count of the client's machine when it joined, if it ever did.
     #[must_use]
-    pub fn life(&self, client: ClientId) -> Option<u32> {
-        self.lives.get(&client).copied()
+    pub fn boots_at_join(&self, client: ClientId) -> Option<u32> {
+        self.boots.get(&client).copied()
     }
 
     /// Records that a mount joined, during this boot of its machine.
     pub fn greeted(&mut self, client: ClientId, nonce: [u8; 16], boots: u32) {
-        self.lives.insert(client, boots);
+        self.boots.insert(client, boots);
         match self.nonces.get(&client) {
             Some(known) => {
                 let same = *known == nonce;
-                self.demand(same, || format!("two mounts are client {client}"));
+                self.require(same, || format!("two mounts are client {client}"));
             }
             None => {
                 self.clients_max = self.clients_max.max(client);
@@ -147,12 +147,16 @@ impl Log {
     }
 
     /// Records a client's current unused loans.
-    pub fn has<'e>(&mut self, client: ClientId, extents: impl Iterator<Item = &'e (u64, u64)>) {
+    pub fn set_unused_loans<'e>(
+        &mut self,
+        client: ClientId,
+        extents: impl Iterator<Item = &'e (u64, u64)>,
+    ) {
         self.lent.insert(client, extents.copied().collect());
     }
 
     /// Records that the leader of this term announced this manifest to a mount.
-    pub fn saw(&mut self, term: Term, root: CommitNo) {
+    pub fn manifest_announced(&mut self, term: Term, root: CommitNo) {
         let announced = self.announced.entry(term).or_default();
         *announced = root.max(*announced);
     }
@@ -161,14 +165,14 @@ impl Log {
     pub fn released(&mut self, name: LockName, term: Term) {
         let announced =
             self.announced.range(..=term).map(|(_, root)| *root).max().unwrap_or_default();
-        let left = self.left.entry(name).or_default();
+        let left = self.released_at.entry(name).or_default();
         *left = announced.max(*left);
     }
 
     /// A lock was granted by the leader of this term, with this manifest.
     pub fn granted(&mut self, name: LockName, term: Term, root: CommitNo) {
         self.grants += 1;
-        let left = self.left.get(&name).copied().unwrap_or_default();
+        let left = self.released_at.get(&name).copied().unwrap_or_default();
         if root < left {
             let what = format!("{name} was granted in {term} with {root}, released at {left}");
             self.granted_late = Some(what);
@@ -176,7 +180,7 @@ impl Log {
     }
 
     /// Creates an orphan inode in this term and returns its number.
-    pub fn nameless(&mut self, term: Term) -> u64 {
+    pub fn new_orphan(&mut self, term: Term) -> u64 {
         self.inos.push(term);
         self.inos.len() as u64
     }
@@ -199,7 +203,7 @@ impl Log {
         &mut self,
         client: ClientId,
         number: u64,
-        runs: Vec<Made>,
+        runs: Vec<BuiltRun>,
         used: &[(u64, u64)],
         freed: &[(u64, u64)],
     ) {
@@ -209,7 +213,7 @@ impl Log {
 
     /// A transaction was answered.
     pub fn answered(&mut self, client: ClientId, number: u64, expected: u64) {
-        self.demand(number == expected, || {
+        self.require(number == expected, || {
             format!("client {client} was answered {number} for {expected}")
         });
         self.answered.insert(client, number);
@@ -217,7 +221,7 @@ impl Log {
 
     /// A loan was answered.
     pub fn answered_loan(&mut self, client: ClientId, number: u64, expected: u64) {
-        self.demand(number == expected, || {
+        self.require(number == expected, || {
             format!("client {client} was answered loan {number} for {expected}")
         });
         self.loans.insert(client, number);
@@ -226,8 +230,8 @@ impl Log {
     /// A transaction was opened.
     pub fn opened(&mut self, closed: Seq, opened: Seq, stable: Seq) {
         let fresh = self.seqs.insert(opened.0);
-        self.demand(fresh && opened > closed, || format!("transaction {opened} after {closed}"));
-        self.demand(stable < opened, || format!("stable {stable}, though {opened} is open"));
+        self.require(fresh && opened > closed, || format!("transaction {opened} after {closed}"));
+        self.require(stable < opened, || format!("stable {stable}, though {opened} is open"));
         self.stable = self.stable.max(stable);
     }
 
@@ -239,7 +243,7 @@ impl Log {
     fn lent(&mut self, pool: usize, what: (u64, u64)) {
         let overlap = self.numbers[pool].range(..(what.0 + what.1, 0)).next_back();
         let overlaps = overlap.is_some_and(|(start, len)| start + len > what.0);
-        self.demand(!overlaps, || format!("numbers {what:?} of pool {pool} are lent twice"));
+        self.require(!overlaps, || format!("numbers {what:?} of pool {pool} are lent twice"));
         self.numbers[pool].insert(what);
     }
 
@@ -267,40 +271,40 @@ impl Log {
     pub fn refused(&mut self, client: ClientId, error: ErrorCode) {
         self.refusals += 1;
         let expected = matches!(error, ErrorCode::NoSpace | ErrorCode::Io | ErrorCode::TooMany);
-        self.demand(expected, || format!("client {client} was refused: {error}"));
+        self.require(expected, || format!("client {client} was refused: {error}"));
     }
 }
 
 /// The metadata server checker.
-pub struct Servers {
+pub struct ServerChecker {
     log: Rc<RefCell<Log>>,
     seen: BTreeMap<(HostId, u32), Counters>,
     confirmed: (Term, CommitNo),
     history: BTreeMap<CommitNo, Term>,
-    censuses: u64,
+    accountings: u64,
     /// Reads all items after a compaction, and periodically otherwise.
     reader: Reader,
-    happened: Happened,
+    applied: Applied,
     /// The runs at the last full read.
     read: BTreeSet<u64>,
     readings: u64,
     items_read: u64,
     leases: BTreeMap<HostId, Lease>,
     /// Evicted clients, with the last observed state of their records.
-    out: BTreeMap<ClientId, Out>,
+    evicted: BTreeMap<ClientId, EvictedClient>,
     /// Number of evicted clients whose records have been removed.
-    proven: u64,
+    fenced: u64,
 }
 
 /// The state in an evicted client's record.
 #[derive(Debug, Clone, Copy)]
-struct Out {
+struct EvictedClient {
     /// Its last transaction.
     transaction: u64,
     /// The sequence number that this transaction opened.
     opened: Option<Seq>,
     /// The record still exists.
-    there: bool,
+    has_record: bool,
 }
 
 /// A mount's lease in simulator time, because the mount's own clock may have stopped.
@@ -313,43 +317,43 @@ struct Lease {
     from: Option<Time>,
 }
 
-impl Servers {
+impl ServerChecker {
     /// A checker of this log.
     #[must_use]
-    pub fn new(log: Rc<RefCell<Log>>) -> Servers {
+    pub fn new(log: Rc<RefCell<Log>>) -> ServerChecker {
         let confirmed = (Term::NONE, CommitNo(0));
         let (seen, history) = (BTreeMap::new(), BTreeMap::new());
-        Servers {
+        ServerChecker {
             log,
             seen,
             confirmed,
             history,
-            censuses: 0,
+            accountings: 0,
             reader: Reader::default(),
-            happened: Happened::new(),
+            applied: Applied::new(),
             read: BTreeSet::new(),
             readings: 0,
             items_read: 0,
             leases: BTreeMap::new(),
-            out: BTreeMap::new(),
-            proven: 0,
+            evicted: BTreeMap::new(),
+            fenced: 0,
         }
     }
 
     /// Tracks evicted clients, and checks that no record is removed before its client is fenced.
-    fn check_evicted(&mut self, census: &Census<'_>) -> Result<(), String> {
-        for (client, out) in &mut self.out {
+    fn check_evicted(&mut self, census: &BlockAccounting<'_>) -> Result<(), String> {
+        for (client, out) in &mut self.evicted {
             let gone = !census.clients.contains_key(client);
-            if gone && out.there && !self.log.borrow().gone.contains(client) {
+            if gone && out.has_record && !self.log.borrow().gone.contains(client) {
                 return Err(format!("client {client} was removed before it was fenced"));
             }
-            self.proven += u64::from(gone && out.there);
-            out.there = !gone;
+            self.fenced += u64::from(gone && out.has_record);
+            out.has_record = !gone;
         }
-        for (client, record) in census.clients.iter().filter(|(_, record)| is_out(record)) {
+        for (client, record) in census.clients.iter().filter(|(_, record)| is_evicted(record)) {
             let opened = census.opened.get(client).copied();
             let transaction = record.transaction.get();
-            self.out.insert(*client, Out { transaction, opened, there: true });
+            self.evicted.insert(*client, EvictedClient { transaction, opened, has_record: true });
         }
         Ok(())
     }
@@ -409,7 +413,9 @@ impl Servers {
             let Some(theirs) = world.guest::<Mount>(other) else { continue };
             for (name, mode) in mount.held() {
                 let with = theirs.held().find(|(their_name, _)| *their_name == name);
-                if let Some((_, their_mode)) = with.filter(|(_, their)| !goes(mode, *their)) {
+                if let Some((_, their_mode)) =
+                    with.filter(|(_, their)| !is_compatible(mode, *their))
+                {
                     return Err(format!("{name}: {host} holds {mode:?}, {other} {their_mode:?}"));
                 }
             }
@@ -418,9 +424,9 @@ impl Servers {
     }
 
     fn check(&mut self, world: &World, root: &Root) -> Result<(), String> {
-        self.censuses += 1;
-        let mut census = Census::new(world);
-        census.take(root)?;
+        self.accountings += 1;
+        let mut census = BlockAccounting::new(world);
+        census.walk(root)?;
         self.check_evicted(&census)?;
         let log = Rc::clone(&self.log);
         let mut log = log.borrow_mut();
@@ -436,8 +442,8 @@ impl Servers {
                 return Err(format!("client {client}: acked loan {loans}, record has {there:?}"));
             }
         }
-        for (client, _) in census.clients.iter().filter(|(_, record)| is_out(record)) {
-            let kept = census.kept.get(client).map(Vec::as_slice).unwrap_or_default();
+        for (client, _) in census.clients.iter().filter(|(_, record)| is_evicted(record)) {
+            let kept = census.reserved.get(client).map(Vec::as_slice).unwrap_or_default();
             let lent = log.lent.get(client).into_iter().flatten();
             for blkno in lent.flat_map(|&(start, len)| start..start + len) {
                 if !kept.iter().any(|extent| (extent.start().0..extent.end().0).contains(&blkno)) {
@@ -448,24 +454,24 @@ impl Servers {
         if let Some(client) = log.parted.iter().find(|client| census.clients.contains_key(client)) {
             return Err(format!("client {client} has left, and has a record"));
         }
-        self.add_happened(&mut log, &census)?;
-        self.happened.check_blocks(world, &census.runs)?;
+        self.add_applied(&mut log, &census)?;
+        self.applied.check_blocks(world, &census.runs)?;
         let ids = &log.numbers[0];
         let lent = |run: u64| {
             let before = ids.range(..(run + 1, 0)).next_back();
             before.is_some_and(|(start, len)| start + len > run)
         };
-        let is_unexpected = |run: &&u64| !self.happened.is_recorded(**run) && lent(**run);
+        let is_unexpected = |run: &&u64| !self.applied.is_recorded(**run) && lent(**run);
         if let Some(run) = census.runs.keys().find(is_unexpected) {
             return Err(format!("run {run} belongs to no applied transaction"));
         }
-        census.files(self.happened.files())?;
+        census.files(self.applied.files())?;
         census.writes()?;
         drop(log);
         // Read all items when a run has been removed. Runs that were only added are covered then,
         // or by the periodic read.
         let is_gone = |run: &u64| !census.runs.contains_key(run);
-        if self.read.iter().any(is_gone) || self.censuses.is_multiple_of(16) {
+        if self.read.iter().any(is_gone) || self.accountings.is_multiple_of(16) {
             self.read = census.runs.keys().copied().collect();
             self.compare(world, root)?;
         }
@@ -473,15 +479,15 @@ impl Servers {
     }
 
     /// Records the transactions that have been applied by now.
-    fn add_happened(&mut self, log: &mut Log, census: &Census<'_>) -> Result<(), String> {
+    fn add_applied(&mut self, log: &mut Log, census: &BlockAccounting<'_>) -> Result<(), String> {
         let mut later = BTreeMap::new();
         for ((client, number), planned) in std::mem::take(&mut log.planned) {
             // A client that has no record and was not evicted has unmounted, after its last
             // transaction was acknowledged.
-            let out = self.out.get(&client);
+            let out = self.evicted.get(&client);
             let there = census.clients.get(&client).map(|record| record.transaction.get());
             let done = there.or(out.map(|out| out.transaction)).unwrap_or(u64::MAX);
-            let last = self.happened.last(client);
+            let last = self.applied.last(client);
             if done < last {
                 return Err(format!("applied transaction {last} of {client} was rolled back"));
             }
@@ -493,7 +499,7 @@ impl Servers {
             let opened = opened.or_else(|| census.opened.get(&client).copied());
             let opened = opened.or_else(|| out.and_then(|out| out.opened));
             let opened = opened.ok_or(format!("transaction of {client} has no sequence number"))?;
-            self.happened.add(client, number, opened, &planned);
+            self.applied.add(client, number, opened, &planned);
         }
         log.planned = later;
         Ok(())
@@ -501,7 +507,7 @@ impl Servers {
 
     /// Checks that the readable items are exactly the newest versions written.
     fn compare(&mut self, world: &World, root: &Root) -> Result<(), String> {
-        let expected = self.happened.items();
+        let expected = self.applied.items();
         let found = self.reader.read(world, root)?;
         self.readings += 1;
         self.items_read += found.len() as u64;
@@ -518,16 +524,16 @@ impl Servers {
 }
 
 /// Whether the client was evicted.
-fn is_out(record: &ClientRecord) -> bool {
+fn is_evicted(record: &ClientRecord) -> bool {
     record.state == ClientState::Evicted as u8
 }
 
 /// Whether two mounts may hold one lock in these modes.
-fn goes(one: Mode, other: Mode) -> bool {
+fn is_compatible(one: Mode, other: Mode) -> bool {
     one == other && matches!(one, Mode::Read | Mode::WriteOnly)
 }
 
-struct Census<'w> {
+struct BlockAccounting<'w> {
     world: &'w World,
     /// The owner of each block, as an index into `names`. Index 0 means no owner.
     owners: Vec<u8>,
@@ -540,14 +546,14 @@ struct Census<'w> {
     /// Level and greatest key of the last run.
     last_run: Option<(u8, KeyBytes)>,
     /// The extents lent to each client or quarantined for it.
-    kept: BTreeMap<ClientId, Vec<Extent>>,
+    reserved: BTreeMap<ClientId, Vec<Extent>>,
 }
 
-type Visit<'a> = dyn FnMut(&mut Census<'_>, &[u8], &[u8]) -> Result<(), String> + 'a;
+type Visit<'a> = dyn FnMut(&mut BlockAccounting<'_>, &[u8], &[u8]) -> Result<(), String> + 'a;
 
-impl<'w> Census<'w> {
-    fn new(world: &'w World) -> Census<'w> {
-        Census {
+impl<'w> BlockAccounting<'w> {
+    fn new(world: &'w World) -> BlockAccounting<'w> {
+        BlockAccounting {
             world,
             owners: vec![0; BLOCKS as usize],
             names: vec!["no owner"],
@@ -556,7 +562,7 @@ impl<'w> Census<'w> {
             runs: BTreeMap::new(),
             level_runs: [0; LEVELS],
             last_run: None,
-            kept: BTreeMap::new(),
+            reserved: BTreeMap::new(),
         }
     }
 
@@ -579,8 +585,8 @@ impl<'w> Census<'w> {
         Ok(())
     }
 
-    fn keep(&mut self, client: ClientId, extents: &[Extent]) {
-        self.kept.entry(client).or_default().extend(extents);
+    fn reserve(&mut self, client: ClientId, extents: &[Extent]) {
+        self.reserved.entry(client).or_default().extend(extents);
     }
 
     fn tree(&mut self, at: &TreeRoot, each: &mut Visit<'_>) -> Result<(), String> {
@@ -590,7 +596,7 @@ impl<'w> Census<'w> {
         let blkno = at.node.blkno();
         let world = self.world;
         let block = world.disk().content(blkno);
-        let promise = Promise { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
+        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
         open(block, &volume().volume(), &promise).map_err(|what| format!("{blkno}: {what:?}"))?;
         parse(block).map_err(|what| format!("{blkno}: {what:?}"))?;
         self.add(Extent::new(blkno, 1), "a node")?;
@@ -608,7 +614,7 @@ impl<'w> Census<'w> {
     }
 
     /// Accounts for every block reachable from a root.
-    fn take(&mut self, root: &Root) -> Result<(), String> {
+    fn walk(&mut self, root: &Root) -> Result<(), String> {
         let fields = root.fields();
         let mut free = BTreeMap::new();
         self.tree(&fields.free_by_block, &mut |census, key, value| {
@@ -635,7 +641,7 @@ impl<'w> Census<'w> {
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
-                    census.keep(ClientId(key.client.get()), extents);
+                    census.reserve(ClientId(key.client.get()), extents);
                     extents.iter().try_for_each(|extent| census.add(*extent, "a loan"))
                 }
                 Pool::Inodes | Pool::RunIds => Ok(()),
@@ -649,7 +655,7 @@ impl<'w> Census<'w> {
             let key = QuarantineKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             if key.kind == OwnerKind::Client as u8 {
-                census.keep(ClientId(key.owner.get()), extents);
+                census.reserve(ClientId(key.owner.get()), extents);
             }
             extents.iter().try_for_each(|extent| census.add(*extent, "the quarantine"))
         })?;
@@ -734,13 +740,13 @@ impl<'w> Census<'w> {
     }
 }
 
-impl Checker for Servers {
+impl Checker for ServerChecker {
     fn name(&self) -> &'static str {
         "servers"
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        if let Some(wrong) = &self.log.borrow().wrong {
+        if let Some(wrong) = &self.log.borrow().violation {
             return Err(wrong.clone());
         }
         self.check_locks(world, host)?;
@@ -789,7 +795,7 @@ impl Checker for Servers {
         mounts.all(|mount| mount.farewells() >= FAREWELLS && mount.grants() >= GRANTS)
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let sum = |of: fn(&Counters) -> u64| self.seen.values().map(of).sum();
         let log = self.log.borrow();
         vec![
@@ -798,11 +804,11 @@ impl Checker for Servers {
             ("terms lost", sum(|counters| counters.terms_lost)),
             ("requests dropped", sum(|counters| counters.dropped)),
             ("listen failures", sum(|counters| counters.listen_failures)),
-            ("censuses", self.censuses),
-            ("merges", sum(|counters| counters.merging.merges)),
-            ("runs moved down", sum(|counters| counters.merging.moves)),
-            ("blocks merged", sum(|counters| counters.merging.blocks)),
-            ("requests held", sum(|counters| counters.held)),
+            ("censuses", self.accountings),
+            ("merges", sum(|counters| counters.compaction.merges)),
+            ("runs moved down", sum(|counters| counters.compaction.moves)),
+            ("blocks merged", sum(|counters| counters.compaction.blocks)),
+            ("requests held", sum(|counters| counters.throttled)),
             ("mounts asked for spare blocks", sum(|counters| counters.recalls)),
             ("extents freed twice", sum(|counters| counters.freed_twice)),
             ("readings of all items", self.readings),
@@ -814,7 +820,7 @@ impl Checker for Servers {
             ("refusals", log.refusals),
             ("evictions begun", sum(|counters| counters.evictions)),
             ("evictions seen by clients", log.evicted),
-            ("evicted clients proven gone", self.proven),
+            ("evicted clients proven gone", self.fenced),
             ("locks granted", log.grants),
             ("locks reported", log.reported),
             ("inodes unused", log.orphans),
@@ -836,12 +842,12 @@ mod tests {
             log.granted_late.take().is_some()
         };
         let mut log = Log::default();
-        log.saw(before, CommitNo(5));
+        log.manifest_announced(before, CommitNo(5));
         log.released(LockName::RENAME, before);
         assert!(granted(&mut log, before, 4) && !granted(&mut log, before, 5));
         assert!(granted(&mut log, after, 4), "a release also binds the next leader");
         // Mounts of a paused leader pass a lock on without the successor's knowledge.
-        log.saw(after, CommitNo(9));
+        log.manifest_announced(after, CommitNo(9));
         log.released(LockName::RENAME, before);
         assert!(!granted(&mut log, before, 5));
         // Once the successor has passed the lock on, the old leader must not grant it.

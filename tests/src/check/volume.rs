@@ -6,29 +6,29 @@
 //! * No replay has found a corrupt journal.
 
 use crate::check::Checker;
-use crate::crash::recovery::first_wrong;
+use crate::crash::recovery::first_corruption;
 use crate::sim::world::World;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 
 /// The checker of a volume.
 #[derive(Debug)]
-pub struct Volumes {
+pub struct VolumeChecker {
     volume: Super,
     checked: u64,
     /// Transactions replayed by the servers that were running at the end.
     replayed: u64,
 }
 
-impl Volumes {
+impl VolumeChecker {
     /// Checks this volume.
     #[must_use]
-    pub fn new(volume: Super) -> Volumes {
-        Volumes { volume, checked: 0, replayed: 0 }
+    pub fn new(volume: Super) -> VolumeChecker {
+        VolumeChecker { volume, checked: 0, replayed: 0 }
     }
 }
 
-impl Checker for Volumes {
+impl Checker for VolumeChecker {
     fn name(&self) -> &'static str {
         "volumes"
     }
@@ -37,15 +37,15 @@ impl Checker for Volumes {
         self.checked += 1;
         for server in world.hosts().filter_map(|host| world.guest::<Server<'static>>(host)) {
             self.replayed += server.counters().replayed;
-            if server.counters().journals_damaged > 0 {
+            if server.counters().journals_corrupt > 0 {
                 return Err("entries of a journal could not be replayed".to_owned());
             }
         }
-        let wrong = first_wrong(&world.disk().image(), &self.volume);
+        let wrong = first_corruption(&world.disk().image(), &self.volume);
         wrong.map_or(Ok(()), |finding| Err(format!("the check finds {finding:?}")))
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         vec![("volumes checked", self.checked), ("transactions replayed", self.replayed)]
     }
 }

@@ -1,9 +1,9 @@
 //! Power cuts during workloads, and during recovery from them.
 
-use super::recovery::{Recoveries, record};
-use super::workload::{Act, Beginning, Recorded};
+use super::recovery::{RecoveryCache, record};
+use super::workload::{BaseVolume, Recorded, WorkloadOp};
 use super::{Bounds, Counts, Cut, Recording, explore};
-use crate::sim::disk_image::Image;
+use crate::sim::disk_image::DiskImage;
 use std::fmt;
 
 /// Number of power losses before the first recovery, and before the second.
@@ -22,7 +22,7 @@ pub struct Totals {
     /// Power cuts in those.
     pub cuts_in_recovery: Counts,
     /// Recoveries actually run, because they read data that no earlier one had.
-    pub made: u64,
+    pub recoveries_run: u64,
 }
 
 impl Counts {
@@ -37,7 +37,7 @@ impl Counts {
 
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Totals { workloads, cuts, recoveries, cuts_in_recovery, made } = self;
+        let Totals { workloads, cuts, recoveries, cuts_in_recovery, recoveries_run: made } = self;
         writeln!(f, "{workloads} workloads: {cuts}")?;
         writeln!(f, "{recoveries} recoveries interrupted: {cuts_in_recovery}")?;
         write!(f, "{made} distinct recoveries run")
@@ -45,29 +45,29 @@ impl fmt::Display for Totals {
 }
 
 /// Interrupts workloads with power cuts, and checks recovery.
-pub struct Cuts {
-    beginning: Beginning,
-    first: Recoveries,
-    second: Recoveries,
+pub struct CrashTester {
+    beginning: BaseVolume,
+    first: RecoveryCache,
+    second: RecoveryCache,
     totals: Totals,
 }
 
-impl Cuts {
+impl CrashTester {
     /// Creates the volume on which workloads begin.
     ///
     /// # Errors
     ///
     /// If the volume cannot be created.
-    pub fn new() -> Result<Cuts, String> {
-        let beginning = Beginning::new()?;
-        let [first, second] = [FIRST, SECOND].map(|at| Recoveries::new(*beginning.volume(), at));
-        Ok(Cuts { beginning, first, second, totals: Totals::default() })
+    pub fn new() -> Result<CrashTester, String> {
+        let beginning = BaseVolume::new()?;
+        let [first, second] = [FIRST, SECOND].map(|at| RecoveryCache::new(*beginning.volume(), at));
+        Ok(CrashTester { beginning, first, second, totals: Totals::default() })
     }
 
     /// The statistics so far.
     #[must_use]
     pub fn totals(&self) -> Totals {
-        Totals { made: self.first.made() + self.second.made(), ..self.totals }
+        Totals { recoveries_run: self.first.runs() + self.second.runs(), ..self.totals }
     }
 
     /// Records a workload, and recovers from every power cut in it.
@@ -75,11 +75,11 @@ impl Cuts {
     /// # Errors
     ///
     /// The smallest cut after which recovery is incorrect.
-    pub fn of_workload(&mut self, acts: &[Act], bounds: &Bounds) -> Result<(), String> {
+    pub fn of_workload(&mut self, acts: &[WorkloadOp], bounds: &Bounds) -> Result<(), String> {
         let recorded = self.beginning.record(acts)?;
         let counts = explore(recorded.recording(), bounds, |cut, image| {
             let torn = torn(cut, recorded.recording());
-            recorded.judge(least(cut), torn, &self.first.of(&image)).map(drop)
+            recorded.validate(least(cut), torn, &self.first.of(&image)).map(drop)
         });
         self.totals.cuts.add(&counts.map_err(|failure| format!("{acts:?}: {failure}"))?);
         self.totals.workloads += 1;
@@ -93,16 +93,16 @@ impl Cuts {
     /// # Errors
     ///
     /// The smallest cut after which recovery is incorrect.
-    pub fn of_recoveries(&mut self, acts: &[Act], bounds: &Bounds) -> Result<(), String> {
+    pub fn of_recoveries(&mut self, acts: &[WorkloadOp], bounds: &Bounds) -> Result<(), String> {
         let recorded = self.beginning.record(acts)?;
         let whole = Bounds { tears: &[], ..*bounds };
-        let mut left: Vec<(usize, Image)> = Vec::new();
-        let mut first = Recoveries::new(*self.beginning.volume(), FIRST);
+        let mut left: Vec<(usize, DiskImage)> = Vec::new();
+        let mut first = RecoveryCache::new(*self.beginning.volume(), FIRST);
         let counts = explore(recorded.recording(), &whole, |cut, image| {
-            let made = first.made();
+            let made = first.runs();
             let recovered = first.of(&image);
-            let found = recorded.judge(least(cut), None, &recovered)?;
-            if first.made() > made {
+            let found = recorded.validate(least(cut), None, &recovered)?;
+            if first.runs() > made {
                 left.push((found, image));
             }
             Ok(())
@@ -119,12 +119,12 @@ impl Cuts {
         &mut self,
         recorded: &Recorded,
         least: usize,
-        image: Image,
+        image: DiskImage,
         bounds: &Bounds,
     ) -> Result<(), String> {
         let recovery = record(image, self.beginning.volume(), FIRST)?;
         let counts = explore(&recovery, bounds, |cut, image| {
-            recorded.judge(least, torn(cut, &recovery), &self.second.of(&image)).map(drop)
+            recorded.validate(least, torn(cut, &recovery), &self.second.of(&image)).map(drop)
         });
         let counts = counts.map_err(|failure| failure.to_string())?;
         self.totals.cuts_in_recovery.add(&counts);

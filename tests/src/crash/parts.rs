@@ -1,6 +1,6 @@
 //! The metadata blocks of a volume, by structure: the targets of corruption tests.
 
-use crate::sim::disk_image::Image;
+use crate::sim::disk_image::DiskImage;
 use outrider_core::format::block::{Magic, Volume, header, seal};
 use outrider_core::format::btree::{Node, TreeRoot};
 use outrider_core::format::layout::{
@@ -81,7 +81,7 @@ pub struct Place {
 
 impl Place {
     /// Modifies the block and reseals it with a valid checksum.
-    pub fn forge(&self, image: &mut Image, volume: &Super, change: impl FnOnce(&mut Block)) {
+    pub fn forge(&self, image: &mut DiskImage, volume: &Super, change: impl FnOnce(&mut Block)) {
         let mut block = Block(image.block(self.blkno.0).0);
         let seq = header(&block).seq.get();
         change(&mut block);
@@ -92,7 +92,7 @@ impl Place {
 
 /// The newest root.
 #[must_use]
-pub fn newest(image: &Image, volume: &Super) -> Option<(BlockNo, Root)> {
+pub fn newest(image: &DiskImage, volume: &Super) -> Option<(BlockNo, Root)> {
     let at = |number| {
         let blkno = ROOT_BLKNO.plus(number);
         let root = Root::open(image.block(blkno.0), &volume.volume(), blkno, volume.blocks());
@@ -103,7 +103,7 @@ pub fn newest(image: &Image, volume: &Super) -> Option<(BlockNo, Root)> {
 
 /// All metadata blocks of a consistent volume.
 #[must_use]
-pub fn parts(image: &Image, volume: &Super) -> Vec<Place> {
+pub fn parts(image: &DiskImage, volume: &Super) -> Vec<Place> {
     let mut places = vec![
         Place { part: Part::Super, blkno: SUPER_BLKNO },
         Place { part: Part::Spare, blkno: spare_blkno(volume.blocks()) },
@@ -134,7 +134,7 @@ pub fn parts(image: &Image, volume: &Super) -> Vec<Place> {
     places
 }
 
-fn add_nodes(image: &Image, tree: &TreeRoot, kind: u8, places: &mut Vec<Place>) {
+fn add_nodes(image: &DiskImage, tree: &TreeRoot, kind: u8, places: &mut Vec<Place>) {
     if tree.height == 0 {
         return;
     }

@@ -13,8 +13,8 @@
 //!   Blocks are compared in the order of reading.
 
 use super::Recording;
-use super::volume::{Cluster, Tree, look, tails_are_zero};
-use crate::sim::disk_image::{Image, Reads};
+use super::volume::{Cluster, Tree, read_tree, tails_are_zero};
+use crate::sim::disk_image::{DiskImage, Reads};
 use crate::sim::region::Region;
 use outrider_core::arena::Arena;
 use outrider_core::check::{Check, Finding, Id};
@@ -41,7 +41,7 @@ pub struct Recovered {
 ///
 /// When the check hangs.
 #[must_use]
-pub fn check(image: &Image, volume: &Super) -> Vec<Finding> {
+pub fn check(image: &DiskImage, volume: &Super) -> Vec<Finding> {
     let mut measure = Arena::measuring();
     drop(Check::carve(&mut measure, volume));
     let mut region = Region::new(measure.bytes_used());
@@ -78,7 +78,7 @@ pub fn check(image: &Image, volume: &Super) -> Vec<Finding> {
 /// The first finding on a volume that a cluster has left. Torn root and quorum blocks are ignored,
 /// because a crash during their write is expected to leave them.
 #[must_use]
-pub fn first_wrong(image: &Image, volume: &Super) -> Option<Finding> {
+pub fn first_corruption(image: &DiskImage, volume: &Super) -> Option<Finding> {
     let is_wrong = |finding: &Finding| !matches!(finding.id, Id::Ring | Id::Quorum);
     check(image, volume).into_iter().find(is_wrong)
 }
@@ -88,10 +88,10 @@ pub fn first_wrong(image: &Image, volume: &Super) -> Option<Finding> {
 /// # Errors
 ///
 /// If mounting or reading fails, or a file has stale data past EOF.
-pub fn tree(image: Image, volume: &Super, power: u8) -> Result<Tree, String> {
+pub fn tree(image: DiskImage, volume: &Super, power: u8) -> Result<Tree, String> {
     let mut cluster = Cluster::new(image, *volume, power);
     cluster.mount()?;
-    let (tree, inos) = look(&mut cluster).map_err(|error| format!("{error:?}"))?;
+    let (tree, inos) = read_tree(&mut cluster).map_err(|error| format!("{error:?}"))?;
     let zero = tails_are_zero(&mut cluster, &tree, &inos).map_err(|error| format!("{error:?}"))?;
     if zero { Ok(tree) } else { Err("stale data past EOF".to_owned()) }
 }
@@ -101,11 +101,11 @@ pub fn tree(image: Image, volume: &Super, power: u8) -> Result<Tree, String> {
 /// # Errors
 ///
 /// If mounting or reading fails.
-pub fn record(image: Image, volume: &Super, power: u8) -> Result<Recording, String> {
+pub fn record(image: DiskImage, volume: &Super, power: u8) -> Result<Recording, String> {
     let mut cluster = Cluster::new(image, *volume, power);
     cluster.world().borrow_mut().disk_mut().record();
     cluster.mount()?;
-    look(&mut cluster).map_err(|error| format!("{error:?}"))?;
+    read_tree(&mut cluster).map_err(|error| format!("{error:?}"))?;
     cluster.idle()?;
     let recording = cluster.world().borrow_mut().disk_mut().take_recording();
     recording.ok_or_else(|| "nothing was recorded".to_owned())
@@ -116,17 +116,17 @@ pub fn record(image: Image, volume: &Super, power: u8) -> Result<Recording, Stri
 /// # Errors
 ///
 /// If mounting or reading fails.
-pub fn frozen_tree(image: Image, volume: &Super) -> Result<Tree, String> {
-    let mut cluster = Cluster::frozen(image, *volume).ok_or("there is no root")?;
+pub fn snapshot_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
+    let mut cluster = Cluster::snapshot(image, *volume).ok_or("there is no root")?;
     cluster.mount()?;
-    look(&mut cluster).map(|(tree, _)| tree).map_err(|error| format!("{error:?}"))
+    read_tree(&mut cluster).map(|(tree, _)| tree).map_err(|error| format!("{error:?}"))
 }
 
 /// Recovers an image. A snapshot mount of the unrecovered image must show the same files.
 #[must_use]
-pub fn recover(image: &Image, volume: &Super, power: u8) -> Recovered {
+pub fn recover(image: &DiskImage, volume: &Super, power: u8) -> Recovered {
     let tree = tree(image.clone(), volume, power).and_then(|served| {
-        let frozen = frozen_tree(image.clone(), volume);
+        let frozen = snapshot_tree(image.clone(), volume);
         match frozen.as_ref() == Ok(&served) {
             true => Ok(served),
             false => Err(format!("snapshot mount shows {frozen:?}, expected {served:?}")),
@@ -136,53 +136,53 @@ pub fn recover(image: &Image, volume: &Super, power: u8) -> Recovered {
 }
 
 /// A trie of recovery results, keyed by the contents of the blocks read.
-enum Known {
-    Read { blkno: u64, then: Vec<(Rc<Block>, Known)> },
+enum TrieNode {
+    Read { blkno: u64, then: Vec<(Rc<Block>, TrieNode)> },
     End(Rc<Recovered>),
 }
 
 /// A cache of recovery results.
-pub struct Recoveries {
+pub struct RecoveryCache {
     volume: Super,
     power: u8,
-    known: Option<Known>,
+    known: Option<TrieNode>,
     runs: u64,
 }
 
-impl Recoveries {
+impl RecoveryCache {
     /// An empty cache. Recoveries boot as if after `power` power losses.
     #[must_use]
-    pub fn new(volume: Super, power: u8) -> Recoveries {
-        Recoveries { volume, power, known: None, runs: 0 }
+    pub fn new(volume: Super, power: u8) -> RecoveryCache {
+        RecoveryCache { volume, power, known: None, runs: 0 }
     }
 
     /// Number of recoveries actually run.
     #[must_use]
-    pub fn made(&self) -> u64 {
+    pub fn runs(&self) -> u64 {
         self.runs
     }
 
     /// The result of recovering this image.
-    pub fn of(&mut self, image: &Image) -> Rc<Recovered> {
+    pub fn of(&mut self, image: &DiskImage) -> Rc<Recovered> {
         if let Some(found) = find(self.known.as_ref(), image) {
             return found;
         }
-        let (watched, reads) = image.watched();
+        let (watched, reads) = image.with_read_log();
         let recovered = Rc::new(recover(&watched, &self.volume, self.power));
         self.runs += 1;
         drop(watched);
-        learn(&mut self.known, image, &reads, &recovered);
+        insert(&mut self.known, image, &reads, &recovered);
         recovered
     }
 }
 
-fn find(mut known: Option<&Known>, image: &Image) -> Option<Rc<Recovered>> {
+fn find(mut known: Option<&TrieNode>, image: &DiskImage) -> Option<Rc<Recovered>> {
     loop {
         match known? {
-            Known::End(recovered) => return Some(recovered.clone()),
-            Known::Read { blkno, then } => {
+            TrieNode::End(recovered) => return Some(recovered.clone()),
+            TrieNode::Read { blkno, then } => {
                 let block = image.block(*blkno);
-                let same = |(seen, _): &&(Rc<Block>, Known)| is_same(seen, block);
+                let same = |(seen, _): &&(Rc<Block>, TrieNode)| is_same(seen, block);
                 known = then.iter().find(same).map(|(_, next)| next);
             }
         }
@@ -193,18 +193,23 @@ fn is_same(one: &Rc<Block>, other: &Rc<Block>) -> bool {
     Rc::ptr_eq(one, other) || one.0 == other.0
 }
 
-fn learn(known: &mut Option<Known>, image: &Image, reads: &Reads, recovered: &Rc<Recovered>) {
-    let mut end = Some(Known::End(recovered.clone()));
+fn insert(
+    known: &mut Option<TrieNode>,
+    image: &DiskImage,
+    reads: &Reads,
+    recovered: &Rc<Recovered>,
+) {
+    let mut end = Some(TrieNode::End(recovered.clone()));
     let reads = reads.borrow();
     let mut rest = reads.order().iter();
     let Some(first) = rest.next() else {
         *known = end;
         return;
     };
-    let mut at = known.get_or_insert_with(|| Known::Read { blkno: *first, then: Vec::new() });
+    let mut at = known.get_or_insert_with(|| TrieNode::Read { blkno: *first, then: Vec::new() });
     let mut blkno = *first;
     loop {
-        let Known::Read { blkno: expected, then } = at else {
+        let TrieNode::Read { blkno: expected, then } = at else {
             panic!("a recovery read more blocks than an identical one");
         };
         assert_eq!(*expected, blkno, "a recovery depends on more than what it reads");
@@ -213,7 +218,7 @@ fn learn(known: &mut Option<Known>, image: &Image, reads: &Reads, recovered: &Rc
             Some(index) => index,
             None => {
                 let next = match rest.clone().next() {
-                    Some(next) => Known::Read { blkno: *next, then: Vec::new() },
+                    Some(next) => TrieNode::Read { blkno: *next, then: Vec::new() },
                     None => end.take().expect("the leaf is inserted once"),
                 };
                 then.push((block.clone(), next));

@@ -7,10 +7,10 @@
 //! * A call that does not complete within a minute fails with [`OpError::Interrupted`], which no
 //!   operation here returns otherwise.
 
-use crate::model::walk::Executes;
-use crate::model::{Asked, Done, User};
+use crate::model::walk::Executor;
+use crate::model::{ModelRequest, OpOutput, User};
 use crate::scenario::mount::{formatted, frozen};
-use crate::sim::disk_image::Image;
+use crate::sim::disk_image::DiskImage;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::Rng;
@@ -18,7 +18,9 @@ use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::{Frozen, MountConfig, MountLimits, MountState, MountTiming};
+use outrider_core::client::mount::{
+    MountConfig, MountLimits, MountState, MountTiming, SnapshotVolume,
+};
 use outrider_core::client::op::{
     EntryReader, Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,
 };
@@ -27,7 +29,7 @@ use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, S
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_core::net::Timing as NetTiming;
-use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -40,14 +42,14 @@ const CLIENTS: u16 = 4;
 /// The root directory.
 const ROOT: Ino = Ino(1);
 /// A buffer size that fits any reply.
-const ROOM: usize = 1 << 17;
+const REPLY_BYTES_MAX: usize = 1 << 17;
 /// The timestamp of requests that inspect the image.
 const NOW: Time = Time { sec: 2_000_000, nsec: 0 };
 
 /// Maximum number of turns in one wait, which detects livelocks.
 const TURNS_MAX: u64 = 1_000_000;
 /// The prefix of an error from [`Cluster::until`] that reports a livelock.
-pub const SPINS: &str = "livelock";
+pub const LIVELOCK: &str = "livelock";
 
 /// Short timeouts, so that a crashed client is evicted quickly.
 const SERVER_TIMING: ServerTiming = ServerTiming {
@@ -63,14 +65,14 @@ const MOUNT_TIMING: MountTiming = MountTiming {
     ..MountTiming::NORMAL
 };
 
-struct Serving {
+struct ServerProgram {
     volume: Super,
     clients: u16,
     /// Number of power losses so far. Determines the boot id.
     power: u8,
 }
 
-impl Serving {
+impl ServerProgram {
     fn config(&self, entropy: &mut Rng) -> ServerConfig {
         let (mut incarnation, mut secret) = ([0; 16], [0; 32]);
         entropy.fill(&mut incarnation);
@@ -84,7 +86,7 @@ impl Serving {
                 host: QuorumHost([1; 16]),
                 boot: BootId([self.power; 16]),
                 exclusion: Exclusion::Host,
-                vouched: Vouched::Nothing,
+                manual_fence: ManualFence::None,
                 seed: entropy.number(),
             },
             quorum: Timing::NORMAL,
@@ -95,7 +97,7 @@ impl Serving {
     }
 }
 
-impl Program for Serving {
+impl Program for ServerProgram {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
         let limits = ServerLimits::for_clients(self.clients);
@@ -111,19 +113,19 @@ impl Program for Serving {
     }
 }
 
-struct Mounting {
+struct MountProgram {
     volume: Super,
-    frozen: Option<Frozen<'static>>,
+    frozen: Option<SnapshotVolume<'static>>,
 }
 
-impl Mounting {
+impl MountProgram {
     fn config(&self, entropy: &mut Rng) -> MountConfig {
-        let read_only = self.frozen.is_doneme();
+        let read_only = self.frozen.is_some();
         MountConfig { timing: MOUNT_TIMING, read_only, ..Platform::config(self.volume, entropy) }
     }
 }
 
-impl Program for Mounting {
+impl Program for MountProgram {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
         let config = self.config(&mut Rng::new(0));
@@ -137,7 +139,10 @@ impl Program for Mounting {
         let carved = Platform::carve(&mut arena, &MountLimits::small(), &config);
         let mut platform = carved.expect("measured");
         if let Some(frozen) = &self.frozen {
-            assert!(platform.mount.freeze(boot.now, frozen), "the snapshot is from this volume");
+            assert!(
+                platform.mount.mount_snapshot(boot.now, frozen),
+                "the snapshot is from this volume"
+            );
         }
         Box::new(platform)
     }
@@ -145,7 +150,7 @@ impl Program for Mounting {
 
 /// An empty volume and its super block.
 #[must_use]
-pub fn made() -> (Image, Super) {
+pub fn empty_volume() -> (DiskImage, Super) {
     formatted(1)
 }
 
@@ -159,25 +164,25 @@ pub struct Cluster {
 impl Cluster {
     /// A cluster that boots on this image after `power` power losses.
     #[must_use]
-    pub fn new(image: Image, volume: Super, power: u8) -> Cluster {
+    pub fn new(image: DiskImage, volume: Super, power: u8) -> Cluster {
         Cluster::with_clients(image, volume, power, CLIENTS)
     }
 
     /// As [`new`](Self::new), for a volume with up to `clients` client records.
     #[must_use]
-    pub fn with_clients(image: Image, volume: Super, power: u8, clients: u16) -> Cluster {
-        let mut world = World::calm(power.into(), image);
-        world.add_host("server", Serving { volume, clients, power });
-        let mount = world.add_host("mount", Mounting { volume, frozen: None });
+    pub fn with_clients(image: DiskImage, volume: Super, power: u8, clients: u16) -> Cluster {
+        let mut world = World::fault_free(power.into(), image);
+        world.add_host("server", ServerProgram { volume, clients, power });
+        let mount = world.add_host("mount", MountProgram { volume, frozen: None });
         Cluster { world: Rc::new(RefCell::new(world)), mount }
     }
 
     /// A snapshot mount of an image. Returns `None` if the image has no root.
     #[must_use]
-    pub fn frozen(image: Image, volume: Super) -> Option<Cluster> {
+    pub fn snapshot(image: DiskImage, volume: Super) -> Option<Cluster> {
         let frozen = frozen(&image, &volume)?;
-        let mut world = World::calm(0, image);
-        let mount = world.add_host("mount", Mounting { volume, frozen: Some(frozen) });
+        let mut world = World::fault_free(0, image);
+        let mount = world.add_host("mount", MountProgram { volume, frozen: Some(frozen) });
         Some(Cluster { world: Rc::new(RefCell::new(world)), mount })
     }
 
@@ -194,12 +199,12 @@ impl Cluster {
     /// The state of the mount and the server, if the predicate does not hold within a minute.
     pub fn until(&self, what: &str, mut done: impl FnMut(&Platform) -> bool) -> Result<(), String> {
         let mut world = self.world.borrow_mut();
-        let turns_end = world.work().turns + TURNS_MAX;
+        let turns_end = world.stats().turns + TURNS_MAX;
         let is_done = world.run_until(MINUTE, |world| {
-            world.work().turns > turns_end || world.guest(self.mount).is_doneme_and(&mut done)
+            world.stats().turns > turns_end || world.guest(self.mount).is_some_and(&mut done)
         });
-        if world.work().turns > turns_end {
-            return Err(format!("{SPINS}: {what}"));
+        if world.stats().turns > turns_end {
+            return Err(format!("{LIVELOCK}: {what}"));
         }
         if is_done.map_err(|violation| violation.to_string())? {
             return Ok(());
@@ -233,7 +238,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If commits continue for minutes.
-    pub fn rest(&self) -> Result<(), String> {
+    pub fn quiesce(&self) -> Result<(), String> {
         /// A server with background work begins a commit one second after the last.
         const QUIET: Duration = Duration::from_secs(3);
         for _ in 0..60 {
@@ -264,8 +269,8 @@ impl Cluster {
     }
 }
 
-impl Executes for Cluster {
-    fn execute(&mut self, asked: &Asked<'_>) -> Result<Done, OpError> {
+impl Executor for Cluster {
+    fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput, OpError> {
         let (user, op) = (asked.user.clone(), asked.op.clone());
         let call = Call { user, now: asked.now, op, data: asked.data.to_vec() };
         let id = self.world.borrow_mut().with(self.mount, |at: &mut Platform, _| at.call(call));
@@ -278,7 +283,7 @@ impl Executes for Cluster {
 
 /// A file's state as a user sees it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct FileState {
     /// The first path that leads to the same inode.
     pub first: String,
     /// Type.
@@ -299,9 +304,9 @@ pub struct Seen {
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl std::fmt::Debug for Seen {
+impl std::fmt::Debug for FileState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Seen { first, kind, nlink, size, mtime, ctime, xattrs, .. } = self;
+        let FileState { first, kind, nlink, size, mtime, ctime, xattrs, .. } = self;
         let mut stretches: Vec<(u8, usize)> = Vec::new();
         for byte in &self.data {
             match stretches.last_mut() {
@@ -316,20 +321,20 @@ impl std::fmt::Debug for Seen {
 }
 
 /// All files, by path.
-pub type Tree = BTreeMap<String, Seen>;
+pub type Tree = BTreeMap<String, FileState>;
 
 /// Reads the whole file system. Also returns the inode number for each inode's first path.
 ///
 /// # Errors
 ///
 /// That of the first operation that fails.
-pub fn look(fs: &mut impl Executes) -> Result<(Tree, BTreeMap<String, Ino>), OpError> {
+pub fn read_tree(fs: &mut impl Executor) -> Result<(Tree, BTreeMap<String, Ino>), OpError> {
     let mut tree = Tree::new();
     let mut firsts = BTreeMap::from([(ROOT, String::new())]);
     let mut todo = vec![(String::new(), ROOT)];
     while let Some((path, ino)) = todo.pop() {
         let first = firsts.entry(ino).or_insert_with(|| path.clone()).clone();
-        let seen = look_at(fs, ino, first)?;
+        let seen = read_file_state(fs, ino, first)?;
         if seen.kind == FileKind::Directory {
             let mut entries = entries(fs, ino)?;
             entries.sort_by(|one, other| other.cmp(one));
@@ -347,7 +352,7 @@ pub fn look(fs: &mut impl Executes) -> Result<(Tree, BTreeMap<String, Ino>), OpE
 ///
 /// That of the first operation that fails.
 pub fn tails_are_zero(
-    fs: &mut impl Executes,
+    fs: &mut impl Executor,
     tree: &Tree,
     inos: &BTreeMap<String, Ino>,
 ) -> Result<bool, OpError> {
@@ -356,7 +361,7 @@ pub fn tails_are_zero(
         let end = seen.size.next_multiple_of(BLOCK_BYTES as u64);
         if end > seen.size {
             let set = SetAttr { size: Some(end), ..SetAttr::default() };
-            ask(fs, &Op::Setattr { ino, handle: None, set })?;
+            execute(fs, &Op::Setattr { ino, handle: None, set })?;
             let data = read(fs, ino, end)?;
             // The tail is empty if the file's size exceeds what could be read.
             let tail = data.get(seen.size as usize..).unwrap_or_default();
@@ -368,22 +373,28 @@ pub fn tails_are_zero(
     Ok(true)
 }
 
-fn ask(fs: &mut impl Executes, op: &Op) -> Result<Done, OpError> {
-    fs.execute(&Asked { user: &User::ROOT, now: NOW, op, data: &[], room: Some(ROOM) })
+fn execute(fs: &mut impl Executor, op: &Op) -> Result<OpOutput, OpError> {
+    fs.execute(&ModelRequest {
+        user: &User::ROOT,
+        now: NOW,
+        op,
+        data: &[],
+        reply_capacity: Some(REPLY_BYTES_MAX),
+    })
 }
 
-fn opened(fs: &mut impl Executes, op: &Op) -> Result<Handle, OpError> {
-    match ask(fs, op)?.reply {
+fn opened(fs: &mut impl Executor, op: &Op) -> Result<Handle, OpError> {
+    match execute(fs, op)?.reply {
         Reply::Opened(handle) => Ok(handle),
         _ => Err(OpError::Invalid),
     }
 }
 
-fn entries(fs: &mut impl Executes, ino: Ino) -> Result<Vec<(String, Ino)>, OpError> {
+fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(String, Ino)>, OpError> {
     let handle = opened(fs, &Op::Opendir { ino })?;
     let (mut all, mut from) = (Vec::new(), 2);
     loop {
-        let part = ask(fs, &Op::Readdir { ino, handle, from, plus: false })?.data;
+        let part = execute(fs, &Op::Readdir { ino, handle, from, plus: false })?.data;
         let before = all.len();
         for entry in EntryReader::new(&part) {
             from = entry.next;
@@ -393,31 +404,31 @@ fn entries(fs: &mut impl Executes, ino: Ino) -> Result<Vec<(String, Ino)>, OpErr
             break;
         }
     }
-    ask(fs, &Op::Releasedir { ino, handle })?;
+    execute(fs, &Op::Releasedir { ino, handle })?;
     Ok(all)
 }
 
-fn read(fs: &mut impl Executes, ino: Ino, size: u64) -> Result<Vec<u8>, OpError> {
+fn read(fs: &mut impl Executor, ino: Ino, size: u64) -> Result<Vec<u8>, OpError> {
     let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
     let handle = opened(fs, &Op::Open { ino, how })?;
-    let data = ask(fs, &Op::Read { ino, handle, at: 0, len: size as u32 })?.data;
-    ask(fs, &Op::Release { ino, handle })?;
+    let data = execute(fs, &Op::Read { ino, handle, at: 0, len: size as u32 })?.data;
+    execute(fs, &Op::Release { ino, handle })?;
     Ok(data)
 }
 
-fn look_at(fs: &mut impl Executes, ino: Ino, first: String) -> Result<Seen, OpError> {
-    let Reply::Attr(attr) = ask(fs, &Op::Getattr { ino })?.reply else {
+fn read_file_state(fs: &mut impl Executor, ino: Ino, first: String) -> Result<FileState, OpError> {
+    let Reply::Attr(attr) = execute(fs, &Op::Getattr { ino })?.reply else {
         return Err(OpError::Invalid);
     };
     let regular = attr.kind == FileKind::Regular;
     let data = if regular { read(fs, ino, attr.size)? } else { Vec::new() };
-    let list = ask(fs, &Op::Listxattr { ino })?.data;
+    let list = execute(fs, &Op::Listxattr { ino })?.data;
     let mut xattrs = BTreeMap::new();
     for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let parsed = XattrNameBuf::parse(name).map_err(OpError::from)?;
-        xattrs.insert(name.to_vec(), ask(fs, &Op::Getxattr { ino, name: parsed })?.data);
+        xattrs.insert(name.to_vec(), execute(fs, &Op::Getxattr { ino, name: parsed })?.data);
     }
-    Ok(Seen {
+    Ok(FileState {
         first,
         kind: attr.kind,
         permissions: attr.permissions,

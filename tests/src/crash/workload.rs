@@ -15,19 +15,19 @@
 
 use super::Recording;
 use super::recovery::Recovered;
-use super::volume::{Cluster, Tree, look, made};
+use super::volume::{Cluster, Tree, empty_volume, read_tree};
 use crate::model::script::{OpenArg, Path, Step, Subject, Value};
 use crate::model::walk::Walk;
 use crate::model::{Model, User};
 use crate::sim::disk::SECTOR_BYTES;
-use crate::sim::disk_image::Image;
+use crate::sim::disk_image::DiskImage;
 use outrider_core::check::{Finding, Id};
 use outrider_core::client::op::{OpError, RenameMode, XattrMode};
 use outrider_core::format::super_block::Super;
 
 /// The volume on which all workloads begin.
-pub struct Beginning {
-    image: Image,
+pub struct BaseVolume {
+    image: DiskImage,
     volume: Super,
     /// The model of its content.
     model: Model,
@@ -35,7 +35,7 @@ pub struct Beginning {
 
 /// An operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum WorkloadOp {
     /// Creates a file.
     Create,
     /// Overwrites bytes of the file across a block boundary.
@@ -63,21 +63,21 @@ pub enum Act {
     Setxattr,
 }
 
-impl Act {
+impl WorkloadOp {
     /// All of them.
-    pub const ALL: [Act; 12] = [
-        Act::Create,
-        Act::Write,
-        Act::Append,
-        Act::Fsync,
-        Act::FsyncOther,
-        Act::RenameOver,
-        Act::Link,
-        Act::Unlink,
-        Act::Truncate,
-        Act::Mkdir,
-        Act::Rmdir,
-        Act::Setxattr,
+    pub const ALL: [WorkloadOp; 12] = [
+        WorkloadOp::Create,
+        WorkloadOp::Write,
+        WorkloadOp::Append,
+        WorkloadOp::Fsync,
+        WorkloadOp::FsyncOther,
+        WorkloadOp::RenameOver,
+        WorkloadOp::Link,
+        WorkloadOp::Unlink,
+        WorkloadOp::Truncate,
+        WorkloadOp::Mkdir,
+        WorkloadOp::Rmdir,
+        WorkloadOp::Setxattr,
     ];
 
     /// The system calls of this operation, at index `number` of a workload.
@@ -91,39 +91,39 @@ impl Act {
             calls
         };
         match self {
-            Act::Create => {
+            WorkloadOp::Create => {
                 let how = OpenArg { create: Some(0o644), ..BOTH };
                 on(vec![["new-0", "new-1", "new-2", "new-3"][number % 4]], how, None)
             }
-            Act::Write => {
+            WorkloadOp::Write => {
                 let write = Step::Write { slot: 0, at: 3000, len: 2000, byte };
                 on(file, BOTH, Some(write))
             }
-            Act::Append => {
+            WorkloadOp::Append => {
                 let write = Step::Write { slot: 0, at: 0, len: 5000, byte };
                 on(file, OpenArg { append: true, ..BOTH }, Some(write))
             }
-            Act::Fsync => on(file, BOTH, Some(Step::Fsync { slot: 0 })),
-            Act::FsyncOther => on(vec!["other"], BOTH, Some(Step::Fsync { slot: 0 })),
-            Act::RenameOver => {
+            WorkloadOp::Fsync => on(file, BOTH, Some(Step::Fsync { slot: 0 })),
+            WorkloadOp::FsyncOther => on(vec!["other"], BOTH, Some(Step::Fsync { slot: 0 })),
+            WorkloadOp::RenameOver => {
                 let mode = RenameMode::Replace;
                 vec![Step::Rename { path: vec!["rival"], to: file, mode }]
             }
-            Act::Link => {
+            WorkloadOp::Link => {
                 let to = vec![["link-0", "link-1", "link-2", "link-3"][number % 4]];
                 vec![Step::Link { path: file, to }]
             }
-            Act::Unlink => vec![Step::Unlink { path: file }],
-            Act::Truncate => {
+            WorkloadOp::Unlink => vec![Step::Unlink { path: file }],
+            WorkloadOp::Truncate => {
                 let cut = Step::Ftruncate { slot: 0, size: 5500 - 2000 * (number as u64 % 3) };
                 on(file, BOTH, Some(cut))
             }
-            Act::Mkdir => {
+            WorkloadOp::Mkdir => {
                 let path = vec!["dir", ["sub-0", "sub-1", "sub-2", "sub-3"][number % 4]];
                 vec![Step::Mkdir { path, mode: 0o755 }]
             }
-            Act::Rmdir => vec![Step::Rmdir { path: vec!["empty"] }],
-            Act::Setxattr => {
+            WorkloadOp::Rmdir => vec![Step::Rmdir { path: vec!["empty"] }],
+            WorkloadOp::Setxattr => {
                 let (name, mode) = ("user.one", XattrMode::Any);
                 vec![Step::Setxattr { path: file, name, value: vec![byte; 40], mode }]
             }
@@ -162,14 +162,14 @@ fn prelude() -> Vec<Step> {
     calls
 }
 
-impl Beginning {
+impl BaseVolume {
     /// Creates the volume.
     ///
     /// # Errors
     ///
     /// If the mount fails or hangs.
-    pub fn new() -> Result<Beginning, String> {
-        let (image, volume) = made();
+    pub fn new() -> Result<BaseVolume, String> {
+        let (image, volume) = empty_volume();
         let cluster = Cluster::new(image, volume, 1);
         cluster.mount()?;
         let (mut mount, mut model) = (Walk::over(cluster.clone()), Walk::new(0o755));
@@ -179,7 +179,7 @@ impl Beginning {
         cluster.idle()?;
         cluster.unmount()?;
         let image = cluster.world().borrow().disk().image();
-        Ok(Beginning { image, volume, model: model.model })
+        Ok(BaseVolume { image, volume, model: model.model })
     }
 
     /// The super block.
@@ -190,7 +190,7 @@ impl Beginning {
 
     /// The disk image.
     #[must_use]
-    pub fn image(&self) -> &Image {
+    pub fn image(&self) -> &DiskImage {
         &self.image
     }
 
@@ -199,7 +199,7 @@ impl Beginning {
     /// # Errors
     ///
     /// If the mount fails, hangs or disagrees with the model.
-    pub fn record(&self, acts: &[Act]) -> Result<Recorded, String> {
+    pub fn record(&self, acts: &[WorkloadOp]) -> Result<Recorded, String> {
         let cluster = Cluster::new(self.image.clone(), self.volume, 2);
         cluster.mount()?;
         let mut mount = Walk::over(cluster.clone());
@@ -210,7 +210,7 @@ impl Beginning {
             make(&mut mount, &stat).and(make(&mut model, &stat)).map_err(|e| format!("{e:?}"))?;
         }
         // Writes in flight when the recording begins would be missing from all of its images.
-        cluster.rest()?;
+        cluster.quiesce()?;
         cluster.world().borrow_mut().disk_mut().record();
         let mut states = vec![state(&model)?];
         for (number, act) in acts.iter().enumerate() {
@@ -220,7 +220,7 @@ impl Beginning {
                 return Err(format!("{act:?} gives {made:?}, not {expected:?}"));
             }
             states.push(state(&model)?);
-            if matches!(act, Act::Fsync | Act::FsyncOther) && made.is_ok() {
+            if matches!(act, WorkloadOp::Fsync | WorkloadOp::FsyncOther) && made.is_ok() {
                 cluster.world().borrow_mut().disk_mut().mark(number as u64 + 1);
             }
         }
@@ -233,12 +233,12 @@ impl Beginning {
 }
 
 fn state(model: &Walk) -> Result<Tree, String> {
-    Ok(look(&mut model.model.clone()).map_err(|error| format!("{error:?}"))?.0)
+    Ok(read_tree(&mut model.model.clone()).map_err(|error| format!("{error:?}"))?.0)
 }
 
 /// A workload that was recorded.
 pub struct Recorded {
-    acts: Vec<Act>,
+    acts: Vec<WorkloadOp>,
     recording: Recording,
     /// The files before the first operation and after each.
     states: Vec<Tree>,
@@ -257,7 +257,7 @@ impl Recorded {
     /// # Errors
     ///
     /// A description of the invalid state.
-    pub fn judge(
+    pub fn validate(
         &self,
         least: usize,
         torn: Option<u64>,
@@ -272,7 +272,7 @@ impl Recorded {
             return Err(format!("{:?}: check finds {finding:?}", self.acts));
         }
         let tree = recovered.tree.as_ref().map_err(|what| format!("{:?}: {what}", self.acts))?;
-        let may_be = |state: &usize| self.is_found(*state, tree);
+        let may_be = |state: &usize| self.matches_state(*state, tree);
         if let Some(found) = (least..self.states.len()).rev().find(may_be) {
             return Ok(found);
         }
@@ -284,10 +284,10 @@ impl Recorded {
     }
 
     /// Whether `tree` is the state after `done` operations, apart from later in-place writes.
-    fn is_found(&self, done: usize, tree: &Tree) -> bool {
+    fn matches_state(&self, done: usize, tree: &Tree) -> bool {
         let state = &self.states[done];
         let later: Vec<&Tree> = (self.acts.iter().zip(&self.states[1..]).skip(done))
-            .filter(|(act, _)| matches!(act, Act::Write | Act::Append))
+            .filter(|(act, _)| matches!(act, WorkloadOp::Write | WorkloadOp::Append))
             .map(|(_, state)| state)
             .collect();
         state.len() == tree.len()
@@ -297,7 +297,7 @@ impl Recorded {
                     return true;
                 }
                 let data = expected.data.clone();
-                let same = super::volume::Seen { data, ..seen.clone() } == *expected;
+                let same = super::volume::FileState { data, ..seen.clone() } == *expected;
                 same && seen.data.len() == expected.data.len()
                     && sectors_are(&seen.data, &expected.data, &later, path)
             })
@@ -318,9 +318,10 @@ fn sectors_are(seen: &[u8], expected: &[u8], later: &[&Tree], path: &str) -> boo
 
 /// All workloads of one, two or three operations.
 #[must_use]
-pub fn all(operations: u32) -> Vec<Vec<Act>> {
+pub fn all(operations: u32) -> Vec<Vec<WorkloadOp>> {
     (0..operations).fold(vec![Vec::new()], |shorter, _| {
-        let longer = |acts: &Vec<Act>| Act::ALL.map(|act| [acts.as_slice(), &[act]].concat());
+        let longer =
+            |acts: &Vec<WorkloadOp>| WorkloadOp::ALL.map(|act| [acts.as_slice(), &[act]].concat());
         shorter.iter().flat_map(longer).collect()
     })
 }

@@ -70,13 +70,13 @@ impl Content {
     pub(super) fn resize(&mut self, size: u64) {
         if size <= self.size {
             self.blocks.retain(|block, _| *block < size.div_ceil(BLOCK));
-            self.blank(size, size.next_multiple_of(BLOCK));
+            self.zero(size, size.next_multiple_of(BLOCK));
         }
         self.size = size;
     }
 
     /// Zeroes the stored bytes in this range.
-    fn blank(&mut self, at: u64, end: u64) {
+    fn zero(&mut self, at: u64, end: u64) {
         for (block, from, to) in pieces(at, end) {
             if let Some(Stored::Data(data)) = self.blocks.get_mut(&block) {
                 data[from..to].fill(0);
@@ -99,7 +99,7 @@ impl Content {
     pub(super) fn punch(&mut self, at: u64, len: u64) {
         let end = at + len;
         let end = if end < self.size { end } else { end.next_multiple_of(BLOCK) };
-        self.blank(at, end);
+        self.zero(at, end);
         for (block, from, to) in pieces(at, end) {
             if to - from == BLOCK as usize {
                 self.blocks.remove(&block);

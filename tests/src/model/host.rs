@@ -7,7 +7,8 @@
 
 use super::User;
 use super::script::{
-    OpenArg, Outcome, Path, SLOTS, Seen, Snapshot, Stat, Step, Subject, TimeArg, UMASK, Value,
+    FileSnapshot, OpenArg, Outcome, Path, SLOTS, Snapshot, Stat, Step, Subject, TimeArg, UMASK,
+    Value,
 };
 use outrider_core::client::op::{FallocateMode, OpError, RenameMode, Whence, XattrMode};
 use outrider_core::format::item::FileKind;
@@ -37,7 +38,7 @@ const EXT4: i64 = 0xef53;
 /// A temporary directory on ext4, if there is one. The model follows ext4 where file systems
 /// differ: tmpfs, for example, does not update a directory's times when an entry is replaced.
 #[must_use]
-pub fn reference_place() -> Option<PathBuf> {
+pub fn reference_dir() -> Option<PathBuf> {
     let mut places = [std::env::temp_dir(), PathBuf::from("/var/tmp")].into_iter();
     places.find(|place| fs::statfs(place).is_ok_and(|statfs| statfs.f_type == EXT4))
 }
@@ -226,11 +227,11 @@ impl Host {
         Ok(Value::Unit)
     }
 
-    fn look(&self, at: &std::path::Path, path: &str, seen: &mut Snapshot) {
+    fn collect(&self, at: &std::path::Path, path: &str, seen: &mut Snapshot) {
         let flags = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
         let Ok(statx) = fs::statx(CWD, at, AtFlags::SYMLINK_NOFOLLOW, flags) else { return };
         let lstat = fs::lstat(at).expect("statx just found the file");
-        let entry = Seen {
+        let entry = FileSnapshot {
             stat: stat(&lstat),
             id: (statx.stx_ino, statx.stx_btime.tv_sec, statx.stx_btime.tv_nsec),
             mtime: (statx.stx_mtime.tv_sec, statx.stx_mtime.tv_nsec),
@@ -241,7 +242,7 @@ impl Host {
             for child in std::fs::read_dir(at).expect("root reads every directory") {
                 let child = child.expect("root reads every directory");
                 let name = child.file_name();
-                self.look(&child.path(), &format!("{path}/{}", name.display()), seen);
+                self.collect(&child.path(), &format!("{path}/{}", name.display()), seen);
             }
         }
     }
@@ -260,7 +261,7 @@ impl Subject for Host {
 
     fn snapshot(&mut self) -> Snapshot {
         let mut seen = Snapshot::new();
-        self.look(&self.root.clone(), "", &mut seen);
+        self.collect(&self.root.clone(), "", &mut seen);
         seen
     }
 

@@ -24,21 +24,21 @@
 //!   `parent` changes only while no cross-directory rename runs and no names change in the old
 //!   parent. A process that holds two directory locks has therefore locked the ancestor first.
 
-use crate::model::{Done, User};
-use crate::sim::platform::{Call, LENT_BYTES, Platform};
+use crate::model::{OpOutput, User};
+use crate::sim::platform::{Call, Platform, REQUEST_BUFFER_BYTES};
 use crate::sim::rng::{Chance, Rng};
-use cache::{Heard, KernelCache};
-use history::{History, Life, Ticket};
+use cache::{KernelCache, ReplyCacheInfo};
+use history::{History, MountInstance, Ticket};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
 use outrider_hal::Instant;
-use sema::{Hold, Sema};
+use sema::{RwMode, RwSem};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use threads::{Moves, until};
+use threads::{Progress, until};
 
 mod cache;
 pub mod calls;
@@ -82,10 +82,10 @@ enum Stage {
     /// The mount has not read the request.
     Queued,
     /// The mount has the request, under this call id.
-    UnderWay(u64),
-    Answered(Result<Done, OpError>),
+    InFlight(u64),
+    Answered(Result<OpOutput, OpError>),
     /// The connection was aborted.
-    Cut,
+    Aborted,
 }
 
 #[derive(Debug)]
@@ -98,11 +98,11 @@ struct Request {
     interrupted: bool,
     ticket: Option<Ticket>,
     /// The caching information of its reply.
-    cache_info: Heard,
+    cache_info: ReplyCacheInfo,
 }
 
 #[derive(Debug, Default)]
-struct Running {
+struct ProcessState {
     signal: Option<Signal>,
     /// The history round that its calls belong to.
     round: Option<u32>,
@@ -118,7 +118,7 @@ struct Inode {
     /// References from open files and running calls.
     pins: u32,
     /// `i_rwsem`.
-    sema: Sema,
+    sema: RwSem,
     /// A directory's parent, from its lookup until it is unused: `d_parent` of its only dentry.
     /// `None` for other inodes.
     parent: Option<Ino>,
@@ -132,13 +132,13 @@ pub struct Counts {
     /// Requests interrupted by a signal while in flight.
     pub interrupts: u64,
     /// Interrupted requests that ended with EINTR.
-    pub given_up: u64,
+    pub aborted: u64,
     /// Requests that were dropped before the mount had read them.
     pub dropped: u64,
     /// Lookups returned in FORGETs.
     pub forgotten: u64,
     /// Lookups and getattrs served from the cache.
-    pub believed: u64,
+    pub cache_hits: u64,
 }
 
 impl Counts {
@@ -146,25 +146,25 @@ impl Counts {
     pub fn add(&mut self, other: &Counts) {
         self.requests += other.requests;
         self.interrupts += other.interrupts;
-        self.given_up += other.given_up;
+        self.aborted += other.aborted;
         self.dropped += other.dropped;
         self.forgotten += other.forgotten;
-        self.believed += other.believed;
+        self.cache_hits += other.cache_hits;
     }
 }
 
 /// One kernel's state for one mount.
 struct State {
-    instance: Life,
+    instance: MountInstance,
     history: Rc<RefCell<History>>,
-    moves: Moves,
+    progress: Progress,
     rng: Rng,
     ids: u64,
     requests: BTreeMap<u64, Request>,
     queue: VecDeque<u64>,
     forgets: VecDeque<(Ino, u64)>,
     /// FORGETs in flight. No process waits for them.
-    forgetting: Vec<u64>,
+    forgets_in_flight: Vec<u64>,
     interrupts: VecDeque<u64>,
     inodes: BTreeMap<Ino, Inode>,
     names: BTreeMap<(Ino, NameBuf), Ino>,
@@ -172,14 +172,14 @@ struct State {
     /// Names that are being looked up for the first time.
     in_lookup: BTreeSet<(Ino, NameBuf)>,
     /// Held across renames from one directory to another.
-    rename: Sema,
-    processes: BTreeMap<Pid, Running>,
+    rename: RwSem,
+    processes: BTreeMap<Pid, ProcessState>,
     aborted: bool,
     /// Logical times of the last exchange, and of the last known valid lease.
     exchanged: u64,
-    good_until: u64,
+    lease_valid_at: u64,
     /// Whether a successful reply proves that the lease is valid.
-    sure: bool,
+    replies_prove_lease: bool,
     ticks: u64,
     counts: Counts,
 }
@@ -190,20 +190,20 @@ pub struct Kernel(Rc<RefCell<State>>);
 
 /// A lock guard.
 #[must_use]
-struct Held {
+struct LockGuard {
     kernel: Kernel,
     /// The locked inode, or `None` for the rename lock.
     ino: Option<Ino>,
-    hold: Hold,
+    hold: RwMode,
 }
 
-impl Drop for Held {
+impl Drop for LockGuard {
     fn drop(&mut self) {
         let mut state = self.kernel.0.borrow_mut();
-        state.moves.note();
+        state.progress.note();
         match self.ino {
-            Some(ino) => state.inode(ino).sema.leave(self.hold),
-            None => state.rename.leave(self.hold),
+            Some(ino) => state.inode(ino).sema.release(self.hold),
+            None => state.rename.release(self.hold),
         }
     }
 }
@@ -236,13 +236,13 @@ impl State {
     /// Drops a dentry and its descendants.
     fn drop_name(&mut self, dir: Ino, name: &NameBuf) {
         if let Some(ino) = self.names.remove(&(dir, name.clone())) {
-            self.drop_below(ino);
+            self.drop_children(ino);
             self.release(ino);
             self.release(dir);
         }
     }
 
-    fn drop_below(&mut self, dir: Ino) {
+    fn drop_children(&mut self, dir: Ino) {
         let below: Vec<NameBuf> =
             self.names.keys().filter(|(at, _)| *at == dir).map(|(_, name)| name.clone()).collect();
         for name in below {
@@ -251,7 +251,7 @@ impl State {
     }
 
     /// Adds a dentry. For a directory, drops any other dentry of the inode.
-    fn give_name(&mut self, dir: Ino, name: &NameBuf, ino: Ino, kind: FileKind) {
+    fn add_name(&mut self, dir: Ino, name: &NameBuf, ino: Ino, kind: FileKind) {
         if kind == FileKind::Directory {
             self.names.retain(|_, at| *at != ino);
         }
@@ -264,7 +264,7 @@ impl State {
     }
 
     /// Whether the directory has a child dentry, or is the parent of a directory in use.
-    fn has_below(&self, dir: Ino) -> bool {
+    fn has_children(&self, dir: Ino) -> bool {
         self.names.keys().any(|(at, _)| *at == dir)
             || self.inodes.values().any(|inode| inode.parent == Some(dir))
     }
@@ -275,7 +275,7 @@ impl State {
         ino == ROOT
             || pinned
             || self.names.values().any(|named| *named == ino)
-            || self.has_below(ino)
+            || self.has_children(ino)
     }
 
     /// Detaches an unused directory from its parent, and repeats that for its ancestors.
@@ -308,7 +308,9 @@ impl State {
         let parent = self.inodes.get(&ino).and_then(|inode| inode.parent);
         let left = parent.filter(|parent| *parent != dir).and_then(|left| self.inodes.get(&left));
         match left {
-            Some(left) if !self.rename.is_idle() || !left.sema.is_open() => Err(OpError::Stale),
+            Some(left) if !self.rename.is_idle() || !left.sema.can_try_read() => {
+                Err(OpError::Stale)
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -335,7 +337,7 @@ impl State {
             let in_use =
                 |inode: &Inode| inode.parent.is_some() && inode.pins > 0 || !inode.sema.is_idle();
             let leaf =
-                |ino: &Ino| !self.has_below(*ino) && !self.inodes.get(ino).is_some_and(in_use);
+                |ino: &Ino| !self.has_children(*ino) && !self.inodes.get(ino).is_some_and(in_use);
             if self.names.get(&(dir, name.clone())).is_some_and(leaf) && self.rng.chance(chance) {
                 self.drop_name(dir, &name);
             }
@@ -348,24 +350,24 @@ impl State {
         }
     }
 
-    fn note_end(&mut self, id: u64, result: Result<Done, OpError>) {
+    fn complete(&mut self, id: u64, result: Result<OpOutput, OpError>) {
         let Some(op) = self.requests.get(&id).map(|request| request.call.op.clone()) else {
             return;
         };
         self.note_changes(&op, &result);
         let request = self.requests.get_mut(&id).expect("the request exists");
         self.counts.requests += 1;
-        self.counts.given_up += u64::from(result == Err(OpError::Interrupted));
+        self.counts.aborted += u64::from(result == Err(OpError::Interrupted));
         let good = !matches!(result, Err(OpError::Io | OpError::Interrupted));
-        if good && self.sure {
-            self.good_until = self.exchanged;
-            self.history.borrow_mut().good(self.instance, self.good_until);
+        if good && self.replies_prove_lease {
+            self.lease_valid_at = self.exchanged;
+            self.history.borrow_mut().lease_valid(self.instance, self.lease_valid_at);
         }
         if let Some(ticket) = request.ticket.take() {
             self.history.borrow_mut().end(ticket, Some(&result));
         }
         request.stage = Stage::Answered(result);
-        self.moves.note();
+        self.progress.note();
         if request.pid.is_none() {
             self.requests.remove(&id);
         }
@@ -375,30 +377,30 @@ impl State {
 impl Kernel {
     /// A kernel that has just mounted.
     #[must_use]
-    pub fn new(instance: Life, history: Rc<RefCell<History>>, rng: Rng) -> Kernel {
-        let good_until = history.borrow_mut().moment();
+    pub fn new(instance: MountInstance, history: Rc<RefCell<History>>, rng: Rng) -> Kernel {
+        let lease_valid_at = history.borrow_mut().moment();
         let root = Inode { pins: 1, ..Inode::default() };
         Kernel(Rc::new(RefCell::new(State {
             instance,
             history,
-            moves: Moves::default(),
+            progress: Progress::default(),
             rng,
             ids: 0,
             requests: BTreeMap::new(),
             queue: VecDeque::new(),
             forgets: VecDeque::new(),
-            forgetting: Vec::new(),
+            forgets_in_flight: Vec::new(),
             interrupts: VecDeque::new(),
             inodes: BTreeMap::from([(ROOT, root)]),
             names: BTreeMap::new(),
             cache: KernelCache::default(),
             in_lookup: BTreeSet::new(),
-            rename: Sema::default(),
+            rename: RwSem::default(),
             processes: BTreeMap::new(),
             aborted: false,
-            exchanged: good_until,
-            good_until,
-            sure: true,
+            exchanged: lease_valid_at,
+            lease_valid_at,
+            replies_prove_lease: true,
             ticks: 0,
             counts: Counts::default(),
         })))
@@ -406,20 +408,20 @@ impl Kernel {
 
     /// The progress counter of its threads.
     #[must_use]
-    pub fn moves(&self) -> Moves {
-        self.0.borrow().moves.clone()
+    pub fn progress(&self) -> Progress {
+        self.0.borrow().progress.clone()
     }
 
     /// The mount's identity.
     #[must_use]
-    pub fn life(&self) -> Life {
+    pub fn mount_id(&self) -> MountInstance {
         self.0.borrow().instance
     }
 
     /// The last logical time at which the mount is known to have had its lease.
     #[must_use]
-    pub fn good_until(&self) -> u64 {
-        self.0.borrow().good_until
+    pub fn lease_valid_at(&self) -> u64 {
+        self.0.borrow().lease_valid_at
     }
 
     /// Returns the statistics and resets them.
@@ -434,14 +436,14 @@ impl Kernel {
         let state = self.0.borrow();
         state.requests.is_empty()
             && state.forgets.is_empty()
-            && state.forgetting.is_empty()
+            && state.forgets_in_flight.is_empty()
             && state.inodes.keys().all(|ino| *ino == ROOT)
     }
 
     /// Sets whether a reply proves that the mount has its lease. It does not if the clock had
     /// stopped.
-    pub fn set_sure(&self, sure: bool) {
-        self.0.borrow_mut().sure = sure;
+    pub fn set_replies_prove_lease(&self, sure: bool) {
+        self.0.borrow_mut().replies_prove_lease = sure;
     }
 
     /// Lists requests and busy locks, for failure messages.
@@ -462,7 +464,7 @@ impl Kernel {
     pub fn tick(&self) {
         let mut state = self.0.borrow_mut();
         state.ticks += 1;
-        state.moves.note();
+        state.progress.note();
         if state.rng.chance(Chance(20_000)) {
             state.shrink(Chance(200_000));
         }
@@ -485,18 +487,18 @@ impl Kernel {
         state.queue.clear();
         state.forgets.clear();
         state.interrupts.clear();
-        state.end_forgetting();
+        state.cancel_invalidations();
         for request in state.requests.values_mut() {
             match request.stage {
-                Stage::Queued | Stage::UnderWay(_) => request.stage = Stage::Cut,
-                Stage::Answered(_) | Stage::Cut => {}
+                Stage::Queued | Stage::InFlight(_) => request.stage = Stage::Aborted,
+                Stage::Answered(_) | Stage::Aborted => {}
             }
             if let Some(ticket) = request.ticket.take() {
                 state.history.borrow_mut().end(ticket, None);
             }
         }
         state.requests.retain(|_, request| request.pid.is_some());
-        state.moves.note();
+        state.progress.note();
     }
 
     /// Sends a signal to a process.
@@ -507,16 +509,16 @@ impl Kernel {
         if process.signal != Some(Signal::Kill) {
             process.signal = Some(signal);
         }
-        state.moves.note();
+        state.progress.note();
         for (id, request) in &mut state.requests {
             if request.pid != Some(pid) || is_forced(&request.call.op) {
                 continue;
             }
             let first = !std::mem::replace(&mut request.interrupted, true);
             match request.stage {
-                Stage::UnderWay(_) if first => state.interrupts.push_back(*id),
+                Stage::InFlight(_) if first => state.interrupts.push_back(*id),
                 // A queued request gets its INTERRUPT once the mount has read it.
-                Stage::Queued | Stage::UnderWay(_) | Stage::Answered(_) | Stage::Cut => {}
+                Stage::Queued | Stage::InFlight(_) | Stage::Answered(_) | Stage::Aborted => {}
             }
         }
     }
@@ -524,19 +526,19 @@ impl Kernel {
     /// Whether [`exchange`](Self::exchange) has work. If not, records the current logical time: a
     /// later reply proves that the mount had its lease now.
     #[must_use]
-    pub fn has_news(&self, platform: &Platform) -> bool {
+    pub fn has_work(&self, platform: &Platform) -> bool {
         let mut guard = self.0.borrow_mut();
         let state = &mut *guard;
         let ended = |request: &Request| match request.stage {
-            Stage::UnderWay(call) => platform.has_ended(call),
-            Stage::Queued | Stage::Answered(_) | Stage::Cut => false,
+            Stage::InFlight(call) => platform.has_ended(call),
+            Stage::Queued | Stage::Answered(_) | Stage::Aborted => false,
         };
         let has_work = !state.queue.is_empty()
-            || !platform.recalls.is_empty()
-            || state.cache.is_forgetting()
+            || !platform.invalidations.is_empty()
+            || state.cache.is_invalidating()
             || !state.forgets.is_empty()
             || !state.interrupts.is_empty()
-            || state.forgetting.iter().any(|call| platform.has_ended(*call))
+            || state.forgets_in_flight.iter().any(|call| platform.has_ended(*call))
             || state.requests.values().any(ended);
         if !has_work {
             state.exchanged = state.history.borrow_mut().moment();
@@ -555,22 +557,22 @@ impl Kernel {
             .requests
             .iter()
             .filter_map(|(id, request)| match request.stage {
-                Stage::UnderWay(call) => Some((*id, call)),
-                Stage::Queued | Stage::Answered(_) | Stage::Cut => None,
+                Stage::InFlight(call) => Some((*id, call)),
+                Stage::Queued | Stage::Answered(_) | Stage::Aborted => None,
             })
             .collect();
         for (id, call) in in_flight {
             let valid = platform.valid(call);
             if let Some(result) = platform.take(call) {
                 state.requests.entry(id).and_modify(|request| request.cache_info.valid = valid);
-                state.note_end(id, result);
+                state.complete(id, result);
             }
         }
-        state.forget(platform, now);
+        state.drive_invalidations(platform, now);
         state.exchanged = state.history.borrow_mut().moment();
-        state.forgetting.retain(|call| platform.take(*call).is_none());
+        state.forgets_in_flight.retain(|call| platform.take(*call).is_none());
         while let Some(id) = state.interrupts.pop_front() {
-            if let Some(Request { stage: Stage::UnderWay(call), .. }) = state.requests.get(&id) {
+            if let Some(Request { stage: Stage::InFlight(call), .. }) = state.requests.get(&id) {
                 state.counts.interrupts += 1;
                 platform.interrupt(now, *call);
             }
@@ -580,7 +582,7 @@ impl Kernel {
             let Some(request) = state.requests.get_mut(&id) else { continue };
             let call =
                 platform.call_checked(request.call.clone(), request.pid.map_or(0, |pid| pid.0));
-            request.stage = Stage::UnderWay(call);
+            request.stage = Stage::InFlight(call);
             if request.interrupted {
                 state.interrupts.push_back(id);
             }
@@ -591,7 +593,7 @@ impl Kernel {
             let now = state.history.borrow_mut().time();
             let op = Op::Forget { ino, lookups };
             let call = Call { user: User::ROOT, now, op, data: Vec::new() };
-            state.forgetting.push(platform.call(call));
+            state.forgets_in_flight.push(platform.call(call));
         }
     }
 
@@ -616,14 +618,15 @@ impl Kernel {
             op,
             Op::Readdir { .. } | Op::Readlink { .. } | Op::Getxattr { .. } | Op::Listxattr { .. }
         );
-        let room = takes.then_some(LENT_BYTES);
+        let room = takes.then_some(REQUEST_BUFFER_BYTES);
         let call = Call { user: user.clone(), now, op, data };
         let ticket = round.and_then(|round| history.begin_call(round, state.instance, &call, room));
         let stage = Stage::Queued;
         // A pending signal interrupts every request until the system call returns.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);
         let interrupted = signal.is_some() && !is_forced(&call.op);
-        let cache_info = Heard { asked: state.cache.changes(), ..Heard::default() };
+        let cache_info =
+            ReplyCacheInfo { changes_at_send: state.cache.changes(), ..ReplyCacheInfo::default() };
         let request = Request { call, pid, stage, interrupted, ticket, cache_info };
         state.requests.insert(id, request);
         state.queue.push_back(id);
@@ -631,7 +634,7 @@ impl Kernel {
     }
 
     /// Waits for the answer to a request.
-    async fn answer(&self, pid: Pid, id: u64) -> Result<Done, Failure> {
+    async fn answer(&self, pid: Pid, id: u64) -> Result<OpOutput, Failure> {
         until(|| {
             let mut guard = self.0.borrow_mut();
             let state = &mut *guard;
@@ -640,7 +643,7 @@ impl Kernel {
                 state.processes.get(&pid).is_some_and(|at| at.signal == Some(Signal::Kill));
             let result = match &request.stage {
                 Stage::Answered(result) => result.clone().map_err(Failure::Op),
-                Stage::Cut => Err(Failure::NotConnected),
+                Stage::Aborted => Err(Failure::NotConnected),
                 Stage::Queued if killed && !is_forced(&request.call.op) => {
                     // The mount never saw the request, so it had no effect.
                     state.counts.dropped += 1;
@@ -651,39 +654,39 @@ impl Kernel {
                     }
                     Err(Failure::Interrupted)
                 }
-                Stage::Queued | Stage::UnderWay(_) => return None,
+                Stage::Queued | Stage::InFlight(_) => return None,
             };
             let request = state.requests.remove(&id)?;
-            state.cache.hear(pid, request.cache_info);
+            state.cache.set_last_reply(pid, request.cache_info);
             Some(result)
         })
         .await
     }
 
-    async fn lock(&self, ino: Option<Ino>, hold: Hold) -> Held {
+    async fn lock(&self, ino: Option<Ino>, hold: RwMode) -> LockGuard {
         let ticket = {
             let mut state = self.0.borrow_mut();
             state.ids += 1;
             let ticket = state.ids;
             match ino {
-                Some(ino) => state.inode(ino).sema.wait(ticket, hold),
-                None => state.rename.wait(ticket, hold),
+                Some(ino) => state.inode(ino).sema.enqueue(ticket, hold),
+                None => state.rename.enqueue(ticket, hold),
             }
             ticket
         };
         until(|| {
             let mut state = self.0.borrow_mut();
             let entered = match ino {
-                Some(ino) => state.inode(ino).sema.enter(ticket),
-                None => state.rename.enter(ticket),
+                Some(ino) => state.inode(ino).sema.try_acquire(ticket),
+                None => state.rename.try_acquire(ticket),
             };
             if entered {
-                state.moves.note();
+                state.progress.note();
             }
             entered.then_some(())
         })
         .await;
-        Held { kernel: self.clone(), ino, hold }
+        LockGuard { kernel: self.clone(), ino, hold }
     }
 
     fn pin(&self, ino: Ino) -> Pin {

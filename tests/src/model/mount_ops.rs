@@ -10,11 +10,11 @@
 use crate::sim::rng::{Chance, Rng};
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::client::fs::{
-    self, Blocks, Context, Fs, HOLDS_MAX, Inos, ROOT, Step, Synced, Task, Wait, change_needs,
+    self, BlockPool, Context, Fs, HOLDS_MAX, InoPool, ROOT, Step, Synced, Task, Wait, change_needs,
 };
 use outrider_core::client::items::{self, Generation, ItemCache, Key, Range};
 use outrider_core::client::op::{
-    Caller, Direction, Lent, Op, OpError, Place, Question, Reply, Request, Statfs, Stretch,
+    Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, Request, Statfs,
     Transfer, Verdict,
 };
 use outrider_core::format::extent::Extent;
@@ -59,24 +59,24 @@ pub struct Running {
     task: Task,
     moved: usize,
     wait: Option<Wait>,
-    /// The request waits for its entry in [`World::outside`] to be served.
+    /// The request waits for its entry in [`World::front_end`] to be served.
     parked: bool,
 }
 
 /// Work that a request needs from the front end.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "transfers are the usual case")]
-pub enum Outside {
+pub enum FrontEndWork {
     /// A data transfer.
     Transfer(Transfer),
     /// Zeroing of a range on the device.
-    Zero(Stretch),
+    Zero(IoRange),
     /// A query about the caller's credentials.
     Ask(Caller, Question),
 }
 
 /// A completed request.
-pub struct Ended {
+pub struct Completed {
     /// The request.
     pub running: Running,
     /// Its answer.
@@ -98,8 +98,8 @@ pub struct Mount<'m> {
     id: ClientId,
     items: ItemCache<'m>,
     locks: LockClient<'m>,
-    inos: Inos<'m>,
-    blocks: Blocks<'m>,
+    inos: InoPool<'m>,
+    blocks: BlockPool<'m>,
     /// Its file system.
     pub fs: Fs<'m>,
     tasks: [Option<Running>; TASKS],
@@ -107,7 +107,7 @@ pub struct Mount<'m> {
     synced: Synced,
     transaction: Option<Transaction>,
     wants_durable: bool,
-    dropping: VecDeque<(outrider_core::lock::LockName, Mode)>,
+    pending_drops: VecDeque<(outrider_core::lock::LockName, Mode)>,
     up: VecDeque<ToServer>,
     down: VecDeque<ToClient>,
 }
@@ -182,10 +182,10 @@ pub struct World<'m> {
     /// The range of increments between transaction sequence numbers.
     pub seq_steps: RangeInclusive<u64>,
     /// A request that [`step`](World::step) does not run.
-    pub late: Option<u64>,
+    pub stalled: Option<u64>,
     /// If set, transfers and credential queries are queued here, with their mount and request id,
     /// for an external front end.
-    pub outside: Option<VecDeque<(usize, u64, Outside)>>,
+    pub front_end: Option<VecDeque<(usize, u64, FrontEndWork)>>,
     /// The statistics.
     pub counts: Counts,
 }
@@ -221,9 +221,9 @@ impl<'m> Mount<'m> {
             idle,
             grace: Duration::from_millis(4),
             linger: Duration::from_micros(500),
-            believed: Duration::ZERO,
-            valid: Duration::ZERO,
-            calm_max: Duration::ZERO,
+            brief_lifetime: Duration::ZERO,
+            ttl: Duration::ZERO,
+            backoff_max: Duration::ZERO,
             retry: Duration::from_millis(1),
             retries: 200,
         };
@@ -233,15 +233,15 @@ impl<'m> Mount<'m> {
             id,
             items: ItemCache::carve(arena, &item_limits).expect("measured"),
             locks: LockClient::carve(arena, &lock_limits).expect("measured"),
-            inos: Inos::carve(arena, 8).expect("measured"),
-            blocks: Blocks::carve(arena, 8, 32).expect("measured"),
+            inos: InoPool::carve(arena, 8).expect("measured"),
+            blocks: BlockPool::carve(arena, 8, 32).expect("measured"),
             fs: Fs::carve(arena, &limits, SECRET, false).expect("measured"),
             tasks: [const { None }; TASKS],
             seq: Seq(0),
             synced: Synced::default(),
             transaction: None,
             wants_durable: false,
-            dropping: VecDeque::new(),
+            pending_drops: VecDeque::new(),
             up: VecDeque::new(),
             down: VecDeque::new(),
         }
@@ -335,8 +335,8 @@ impl<'m> World<'m> {
             inos_lent: GROUP,
             // Far enough apart that regions of the indices change now and then.
             seq_steps: 1..=300,
-            late: None,
-            outside: None,
+            stalled: None,
+            front_end: None,
             counts: Counts::default(),
         }
     }
@@ -351,7 +351,7 @@ impl<'m> World<'m> {
         lent: Option<(Vec<u8>, usize)>,
         data: Vec<u8>,
     ) -> Option<u64> {
-        let task = Task::answer();
+        let task = Task::for_request();
         let id = self.next_id;
         let (moved, wait, parked) = (0, None, false);
         let running =
@@ -389,25 +389,25 @@ impl<'m> World<'m> {
     }
 
     /// The front end has answered a question about the caller.
-    pub fn told(&mut self, mount: usize, id: u64, question: Question, verdict: Verdict) {
+    pub fn answer_question(&mut self, mount: usize, id: u64, question: Question, verdict: Verdict) {
         if let Some(running) = self.unpark(mount, id) {
             running.caller.verdicts.record(question, verdict);
         }
     }
 
     /// Interrupts a request, if it is at an interruptible point and not waiting for the front end.
-    pub fn interrupt(&mut self, at: usize, id: u64) -> Option<Ended> {
+    pub fn interrupt(&mut self, at: usize, id: u64) -> Option<Completed> {
         let (slot, result) =
             self.mounts[at].tasks.iter().enumerate().find_map(|(slot, task)| {
                 let running =
                     task.as_ref().filter(|running| running.id == id && !running.parked)?;
-                Some((slot, running.task.ending(&running.op, false)?))
+                Some((slot, running.task.abort_result(&running.op, false)?))
             })?;
         let mut running = self.mounts[at].tasks[slot].take()?;
         let now = self.now;
         let (fs, mut cx) = self.mounts[at].context(slot, now);
-        fs.give_up(&mut cx, &mut running.task);
-        Some(Ended { running, result, deleted: false })
+        fs.end_task(&mut cx, &mut running.task);
+        Some(Completed { running, result, deleted: false })
     }
 
     /// Number of orphans that await deletion.
@@ -417,7 +417,7 @@ impl<'m> World<'m> {
     }
 
     /// Runs one random step. Returns a request if one completed.
-    pub fn step(&mut self) -> Option<(usize, Ended)> {
+    pub fn step(&mut self) -> Option<(usize, Completed)> {
         self.now = self.now.plus(Duration::from_micros(self.rng.below(700)));
         let mount = self.rng.below(self.mounts.len() as u64) as usize;
         match self.rng.below(12) {
@@ -425,11 +425,11 @@ impl<'m> World<'m> {
             1 => self.begin_transaction(mount),
             2 => self.drop_caches(mount),
             3 => self.delete_orphan(mount),
-            4..=6 => self.talk(mount),
+            4..=6 => self.exchange_messages(mount),
             _ => {
                 let slot = self.rng.below(TASKS as u64) as usize;
                 let late = self.mounts[mount].tasks[slot].as_ref().map(|running| running.id);
-                if late.is_some() && late == self.late {
+                if late.is_some() && late == self.stalled {
                     return None;
                 }
                 return self.run(mount, slot).map(|ended| (mount, ended));
@@ -438,7 +438,7 @@ impl<'m> World<'m> {
         None
     }
 
-    fn talk(&mut self, at: usize) {
+    fn exchange_messages(&mut self, at: usize) {
         let mount = &mut self.mounts[at];
         mount.locks.handle_timeout(self.now);
         while let Some(message) = mount.locks.poll_message(self.now) {
@@ -463,7 +463,9 @@ impl<'m> World<'m> {
         while let Some(action) = mount.locks.poll_action() {
             match action {
                 Action::MakeDurable { .. } => mount.wants_durable = true,
-                Action::DropCaches { name, to, pass: _ } => mount.dropping.push_back((name, to)),
+                Action::DropCaches { name, to, pass: _ } => {
+                    mount.pending_drops.push_back((name, to))
+                }
             }
         }
         while let Some((op, result)) = mount.locks.poll_ready() {
@@ -476,7 +478,7 @@ impl<'m> World<'m> {
 
     fn drop_caches(&mut self, at: usize) {
         let mount = &mut self.mounts[at];
-        let Some((name, to)) = mount.dropping.pop_front() else { return };
+        let Some((name, to)) = mount.pending_drops.pop_front() else { return };
         if to == Mode::Null {
             let range = name.range();
             let range = Range { first: key_bytes(range.first()), last: key_bytes(range.last()) };
@@ -494,7 +496,7 @@ impl<'m> World<'m> {
         }
         while mount.items.step(5) == outrider_core::node::More::Yes {}
         mount.wants_durable = false;
-        let (seq, synced) = (mount.seq, Synced::whole(mount.items.edits()));
+        let (seq, synced) = (mount.seq, Synced::both(mount.items.edits()));
         let Ok(generation) = mount.items.begin_snapshot() else {
             mount.synced = synced;
             self.next_seq += 1;
@@ -573,7 +575,7 @@ impl<'m> World<'m> {
     }
 
     /// Runs a task, if it has nothing to wait for.
-    pub fn run(&mut self, at: usize, slot: usize) -> Option<Ended> {
+    pub fn run(&mut self, at: usize, slot: usize) -> Option<Completed> {
         let spurious = self.rng.chance(Chance(30_000));
         let mut running = self.mounts[at].tasks[slot].take_if(|running| !running.parked)?;
         if let Some(wait) = running.wait
@@ -587,7 +589,7 @@ impl<'m> World<'m> {
         let mut step = self.run_task(at, slot, &mut running);
         if let Step::Wait(Wait::Space(_)) = step {
             // Report that space is available, although another task may take it first.
-            running.task.tell_space(true);
+            running.task.set_has_space(true);
             step = self.run_task(at, slot, &mut running);
         }
         running.wait = None;
@@ -596,20 +598,20 @@ impl<'m> World<'m> {
                 let deleted = running.id == u64::MAX;
                 self.counts.deleted += u64::from(deleted);
                 self.counts.requests += u64::from(!deleted);
-                return Some(Ended { running, result, deleted });
+                return Some(Completed { running, result, deleted });
             }
             Step::Wait(wait) => {
                 self.note_wait(at, wait);
                 running.wait = Some(wait);
             }
-            Step::Transfer(transfer) if self.outside.is_some() => {
-                self.park(at, &mut running, Outside::Transfer(transfer));
+            Step::Transfer(transfer) if self.front_end.is_some() => {
+                self.park(at, &mut running, FrontEndWork::Transfer(transfer));
             }
-            Step::Zero(stretch) if self.outside.is_some() => {
-                self.park(at, &mut running, Outside::Zero(stretch));
+            Step::Zero(stretch) if self.front_end.is_some() => {
+                self.park(at, &mut running, FrontEndWork::Zero(stretch));
             }
-            Step::Ask(question) if self.outside.is_some() => {
-                let ask = Outside::Ask(running.caller.clone(), question);
+            Step::Ask(question) if self.front_end.is_some() => {
+                let ask = FrontEndWork::Ask(running.caller.clone(), question);
                 self.park(at, &mut running, ask);
             }
             Step::Transfer(transfer) => {
@@ -636,9 +638,9 @@ impl<'m> World<'m> {
         None
     }
 
-    fn park(&mut self, at: usize, running: &mut Running, wants: Outside) {
+    fn park(&mut self, at: usize, running: &mut Running, wants: FrontEndWork) {
         running.parked = true;
-        if let Some(outside) = &mut self.outside {
+        if let Some(outside) = &mut self.front_end {
             outside.push_back((at, running.id, wants));
         }
     }
@@ -651,10 +653,10 @@ impl<'m> World<'m> {
             caller: running.caller.clone(),
             now: running.now,
             op: running.op.clone(),
-            lent: lent.map(|(buf, len)| Lent { buf: &mut buf[..], len: *len }),
+            buffer: lent.map(|(buf, len)| OpBuffer { buf: &mut buf[..], len: *len }),
         };
         let step = fs.run(&mut cx, &mut running.task, &mut request);
-        let len = request.lent.map(|lent| lent.len);
+        let len = request.buffer.map(|lent| lent.len);
         if let (Some(len), Some(lent), Step::Done(_)) = (len, &mut running.lent, &step) {
             lent.1 = len;
         }
@@ -691,7 +693,7 @@ impl<'m> World<'m> {
             Wait::Busy(_) => 4,
             Wait::Inos(_) => {
                 self.mounts[at].wants_durable |= self.mounts[at].inos.used.is_long();
-                if self.mounts[at].inos.lend(Ino(self.next_group), self.inos_lent) {
+                if self.mounts[at].inos.add_loan(Ino(self.next_group), self.inos_lent) {
                     self.next_group += GROUP;
                 }
                 5
@@ -700,13 +702,13 @@ impl<'m> World<'m> {
                 self.mounts[at].wants_durable |= self.mounts[at].blocks.used.is_long();
                 if self.full {
                     let need = &mut self.mounts[at].blocks.need;
-                    need.on_asked();
+                    need.on_requested();
                     need.refuse();
                     return;
                 }
                 let len = self.rng.within(1..=40);
                 let first = BlockNo(self.next_block);
-                if self.mounts[at].blocks.lend(Extent::new(first, len)) {
+                if self.mounts[at].blocks.add_loan(Extent::new(first, len)) {
                     self.lent.extend(first.0..first.0 + len);
                     self.next_block += len + self.rng.below(2);
                 }
@@ -739,7 +741,7 @@ impl<'m> World<'m> {
     }
 
     fn transfer(&mut self, transfer: &Transfer, running: &mut Running) {
-        for stretch in &transfer.stretches {
+        for stretch in &transfer.ranges {
             let (mut at, end) = (stretch.at, stretch.at + u64::from(stretch.len));
             let first = stretch.at / BLOCK as u64;
             while at < end {
@@ -748,7 +750,7 @@ impl<'m> World<'m> {
                 let (place, fresh) = match stretch.place {
                     Place::Hole => (None, false),
                     Place::Blocks(block) => (Some(block), false),
-                    Place::Fresh(block) => (Some(block), true),
+                    Place::Unwritten(block) => (Some(block), true),
                 };
                 let place = place.map(|block| block.0 + (at / BLOCK as u64 - first));
                 match (transfer.direction, place) {

@@ -121,7 +121,7 @@ pub struct Stat {
 
 /// A file's state in a snapshot, used to detect what a call changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct FileSnapshot {
     /// Attributes.
     pub stat: Stat,
     /// A file identity that is never reused.
@@ -133,7 +133,7 @@ pub struct Seen {
 }
 
 /// All files, by path.
-pub type Snapshot = BTreeMap<String, Seen>;
+pub type Snapshot = BTreeMap<String, FileSnapshot>;
 
 /// Something that executes calls.
 pub trait Subject {
@@ -151,7 +151,7 @@ pub trait Subject {
 #[must_use]
 pub fn changes(before: &Snapshot, after: &Snapshot) -> BTreeMap<String, (Stat, Option<[bool; 2]>)> {
     let old: BTreeMap<_, _> = before.values().map(|seen| (seen.id, seen)).collect();
-    let change = |seen: &Seen| {
+    let change = |seen: &FileSnapshot| {
         let old = old.get(&seen.id)?;
         Some([old.mtime != seen.mtime, old.ctime != seen.ctime])
     };
@@ -193,7 +193,7 @@ impl Random {
 
 /// Which users make calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cast {
+pub enum Callers {
     /// Root only.
     Root,
     /// Root and two other users.
@@ -229,11 +229,11 @@ const XATTRS: [&str; 7] =
 impl Script {
     /// The sequence of this seed.
     #[must_use]
-    pub fn new(seed: u64, cast: Cast, space: Space) -> Script {
+    pub fn new(seed: u64, cast: Callers, space: Space) -> Script {
         let user = |uid, gid, groups: &[u32]| User { uid, gid, groups: groups.to_vec() };
         let users = match cast {
-            Cast::Root => vec![User::ROOT],
-            Cast::Everyone => {
+            Callers::Root => vec![User::ROOT],
+            Callers::Everyone => {
                 vec![User::ROOT, user(1000, 1000, &[2000]), user(1001, 1001, &[1000, 3000])]
             }
         };

@@ -1,6 +1,6 @@
 //! Compares the model with the kernel, call by call.
 
-use super::script::{Cast, Script, Space, Subject, changes};
+use super::script::{Callers, Script, Space, Subject, changes};
 use super::{Model, OpError, User, host, script, walk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
@@ -60,7 +60,7 @@ fn check_coverage(seen: &Coverage, reasons: &[OpError]) {
 }
 
 /// Runs the same calls on the kernel and on a model, and compares after every one.
-fn compare(place: &Path, seed: u64, cast: Cast, steps: usize, seen: &mut Coverage) {
+fn compare(place: &Path, seed: u64, cast: Callers, steps: usize, seen: &mut Coverage) {
     let dir = tempfile::tempdir_in(place).unwrap();
     let mut kernel = host::Host::new(empty_directory(&dir, "root"));
     let mut model = walk::Walk::new(0o777);
@@ -92,10 +92,10 @@ fn model_matches_kernel_for_root() {
     if !rustix::process::geteuid().is_root() {
         return skipped("root");
     }
-    let Some(place) = host::reference_place() else { return skipped("ext4") };
+    let Some(place) = host::reference_dir() else { return skipped("ext4") };
     let mut seen = Coverage::new();
     for seed in 0..20 {
-        compare(&place, seed, Cast::Root, 500, &mut seen);
+        compare(&place, seed, Callers::Root, 500, &mut seen);
     }
     check_coverage(&seen, &REASONS);
 }
@@ -105,10 +105,10 @@ fn model_matches_kernel_for_all_users() {
     if !rustix::process::geteuid().is_root() {
         return skipped("root");
     }
-    let Some(place) = host::reference_place() else { return skipped("ext4") };
+    let Some(place) = host::reference_dir() else { return skipped("ext4") };
     let mut seen = Coverage::new();
     for seed in 100..140 {
-        compare(&place, seed, Cast::Everyone, 500, &mut seen);
+        compare(&place, seed, Callers::Everyone, 500, &mut seen);
     }
     check_coverage(&seen, &REASONS);
     check_coverage(&seen, &[OpError::AccessDenied]);
@@ -117,7 +117,7 @@ fn model_matches_kernel_for_all_users() {
 #[test]
 fn removed_inodes_and_closed_handles_do_not_leak() {
     let mut model = walk::Walk::new(0o777);
-    let script = Script::new(7, Cast::Everyone, Space::ReservedAndZero);
+    let script = Script::new(7, Callers::Everyone, Space::ReservedAndZero);
     for (user, step) in script.take(3000) {
         let before: Model = model.model.clone();
         let failed = model.run(&user, &step).is_err();

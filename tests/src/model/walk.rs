@@ -5,9 +5,10 @@
 //! it sends a request, such as whether a descriptor is open for writing.
 
 use super::script::{
-    OpenArg, Outcome, Path, SLOTS, Seen, Snapshot, Stat, Step, Subject, TimeArg, UMASK, Value,
+    FileSnapshot, OpenArg, Outcome, Path, SLOTS, Snapshot, Stat, Step, Subject, TimeArg, UMASK,
+    Value,
 };
-use super::{Asked, Done, Model, ROOT, Result, User};
+use super::{Model, ModelRequest, OpOutput, ROOT, Result, User};
 use outrider_core::client::op::{
     Attr, EntryReader, Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply,
     SetAttr, SetTime, WriteAt, XattrNameBuf,
@@ -17,17 +18,17 @@ use outrider_core::format::item::{FileKind, Time};
 use std::collections::BTreeMap;
 
 /// An executor of operations: a model, or a file system that is compared with one.
-pub trait Executes {
+pub trait Executor {
     /// Executes a request.
     ///
     /// # Errors
     ///
     /// Those of the operation.
-    fn execute(&mut self, asked: &Asked<'_>) -> Result<Done>;
+    fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput>;
 }
 
-impl Executes for Model {
-    fn execute(&mut self, asked: &Asked<'_>) -> Result<Done> {
+impl Executor for Model {
+    fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput> {
         Model::execute(self, asked)
     }
 }
@@ -49,7 +50,7 @@ struct Descriptor {
 }
 
 /// A buffer size that fits any reply in these scripts.
-const ROOM: usize = 1 << 17;
+const REPLY_BYTES_MAX: usize = 1 << 17;
 
 impl Walk {
     /// An empty file system whose root has these permissions.
@@ -59,7 +60,7 @@ impl Walk {
     }
 }
 
-impl<F: Executes> Walk<F> {
+impl<F: Executor> Walk<F> {
     /// The time before the first call.
     pub const START: Time = Time { sec: 1_000_000, nsec: 0 };
 
@@ -68,18 +69,24 @@ impl<F: Executes> Walk<F> {
         Walk { model, slots: [None; SLOTS], clock: Self::START.sec }
     }
 
-    fn ask(&mut self, user: &User, op: &Op, data: &[u8]) -> Result<Done> {
+    fn execute(&mut self, user: &User, op: &Op, data: &[u8]) -> Result<OpOutput> {
         let now = Time { sec: self.clock, nsec: 0 };
-        self.model.execute(&Asked { user, now, op, data, room: Some(ROOM) })
+        self.model.execute(&ModelRequest {
+            user,
+            now,
+            op,
+            data,
+            reply_capacity: Some(REPLY_BYTES_MAX),
+        })
     }
 
     fn entry(&mut self, user: &User, op: &Op, data: &[u8]) -> Result<Attr> {
-        let attr = match self.ask(user, op, data)?.reply {
+        let attr = match self.execute(user, op, data)?.reply {
             Reply::Entry(attr) => attr,
             other => panic!("not an entry: {other:?}"),
         };
         // The inode keeps its name for as long as this call needs it.
-        let forgotten = self.ask(user, &Op::Forget { ino: attr.ino, lookups: 1 }, &[]);
+        let forgotten = self.execute(user, &Op::Forget { ino: attr.ino, lookups: 1 }, &[]);
         forgotten.expect("the inode was looked up");
         Ok(attr)
     }
@@ -96,13 +103,13 @@ impl<F: Executes> Walk<F> {
             }
             dir = attr.ino;
         }
-        self.ask(user, &Op::Access { ino: dir, mask: 1 }, &[])?;
+        self.execute(user, &Op::Access { ino: dir, mask: 1 }, &[])?;
         Ok((dir, NameBuf::parse(last.as_bytes())?))
     }
 
     fn find(&mut self, user: &User, path: &Path) -> Result<Attr> {
         if path.is_empty() {
-            return match self.ask(user, &Op::Getattr { ino: ROOT }, &[])?.reply {
+            return match self.execute(user, &Op::Getattr { ino: ROOT }, &[])?.reply {
                 Reply::Attr(attr) => Ok(attr),
                 other => panic!("not attributes: {other:?}"),
             };
@@ -126,7 +133,7 @@ impl<F: Executes> Walk<F> {
             | Step::Rename { .. } => self.change_tree(user, step),
             Step::Readlink { path } => {
                 let ino = self.find(user, path)?.ino;
-                Ok(Value::Bytes(self.ask(user, &Op::Readlink { ino }, &[])?.data))
+                Ok(Value::Bytes(self.execute(user, &Op::Readlink { ino }, &[])?.data))
             }
             Step::Stat { path } => Ok(Value::Stat(stat(&self.find(user, path)?))),
             Step::List { path } => self.list(user, path),
@@ -140,7 +147,7 @@ impl<F: Executes> Walk<F> {
             Step::Open { slot, path, how } => self.open(user, *slot, path, *how),
             Step::Close { slot } => {
                 if let Some(Descriptor { ino, handle, .. }) = self.slots[*slot].take() {
-                    self.ask(user, &Op::Release { ino, handle }, &[])?;
+                    self.execute(user, &Op::Release { ino, handle }, &[])?;
                 }
                 Ok(Value::Unit)
             }
@@ -184,16 +191,16 @@ impl<F: Executes> Walk<F> {
             }
             Step::Unlink { path } => {
                 let (dir, name) = self.parent(user, path)?;
-                self.ask(user, &Op::Unlink { dir, name }, &[])?;
+                self.execute(user, &Op::Unlink { dir, name }, &[])?;
             }
             Step::Rmdir { path } => {
                 let (dir, name) = self.parent(user, path)?;
-                self.ask(user, &Op::Rmdir { dir, name }, &[])?;
+                self.execute(user, &Op::Rmdir { dir, name }, &[])?;
             }
             Step::Rename { path, to, mode } => {
                 let (dir, name) = self.parent(user, path)?;
                 let (to_dir, to_name) = self.parent(user, to)?;
-                self.ask(user, &Op::Rename { dir, name, to_dir, to_name, mode: *mode }, &[])?;
+                self.execute(user, &Op::Rename { dir, name, to_dir, to_name, mode: *mode }, &[])?;
             }
             _ => return Ok(Value::Skipped),
         }
@@ -207,7 +214,7 @@ impl<F: Executes> Walk<F> {
             }
             Step::Access { path, mask } => {
                 let ino = self.find(user, path)?.ino;
-                self.ask(user, &Op::Access { ino, mask: *mask }, &[])?;
+                self.execute(user, &Op::Access { ino, mask: *mask }, &[])?;
                 return Ok(Value::Unit);
             }
             Step::Chmod { path, mode } => {
@@ -223,7 +230,7 @@ impl<F: Executes> Walk<F> {
             _ => return Ok(Value::Skipped),
         };
         let ino = self.find(user, path)?.ino;
-        self.ask(user, &Op::Setattr { ino, handle: None, set }, &[])?;
+        self.execute(user, &Op::Setattr { ino, handle: None, set }, &[])?;
         Ok(Value::Unit)
     }
 
@@ -232,22 +239,22 @@ impl<F: Executes> Walk<F> {
         match step {
             Step::Setxattr { path, name, value, mode } => {
                 let (ino, name) = (self.find(user, path)?.ino, name_of(name)?);
-                self.ask(user, &Op::Setxattr { ino, name, mode: *mode }, value)?;
+                self.execute(user, &Op::Setxattr { ino, name, mode: *mode }, value)?;
                 Ok(Value::Unit)
             }
             Step::Getxattr { path, name } => {
                 let (ino, name) = (self.find(user, path)?.ino, name_of(name)?);
-                Ok(Value::Bytes(self.ask(user, &Op::Getxattr { ino, name }, &[])?.data))
+                Ok(Value::Bytes(self.execute(user, &Op::Getxattr { ino, name }, &[])?.data))
             }
             Step::Listxattr { path } => {
                 let ino = self.find(user, path)?.ino;
-                let list = self.ask(user, &Op::Listxattr { ino }, &[])?.data;
+                let list = self.execute(user, &Op::Listxattr { ino }, &[])?.data;
                 let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty());
                 Ok(Value::Names(names.map(|name| (name.to_vec(), None)).collect()))
             }
             Step::Removexattr { path, name } => {
                 let (ino, name) = (self.find(user, path)?.ino, name_of(name)?);
-                self.ask(user, &Op::Removexattr { ino, name }, &[])?;
+                self.execute(user, &Op::Removexattr { ino, name }, &[])?;
                 Ok(Value::Unit)
             }
             _ => Ok(Value::Skipped),
@@ -260,11 +267,11 @@ impl<F: Executes> Walk<F> {
             return Err(OpError::NotDirectory);
         }
         let ino = attr.ino;
-        let Reply::Opened(handle) = self.ask(user, &Op::Opendir { ino }, &[])?.reply else {
+        let Reply::Opened(handle) = self.execute(user, &Op::Opendir { ino }, &[])?.reply else {
             panic!("not open");
         };
         let list = self.entries(user, ino, handle, 0, false)?;
-        self.ask(user, &Op::Releasedir { ino, handle }, &[])?;
+        self.execute(user, &Op::Releasedir { ino, handle }, &[])?;
         let names = EntryReader::new(&list).map(|entry| (entry.name.to_vec(), Some(entry.kind)));
         Ok(Value::Names(names.collect()))
     }
@@ -280,7 +287,7 @@ impl<F: Executes> Walk<F> {
     ) -> Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let part = self.ask(user, &Op::Readdir { ino, handle, from, plus }, &[])?.data;
+            let part = self.execute(user, &Op::Readdir { ino, handle, from, plus }, &[])?.data;
             let Some(last) = EntryReader::new(&part).last() else { return Ok(all) };
             from = last.next;
             all.extend_from_slice(&part);
@@ -298,10 +305,10 @@ impl<F: Executes> Walk<F> {
             let (dir, name) = self.parent(user, path)?;
             let mode = new_mode(mode);
             let op = Op::Create { dir, name, mode, how: open_how, exclusive: true };
-            let Reply::Created(attr, handle) = self.ask(user, &op, &[])?.reply else {
+            let Reply::Created(attr, handle) = self.execute(user, &op, &[])?.reply else {
                 panic!("not created");
             };
-            self.ask(user, &Op::Forget { ino: attr.ino, lookups: 1 }, &[])?;
+            self.execute(user, &Op::Forget { ino: attr.ino, lookups: 1 }, &[])?;
             self.put(user, slot, Descriptor { ino: attr.ino, handle, how });
             return Ok(Value::Unit);
         }
@@ -316,13 +323,14 @@ impl<F: Executes> Walk<F> {
         let ino = attr.ino;
         let directory = attr.kind == FileKind::Directory;
         if directory && !how.write && !how.truncate {
-            let Reply::Opened(handle) = self.ask(user, &Op::Opendir { ino }, &[])?.reply else {
+            let Reply::Opened(handle) = self.execute(user, &Op::Opendir { ino }, &[])?.reply else {
                 panic!("not open");
             };
-            self.ask(user, &Op::Releasedir { ino, handle }, &[])?;
+            self.execute(user, &Op::Releasedir { ino, handle }, &[])?;
             return Ok(Value::Unit);
         }
-        let Reply::Opened(handle) = self.ask(user, &Op::Open { ino, how: open_how }, &[])?.reply
+        let Reply::Opened(handle) =
+            self.execute(user, &Op::Open { ino, how: open_how }, &[])?.reply
         else {
             panic!("not open");
         };
@@ -332,7 +340,7 @@ impl<F: Executes> Walk<F> {
 
     fn put(&mut self, user: &User, slot: usize, descriptor: Descriptor) {
         if let Some(Descriptor { ino, handle, .. }) = self.slots[slot].replace(descriptor) {
-            self.ask(user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
+            self.execute(user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
         }
     }
 
@@ -368,7 +376,7 @@ impl<F: Executes> Walk<F> {
             Step::Write { len, byte, .. } => vec![byte; len as usize],
             _ => Vec::new(),
         };
-        let done = self.ask(user, &op, &data)?;
+        let done = self.execute(user, &op, &data)?;
         Ok(match (step, done.reply) {
             (Step::Read { .. }, _) => Value::Bytes(done.data),
             (Step::Fstat { .. }, Reply::Attr(attr)) => Value::Stat(stat(&attr)),
@@ -378,8 +386,8 @@ impl<F: Executes> Walk<F> {
         })
     }
 
-    fn look(&mut self, attr: &Attr, path: &str, seen: &mut Snapshot) {
-        let entry = Seen {
+    fn collect(&mut self, attr: &Attr, path: &str, seen: &mut Snapshot) {
+        let entry = FileSnapshot {
             stat: stat(attr),
             id: (attr.ino.0, 0, 0),
             mtime: (attr.mtime.sec, attr.mtime.nsec),
@@ -388,17 +396,18 @@ impl<F: Executes> Walk<F> {
         seen.insert(path.to_owned(), entry);
         if attr.kind == FileKind::Directory {
             for (name, child) in self.children(attr.ino) {
-                self.look(&child, &format!("{path}/{name}"), seen);
+                self.collect(&child, &format!("{path}/{name}"), seen);
             }
         }
     }
 
     fn children(&mut self, ino: Ino) -> Vec<(String, Attr)> {
         let user = User::ROOT;
-        let opened = self.ask(&user, &Op::Opendir { ino }, &[]).expect("the inode is a directory");
+        let opened =
+            self.execute(&user, &Op::Opendir { ino }, &[]).expect("the inode is a directory");
         let Reply::Opened(handle) = opened.reply else { panic!("not open") };
         let list = self.entries(&user, ino, handle, 2, true).expect("the handle is open");
-        self.ask(&user, &Op::Releasedir { ino, handle }, &[]).expect("the handle is open");
+        self.execute(&user, &Op::Releasedir { ino, handle }, &[]).expect("the handle is open");
         let children: Vec<_> = EntryReader::new(&list)
             .map(|entry| {
                 let name = String::from_utf8_lossy(entry.name).into_owned();
@@ -407,13 +416,13 @@ impl<F: Executes> Walk<F> {
             .collect();
         for (_, attr) in &children {
             let forget = Op::Forget { ino: attr.ino, lookups: 1 };
-            self.ask(&user, &forget, &[]).expect("the lookup was counted");
+            self.execute(&user, &forget, &[]).expect("the lookup was counted");
         }
         children
     }
 }
 
-impl<F: Executes> Subject for Walk<F> {
+impl<F: Executor> Subject for Walk<F> {
     fn run(&mut self, user: &User, step: &Step) -> Outcome {
         self.clock += 1;
         self.call(user, step)
@@ -422,7 +431,7 @@ impl<F: Executes> Subject for Walk<F> {
     fn snapshot(&mut self) -> Snapshot {
         let mut seen = Snapshot::new();
         let root = self.find(&User::ROOT, &Vec::new()).expect("there is a root");
-        self.look(&root, "", &mut seen);
+        self.collect(&root, "", &mut seen);
         seen
     }
 
@@ -435,17 +444,19 @@ impl<F: Executes> Subject for Walk<F> {
             let mut all = Vec::new();
             if seen.stat.kind == FileKind::Regular {
                 let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
-                let opened =
-                    self.ask(&user, &Op::Open { ino, how }, &[]).expect("root may open any file");
+                let opened = self
+                    .execute(&user, &Op::Open { ino, how }, &[])
+                    .expect("root may open any file");
                 let Reply::Opened(handle) = opened.reply else { panic!("not open") };
                 let read = Op::Read { ino, handle, at: 0, len: seen.stat.size as u32 };
-                all.push(self.ask(&user, &read, &[]).expect("the handle is open").data);
-                self.ask(&user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
+                all.push(self.execute(&user, &read, &[]).expect("the handle is open").data);
+                self.execute(&user, &Op::Release { ino, handle }, &[]).expect("the handle is open");
             }
-            let list = self.ask(&user, &Op::Listxattr { ino }, &[]).expect("the inode exists").data;
+            let list =
+                self.execute(&user, &Op::Listxattr { ino }, &[]).expect("the inode exists").data;
             for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
                 let parsed = XattrNameBuf::parse(name).expect("the xattr is listed");
-                let value = self.ask(&user, &Op::Getxattr { ino, name: parsed }, &[]);
+                let value = self.execute(&user, &Op::Getxattr { ino, name: parsed }, &[]);
                 all.push([name, b"=", &value.expect("the xattr is listed").data].concat());
             }
             contents.insert(path, all);

@@ -12,12 +12,12 @@
 
 mod fences;
 
-use super::server::{self, Manners, Mount, SERVERS, Setting};
+use super::server::{self, CompactionBehaviour, Mount, SERVERS, Setting};
 use crate::check::Checker;
-use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, HALF_WAY, LOST};
+use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, INTERRUPTED, LOST};
 use crate::scenario::{Scenario, leader};
-use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
-use crate::sim::node::Blow;
+use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
+use crate::sim::node::ScheduledFault;
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MILLI, MINUTE, Time};
 use crate::sim::trace::HostId;
@@ -34,14 +34,14 @@ use std::time::Duration;
 pub const SCENARIO: Scenario = Scenario {
     name: "chaos",
     required_faults,
-    demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, SUCCEEDED, FAILED, LATE],
+    required_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, SUCCEEDED, FAILED, LATE],
     goals: &[
         ("failovers", 100_000),
         ("wake-ups late, and it landed", 100_000),
         ("commits confirmed", 1_000_000),
         ("crashes", 10_000),
         ("evictions begun", 10_000),
-        (HALF_WAY, 10_000),
+        (INTERRUPTED, 10_000),
         (SUCCEEDED, 1_000),
         (FAILED, 1_000),
         (LATE, 1_000),
@@ -59,50 +59,50 @@ fn required_faults() -> FaultSet {
 fn world(seed: u64) -> World {
     let root = Rng::new(seed);
     let mut rng = root.fork("storm");
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: rng.within(3..=5) as u32,
-        ..Promise::nothing()
+        ..FaultBudget::nothing()
     };
     let setting = Setting {
-        manners: Manners::Any,
+        behaviour: CompactionBehaviour::Any,
         mounts: rng.within(2..=4) as u16,
         clients: rng.within(10..=48) as u16,
         recovery: MILLI * rng.within(1_500..=6_000) as u32,
         io_lifetime: MILLI * rng.within(500..=8_000) as u32,
-        names_machines: true,
+        sends_machine_id: true,
         rest: MILLI * rng.within(10..=60) as u32,
         data_blocks: rng.within(1..=10),
     };
     // Writes in flight at a pause should land after the node resumes.
-    let atlas = Atlas::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
-    let world = World::with_atlas(&root, atlas, server::formatted(&server::volume()));
+    let atlas = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
+    let world = World::with_injector(&root, atlas, server::formatted(&server::volume()));
     let (mut world, log) = server::populate(world, &setting);
-    let seen = Rc::new(RefCell::new(Seen::default()));
-    world.add_checker(Weather(Rc::clone(&seen)));
-    world.set_workload(Storm::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));
+    let seen = Rc::new(RefCell::new(FaultCounts::default()));
+    world.add_checker(FaultReport(Rc::clone(&seen)));
+    world.set_workload(ChaosWorkload::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));
     world
 }
 
 /// Counts of the injected faults.
 #[derive(Debug, Default)]
-struct Seen(BTreeMap<&'static str, u64>);
+struct FaultCounts(BTreeMap<&'static str, u64>);
 
-impl Seen {
+impl FaultCounts {
     fn count(&mut self, what: &'static str) {
         *self.0.entry(what).or_default() += 1;
     }
 }
 
 /// A checker that only reports the counts.
-struct Weather(Rc<RefCell<Seen>>);
+struct FaultReport(Rc<RefCell<FaultCounts>>);
 
-impl Checker for Weather {
+impl Checker for FaultReport {
     fn name(&self) -> &'static str {
         "chaos"
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         self.0.borrow().0.iter().map(|(what, count)| (*what, *count)).collect()
     }
 }
@@ -149,9 +149,9 @@ impl Kind {
 const EVERY: Duration = Duration::from_millis(100);
 
 /// The workload that injects the faults.
-struct Storm {
+struct ChaosWorkload {
     rng: Rng,
-    seen: Rc<RefCell<Seen>>,
+    seen: Rc<RefCell<FaultCounts>>,
     fences: Fences,
     recovery: Duration,
     mounts: u16,
@@ -166,8 +166,13 @@ struct Storm {
     restarts: Vec<(Time, HostId, u32)>,
 }
 
-impl Storm {
-    fn new(mut rng: Rng, setting: &Setting, fences: Fences, seen: Rc<RefCell<Seen>>) -> Storm {
+impl ChaosWorkload {
+    fn new(
+        mut rng: Rng,
+        setting: &Setting,
+        fences: Fences,
+        seen: Rc<RefCell<FaultCounts>>,
+    ) -> ChaosWorkload {
         let mut kinds = Vec::new();
         for (kind, name, weight) in Kind::ALL {
             let times = if rng.below(4) == 0 { 0 } else { weight << rng.below(3) };
@@ -177,7 +182,18 @@ impl Storm {
         let pause_max = MILLI * rng.within(4_000..=12_000) as u32;
         let Setting { recovery, mounts, .. } = *setting;
         let (inject_at, restarts) = (Time(0), Vec::new());
-        Storm { rng, seen, fences, recovery, mounts, kinds, pace, inject_at, pause_max, restarts }
+        ChaosWorkload {
+            rng,
+            seen,
+            fences,
+            recovery,
+            mounts,
+            kinds,
+            pace,
+            inject_at,
+            pause_max,
+            restarts,
+        }
     }
 
     fn millis(&mut self, range: RangeInclusive<u64>) -> Duration {
@@ -205,7 +221,7 @@ impl Storm {
     }
 
     /// Injects one fault, if the budget allows it. Returns whether it did.
-    fn blow(&mut self, world: &mut World) -> bool {
+    fn inject(&mut self, world: &mut World) -> bool {
         let Some(&(kind, name)) = self.rng.pick(&self.kinds) else { return false };
         let host = match kind {
             Kind::LeaderPaused
@@ -218,25 +234,25 @@ impl Storm {
                 Some(self.mount(world))
             }
         };
-        let runs = |host: &HostId| world.is_running(*host) && world.atlas().may_impair(*host);
+        let runs = |host: &HostId| world.is_running(*host) && world.injector().may_impair(*host);
         let Some(host) = host.filter(runs) else { return false };
         self.seen.borrow_mut().count(name);
         let soon = self.millis(10..=1_500);
         match kind {
             Kind::LeaderPaused | Kind::VoterPaused => {
                 let how_long = self.past_a_lease();
-                world.strike_at_write(host, Blow::Pause(how_long));
+                world.inject_at_write(host, ScheduledFault::Pause(how_long));
             }
             Kind::MountPaused => {
                 let lease = self.recovery.as_millis() as u64 * 7 / 12;
                 let how_long = self.millis(lease + 50..=2 * lease + 500);
-                world.strike_at_write(host, Blow::Pause(how_long));
+                world.inject_at_write(host, ScheduledFault::Pause(how_long));
             }
             Kind::LeaderKilled | Kind::MountKilled => {
-                world.strike_at_write(host, Blow::Crash(soon));
+                world.inject_at_write(host, ScheduledFault::Crash(soon));
             }
             Kind::LeaderWithoutDisk => {
-                world.cut_disk(host);
+                world.fail_disk_path(host);
                 self.restart_later(world, host, soon * 4);
             }
             Kind::LeaderWithoutNet => self.cut_net(world, host),
@@ -299,7 +315,7 @@ impl Storm {
     }
 }
 
-impl Workload for Storm {
+impl Workload for ChaosWorkload {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         self.operate(world);
         self.fences.step(world, &mut self.rng);
@@ -307,8 +323,8 @@ impl Workload for Storm {
             let at = world.now().plus(self.millis(100..=5_000));
             self.restarts.push((at, host, boots));
         }
-        let is_due = !world.atlas().has_stopped() && self.inject_at <= world.now();
-        if is_due && self.blow(world) {
+        let is_due = !world.injector().has_stopped() && self.inject_at <= world.now();
+        if is_due && self.inject(world) {
             let pace = self.pace;
             self.inject_at = world.now().plus(self.millis(pace / 8..=pace));
         }

@@ -13,7 +13,7 @@
 
 use super::{Scenario, mount};
 use crate::check::{Checker, Violation};
-use crate::model::kernel::threads::{Moves, Threads};
+use crate::model::kernel::threads::{Progress, Threads};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::Rng;
@@ -22,7 +22,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use host::Host;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::kernel_cache::CALM;
+use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -47,7 +47,7 @@ const RECALLS: &str = "kernel caches recalled";
 pub const SCENARIO: Scenario = Scenario {
     name: "coherence",
     required_faults: || FaultSet::NONE,
-    demanded_work: &[CACHE_HITS, STALLS, RECALLS],
+    required_work: &[CACHE_HITS, STALLS, RECALLS],
     goals: &[(STALLS, 100_000), (RECALLS, 100_000)],
     fault_goal: None,
     world,
@@ -85,10 +85,10 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 fn world(seed: u64) -> World {
     let mut limits = MountLimits::small();
     // Entries are cached again soon after an invalidation.
-    (limits.locks.valid, limits.locks.calm_max) = (TIMING.lease / 10, CALM);
-    let mut world = mount::calm(seed, HOSTS, limits);
+    (limits.locks.ttl, limits.locks.backoff_max) = (TIMING.lease / 10, HOLD_TIME_MIN);
+    let mut world = mount::fault_free(seed, HOSTS, limits);
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
-    let (mut rng, moves) = (Rng::new(seed).fork("coherence"), Moves::default());
+    let (mut rng, moves) = (Rng::new(seed).fork("coherence"), Progress::default());
     let mut threads = Threads::default();
     let plan = calls::Plan::draw(seed, &mut rng);
     let new_host = |index| {
@@ -106,7 +106,7 @@ fn world(seed: u64) -> World {
 struct Hosts {
     hosts: Vec<Rc<Host>>,
     threads: Threads,
-    moves: Moves,
+    moves: Progress,
     log: Rc<RefCell<Log>>,
 }
 
@@ -162,7 +162,7 @@ impl Checker for Caches {
         self.log.borrow().running == 0
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         let count = |what| (what, log.work.get(what).copied().unwrap_or(0));
         [CACHE_HITS, STALLS, RECALLS].map(count).to_vec()

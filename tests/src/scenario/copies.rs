@@ -10,10 +10,10 @@
 //! * No mount of the original mistakes its device for a copy, under any fault.
 
 use crate::check::Checker;
-use crate::check::volume::Volumes;
+use crate::check::volume::VolumeChecker;
 use crate::scenario::Scenario;
-use crate::scenario::mount::{Mounting, Serving, formatted_with};
-use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::scenario::mount::{MountProgram, ServerProgram, formatted_with};
+use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -26,17 +26,17 @@ const BLOCKS: u64 = 1 << 14;
 /// Mounts of the original.
 const MOUNTS: [HostId; 2] = [HostId(SERVERS), HostId(SERVERS + 1)];
 /// The mount of the copy.
-const STRAY: HostId = HostId(SERVERS + 2);
+const COPY_MOUNT: HostId = HostId(SERVERS + 2);
 
 /// Counter label: mounts that detected a copy.
-const FOUND_OUT: &str = "copies found out";
+const DETECTED: &str = "copies found out";
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "copies",
     required_faults,
-    demanded_work: &[FOUND_OUT],
-    goals: &[(FOUND_OUT, 10_000)],
+    required_work: &[DETECTED],
+    goals: &[(DETECTED, 10_000)],
     fault_goal: None,
     world,
     faulty: MINUTE,
@@ -59,29 +59,29 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 3,
-        blocks_damaged_max: 0,
-        damageable: 0..0,
+        blocks_corrupt_max: 0,
+        corruptible: 0..0,
     };
     let (image, volume) = formatted_with(SERVERS, BLOCKS);
     let mut world = World::new(seed, promise, image);
     for me in 0..SERVERS {
-        world.add_host("server", Serving::new(me, volume));
+        world.add_host("server", ServerProgram::new(me, volume));
     }
-    let mounting = || Mounting::new(volume, MountLimits::small());
+    let mounting = || MountProgram::new(volume, MountLimits::small());
     for _ in MOUNTS {
         world.add_host("mount", mounting());
     }
     let copy = world.copy_device(BLOCKS);
     let stray = world.add_host("mount of the copy", mounting());
-    let serving = Serving { is_elsewhere: true, ..Serving::new(0, volume) };
+    let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, volume) };
     let server = world.add_host("server of the copy", serving);
     [stray, server].into_iter().for_each(|host| world.attach(host, copy));
     world.set_workload(Operator);
     world.add_checker(Copies::default());
-    world.add_checker(Volumes::new(volume));
+    world.add_checker(VolumeChecker::new(volume));
     world
 }
 
@@ -97,7 +97,7 @@ impl Workload for Operator {
         for host in world.hosts() {
             let has_ended = match mount(world, host) {
                 Some((MountState::Evicted, _)) => true,
-                Some((MountState::Refused, _)) => !world.atlas().has_stopped(),
+                Some((MountState::Refused, _)) => !world.injector().has_stopped(),
                 _ => false,
             };
             if has_ended && world.is_running(host) {
@@ -113,7 +113,7 @@ impl Workload for Operator {
 #[derive(Default)]
 struct Copies {
     /// Boots in which the copy's mount detected the copy.
-    found_out: std::collections::BTreeSet<u32>,
+    detected: std::collections::BTreeSet<u32>,
 }
 
 impl Checker for Copies {
@@ -123,11 +123,13 @@ impl Checker for Copies {
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
         match mount(world, host) {
-            Some((MountState::Refused, Some(Refusal::OtherDevice(_)))) if host == STRAY => {
-                self.found_out.insert(world.boots(host));
+            Some((MountState::Refused, Some(Refusal::OtherDevice(_)))) if host == COPY_MOUNT => {
+                self.detected.insert(world.boots(host));
             }
             Some((MountState::Joining, _)) | None => {}
-            Some(other) if host == STRAY => return Err(format!("the copy's mount is {other:?}")),
+            Some(other) if host == COPY_MOUNT => {
+                return Err(format!("the copy's mount is {other:?}"));
+            }
             Some((MountState::Refused, why)) => {
                 return Err(format!("the original's mount {host} was refused: {why:?}"));
             }
@@ -142,10 +144,10 @@ impl Checker for Copies {
             (is != Some(state)).then(|| format!("the mount {host} is {is:?}"))
         };
         let mut mounts = MOUNTS.into_iter().filter_map(|host| stands(host, MountState::Mounted));
-        mounts.next().or_else(|| stands(STRAY, MountState::Refused))
+        mounts.next().or_else(|| stands(COPY_MOUNT, MountState::Refused))
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
-        vec![(FOUND_OUT, self.found_out.len() as u64)]
+    fn stats(&self) -> Vec<(&'static str, u64)> {
+        vec![(DETECTED, self.detected.len() as u64)]
     }
 }

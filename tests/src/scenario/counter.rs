@@ -17,10 +17,10 @@
 //!                          ^------- error, again ---'
 //! ```
 
-use crate::check::counter::Counters;
+use crate::check::counter::CounterChecker;
 use crate::scenario::Scenario;
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::net::Net;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -41,17 +41,17 @@ const PORT: u16 = 7000;
 /// How far each machine counts.
 pub const GOAL: u64 = 200;
 /// Boots of one host whose late writes may still be in flight.
-const LIVES: u64 = 256;
+const BOOTS: u64 = 256;
 /// Copies of each count, written at once.
 const COPIES: u64 = 2;
-const AREA_BLOCKS: u64 = 2 * COPIES * LIVES;
+const AREA_BLOCKS: u64 = 2 * COPIES * BOOTS;
 const FRAME_BYTES: usize = 4 + 8 + 8 * HOSTS;
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "counter",
     required_faults,
-    demanded_work: &[],
+    required_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
     world,
@@ -75,26 +75,26 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 2,
-        blocks_damaged_max: 0,
-        damageable: 0..0,
+        blocks_corrupt_max: 0,
+        corruptible: 0..0,
     };
-    let mut world = World::new(seed, promise, Image::new(HOSTS as u64 * AREA_BLOCKS));
+    let mut world = World::new(seed, promise, DiskImage::new(HOSTS as u64 * AREA_BLOCKS));
     for host in 0..HOSTS as u16 {
-        world.add_host("counter", Counting { me: HostId(host) });
+        world.add_host("counter", CounterProgram { me: HostId(host) });
     }
-    world.add_checker(Counters::new());
+    world.add_checker(CounterChecker::new());
     world
 }
 
 /// The program.
-struct Counting {
+struct CounterProgram {
     me: HostId,
 }
 
-impl Program for Counting {
+impl Program for CounterProgram {
     fn region_bytes(&self) -> usize {
         COPIES as usize * size_of::<Block>()
     }
@@ -150,13 +150,13 @@ enum Link {
 }
 
 #[derive(Debug)]
-struct Line {
+struct Stream {
     out: Vec<u8>,
     frames_out: u64,
     space: [u8; FRAME_BYTES],
     used: usize,
     frames_in: u64,
-    heard_at: Instant,
+    received_at: Instant,
 }
 
 /// The node.
@@ -176,7 +176,7 @@ pub struct Counter {
     retry_disk_at: Option<Instant>,
     listen_at: Option<Instant>,
     sessions: [Link; HOSTS],
-    lines: BTreeMap<StreamId, Line>,
+    lines: BTreeMap<StreamId, Stream>,
     actions: VecDeque<Action<'static>>,
     attempts_ever: u32,
     garbled: u64,
@@ -204,7 +204,7 @@ impl Counter {
 
     /// The blocks that hold the copies of a boot's even or odd counts.
     fn copies(&self, life: u64, slot: u64) -> Range<u64> {
-        let first = self.me as u64 * AREA_BLOCKS + COPIES * (2 * (life % LIVES) + slot);
+        let first = self.me as u64 * AREA_BLOCKS + COPIES * (2 * (life % BOOTS) + slot);
         first..first + COPIES
     }
 
@@ -270,7 +270,7 @@ impl Counter {
     fn next_phase(&mut self) -> Phase {
         match self.phase {
             Phase::Reading { life, slot: 0, best } => Phase::Reading { life, slot: 1, best },
-            Phase::Reading { life, best, .. } if best > 0 || life + LIVES <= self.life => {
+            Phase::Reading { life, best, .. } if best > 0 || life + BOOTS <= self.life => {
                 Phase::Writing(best.max(1))
             }
             Phase::Reading { life, .. } => Phase::Reading { life: life - 1, slot: 0, best: 0 },
@@ -285,13 +285,13 @@ impl Counter {
     }
 
     fn start_line(&mut self, now: Instant, stream: StreamId) {
-        let line = Line {
+        let line = Stream {
             out: Vec::new(),
             frames_out: 0,
             space: [0; FRAME_BYTES],
             used: 0,
             frames_in: 0,
-            heard_at: now,
+            received_at: now,
         };
         self.lines.insert(stream, line);
     }
@@ -308,7 +308,7 @@ impl Counter {
     fn on_received(&mut self, now: Instant, stream: StreamId, len: usize) {
         let Some(line) = self.lines.get_mut(&stream) else { return };
         line.used += len;
-        line.heard_at = now;
+        line.received_at = now;
         if line.used < FRAME_BYTES {
             return;
         }
@@ -348,7 +348,7 @@ impl Counter {
     }
 
     fn step_sessions(&mut self, now: Instant) {
-        let silent = |line: &Line| now.since(line.heard_at) > 5 * SECOND;
+        let silent = |line: &Stream| now.since(line.received_at) > 5 * SECOND;
         let dead: Vec<StreamId> =
             self.lines.iter().filter(|(_, line)| silent(line)).map(|(id, _)| *id).collect();
         for stream in dead {

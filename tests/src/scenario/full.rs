@@ -18,9 +18,9 @@ mod user;
 pub use user::Filler;
 
 use super::Scenario;
-use super::mount::{Mounting, Serving, formatted_with};
+use super::mount::{MountProgram, ServerProgram, formatted_with};
 use crate::check::Checker;
-use crate::check::volume::Volumes;
+use crate::check::volume::VolumeChecker;
 use crate::fixtures::journals;
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{Platform, TIMING};
@@ -57,7 +57,7 @@ const FRAGMENT_BLOCKS: u64 = 8;
 pub const SCENARIO: Scenario = Scenario {
     name: "full",
     required_faults: || FaultSet::NONE,
-    demanded_work: &[ENTRIES],
+    required_work: &[ENTRIES],
     goals: &[(ENTRIES, 1_000_000)],
     fault_goal: None,
     world: |seed| world(seed, Plan::draw(seed)),
@@ -137,9 +137,9 @@ pub fn world(seed: u64, plan: Plan) -> World {
     let (image, volume) = formatted_with(1, BLOCKS_MIN);
     let root = journals::newest_root(&image, &volume).expect("mkfs wrote a root");
     let fresh = root.fields().free_blocks.get() + blocks(root.reserve());
-    let mut world = World::calm(seed, image);
+    let mut world = World::fault_free(seed, image);
     let limits = ServerLimits::for_clients(8);
-    world.add_host("server", Serving { limits, ..Serving::new(0, volume) });
+    world.add_host("server", ServerProgram { limits, ..ServerProgram::new(0, volume) });
     let mut limits = MountLimits::small();
     if plan.large_transactions {
         let items = &mut limits.items;
@@ -147,14 +147,17 @@ pub fn world(seed: u64, plan: Plan) -> World {
         (items.chunks, items.dirty_chunks) = (16_384, 8192);
     }
     for _ in 0..plan.mounts {
-        world.add_host("mount", Mounting { tells_boot: true, ..Mounting::new(volume, limits) });
+        world.add_host(
+            "mount",
+            MountProgram { sends_boot_id: true, ..MountProgram::new(volume, limits) },
+        );
     }
     let (port, outcome, removed) = (Port::default(), Rc::default(), Rc::default());
     let rng = Rng::new(seed).fork("script");
     let run = Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed) };
     world.set_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
-    world.add_checker(Volumes::new(volume));
+    world.add_checker(VolumeChecker::new(volume));
     world
 }
 
@@ -394,7 +397,7 @@ impl Checker for Emptied {
         }
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         vec![(ENTRIES, self.removed.get())]
     }
 }

@@ -22,7 +22,7 @@ use outrider_hal::{Instant, StreamId};
 use std::collections::VecDeque;
 
 /// A client's connection.
-pub(super) struct Caller {
+pub(super) struct LeaderConnection {
     pub(super) session: ClientSession<'static>,
     watcher: Watcher<'static>,
     stream: Option<StreamId>,
@@ -33,7 +33,7 @@ pub(super) struct Caller {
     dial_at: Instant,
 }
 
-impl Caller {
+impl LeaderConnection {
     /// Carves the connection of a mount or an admin client.
     pub(super) fn carve(
         arena: &mut Arena<'static>,
@@ -42,7 +42,7 @@ impl Caller {
         role: Role,
         nonce: [u8; 16],
         machine: Machine,
-    ) -> Caller {
+    ) -> LeaderConnection {
         let config = ClientSessionConfig {
             cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
             timing: NetTiming::DEFAULT,
@@ -55,8 +55,8 @@ impl Caller {
         let (area, voters) = (volume.volume(), Slots::of(volume));
         let watcher = Watcher::new(area, QUORUM_BLKNO, voters, Timing::NORMAL, 0, watcher);
         let mut watcher = watcher.expect("sane timing");
-        watcher.look();
-        Caller {
+        watcher.start_polling();
+        LeaderConnection {
             session: ClientSession::carve(arena, limits, config).expect("measured"),
             watcher,
             stream: None,
@@ -138,7 +138,7 @@ impl Caller {
         if let Some(leader) = self.watcher.leader().filter(|_| self.session.is_idle()) {
             self.attempts_ever += 1;
             self.tried = leader.term;
-            self.session.has_read(leader.incarnation);
+            self.session.set_server_incarnation(leader.incarnation);
             self.attempt = Some(self.attempts_ever);
             let (attempt, to) = (self.attempts_ever, leader.endpoint);
             actions.push_back(Action::Connect { attempt, to });

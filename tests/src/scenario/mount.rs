@@ -4,15 +4,15 @@
 //! Late writes of a crashed voter are bounded as in the `server` scenario, and those of a crashed
 //! mount by the servers' I/O lifetime.
 
-use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, Compactions, EVICTED, LOST};
-use crate::check::feed::{self, Feeds};
-use crate::check::volume::Volumes;
+use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, EVICTED, LOST};
+use crate::check::feed::{self, FeedChecker};
+use crate::check::volume::VolumeChecker;
 use crate::fixtures::journals;
-use crate::model::walk::Executes;
-use crate::model::{Asked, Done};
+use crate::model::walk::Executor;
+use crate::model::{ModelRequest, OpOutput};
 use crate::scenario::Scenario;
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{FaultSet, Promise};
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{FaultBudget, FaultSet};
 use crate::sim::net::Net;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{self, Call, Platform};
@@ -20,22 +20,22 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use applications::{Applications, Linearizable, Mishaps, Seen};
+use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::block::Chaos;
-use outrider_core::client::mount::{Frozen, MountLimits, MountState};
+use outrider_core::client::mount::{MountLimits, MountState, SnapshotVolume};
 use outrider_core::client::op::OpError;
 use outrider_core::format::item::Time as FileTime;
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
 use outrider_core::format::super_block::{ClusterLimits, Identity as Volume, Super, Unverified};
 use outrider_core::format::wire::greeting::Machine;
-use outrider_core::lock::client::kernel_cache::CALM;
+use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use outrider_core::lsm::picker::Policy;
-use outrider_core::mkfs::{Mkfs, Recipe};
+use outrider_core::mkfs::{Mkfs, MkfsParams};
 use outrider_core::net::Timing as NetTiming;
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Endpoint, Instant};
 use readers::Readers;
@@ -44,8 +44,8 @@ use std::mem::MaybeUninit;
 use std::net::Ipv6Addr;
 use std::rc::Rc;
 use std::time::Duration;
-use users::{Log, Mounts, Users};
-use vanishing::Vanishing;
+use users::{Log, MountChecker, Users};
+use vanishing::CompactionCrashes;
 
 pub mod applications;
 pub mod readers;
@@ -73,7 +73,7 @@ const TIMING: ServerTiming = ServerTiming {
 pub const SCENARIO: Scenario = Scenario {
     name: "mount",
     required_faults,
-    demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, ABANDONED],
+    required_work: &[BEGUN, COMPLETED, LOST, EVICTED, ABANDONED],
     goals: &[
         ("operations compared", 10_000_000),
         ("rounds linearizable", 10_000),
@@ -92,11 +92,11 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 3,
-        blocks_damaged_max: 0,
-        damageable: 0..0,
+        blocks_corrupt_max: 0,
+        corruptible: 0..0,
     };
     let (image, volume) = formatted(SERVERS);
     populate(World::new(seed, promise, image), seed, volume, false)
@@ -104,69 +104,73 @@ fn world(seed: u64) -> World {
 
 /// The same hosts without faults.
 #[must_use]
-pub fn fair_weather(seed: u64) -> World {
+pub fn without_faults(seed: u64) -> World {
     let (image, volume) = formatted(SERVERS);
-    populate(World::calm(seed, image), seed, volume, true)
+    populate(World::fault_free(seed, image), seed, volume, true)
 }
 
 fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     let recalls = !strict && Rng::new(seed).fork("space").below(2) == 0;
     for host in 0..SERVERS {
-        world.add_host("server", Serving { recalls, ..Serving::new(host, volume) });
+        world.add_host("server", ServerProgram { recalls, ..ServerProgram::new(host, volume) });
     }
     let mut limits = MountLimits::small();
     if !strict && Rng::new(seed).fork("limits").below(4) == 0 {
         // Idle locks are released at once, and lock messages queue up.
-        (limits.locks.idle, limits.session.session.asks_max) = (1, 2);
+        (limits.locks.idle, limits.session.session.own_requests_max) = (1, 2);
     }
     if Rng::new(seed).fork("kernel cache").below(2) == 0 {
-        limits.locks.valid = platform::TIMING.lease / 10;
+        limits.locks.ttl = platform::TIMING.lease / 10;
         // Names are cached again soon after an invalidation.
-        limits.locks.calm_max = CALM;
+        limits.locks.backoff_max = HOLD_TIME_MIN;
     }
     // No journal, one that is always full, or one of the usual size.
     limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
-    let forgets = !strict && Rng::new(seed).fork("memory").below(2) == 0;
-    let mounts = (0..MOUNTS)
-        .map(|_| world.add_host("mount", Mounting { forgets, ..Mounting::new(volume, limits) }));
+    let evicts_at_random = !strict && Rng::new(seed).fork("memory").below(2) == 0;
+    let mounts = (0..MOUNTS).map(|_| {
+        world.add_host(
+            "mount",
+            MountProgram { evicts_at_random, ..MountProgram::new(volume, limits) },
+        )
+    });
     let mounts: Vec<HostId> = mounts.collect();
     let log = Rc::new(RefCell::new(Log::new(strict)));
     let rng = Rng::new(seed).fork("users");
     let feed_log = Rc::new(RefCell::new(feed::Log::default()));
     let users = Users::new(mounts.iter().copied(), rng, Rc::clone(&log));
     let users = Readers::beside(users, &mounts, Rc::clone(&feed_log));
-    world.add_checker(Mounts::new(log));
-    world.add_checker(Compactions::default());
-    world.add_checker(Feeds::new(feed_log));
-    world.add_checker(Volumes::new(volume));
-    let seen = Rc::new(RefCell::new(Seen::default()));
+    world.add_checker(MountChecker::new(log));
+    world.add_checker(CompactionChecker::default());
+    world.add_checker(FeedChecker::new(feed_log));
+    world.add_checker(VolumeChecker::new(volume));
+    let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
-    let mishaps = if strict { Mishaps::SIGNALS } else { Mishaps::SOME };
+    let mishaps = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
     let applications = Applications::new(mounts.into_iter(), rng, mishaps, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
-    let workloads = Crowd::new(vec![Box::new(users), Box::new(applications)]);
+    let workloads = Workloads::new(vec![Box::new(users), Box::new(applications)]);
     match strict {
         true => world.set_workload(workloads),
         false => {
             let rng = Rng::new(seed).fork("vanishing");
-            world.set_workload(Vanishing::beside(workloads, rng));
+            world.set_workload(CompactionCrashes::beside(workloads, rng));
         }
     }
     world
 }
 
 /// Several workloads on one world.
-struct Crowd {
+struct Workloads {
     members: Vec<(Box<dyn Workload>, Time)>,
 }
 
-impl Crowd {
-    fn new(members: Vec<Box<dyn Workload>>) -> Crowd {
-        Crowd { members: members.into_iter().map(|member| (member, Time(0))).collect() }
+impl Workloads {
+    fn new(members: Vec<Box<dyn Workload>>) -> Workloads {
+        Workloads { members: members.into_iter().map(|member| (member, Time(0))).collect() }
     }
 }
 
-impl Workload for Crowd {
+impl Workload for Workloads {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         let now = world.now();
         let due = self.members.iter_mut().filter(|(_, at)| *at <= now);
@@ -179,7 +183,7 @@ impl Workload for Crowd {
 }
 
 /// The volume, as mkfs makes it, with this many voters and blocks.
-fn recipe(servers: u16, blocks: u64) -> Recipe {
+fn recipe(servers: u16, blocks: u64) -> MkfsParams {
     let mut voters = [None; 7];
     for host in 0..servers {
         voters[usize::from(host)] = Some(Endpoint { addr: Net::addr(HostId(host)), port: PORT });
@@ -195,7 +199,7 @@ fn recipe(servers: u16, blocks: u64) -> Recipe {
         voters,
         limits: ClusterLimits::standard(),
     };
-    Recipe { identity, now: FileTime { sec: 1_000_000, nsec: 0 } }
+    MkfsParams { identity, now: FileTime { sec: 1_000_000, nsec: 0 } }
 }
 
 /// Formats a device. Returns its image and super block.
@@ -204,14 +208,14 @@ fn recipe(servers: u16, blocks: u64) -> Recipe {
 ///
 /// If mkfs fails.
 #[must_use]
-pub fn formatted(servers: u16) -> (Image, Super) {
+pub fn formatted(servers: u16) -> (DiskImage, Super) {
     formatted_with(servers, BLOCKS)
 }
 
 /// As [`formatted`], with this many blocks.
-pub(super) fn formatted_with(servers: u16, blocks: u64) -> (Image, Super) {
+pub(super) fn formatted_with(servers: u16, blocks: u64) -> (DiskImage, Super) {
     let recipe = recipe(servers, blocks);
-    let mut image = Image::new(blocks);
+    let mut image = DiskImage::new(blocks);
     let mut measure = Arena::measuring();
     drop(Mkfs::carve(&mut measure, &recipe));
     let mut region = vec![MaybeUninit::uninit(); measure.bytes_used() + REGION_ALIGN];
@@ -238,34 +242,34 @@ pub(super) fn formatted_with(servers: u16, blocks: u64) -> (Image, Super) {
         }
         assert!(acted || more == More::Yes, "mkfs hangs");
     }
-    image.settle();
+    image.merge_overlay();
     let volume = volume(&image).expect("it was just made");
     (image, volume)
 }
 
 /// The super block of an image, if it is valid.
 #[must_use]
-pub fn volume(image: &Image) -> Option<Super> {
+pub fn volume(image: &DiskImage) -> Option<Super> {
     let block = image.block(SUPER_BLKNO.0);
     Unverified::new(block).verify(SUPER_BLKNO, image.blocks()).ok()
 }
 
 /// The state that a snapshot mount needs of an image, if the image has a root.
 #[must_use]
-pub fn frozen(image: &Image, volume: &Super) -> Option<Frozen<'static>> {
+pub fn frozen(image: &DiskImage, volume: &Super) -> Option<SnapshotVolume<'static>> {
     let root = journals::newest_root(image, volume)?;
     let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
-    Some(Frozen::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
+    Some(SnapshotVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
 }
 
 /// Limits under which the mounts compact all the time.
 fn limits() -> ServerLimits {
-    let merging = Policy { level_0_runs: 2, level_0_blocks: 64, small_blocks: 2, fanout: 2 };
-    ServerLimits { merging, run_blocks: 16, ..ServerLimits::for_clients(CLIENTS) }
+    let compaction = Policy { level_0_runs: 2, level_0_blocks: 64, small_blocks: 2, fanout: 2 };
+    ServerLimits { compaction, run_blocks: 16, ..ServerLimits::for_clients(CLIENTS) }
 }
 
 /// A server's program.
-pub struct Serving {
+pub struct ServerProgram {
     /// Its slot.
     pub me: u16,
     /// The volume.
@@ -278,11 +282,11 @@ pub struct Serving {
     pub limits: ServerLimits,
 }
 
-impl Serving {
+impl ServerProgram {
     /// A server that recalls blocks only when it has none to lend.
     #[must_use]
-    pub fn new(me: u16, volume: Super) -> Serving {
-        Serving { me, volume, recalls: false, is_elsewhere: false, limits: limits() }
+    pub fn new(me: u16, volume: Super) -> ServerProgram {
+        ServerProgram { me, volume, recalls: false, is_elsewhere: false, limits: limits() }
     }
 
     fn config(&self, entropy: &mut Rng, boots: u32) -> ServerConfig {
@@ -299,7 +303,7 @@ impl Serving {
                 host: QuorumHost([self.me as u8 + 1; 16]),
                 boot: BootId([boots as u8; 16]),
                 exclusion: Exclusion::Host,
-                vouched: Vouched::Nothing,
+                manual_fence: ManualFence::None,
                 seed: entropy.number(),
             },
             quorum: Timing::NORMAL,
@@ -310,7 +314,7 @@ impl Serving {
     }
 }
 
-impl Program for Serving {
+impl Program for ServerProgram {
     fn io_lifetime(&self) -> Duration {
         Duration::ZERO
     }
@@ -337,33 +341,41 @@ impl Program for Serving {
 }
 
 /// A mount's program.
-pub struct Mounting {
+pub struct MountProgram {
     /// The volume.
     pub volume: Super,
     /// The size of the mount.
     pub limits: MountLimits,
     /// Whether it sends its boot id, which implies that no I/O of an earlier boot is in flight.
-    pub tells_boot: bool,
+    pub sends_boot_id: bool,
     /// Whether its host is a clone, with the same machine id as all other clones.
     pub is_copy: bool,
     /// Whether the mount is read-only.
     pub read_only: bool,
     /// The state for a snapshot mount, which needs no server.
-    pub frozen: Option<Frozen<'static>>,
+    pub frozen: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
-    pub forgets: bool,
+    pub evicts_at_random: bool,
 }
 
-impl Mounting {
+impl MountProgram {
     /// A writable mount without random eviction.
     #[must_use]
-    pub fn new(volume: Super, limits: MountLimits) -> Mounting {
-        let (tells_boot, is_copy, read_only, forgets) = (false, false, false, false);
-        Mounting { volume, limits, tells_boot, is_copy, read_only, frozen: None, forgets }
+    pub fn new(volume: Super, limits: MountLimits) -> MountProgram {
+        let (tells_boot, is_copy, read_only, evicts_at_random) = (false, false, false, false);
+        MountProgram {
+            volume,
+            limits,
+            sends_boot_id: tells_boot,
+            is_copy,
+            read_only,
+            frozen: None,
+            evicts_at_random,
+        }
     }
 }
 
-impl Program for Mounting {
+impl Program for MountProgram {
     fn io_lifetime(&self) -> Duration {
         TIMING.io_lifetime
     }
@@ -382,7 +394,7 @@ impl Program for Mounting {
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let mut config = Platform::config(self.volume, &mut boot.entropy);
         config.read_only = self.read_only || self.frozen.is_some();
-        if self.tells_boot {
+        if self.sends_boot_id {
             let own = boot.addr.addr.octets();
             let host = QuorumHost(if self.is_copy { [1; 16] } else { own });
             let of_boot = BootId(own.map(|byte| byte.wrapping_add(boot.boots as u8)));
@@ -391,9 +403,9 @@ impl Program for Mounting {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut platform = Platform::carve(&mut arena, &self.limits, &config).expect("measured");
         if let Some(frozen) = &self.frozen {
-            assert!(platform.mount.freeze(boot.now, frozen), "it was read from the volume");
+            assert!(platform.mount.mount_snapshot(boot.now, frozen), "it was read from the volume");
         }
-        if self.forgets {
+        if self.evicts_at_random {
             platform.mount.inject(Chaos::new(boot.entropy.number(), 4));
         }
         Box::new(platform)
@@ -402,30 +414,33 @@ impl Program for Mounting {
 
 /// A world without faults: a server, then mounts, all up.
 #[must_use]
-pub fn calm(seed: u64, mounts: u16, limits: MountLimits) -> World {
-    calm_with(seed, mounts, limits, BLOCKS)
+pub fn fault_free(seed: u64, mounts: u16, limits: MountLimits) -> World {
+    fault_free_with(seed, mounts, limits, BLOCKS)
 }
 
-/// As [`calm`], on a volume of this many blocks.
+/// As [`fault_free`], on a volume of this many blocks.
 #[must_use]
-pub fn calm_with(seed: u64, mounts: u16, limits: MountLimits, blocks: u64) -> World {
+pub fn fault_free_with(seed: u64, mounts: u16, limits: MountLimits, blocks: u64) -> World {
     let (image, volume) = formatted_with(1, blocks);
-    let mut world = World::calm(seed, image);
-    world.add_host("server", Serving::new(0, volume));
+    let mut world = World::fault_free(seed, image);
+    world.add_host("server", ServerProgram::new(0, volume));
     for _ in 0..mounts {
-        world.add_host("mount", Mounting { tells_boot: true, ..Mounting::new(volume, limits) });
+        world.add_host(
+            "mount",
+            MountProgram { sends_boot_id: true, ..MountProgram::new(volume, limits) },
+        );
     }
     world
 }
 
 /// A world without faults: a server, and two mounts with the same machine id.
 #[must_use]
-pub fn copies(seed: u64) -> World {
-    let mut world = calm(seed, 0, MountLimits::small());
+pub fn cloned_hosts(seed: u64) -> World {
+    let mut world = fault_free(seed, 0, MountLimits::small());
     let (_, volume) = formatted_with(1, BLOCKS);
     for _ in 0..2 {
-        let mounting = Mounting::new(volume, MountLimits::small());
-        world.add_host("mount", Mounting { tells_boot: true, is_copy: true, ..mounting });
+        let mounting = MountProgram::new(volume, MountLimits::small());
+        world.add_host("mount", MountProgram { sends_boot_id: true, is_copy: true, ..mounting });
     }
     world
 }
@@ -434,27 +449,30 @@ pub fn copies(seed: u64) -> World {
 #[must_use]
 pub fn voters(seed: u64, servers: u16, mounts: u16) -> World {
     let (image, volume) = formatted(servers);
-    let mut world = World::calm(seed, image);
+    let mut world = World::fault_free(seed, image);
     for me in 0..servers {
-        world.add_host("server", Serving::new(me, volume));
+        world.add_host("server", ServerProgram::new(me, volume));
     }
     for _ in 0..mounts {
         let limits = MountLimits::small();
-        world.add_host("mount", Mounting { tells_boot: true, ..Mounting::new(volume, limits) });
+        world.add_host(
+            "mount",
+            MountProgram { sends_boot_id: true, ..MountProgram::new(volume, limits) },
+        );
     }
     world
 }
 
 /// A synchronous handle to one mount: each call runs the world until the call completes.
 #[derive(Clone)]
-pub struct Shown {
+pub struct MountHandle {
     /// The world.
     pub world: Rc<RefCell<World>>,
     /// The machine that makes the calls.
     pub host: HostId,
 }
 
-impl Shown {
+impl MountHandle {
     /// Runs the world until the condition holds.
     ///
     /// # Panics
@@ -490,13 +508,13 @@ impl Shown {
     }
 }
 
-impl Shown {
+impl MountHandle {
     /// Starts a call without waiting for it.
     ///
     /// # Panics
     ///
     /// If the host is not running.
-    pub fn begin(&self, asked: &Asked<'_>) -> u64 {
+    pub fn begin(&self, asked: &ModelRequest<'_>) -> u64 {
         let call = Call {
             user: asked.user.clone(),
             now: asked.now,
@@ -517,7 +535,7 @@ impl Shown {
     /// # Panics
     ///
     /// If a checker reports a violation.
-    pub fn ended_within(&self, id: u64, how_long: Duration) -> Option<Result<Done, OpError>> {
+    pub fn ended_within(&self, id: u64, how_long: Duration) -> Option<Result<OpOutput, OpError>> {
         let mut world = self.world.borrow_mut();
         let host = self.host;
         let ended = |world: &World| world.guest(host).is_some_and(|at: &Platform| at.has_ended(id));
@@ -526,8 +544,8 @@ impl Shown {
     }
 }
 
-impl Executes for Shown {
-    fn execute(&mut self, asked: &Asked<'_>) -> Result<Done, OpError> {
+impl Executor for MountHandle {
+    fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput, OpError> {
         let id = self.begin(asked);
         self.until(&format!("{:?}", asked.op), |at| at.has_ended(id));
         let ended = self.world.borrow_mut().with(self.host, |at: &mut Platform, _| at.take(id));

@@ -36,17 +36,17 @@
 //!   it, although half of their mounts evict at random. The cache's model-based tests catch it.
 //! * [`Mutant::WriteOnlyItemsKept`]: only index entries are written without being read, and no
 //!   operation reads them through the cache.
-//! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInRecall`], [`Mutant::StoresUnderRead`],
-//!   [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`], [`Mutant::GraceEndsUnheard`]: the
-//!   model kernels there have no page cache.
-//! * [`Mutant::AheadOutlivesLock`], [`Mutant::AheadOutlivesZeroing`]: no seeds are assigned,
-//!   although all hosts there cache the blocks that they read.
+//! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInInvalidation`],
+//!   [`Mutant::StoresUnderRead`], [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`],
+//!   [`Mutant::GraceEndsBeforeReplyApplied`]: the model kernels there have no page cache.
+//! * [`Mutant::ReadaheadOutlivesLock`], [`Mutant::ReadaheadOutlivesZeroing`]: no seeds are
+//!   assigned, although all hosts there cache the blocks that they read.
 //! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
-//! * [`Mutant::ReleaseWhileBelieved`], [`Mutant::ValidityInRevoke`], [`Mutant::ValidityPastLease`],
-//!   [`Mutant::DeathToldAtOnce`], [`Mutant::MovedNameKept`]: no seeds are assigned, although half
-//!   of the kernels there cache entries and attributes.
-//! * [`Mutant::StaleNotAnswered`], [`Mutant::RepeatedInRecall`]: a stuck invalidation ends when the
-//!   TTL expires.
+//! * [`Mutant::ReleaseWhileKernelCached`], [`Mutant::TtlInRevoke`], [`Mutant::TtlPastLease`],
+//!   [`Mutant::ExitReportedBeforeTtl`], [`Mutant::MovedNameKept`]: no seeds are assigned, although
+//!   half of the kernels there cache entries and attributes.
+//! * [`Mutant::StaleNotAnswered`], [`Mutant::RetriedInInvalidation`]: a stuck invalidation ends
+//!   when the TTL expires.
 //! * [`Mutant::ClaimWithoutLease`]: a long-expired claim is harmless there. It has its own round's
 //!   blocks, its commits see the later claims, and its clients have greeted a later term. The
 //!   random election tests catch it.
@@ -56,15 +56,15 @@
 //! * [`Mutant::ChecksumSkipped`]: cluster simulations corrupt no blocks. The corruption tests catch
 //!   it.
 //! * [`Mutant::LostRootIgnored`]: no root is corrupted there.
-//! * [`Mutant::WriteWithoutLook`], [`Mutant::MountWithoutLook`], [`Mutant::HeadIgnored`]: the
-//!   device is never reformatted there.
-//! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::FrozenWithoutLook`],
-//!   [`Mutant::ArrivalNotSeen`]: there is no copy of the device there.
+//! * [`Mutant::WriteWithoutDeviceCheck`], [`Mutant::MountWithoutDeviceCheck`],
+//!   [`Mutant::HeadIgnored`]: the device is never reformatted there.
+//! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::SnapshotWithoutDeviceCheck`],
+//!   [`Mutant::RunsNotVerified`]: there is no copy of the device there.
 //! * [`Mutant::VacancyBeforeWelcome`]: servers there keep running while mounts come and go. It
 //!   takes a mount that is served after an earlier leader has shut down without clients.
 //! * [`Mutant::RefusalRemembered`], [`Mutant::FreeingIgnored`]: the checkers there never question
 //!   ENOSPC.
-//! * [`Mutant::GivenBackUnwritten`]: it takes a write that is aborted at that moment. A core test
+//! * [`Mutant::ReturnedUnwritten`]: it takes a write that is aborted at that moment. A core test
 //!   checks which blocks would be returned.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
@@ -104,7 +104,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
     let chaos = |seeds| Some((&chaos::SCENARIO, seeds));
     let register = |seeds| Some((&register::SCENARIO, seeds));
     let (seeds, test) = match mutant {
-        Mutant::SharedRoots => (server(200), Detector::Script(scripted::LEADER_STOPPED_AT_ROOT)),
+        Mutant::SharedRoots => (server(200), Detector::Script(scripted::LEADER_PAUSED_AT_ROOT)),
         Mutant::RootBeforeFlush
         | Mutant::NoCommitReserve
         | Mutant::LevelZeroOutOfOrder
@@ -117,21 +117,21 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::OlderVersionKept
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
-        | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::FAIR_WEATHER)),
-        Mutant::MergeSpaceUnowned => (server(20), Detector::Script(scripted::MOUNTS_MERGE_NOTHING)),
+        | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::NO_FAULTS)),
+        Mutant::MergeSpaceUnowned => (server(20), Detector::Script(scripted::LOCAL_COMPACTION)),
         Mutant::PinIgnored => {
             (Some((&readers::SCENARIO, 20)), Detector::Script(scripted::READ_WHILE_WRITTEN))
         }
         Mutant::CompactionBusyIgnored => {
-            (server(20), Detector::Script(scripted::MOUNT_STOPPED_MERGING))
+            (server(20), Detector::Script(scripted::MOUNT_PAUSED_COMPACTING))
         }
         Mutant::TakeoverOutsideReserve
         | Mutant::ReserveNotQuarantined
         | Mutant::QuarantineEndsByTime => {
-            (server(100), Detector::Script(scripted::LEADER_STOPPED_AT_BLOCK))
+            (server(100), Detector::Script(scripted::LEADER_PAUSED_AT_BLOCK))
         }
         Mutant::StaleTermMemory => {
-            (server(100), Detector::Script(scripted::LEADER_STOPPED_MERGING))
+            (server(100), Detector::Script(scripted::LEADER_PAUSED_COMPACTING))
         }
         Mutant::GreetingWithoutNonce => (server(100), Detector::Script(scripted::WELCOMES_LOST)),
         Mutant::OrphansBeforeRecovery
@@ -144,13 +144,15 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::NumberedTwice => (server(200), Detector::Script(scripted::ANSWERS_LOST)),
         Mutant::AnswerKeptTillSent => (server(50), Detector::Script(scripted::CONNECTION_LOST)),
         Mutant::AnswerBeforeDurable => {
-            (server(50), Detector::Script(scripted::LEADER_STOPPED_AT_BLOCK))
+            (server(50), Detector::Script(scripted::LEADER_PAUSED_AT_BLOCK))
         }
-        Mutant::EvictionFreesLoans | Mutant::GoneWithoutProof => {
-            (server(50), Detector::Script(scripted::MOUNT_STOPPED))
+        Mutant::EvictionFreesLoans | Mutant::FencedWithoutConfirmation => {
+            (server(50), Detector::Script(scripted::MOUNT_PAUSED))
         }
-        Mutant::FenceFailureIsProof => (chaos(20), Detector::Script(scripted::MOUNT_NOT_FENCED)),
-        Mutant::ReleaseBeforeDurable => (register(20), Detector::Script(scripted::FAIR_READING)),
+        Mutant::FailedFenceAccepted => (chaos(20), Detector::Script(scripted::MOUNT_NOT_FENCED)),
+        Mutant::ReleaseBeforeDurable => {
+            (register(20), Detector::Script(scripted::NO_FAULTS_SHARED_READS))
+        }
         Mutant::AnswerAfterLease => (register(600), Detector::Script(scripted::MOUNT_PARTITIONED)),
         Mutant::EvictionByLease => {
             (register(20), Detector::Script(scripted::MOUNT_PARTITIONED_BRIEFLY))
@@ -162,7 +164,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             server(250),
             Detector::Core("a_leader_that_answers_before_it_rereads_the_claims_loses_a_commit"),
         ),
-        Mutant::ClaimWithoutLook => {
+        Mutant::ClaimWithoutScan => {
             (chaos(600), Detector::Core("each_mutant_is_caught_by_some_seed"))
         }
         Mutant::LeaseFromCompletion => (None, Detector::Core("each_mutant_is_caught_by_some_seed")),
@@ -171,23 +173,21 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::GrantOfOldTerm => (None, Detector::Core("grant_of_older_term_caught")),
         Mutant::FillUnderOldRoot => (None, Detector::Core("resurrection_by_old_root_caught")),
-        Mutant::GhostForgotten => (
+        Mutant::EvictedNameNotFiltered => (
             Some((&mount::SCENARIO, 20)),
             Detector::Core("evicted_name_missing_from_filter_caught"),
         ),
-        Mutant::GhostsOutliveLock => {
+        Mutant::NameFilterOutlivesLock => {
             (Some((&mount::SCENARIO, 40)), Detector::Core("name_filter_outliving_lock_caught"))
         }
         Mutant::WriteOnlyItemsKept => (None, Detector::Core("kept_blind_items_caught")),
-        Mutant::ReleaseWhileBelieved => {
+        Mutant::ReleaseWhileKernelCached => {
             (None, Detector::Core("release_before_attribute_ttl_caught"))
         }
-        Mutant::ValidityInRevoke => {
-            (None, Detector::Core("early_release_and_ttl_during_revoke_caught"))
-        }
-        Mutant::ValidityPastLease => (None, Detector::Script(scripted::CACHING_MOUNT_EVICTED)),
-        Mutant::DeathToldAtOnce => (None, Detector::Script(scripted::CACHING_MOUNT_LEAVES)),
-        Mutant::PagesOutliveLock | Mutant::PagesReadInRecall => {
+        Mutant::TtlInRevoke => (None, Detector::Core("early_release_and_ttl_during_revoke_caught")),
+        Mutant::TtlPastLease => (None, Detector::Script(scripted::CACHING_MOUNT_EVICTED)),
+        Mutant::ExitReportedBeforeTtl => (None, Detector::Script(scripted::CACHING_MOUNT_LEAVES)),
+        Mutant::PagesOutliveLock | Mutant::PagesReadInInvalidation => {
             (None, Detector::Script(scripted::MAPPED_AND_WRITTEN))
         }
         Mutant::AclOutlivesLock
@@ -204,15 +204,17 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::InvalidationAwaitsBlockedRead => {
             (None, Detector::Script(scripted::KERNEL_CACHES))
         }
-        Mutant::GraceEndsUnheard => (None, Detector::Script(scripted::TOLD_AND_PAGING)),
-        Mutant::AheadOutlivesLock | Mutant::AheadOutlivesZeroing => {
-            (None, Detector::Script(scripted::KEPT_AND_CHANGED))
+        Mutant::GraceEndsBeforeReplyApplied => {
+            (None, Detector::Script(scripted::INVALIDATION_DURING_FAULT))
         }
-        Mutant::WriteIntoRead => (None, Detector::Script(scripted::READ_AND_PASSED)),
+        Mutant::ReadaheadOutlivesLock | Mutant::ReadaheadOutlivesZeroing => {
+            (None, Detector::Script(scripted::READAHEAD_INVALIDATED))
+        }
+        Mutant::WriteIntoRead => (None, Detector::Script(scripted::WRITE_DURING_READ)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Detector::Script(scripted::STORED_AND_READ))
         }
-        Mutant::StaleNotAnswered | Mutant::RepeatedInRecall => {
+        Mutant::StaleNotAnswered | Mutant::RetriedInInvalidation => {
             (None, Detector::Core("operation_blocking_an_invalidation_gets_estale"))
         }
         Mutant::CreateOpensUnchecked
@@ -231,13 +233,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::HeadIgnored => {
             (None, Detector::Core("voters_do_not_write_to_device_with_foreign_label"))
         }
-        Mutant::WriteWithoutLook => {
+        Mutant::WriteWithoutDeviceCheck => {
             (None, Detector::Core("mutant_without_device_check_writes_to_reformatted_device"))
         }
         Mutant::GrantWakesNoWaiter
         | Mutant::CancelWakesNoWaiter
         | Mutant::SmallLeaderOverfilled
-        | Mutant::FullLeaderPestered => {
+        | Mutant::FullLeaderRetried => {
             (None, Detector::Core("mutants_of_file_lock_limits_are_caught"))
         }
         Mutant::QuotaWithoutReserve => {
@@ -246,7 +248,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::OrphansFillInodeTable => {
             (None, Detector::Core("backlog_of_orphans_does_not_fail_lookups"))
         }
-        Mutant::WaiterStaysActive | Mutant::BatonDropped => {
+        Mutant::WaiterStaysActive | Mutant::WakeupNotPassedOn => {
             (None, Detector::Core("mutants_of_waiting_requests_caught"))
         }
         Mutant::FileLockInRecovery
@@ -254,22 +256,22 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::FileLocksLostInYield
         | Mutant::FileLockLostQuietly
         | Mutant::FileLockRefusedEarly
-        | Mutant::HoldersUnasked
+        | Mutant::HoldersNotRecalled
         | Mutant::ReleaseEndsLaterLocks
-        | Mutant::CloseUnheard
+        | Mutant::CloseBeforeUnlockAck
         | Mutant::CloseAwaitsLostLeader
         | Mutant::FileLockOutlivesOwner => (None, Detector::Core("file_lock_mutants_caught")),
         Mutant::VacancyBeforeWelcome => {
             (None, Detector::Core("trusting_an_earlier_vacancy_caught"))
         }
         // A mount that trusts the device's contents alone is served by the original's server.
-        Mutant::MountWithoutLook => (None, Detector::Script(scripted::DEVICE_EXCHANGED)),
-        Mutant::GivenBackUnwritten => {
+        Mutant::MountWithoutDeviceCheck => (None, Detector::Script(scripted::DEVICE_EXCHANGED)),
+        Mutant::ReturnedUnwritten => {
             (None, Detector::Core("blocks_are_not_returned_during_write_behind"))
         }
-        Mutant::ArrivalNotSeen => (None, Detector::Script(scripted::DEVICE_EXCHANGED_AT_WORK)),
+        Mutant::RunsNotVerified => (None, Detector::Script(scripted::DEVICE_EXCHANGED_IN_COMMIT)),
         Mutant::LeaderNotSeen => (None, Detector::Script(scripted::COPY_MOUNTED)),
-        Mutant::FrozenWithoutLook => (None, Detector::Script(scripted::COPY_READ)),
+        Mutant::SnapshotWithoutDeviceCheck => (None, Detector::Script(scripted::COPY_READ)),
         Mutant::AnyServer => (None, Detector::Script(scripted::COPY_SERVED)),
         Mutant::RefusalRemembered => {
             (None, Detector::Core("refusal_applied_to_later_waiters_caught"))
@@ -286,13 +288,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::StatfsOmitsOwnChanges => (None, Detector::Test("full_volume_mutants_are_caught")),
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
-        Mutant::NamesakeProvesGone => {
+        Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))
         }
         Mutant::EntryBeforeFlush
         | Mutant::LoggedBeforeFlush
         | Mutant::EntryInPlace
-        | Mutant::FrozenWithoutJournals => {
+        | Mutant::SnapshotWithoutJournals => {
             (None, Detector::Test("journal_entry_mutants_are_caught"))
         }
         Mutant::ForeignEntryTaken => (None, Detector::Core("entries_of_other_clients_are_ignored")),
@@ -308,10 +310,10 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::SyncfsBeforeDurable => (None, Detector::Script(journals::syncfs::THEN_POWER_LOSS)),
         Mutant::IdleNotSynced => (None, Detector::Script(journals::syncfs::IDLE)),
         Mutant::UnmountNotLogged => (None, Detector::Script(journals::syncfs::UNMOUNT_IN_OUTAGE)),
-        Mutant::BulletinIgnored => (None, Detector::Script(journals::EVICTED_UNAWARE)),
-        Mutant::ReplayWithoutBulletin => (None, Detector::Script(journals::FALSE_WORD)),
+        Mutant::EvictionEpochIgnored => (None, Detector::Script(journals::EVICTED_UNAWARE)),
+        Mutant::ReplayWithoutEpochWrite => (None, Detector::Script(journals::WRONG_MANUAL_FENCE)),
         Mutant::JournalReusedEarly => (None, Detector::Script(journals::SYNCED_WITHOUT_SERVER)),
-        Mutant::LoggedBlocksGivenBack => (None, Detector::Script(journals::LOGGED_AND_RECALLED)),
+        Mutant::LoggedBlocksReturned => (None, Detector::Script(journals::LOGGED_AND_RECALLED)),
         Mutant::LoggedTombstoneDropped => (None, Detector::Script(journals::LOGGED_AND_DELETED)),
         Mutant::ReplayBeforeMark => (None, Detector::Script(journals::DIES_IN_REPLAY)),
         Mutant::SeqClosedAtMark | Mutant::LocksBeforeReplay | Mutant::ReadErrorEndsJournal => {

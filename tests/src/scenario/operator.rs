@@ -1,6 +1,6 @@
 //! An operator that requests a manual fence of a client until a leader accepts it.
 
-use super::leader_link::Caller;
+use super::leader_link::LeaderConnection;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
@@ -8,14 +8,14 @@ use outrider_core::client::mount::MountLimits;
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::{Machine, Role};
-use outrider_core::format::wire::message::{ClientRequest, Gone, Outcome};
+use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, Outcome};
 use outrider_core::net::Incoming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Instant, StreamId};
 use std::collections::VecDeque;
 
 /// The operator's program.
-pub(super) struct Word {
+pub(super) struct ManualFence {
     pub(super) volume: Super,
     /// The client to fence.
     pub(super) client: ClientId,
@@ -23,23 +23,30 @@ pub(super) struct Word {
 
 /// Its node.
 pub(super) struct Operator {
-    caller: Caller,
+    caller: LeaderConnection,
     entropy: Rng,
     actions: VecDeque<Action<'static>>,
     client: ClientId,
     has_asked: bool,
     /// Whether a leader has confirmed that the client is removed.
-    pub(super) is_heard: bool,
+    pub(super) is_accepted: bool,
 }
 
-impl Word {
-    fn carve(&self, arena: &mut Arena<'static>) -> Caller {
+impl ManualFence {
+    fn carve(&self, arena: &mut Arena<'static>) -> LeaderConnection {
         let limits = MountLimits::small().session;
-        Caller::carve(arena, &limits, &self.volume, Role::Status, [1; 16], Machine::default())
+        LeaderConnection::carve(
+            arena,
+            &limits,
+            &self.volume,
+            Role::Admin,
+            [1; 16],
+            Machine::default(),
+        )
     }
 }
 
-impl Program for Word {
+impl Program for ManualFence {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
         self.carve(&mut arena);
@@ -49,7 +56,14 @@ impl Program for Word {
     fn start(&self, boot: Boot) -> Box<dyn Guest> {
         let caller = self.carve(&mut Arena::new(boot.region).expect("regions are aligned"));
         let (entropy, actions, client) = (boot.entropy, VecDeque::new(), self.client);
-        Box::new(Operator { caller, entropy, actions, client, has_asked: false, is_heard: false })
+        Box::new(Operator {
+            caller,
+            entropy,
+            actions,
+            client,
+            has_asked: false,
+            is_accepted: false,
+        })
     }
 }
 
@@ -63,13 +77,14 @@ impl Node<'static> for Operator {
         let session = &mut self.caller.session;
         while session.poll_event().is_some() {}
         if let Some(Incoming::Answer(_, outcome)) = session.head() {
-            self.is_heard = matches!(outcome, Outcome::Done(_));
-            self.has_asked = self.is_heard;
+            self.is_accepted = matches!(outcome, Outcome::Done(_));
+            self.has_asked = self.is_accepted;
             let ticket = session.take(now).expect("it is at the head");
             session.recorded(ticket);
         }
         if session.is_up() && !self.has_asked {
-            let request = ClientRequest::Fence(Gone { client: self.client, nonce: None });
+            let request =
+                ClientRequest::Fence(FenceConfirmation { client: self.client, nonce: None });
             self.has_asked = session.request(&request).is_ok();
         }
         session.step(now);

@@ -37,7 +37,7 @@ use std::time::Duration;
 const SERVERS: u16 = 3;
 const MOUNTS: u16 = 3;
 /// Poll interval for completed calls.
-const LOOK: Duration = Duration::from_micros(500);
+const POLL: Duration = Duration::from_micros(500);
 
 /// How the leader ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,9 +54,9 @@ pub enum End {
 
 /// Milestones of a failover, in virtual time since the leader's exit.
 #[derive(Debug, Clone, Copy)]
-pub struct Took {
+pub struct FailoverTimes {
     /// The old leader marked its slot as stopped. Zero if it did not.
-    pub let_go: Duration,
+    pub slot_released: Duration,
     /// Another was elected.
     pub elected: Duration,
     /// It served.
@@ -80,45 +80,47 @@ pub struct Took {
 /// # Panics
 ///
 /// If a call fails.
-pub fn run(seed: u64, end: End) -> Result<Took, Violation> {
+pub fn run(seed: u64, end: End) -> Result<FailoverTimes, Violation> {
     let mut world = voters(seed, SERVERS, MOUNTS);
     let log = Rc::new(RefCell::new(Log::default()));
     let users = mounts().map(User::new).collect();
     world.set_workload(Users { users, log: Rc::clone(&log) });
-    demand(&mut world, "all work", |world| {
+    wait_until(&mut world, "all work", |world| {
         leader(world).is_some() && log.borrow().last.len() == usize::from(MOUNTS)
     })?;
     world.run_until(SECOND * 5 + MILLI * (seed as u32 * 37 % 1000), |_| false)?;
     if end == End::StoppedSoon {
         let killed = leader(&world).expect("nothing has gone wrong");
         world.crash(killed);
-        demand(&mut world, "another serves", |world| leader(world).is_some())?;
+        wait_until(&mut world, "another serves", |world| leader(world).is_some())?;
         world.boot(killed);
         world.run_until(SECOND * 2 + MILLI * (500 + seed as u32 * 37 % 1000), |_| false)?;
     }
     let first = leader(&world).expect("nothing has gone wrong");
-    let (ended, reads) = (world.now(), world.disk().work().reads);
+    let (ended, reads) = (world.now(), world.disk().stats().reads);
     log.borrow_mut().longest = Duration::ZERO;
-    let mut seen =
-        Seen { welcomes: mounts().map(|host| welcomes(&world, host)).collect(), ..Seen::default() };
-    bring_about(&mut world, first, end);
-    demand(&mut world, "all users continue", |world| {
-        seen.look(world, first, world.now().since(ended));
+    let mut seen = Milestones {
+        welcomes: mounts().map(|host| welcomes(&world, host)).collect(),
+        ..Milestones::default()
+    };
+    end_leader(&mut world, first, end);
+    wait_until(&mut world, "all users continue", |world| {
+        seen.update(world, first, world.now().since(ended));
         let begun = |host| log.borrow().last.get(&host).is_some_and(|begun| *begun >= ended);
         seen.welcomed.is_some() && mounts().all(begun)
     })?;
-    Ok(Took {
-        let_go: seen.let_go.unwrap_or_default(),
+    Ok(FailoverTimes {
+        slot_released: seen.slot_released.unwrap_or_default(),
         elected: seen.elected.unwrap_or_default(),
         serving: seen.serving.unwrap_or_default(),
         first: seen.first.unwrap_or_default(),
         welcomed: seen.welcomed.unwrap_or_default(),
         waited: log.borrow().longest,
-        reads: world.disk().work().reads - reads,
+        reads: world.disk().stats().reads - reads,
     })
 }
 
-fn bring_about(world: &mut World, leader: HostId, end: End) {
+fn end_leader(world: &mut World, leader: HostId, end: End) {
     match end {
         End::Stopped | End::StoppedSoon => {
             world.with(leader, |server: &mut Server<'_>, _| server.stop());
@@ -134,7 +136,11 @@ fn bring_about(world: &mut World, leader: HostId, end: End) {
     }
 }
 
-fn demand(world: &mut World, what: &str, so: impl FnMut(&World) -> bool) -> Result<(), Violation> {
+fn wait_until(
+    world: &mut World,
+    what: &str,
+    so: impl FnMut(&World) -> bool,
+) -> Result<(), Violation> {
     if world.run_until(MINUTE, so)? {
         return Ok(());
     }
@@ -168,21 +174,21 @@ fn welcomes(world: &World, mount: HostId) -> u64 {
 
 /// When each milestone was first reached.
 #[derive(Default)]
-struct Seen {
+struct Milestones {
     /// Each mount's greeting count before the leader's exit.
     welcomes: Vec<u64>,
-    let_go: Option<Duration>,
+    slot_released: Option<Duration>,
     elected: Option<Duration>,
     serving: Option<Duration>,
     first: Option<Duration>,
     welcomed: Option<Duration>,
 }
 
-impl Seen {
-    fn look(&mut self, world: &World, old: HostId, now: Duration) {
+impl Milestones {
+    fn update(&mut self, world: &World, old: HostId, now: Duration) {
         let note = |at: &mut Option<Duration>, so: bool| *at = at.or(so.then_some(now));
         let role = |host| world.guest::<Server<'static>>(host).map(|at| at.voter().role());
-        note(&mut self.let_go, role(old) == Some(Role::Stopped));
+        note(&mut self.slot_released, role(old) == Some(Role::Stopped));
         let others = || servers().filter(|host| *host != old);
         let leads = |host| matches!(role(host), Some(Role::Leading(_)));
         note(&mut self.elected, others().any(leads));
@@ -300,6 +306,6 @@ impl Workload for Users {
             let call = Call { user: Name::ROOT, now, op: user.op(), data: Vec::new() };
             user.call = world.with(host, |at: &mut Platform, _| at.call(call));
         }
-        Some(LOOK)
+        Some(POLL)
     }
 }

@@ -10,15 +10,17 @@
 //! Only signals disturb the calls. The scenario `mount` has the faults.
 
 use crate::scenario::Scenario;
-use crate::scenario::mount::applications::{Applications, Linearizable, Mishaps, Seen};
-use crate::scenario::mount::{Mounting, Serving, formatted};
+use crate::scenario::mount::applications::{
+    ApplicationLog, Applications, Disruptions, Linearizable,
+};
+use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{self, Visibility};
 use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use crate::sim::world::World;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::kernel_cache::CALM;
+use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,7 +29,7 @@ use std::time::Duration;
 pub const SCENARIO: Scenario = Scenario {
     name: "permissions",
     required_faults: || FaultSet::of(&[]),
-    demanded_work: &[],
+    required_work: &[],
     goals: &[],
     fault_goal: None,
     world,
@@ -37,21 +39,22 @@ pub const SCENARIO: Scenario = Scenario {
 
 fn world(seed: u64) -> World {
     let (image, volume) = formatted(1);
-    let mut world = World::calm(seed, image);
-    world.add_host("server", Serving::new(0, volume));
+    let mut world = World::fault_free(seed, image);
+    world.add_host("server", ServerProgram::new(0, volume));
     let mut limits = MountLimits::small();
     if seed & 2 != 0 {
         // The kernels cache names and attributes.
-        (limits.locks.valid, limits.locks.calm_max) = (platform::TIMING.lease / 10, CALM);
+        (limits.locks.ttl, limits.locks.backoff_max) = (platform::TIMING.lease / 10, HOLD_TIME_MIN);
     }
-    let hosts = [(); 3].map(|()| world.add_host("mount", Mounting::new(volume, limits)));
+    let hosts = [(); 3].map(|()| world.add_host("mount", MountProgram::new(volume, limits)));
     let visibilities = match seed & 1 {
         0 => [Visibility::Full; 3],
         _ => [Visibility::Full, Visibility::NoThread, Visibility::Mapped],
     };
-    let seen = Rc::new(RefCell::new(Seen::default()));
+    let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
-    let applications = Applications::new(hosts.into_iter(), rng, Mishaps::SIGNALS, seen.clone());
+    let applications =
+        Applications::new(hosts.into_iter(), rng, Disruptions::SIGNALS, seen.clone());
     world.set_workload(applications.with_users(&visibilities));
     world.add_checker(Linearizable::new(seen, true));
     world

@@ -4,7 +4,7 @@
 //!
 //! * All invariants of `server` hold: a pin leaks no block and blocks no request.
 
-use crate::check::readers::{LOST, Log, Readers, WHOLE};
+use crate::check::readers::{COMPLETE, LOST, Log, PinChecker};
 use crate::scenario::Scenario;
 use crate::scenario::server::reading::Reading;
 use crate::scenario::server::{self, volume};
@@ -21,7 +21,7 @@ const READERS: u16 = 2;
 pub const SCENARIO: Scenario = Scenario {
     name: "readers",
     required_faults: FaultSet::harmless,
-    demanded_work: &[WHOLE, LOST],
+    required_work: &[COMPLETE, LOST],
     goals: &[],
     fault_goal: None,
     world,
@@ -44,6 +44,6 @@ fn populate(mut world: World) -> (World, Rc<RefCell<Log>>) {
     for _ in 0..READERS {
         world.add_host("reader", Reading { volume: volume(), log: Rc::clone(&log) });
     }
-    world.add_checker(Readers::new(Rc::clone(&log)));
+    world.add_checker(PinChecker::new(Rc::clone(&log)));
     (world, log)
 }

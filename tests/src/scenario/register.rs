@@ -15,11 +15,11 @@
 //! kills such a mount, but is not simulated, so clocks do not freeze here.
 
 use crate::check::Checker;
-use crate::check::leaders::Leaders;
-use crate::model::{Done, User as Name};
+use crate::check::leaders::LeaderChecker;
+use crate::model::{OpOutput, User as Name};
 use crate::scenario::Scenario;
-use crate::scenario::mount::{Mounting, Serving, formatted};
-use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MILLI, MINUTE};
@@ -51,7 +51,7 @@ const GOAL: u64 = 60;
 pub const SCENARIO: Scenario = Scenario {
     name: "register",
     required_faults,
-    demanded_work: &[],
+    required_work: &[],
     goals: &[],
     fault_goal: None,
     world,
@@ -64,11 +64,11 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 3,
-        blocks_damaged_max: 0,
-        damageable: 0..0,
+        blocks_corrupt_max: 0,
+        corruptible: 0..0,
     };
     let (image, volume) = formatted(SERVERS);
     populate(World::new(seed, promise, image), seed, volume)
@@ -78,15 +78,15 @@ fn world(seed: u64) -> World {
 #[must_use]
 pub fn quiet(seed: u64) -> World {
     let (image, volume) = formatted(SERVERS);
-    populate(World::calm(seed, image), seed, volume)
+    populate(World::fault_free(seed, image), seed, volume)
 }
 
 fn populate(mut world: World, seed: u64, volume: Super) -> World {
     for me in 0..SERVERS {
-        world.add_host("server", Serving::new(me, volume));
+        world.add_host("server", ServerProgram::new(me, volume));
     }
     let limits = MountLimits::small();
-    let mounting = || Mounting::new(volume, limits);
+    let mounting = || MountProgram::new(volume, limits);
     let mounts = (0..MOUNTS).map(|_| world.add_host("mount", mounting()));
     let mounts: Vec<HostId> = mounts.collect();
     let log = Rc::new(RefCell::new(Log::default()));
@@ -97,7 +97,7 @@ fn populate(mut world: World, seed: u64, volume: Super) -> World {
     let rng = Rng::new(seed).fork("users");
     world.set_workload(Users { users: users.collect(), rng, log: Rc::clone(&log) });
     world.add_checker(Registers { log, evictions: BTreeMap::new(), calm: RefCell::new(None) });
-    world.add_checker(Leaders::new(volume));
+    world.add_checker(LeaderChecker::new(volume));
     world
 }
 
@@ -123,7 +123,7 @@ struct Log {
     failed: u64,
     /// Mounts that report being evicted.
     evicted: u64,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Log {
@@ -133,7 +133,7 @@ impl Log {
         let numbers = self.registers.entry(of).or_default();
         if !(least..=numbers.begun).contains(&number) {
             let most = numbers.begun;
-            self.wrong.get_or_insert(format!(
+            self.violation.get_or_insert(format!(
                 "file {} of {} has number {number} on {reader}, not {least} to {most}",
                 of.1, of.0
             ));
@@ -241,7 +241,7 @@ impl Users {
     }
 
     /// Advances a user's state with the result of its call.
-    fn on_ended(&mut self, at: usize, result: Result<Done, OpError>) {
+    fn on_ended(&mut self, at: usize, result: Result<OpOutput, OpError>) {
         let mut log = self.log.borrow_mut();
         let again = self.rng.chance(Chance::EVEN);
         let User { host, stage, .. } = self.users[at];
@@ -280,7 +280,7 @@ impl Users {
                 match (stage, error) {
                     (Stage::Lookup { of, least }, OpError::NotFound) if least > 0 => {
                         let what = format!("file {} of {} is lost", of.1, of.0);
-                        log.wrong.get_or_insert(what);
+                        log.violation.get_or_insert(what);
                         Stage::Begin
                     }
                     (Stage::Change { ino, handle, .. } | Stage::Fsync { ino, handle, .. }, _) => {
@@ -363,7 +363,7 @@ impl Checker for Registers {
                 log.evicted
             ));
         }
-        log.wrong.clone().map_or(Ok(()), Err)
+        log.violation.clone().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
@@ -378,7 +378,7 @@ impl Checker for Registers {
         })
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         vec![
             ("numbers looked up", log.reads.values().sum()),

@@ -13,10 +13,10 @@
 //!   costs a few microseconds, and a message a few tenths of a millisecond.
 //! * A mount holds a lock until it is revoked, and reports it in every recovery.
 
-use super::leader_link::Caller;
-use super::server::{Serving, formatted, volume_of};
+use super::leader_link::LeaderConnection;
+use super::server::{ServerProgram, formatted, volume_of};
 use crate::check::Violation;
-use crate::sim::faults::Promise;
+use crate::sim::faults::FaultBudget;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};
@@ -29,12 +29,12 @@ use outrider_core::format::super_block::{ClusterLimits, Super};
 use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
-    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, LockTell, Outcome,
+    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, LockNotify, Outcome,
     ServerRequest,
 };
 use outrider_core::lock::{GROUP_KEYS, Held, LockName, Mode, ToClient, ToServer};
 use outrider_core::net::{
-    ClientSessionEvent, ClientSessionLimits, Incoming, LineLimits, SessionLimits,
+    BufferLimits, ClientSessionEvent, ClientSessionLimits, Incoming, SessionLimits,
 };
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_core::server::{Server, ServerLimits, ServerTiming};
@@ -60,11 +60,11 @@ pub struct Scale {
 
 /// The results, in virtual time.
 #[derive(Debug, Clone, Copy)]
-pub struct Took {
+pub struct RecoveryTimes {
     /// Locks granted to all mounts before the leader was killed.
     pub granted: u64,
     /// From the start until all locks were granted.
-    pub gathering: Duration,
+    pub acquisition: Duration,
     /// From the kill until another leader served.
     pub election: Duration,
     /// From then on until it had welcomed all mounts.
@@ -78,7 +78,7 @@ pub struct Took {
 }
 
 /// A simulated cluster of a given size.
-pub struct Gathering {
+pub struct ScaleCluster {
     world: World,
     scale: Scale,
     server_bytes: usize,
@@ -96,30 +96,30 @@ impl Scale {
 
     /// Builds the cluster.
     #[must_use]
-    pub fn gather(self, seed: u64) -> Gathering {
+    pub fn build(self, seed: u64) -> ScaleCluster {
         let volume = volume_of(self.limits());
         let limits = ServerLimits::of(&volume.fields().limits);
-        let mut world = World::new(seed, Promise::nothing(), formatted(&volume));
+        let mut world = World::new(seed, FaultBudget::nothing(), formatted(&volume));
         let mut server_bytes = 0;
         for me in 0..SERVERS {
-            let serving = Serving { me, volume, limits, timing: ServerTiming::NORMAL };
+            let serving = ServerProgram { me, volume, limits, timing: ServerTiming::NORMAL };
             server_bytes = serving.region_bytes();
             world.add_host("server", serving);
         }
         for me in 0..self.mounts {
-            world.add_host("mount", Holding { me, scale: self, volume });
+            world.add_host("mount", HolderProgram { me, scale: self, volume });
         }
-        Gathering { world, scale: self, server_bytes }
+        ScaleCluster { world, scale: self, server_bytes }
     }
 }
 
-impl Gathering {
+impl ScaleCluster {
     /// Lets the mounts acquire their locks, kills the leader, and waits for recovery.
     ///
     /// # Errors
     ///
     /// A violation, or a phase that took more than an hour of virtual time.
-    pub fn run(&mut self) -> Result<Took, Violation> {
+    pub fn run(&mut self) -> Result<RecoveryTimes, Violation> {
         let Scale { mounts, locks } = self.scale;
         let each = locks + SHARED;
         self.until("all locks are granted", |holder| holder.granted() == each)?;
@@ -132,11 +132,11 @@ impl Gathering {
         let elected = self.world.now();
         self.until("all are welcomed", |holder| holder.servers == 2)?;
         let welcomed = self.world.now();
-        self.until("all have recovered", Holder::goes_on)?;
+        self.until("all have recovered", Holder::has_recovered)?;
         let recovered = self.holders().map(|holder| holder.reported).sum();
-        Ok(Took {
+        Ok(RecoveryTimes {
             granted: u64::from(each) * u64::from(mounts),
-            gathering: gathered.since(Time(0)),
+            acquisition: gathered.since(Time(0)),
             election: elected.since(killed),
             welcome: welcomed.since(elected),
             recovery: self.world.now().since(elected),
@@ -182,22 +182,23 @@ fn leader(world: &World) -> Option<HostId> {
 }
 
 /// A mount's program.
-struct Holding {
+struct HolderProgram {
     me: u16,
     scale: Scale,
     volume: Super,
 }
 
 const LINK: ClientSessionLimits = ClientSessionLimits {
-    session: SessionLimits { asks_max: 8, answers_max: 16 },
-    line: LineLimits::MIN,
+    session: SessionLimits { own_requests_max: 8, peer_requests_max: 16 },
+    buffers: BufferLimits::MIN,
 };
 
-impl Program for Holding {
+impl Program for HolderProgram {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
         let machine = Machine::default();
-        let _ = Caller::carve(&mut arena, &LINK, &self.volume, Role::Mount, [0; 16], machine);
+        let _ =
+            LeaderConnection::carve(&mut arena, &LINK, &self.volume, Role::Mount, [0; 16], machine);
         arena.bytes_used()
     }
 
@@ -208,7 +209,7 @@ impl Program for Holding {
         Box::new(Holder {
             me: self.me.into(),
             scale: self.scale,
-            caller: Caller::carve(
+            caller: LeaderConnection::carve(
                 &mut arena,
                 &LINK,
                 &self.volume,
@@ -233,7 +234,7 @@ impl Program for Holding {
 struct Holder {
     me: u32,
     scale: Scale,
-    caller: Caller,
+    caller: LeaderConnection,
     entropy: Rng,
     /// Servers that have welcomed it.
     servers: u32,
@@ -263,7 +264,7 @@ impl Holder {
     }
 
     /// Whether a second server has granted it something.
-    fn goes_on(&self) -> bool {
+    fn has_recovered(&self) -> bool {
         self.more.is_some_and(|(_, granted)| granted)
     }
 
@@ -293,11 +294,11 @@ impl Holder {
 
     fn on_message(&mut self, now: Instant) {
         match self.caller.session.head() {
-            Some(Incoming::Request(ServerRequest::LockTell(tell))) => {
+            Some(Incoming::Request(ServerRequest::LockNotify(tell))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
-                let told = Outcome::Done(ClientAnswer::LockTell);
+                let told = Outcome::Done(ClientAnswer::LockNotify);
                 self.caller.session.answer(ticket, &told).expect("it was asked");
-                self.on_tell(&tell);
+                self.on_lock_notify(&tell);
             }
             Some(Incoming::Request(ServerRequest::Recover(from))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
@@ -317,7 +318,7 @@ impl Holder {
         }
     }
 
-    fn on_tell(&mut self, tell: &LockTell) {
+    fn on_lock_notify(&mut self, tell: &LockNotify) {
         match ToClient::parse(&tell.lock).expect("from a server") {
             ToClient::Grant { name, mode, .. } => {
                 self.held.insert(name.start(), Held { name, mode });
@@ -337,7 +338,7 @@ impl Holder {
     fn send(&mut self) {
         while self.known
             && self.caller.session.is_up()
-            && self.caller.session.can_request(Kind::LockAsk).is_ok()
+            && self.caller.session.can_request(Kind::LockRequest).is_ok()
         {
             let message = match self.replies.pop_front() {
                 Some(reply) => Some(reply),
@@ -346,7 +347,7 @@ impl Holder {
                 }
             };
             let Some(message) = message else { return };
-            let request = ClientRequest::LockAsk(message.emit());
+            let request = ClientRequest::LockRequest(message.emit());
             self.caller.session.request(&request).expect("there was room");
         }
     }

@@ -22,7 +22,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::layout::{FIRST_BLKNO, ROOT_BLKNO};
-use outrider_core::server::{MergeCounters, Server};
+use outrider_core::server::{CompactionCounters, Server};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -37,47 +37,47 @@ pub struct Script {
 
 /// All scripted scenarios.
 pub const ALL: &[Script] = &[
-    FAIR_WEATHER,
-    MOUNTS_MERGE_NOTHING,
-    MOUNT_STOPPED_MERGING,
-    LEADER_STOPPED_AT_ROOT,
-    LEADER_STOPPED_AT_BLOCK,
-    LEADER_STOPPED_MERGING,
+    NO_FAULTS,
+    LOCAL_COMPACTION,
+    MOUNT_PAUSED_COMPACTING,
+    LEADER_PAUSED_AT_ROOT,
+    LEADER_PAUSED_AT_BLOCK,
+    LEADER_PAUSED_COMPACTING,
     LEADER_CRASHES,
     LEADER_CRASHES_AT_ROOT,
     ANSWERS_LOST,
     CONNECTION_LOST,
-    MOUNT_STOPPED,
+    MOUNT_PAUSED,
     MOUNT_NOT_FENCED,
     WELCOMES_LOST,
-    FAIR_READING,
+    NO_FAULTS_SHARED_READS,
     MOUNT_PARTITIONED,
     MOUNT_PARTITIONED_BRIEFLY,
     CACHING_MOUNT_EVICTED,
     CACHING_MOUNT_LEAVES,
     MAPPED_AND_WRITTEN,
-    TOLD_AND_PAGING,
+    INVALIDATION_DURING_FAULT,
     KERNEL_CACHES,
     STORED_AND_READ,
-    KEPT_AND_CHANGED,
-    READ_AND_PASSED,
+    READAHEAD_INVALIDATED,
+    WRITE_DURING_READ,
     CHANGE_DURING_COMMIT,
     READ_WHILE_WRITTEN,
     COPY_MOUNTED,
     COPY_SERVED,
     COPY_READ,
     DEVICE_EXCHANGED,
-    DEVICE_EXCHANGED_AT_WORK,
+    DEVICE_EXCHANGED_IN_COMMIT,
     journals::MANY_SYNCED,
     journals::DIES_IN_FSYNC,
     journals::SYNCED_WITHOUT_SERVER,
     journals::FLUSH_FAILS,
     journals::EVICTED_UNAWARE,
-    journals::FALSE_WORD,
+    journals::WRONG_MANUAL_FENCE,
     journals::DIES_BEFORE_MARK,
     journals::DIES_IN_REPLAY,
     journals::UNREADABLE,
-    journals::GIVEN_UP,
+    journals::ABANDONED,
     journals::HANDED_OVER,
     journals::LOGGED_AND_DELETED,
     journals::LOGGED_AND_RECALLED,
@@ -90,25 +90,25 @@ pub const ALL: &[Script] = &[
 ];
 
 /// No faults.
-pub const FAIR_WEATHER: Script = Script { name: "nothing goes wrong", run: fair_weather };
+pub const NO_FAULTS: Script = Script { name: "nothing goes wrong", run: no_faults };
 
-fn fair_weather() -> Result<(), Violation> {
+fn no_faults() -> Result<(), Violation> {
     run(&mut server::quiet(1, &[]), SECOND * 30)
 }
 
 /// No faults, and the mounts accept no compactions.
-pub const MOUNTS_MERGE_NOTHING: Script =
-    Script { name: "the leader compacts locally", run: mounts_merge_nothing };
+pub const LOCAL_COMPACTION: Script =
+    Script { name: "the leader compacts locally", run: local_compaction };
 
-fn mounts_merge_nothing() -> Result<(), Violation> {
-    run(&mut server::unhelped(1), SECOND * 30)
+fn local_compaction() -> Result<(), Violation> {
+    run(&mut server::without_remote_compaction(1), SECOND * 30)
 }
 
 /// Mounts are paused during a compaction, too briefly for it to be reassigned.
-pub const MOUNT_STOPPED_MERGING: Script =
-    Script { name: "a mount is paused during a compaction", run: mount_stopped_merging };
+pub const MOUNT_PAUSED_COMPACTING: Script =
+    Script { name: "a mount is paused during a compaction", run: mount_paused_compacting };
 
-fn mount_stopped_merging() -> Result<(), Violation> {
+fn mount_paused_compacting() -> Result<(), Violation> {
     let mut world = server::quiet(7, &[]);
     for _ in 0..4 {
         let mut merges = None;
@@ -126,12 +126,12 @@ fn mount_stopped_merging() -> Result<(), Violation> {
 }
 
 /// Successive leaders are paused with a root write in flight, which lands much later.
-pub const LEADER_STOPPED_AT_ROOT: Script =
-    Script { name: "a leader's root lands a minute late", run: || leader_stopped(is_root, 2..6) };
+pub const LEADER_PAUSED_AT_ROOT: Script =
+    Script { name: "a leader's root lands a minute late", run: || leader_paused(is_root, 2..6) };
 
 /// Leaders are paused with a commit's block writes in flight, which land much later.
-pub const LEADER_STOPPED_AT_BLOCK: Script =
-    Script { name: "a leader's blocks land a minute late", run: || leader_stopped(is_block, 2..3) };
+pub const LEADER_PAUSED_AT_BLOCK: Script =
+    Script { name: "a leader's blocks land a minute late", run: || leader_paused(is_block, 2..3) };
 
 fn is_root(blkno: u64) -> bool {
     (ROOT_BLKNO.0..FIRST_BLKNO.0).contains(&blkno)
@@ -141,7 +141,7 @@ fn is_block(blkno: u64) -> bool {
     blkno >= FIRST_BLKNO.0
 }
 
-fn leader_stopped(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violation> {
+fn leader_paused(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violation> {
     // The seed varies how many commits the next leader has made when the write lands.
     for seed in seeds {
         let mut world = server::quiet(seed, &[Fault::DiskHeldWrite]);
@@ -157,13 +157,13 @@ fn leader_stopped(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violatio
 
 /// A leader is paused during a compaction and deposed. When its successor is paused it leads again,
 /// without a restart.
-pub const LEADER_STOPPED_MERGING: Script = Script {
+pub const LEADER_PAUSED_COMPACTING: Script = Script {
     name: "a leader is paused during a compaction, and leads again",
-    run: stopped_merging,
+    run: leader_paused_compacting,
 };
 
-fn stopped_merging() -> Result<(), Violation> {
-    let mut world = server::unhelped(7);
+fn leader_paused_compacting() -> Result<(), Violation> {
+    let mut world = server::without_remote_compaction(7);
     run(&mut world, SECOND * 5)?;
     let first = leader(&world).expect("nothing has gone wrong");
     // A compaction that writes has allocated space.
@@ -182,9 +182,9 @@ fn stopped_merging() -> Result<(), Violation> {
     run(&mut world, SECOND * 45)
 }
 
-fn merging(world: &World, host: HostId) -> MergeCounters {
+fn merging(world: &World, host: HostId) -> CompactionCounters {
     let server = world.guest::<Server<'static>>(host);
-    server.map_or_else(MergeCounters::default, |server| server.counters().merging)
+    server.map_or_else(CompactionCounters::default, |server| server.counters().compaction)
 }
 
 /// The leader crashes, and one mount reconnects later than the others, but within its lease.
@@ -255,10 +255,10 @@ fn connection_lost() -> Result<(), Violation> {
 }
 
 /// A mount with writes in flight is paused until it is evicted.
-pub const MOUNT_STOPPED: Script =
-    Script { name: "a mount is paused and evicted", run: mount_stopped };
+pub const MOUNT_PAUSED: Script =
+    Script { name: "a mount is paused and evicted", run: mount_paused };
 
-fn mount_stopped() -> Result<(), Violation> {
+fn mount_paused() -> Result<(), Violation> {
     let mut world = server::quiet(4, &[Fault::DiskHeldWrite]);
     let mount = HostId(server::SERVERS);
     run(&mut world, SECOND * 5)?;
@@ -267,7 +267,7 @@ fn mount_stopped() -> Result<(), Violation> {
     run(&mut world, SECOND * 40)
 }
 
-/// As [`MOUNT_STOPPED`], and every attempt to fence the mount fails.
+/// As [`MOUNT_PAUSED`], and every attempt to fence the mount fails.
 pub const MOUNT_NOT_FENCED: Script =
     Script { name: "a mount is paused, and fencing it fails", run: mount_not_fenced };
 
@@ -323,10 +323,12 @@ fn welcomes_lost() -> Result<(), Violation> {
 }
 
 /// The `register` scenario without faults.
-pub const FAIR_READING: Script =
-    Script { name: "nothing goes wrong, and mounts read what others write", run: fair_reading };
+pub const NO_FAULTS_SHARED_READS: Script = Script {
+    name: "nothing goes wrong, and mounts read what others write",
+    run: no_faults_shared_reads,
+};
 
-fn fair_reading() -> Result<(), Violation> {
+fn no_faults_shared_reads() -> Result<(), Violation> {
     run(&mut register::quiet(11), SECOND * 30)
 }
 
@@ -367,8 +369,10 @@ pub const KERNEL_CACHES: Script =
     Script { name: "hosts share what their kernels cache", run: super::coherence::first_seeds };
 
 /// An invalidation waits for a thread that waits for a page.
-pub const TOLD_AND_PAGING: Script =
-    Script { name: "an invalidation waits for a page fault", run: pages::told_and_paging };
+pub const INVALIDATION_DURING_FAULT: Script = Script {
+    name: "an invalidation waits for a page fault",
+    run: pages::invalidation_during_fault,
+};
 
 /// A file is written while another host has its pages cached and reads more.
 pub const MAPPED_AND_WRITTEN: Script =
@@ -379,12 +383,12 @@ pub const STORED_AND_READ: Script =
     Script { name: "a file is read that has dirty pages elsewhere", run: pages::stored_and_read };
 
 /// A block in a host's readahead cache is written by another host, then partly zeroed locally.
-pub const KEPT_AND_CHANGED: Script =
-    Script { name: "a block changes that was read ahead", run: pages::kept_and_changed };
+pub const READAHEAD_INVALIDATED: Script =
+    Script { name: "a block changes that was read ahead", run: pages::readahead_invalidated };
 
 /// A file is written while a read of it is in flight.
-pub const READ_AND_PASSED: Script =
-    Script { name: "a write meets a read", run: pages::read_and_passed };
+pub const WRITE_DURING_READ: Script =
+    Script { name: "a write meets a read", run: pages::write_during_read };
 
 /// A mount makes a change while its previous transaction is in flight, and others keep committing.
 pub const CHANGE_DURING_COMMIT: Script =
@@ -407,9 +411,9 @@ pub const DEVICE_EXCHANGED: Script =
     Script { name: "a mount's device is exchanged for a copy", run: copies::device_exchanged };
 
 /// A mount's device is swapped for a copy just before the mount commits.
-pub const DEVICE_EXCHANGED_AT_WORK: Script = Script {
+pub const DEVICE_EXCHANGED_IN_COMMIT: Script = Script {
     name: "a mount's device is exchanged during a commit",
-    run: copies::device_exchanged_at_work,
+    run: copies::device_exchanged_in_commit,
 };
 
 /// No faults; slow readers pin old roots while mounts write and compact.
@@ -419,7 +423,7 @@ pub const READ_WHILE_WRITTEN: Script =
 fn read_while_written() -> Result<(), Violation> {
     let (mut world, log) = readers::quiet(12);
     run(&mut world, MINUTE)?;
-    match log.borrow().whole {
+    match log.borrow().complete {
         0..2 => Err(Violation {
             at: world.now(),
             checker: "script",

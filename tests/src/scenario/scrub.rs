@@ -8,10 +8,10 @@
 //! * A host knows the last version that it has written to each of its blocks since it booted. A
 //!   read that returns an older one, or no valid block, counts as detected corruption.
 
-use crate::check::scrub::Scrubs;
+use crate::check::scrub::ScrubChecker;
 use crate::scenario::Scenario;
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{Fault, FaultSet, Promise};
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MILLI, MINUTE};
@@ -35,7 +35,7 @@ pub const GOAL: u64 = 300;
 pub const SCENARIO: Scenario = Scenario {
     name: "scrub",
     required_faults,
-    demanded_work: &[],
+    required_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
     world,
@@ -44,7 +44,7 @@ pub const SCENARIO: Scenario = Scenario {
 };
 
 /// The faults that corrupt what a read returns.
-pub const DAMAGE: [Fault; 5] = [
+pub const CORRUPTION: [Fault; 5] = [
     Fault::DiskRot,
     Fault::DiskRotOnce,
     Fault::DiskMisdirectedRead,
@@ -61,30 +61,30 @@ fn required_faults() -> FaultSet {
         Fault::DiskQueueFull,
         Fault::NodePause,
     ];
-    FaultSet::of(&[&DAMAGE[..], &others[..]].concat())
+    FaultSet::of(&[&CORRUPTION[..], &others[..]].concat())
 }
 
 fn world(seed: u64) -> World {
     let blocks = HOSTS * AREA_BLOCKS;
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 1,
-        blocks_damaged_max: 4,
-        damageable: 0..blocks,
+        blocks_corrupt_max: 4,
+        corruptible: 0..blocks,
     };
-    let mut world = World::new(seed, promise, Image::new(blocks));
+    let mut world = World::new(seed, promise, DiskImage::new(blocks));
     for host in 0..HOSTS as u16 {
-        world.add_host("scrubber", Scrubbing { me: HostId(host) });
+        world.add_host("scrubber", ScrubberProgram { me: HostId(host) });
     }
-    world.add_checker(Scrubs::default());
+    world.add_checker(ScrubChecker::default());
     world
 }
 
-struct Scrubbing {
+struct ScrubberProgram {
     me: HostId,
 }
 
-impl Program for Scrubbing {
+impl Program for ScrubberProgram {
     fn region_bytes(&self) -> usize {
         2 * size_of::<Block>()
     }

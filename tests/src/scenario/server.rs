@@ -19,17 +19,17 @@ mod locking;
 pub mod merge;
 pub mod reading;
 
-pub(in crate::scenario) use compact::Manners;
+pub(in crate::scenario) use compact::CompactionBehaviour;
 
 use crate::check::compaction::{
-    BEGUN, COMPLETED, Compactions, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
+    BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
-use crate::check::leaders::Leaders;
-use crate::check::server::{Log, Servers};
+use crate::check::leaders::LeaderChecker;
+use crate::check::server::{Log, ServerChecker};
 use crate::scenario::Scenario;
-use crate::scenario::leader_link::Caller;
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
+use crate::scenario::leader_link::LeaderConnection;
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::net::Net;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
@@ -38,7 +38,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use compact::Compacting;
 use locking::Locking;
-use merge::{Made, Maker, RUN_BLOCKS};
+use merge::{BuiltRun, RUN_BLOCKS, RunMaker};
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::block::{Limits, RequestId};
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
@@ -54,11 +54,11 @@ use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::format::{ClientId, CommitNo, Seq, Term};
 use outrider_core::lock::{LockName, Mode};
 use outrider_core::net::{
-    ClientSessionEvent, ClientSessionLimits, Incoming, LineLimits, SessionLimits,
+    BufferLimits, ClientSessionEvent, ClientSessionLimits, Incoming, SessionLimits,
     Timing as NetTiming,
 };
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_core::store::{Store, StoreEvent};
 use outrider_hal::{
@@ -91,7 +91,7 @@ pub const GRANTS: u64 = 30;
 pub const SCENARIO: Scenario = Scenario {
     name: "server",
     required_faults,
-    demanded_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, REFUSED, REJECTED, LATE, UNKNOWN],
+    required_work: &[BEGUN, COMPLETED, LOST, EVICTED, DROPPED, REFUSED, REJECTED, LATE, UNKNOWN],
     goals: &[
         ("commits confirmed", 100_000),
         ("crashes", 10_000),
@@ -135,47 +135,51 @@ pub(super) fn volume_of(limits: ClusterLimits) -> Super {
 }
 
 fn world(seed: u64) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: required_faults(),
         hosts_impaired_max: 3,
-        blocks_damaged_max: 0,
-        damageable: 0..0,
+        blocks_corrupt_max: 0,
+        corruptible: 0..0,
     };
-    populate(World::new(seed, promise, formatted(&volume())), &Setting::ordinary(Manners::Any)).0
+    populate(
+        World::new(seed, promise, formatted(&volume())),
+        &Setting::ordinary(CompactionBehaviour::Any),
+    )
+    .0
 }
 
 /// The same hosts without random faults. The given faults occur at every opportunity, and mounts
 /// run every compaction that they are assigned.
 #[must_use]
 pub fn quiet(seed: u64, faults: &[Fault]) -> World {
-    quiet_with(seed, faults, Manners::Good)
+    quiet_with(seed, faults, CompactionBehaviour::Good)
 }
 
 /// As [`quiet`], with mounts that accept compactions and never report a result.
 #[must_use]
-pub fn unanswered(seed: u64) -> World {
-    quiet_with(seed, &[], Manners::Silent)
+pub fn with_silent_compactors(seed: u64) -> World {
+    quiet_with(seed, &[], CompactionBehaviour::Silent)
 }
 
 /// As [`quiet`], with mounts that accept no compactions, so the servers compact locally.
 #[must_use]
-pub fn unhelped(seed: u64) -> World {
-    quiet_with(seed, &[], Manners::Idle)
+pub fn without_remote_compaction(seed: u64) -> World {
+    quiet_with(seed, &[], CompactionBehaviour::Idle)
 }
 
-fn quiet_with(seed: u64, faults: &[Fault], manners: Manners) -> World {
+fn quiet_with(seed: u64, faults: &[Fault], manners: CompactionBehaviour) -> World {
     let survives = FaultSet::of(faults);
-    let promise = Promise { survives, hosts_impaired_max: 3, ..Promise::nothing() };
+    let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
     let root = Rng::new(seed);
-    let atlas = Atlas::fixed(&root, promise, survives, 1_000_000);
-    let world = World::with_atlas(&root, atlas, formatted(&volume()));
+    let atlas = FaultInjector::fixed(&root, promise, survives, 1_000_000);
+    let world = World::with_injector(&root, atlas, formatted(&volume()));
     populate(world, &Setting::ordinary(manners)).0
 }
 
 /// Parameters of a world with these hosts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setting {
-    pub(super) manners: Manners,
+    pub(super) behaviour: CompactionBehaviour,
     pub(super) mounts: u16,
     /// The most client records at once.
     pub(super) clients: u16,
@@ -185,7 +189,7 @@ pub(super) struct Setting {
     pub(super) io_lifetime: Duration,
     /// Whether mounts send their machine id. They never send a new boot id, because I/O from before
     /// a reboot may land after it.
-    pub(super) names_machines: bool,
+    pub(super) sends_machine_id: bool,
     /// Delay between a mount's steps.
     pub(super) rest: Duration,
     /// Data blocks of a transaction at the most.
@@ -193,14 +197,14 @@ pub(super) struct Setting {
 }
 
 impl Setting {
-    fn ordinary(manners: Manners) -> Setting {
+    fn ordinary(behaviour: CompactionBehaviour) -> Setting {
         Setting {
-            manners,
+            behaviour,
             mounts: MOUNTS,
             clients: CLIENTS,
             recovery: SECOND * 12,
             io_lifetime: SECOND * 5,
-            names_machines: false,
+            sends_machine_id: false,
             rest: MILLI * 20,
             data_blocks: 40,
         }
@@ -219,20 +223,20 @@ pub(super) fn populate(mut world: World, setting: &Setting) -> (World, Rc<RefCel
     let timing = ServerTiming { recovery, io_lifetime, ..ServerTiming::NORMAL };
     for me in 0..SERVERS {
         let limits = limits(setting.clients);
-        world.add_host("server", Serving { me, volume: volume(), limits, timing });
+        world.add_host("server", ServerProgram { me, volume: volume(), limits, timing });
     }
     for _ in 0..setting.mounts {
-        world.add_host("mount", Mounting { log: Rc::clone(&log), setting: *setting });
+        world.add_host("mount", MountProgram { log: Rc::clone(&log), setting: *setting });
     }
-    world.add_checker(Servers::new(Rc::clone(&log)));
-    world.add_checker(Compactions::default());
-    world.add_checker(Leaders::new(volume()));
+    world.add_checker(ServerChecker::new(Rc::clone(&log)));
+    world.add_checker(CompactionChecker::default());
+    world.add_checker(LeaderChecker::new(volume()));
     (world, log)
 }
 
 /// A device with an empty volume.
-pub(super) fn formatted(volume: &Super) -> Image {
-    let mut image = Image::new(BLOCKS);
+pub(super) fn formatted(volume: &Super) -> DiskImage {
+    let mut image = DiskImage::new(BLOCKS);
     for blkno in [SUPER_BLKNO, spare_blkno(BLOCKS)] {
         let mut block = Block::ZERO;
         volume.seal(&mut block, blkno);
@@ -288,14 +292,14 @@ fn limits(clients: u16) -> ServerLimits {
 }
 
 /// A server's program.
-pub(super) struct Serving {
+pub(super) struct ServerProgram {
     pub(super) me: u16,
     pub(super) volume: Super,
     pub(super) limits: ServerLimits,
     pub(super) timing: ServerTiming,
 }
 
-impl Serving {
+impl ServerProgram {
     fn config(&self, entropy: &mut Rng, boots: u32) -> ServerConfig {
         let mut incarnation = [0; 16];
         entropy.fill(&mut incarnation);
@@ -310,7 +314,7 @@ impl Serving {
                 host: QuorumHost([self.me as u8 + 1; 16]),
                 boot: BootId([boots as u8; 16]),
                 exclusion: Exclusion::Host,
-                vouched: Vouched::Nothing,
+                manual_fence: ManualFence::None,
                 seed: entropy.number(),
             },
             quorum: Timing::NORMAL,
@@ -321,7 +325,7 @@ impl Serving {
     }
 }
 
-impl Program for Serving {
+impl Program for ServerProgram {
     fn io_lifetime(&self) -> Duration {
         Duration::ZERO
     }
@@ -344,14 +348,14 @@ impl Program for Serving {
 }
 
 /// A mount's program.
-struct Mounting {
+struct MountProgram {
     log: Rc<RefCell<Log>>,
     setting: Setting,
 }
 
 const LINK: ClientSessionLimits = ClientSessionLimits {
-    session: SessionLimits { asks_max: 8, answers_max: 16 },
-    line: LineLimits::MIN,
+    session: SessionLimits { own_requests_max: 8, peer_requests_max: 16 },
+    buffers: BufferLimits::MIN,
 };
 
 /// Carves a mount, with its session, quorum watcher and run builder.
@@ -362,10 +366,10 @@ fn carve(
     setting: &Setting,
 ) -> Mount {
     Mount {
-        caller: Caller::carve(arena, &LINK, &volume(), Role::Mount, nonce, machine),
+        caller: LeaderConnection::carve(arena, &LINK, &volume(), Role::Mount, nonce, machine),
         buffer: arena.slice(1, |_| Block::ZERO).expect("measured").first_mut(),
-        maker: Maker::carve(arena).expect("measured"),
-        compacting: Compacting::carve(arena, setting.manners).expect("measured"),
+        maker: RunMaker::carve(arena).expect("measured"),
+        compacting: Compacting::carve(arena, setting.behaviour).expect("measured"),
         log: Rc::default(),
         entropy: Rng::new(0),
         nonce,
@@ -375,7 +379,7 @@ fn carve(
         seq: Seq(0),
         transactions: 0,
         loans_number: 0,
-        have: Have::default(),
+        have: Holdings::default(),
         writes: VecDeque::new(),
         farewells: 0,
         stepped: Instant(0),
@@ -388,7 +392,7 @@ fn carve(
     }
 }
 
-impl Program for Mounting {
+impl Program for MountProgram {
     fn lease(&self) -> Duration {
         self.setting.lease()
     }
@@ -403,7 +407,7 @@ impl Program for Mounting {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut nonce = [0; 16];
         boot.entropy.fill(&mut nonce);
-        let host = match self.setting.names_machines {
+        let host = match self.setting.sends_machine_id {
             true => QuorumHost(boot.addr.addr.octets()),
             false => QuorumHost::default(),
         };
@@ -431,7 +435,7 @@ enum State {
 
 /// A mount's borrowed and used space.
 #[derive(Debug, Default)]
-struct Have {
+struct Holdings {
     data: Vec<(u64, u64)>,
     runs: Vec<(u64, u64)>,
     run_ids: Vec<(u64, u64)>,
@@ -446,7 +450,7 @@ struct Have {
 #[derive(Debug, Clone)]
 struct Planned {
     seq: Seq,
-    runs: Vec<Made>,
+    runs: Vec<BuiltRun>,
     used: Vec<(u64, u64)>,
     freed: Vec<(u64, u64)>,
 }
@@ -466,9 +470,9 @@ impl Planned {
 
 /// A mount.
 pub struct Mount {
-    caller: Caller,
+    caller: LeaderConnection,
     buffer: Option<&'static mut Block>,
-    maker: Maker,
+    maker: RunMaker,
     compacting: Compacting,
     log: Rc<RefCell<Log>>,
     entropy: Rng,
@@ -480,7 +484,7 @@ pub struct Mount {
     seq: Seq,
     transactions: u64,
     loans_number: u64,
-    have: Have,
+    have: Holdings,
     writes: VecDeque<u64>,
     farewells: u64,
     locking: Locking,
@@ -561,12 +565,12 @@ impl Mount {
 
     /// Whether it has sent its farewell, and so holds nothing.
     fn is_leaving(&self) -> bool {
-        self.caller.session.is_parted() || self.state == State::Farewell && self.waits
+        self.caller.session.is_farewell_done() || self.state == State::Farewell && self.waits
     }
 
     /// Whether it has stopped sending new requests.
     fn is_going(&self) -> bool {
-        self.state == State::Farewell || self.caller.session.is_parted()
+        self.state == State::Farewell || self.caller.session.is_farewell_done()
     }
 
     /// The locks that it holds, even if its lease has expired.
@@ -743,7 +747,7 @@ impl Mount {
     /// Records the unused loans for the checker.
     fn note_lent(&self, log: &mut Log) {
         if let Some(client) = self.caller.session.client() {
-            log.has(client, self.have.data.iter().chain(&self.have.runs));
+            log.set_unused_loans(client, self.have.data.iter().chain(&self.have.runs));
         }
     }
 
@@ -753,10 +757,11 @@ impl Mount {
         let log = Rc::clone(&self.log);
         let mut log = log.borrow_mut();
         match self.caller.session.head() {
-            Some(Incoming::Request(ServerRequest::LockTell(tell))) => {
+            Some(Incoming::Request(ServerRequest::LockNotify(tell))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
-                let _ = self.caller.session.answer(ticket, &Outcome::Done(ClientAnswer::LockTell));
-                self.locking.on_tell(now, &tell, &mut log);
+                let _ =
+                    self.caller.session.answer(ticket, &Outcome::Done(ClientAnswer::LockNotify));
+                self.locking.on_lock_notify(now, &tell, &mut log);
             }
             Some(Incoming::Request(ServerRequest::Recover(from))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
@@ -788,7 +793,7 @@ impl Mount {
             Some(Incoming::Answer(_, outcome)) => {
                 let unused = match outcome {
                     Outcome::Done(ServerAnswer::Orphans(unused)) => Some(unused),
-                    Outcome::Done(ServerAnswer::LockAsk) => None,
+                    Outcome::Done(ServerAnswer::LockRequest) => None,
                     Outcome::Failed(ErrorCode::Busy, None) => None,
                     Outcome::Done(_) | Outcome::Failed(..) => return false,
                 };
@@ -839,7 +844,7 @@ impl Mount {
                     log.answered(client, done.number, self.transactions);
                     log.opened(self.seq, done.seq_next, done.seq_stable);
                     log.recorded(client, done.number, done.seq_next);
-                    log.saw(self.caller.session.term(), done.root.commit);
+                    log.manifest_announced(self.caller.session.term(), done.root.commit);
                     self.seq = done.seq_next;
                     self.have.next = None;
                     self.state = match self.transactions >= TRANSACTIONS {
@@ -851,7 +856,7 @@ impl Mount {
                     self.farewells += 1;
                     log.parted(client);
                 }
-                ServerAnswer::LockAsk
+                ServerAnswer::LockRequest
                 | ServerAnswer::Orphans(_)
                 | ServerAnswer::Statfs(_)
                 | ServerAnswer::Status(_)
@@ -860,8 +865,8 @@ impl Mount {
                 | ServerAnswer::Fence
                 | ServerAnswer::Clients(_)
                 | ServerAnswer::Waits(_)
-                | ServerAnswer::Introduce
-                | ServerAnswer::Cards(_)
+                | ServerAnswer::SetClientInfo
+                | ServerAnswer::ListClientInfo(_)
                 | ServerAnswer::FileLocks(_)
                 | ServerAnswer::Holders(_)
                 | ServerAnswer::Pin(_) => {}
@@ -889,7 +894,7 @@ impl Mount {
         self.caller.session.restart(self.nonce);
         self.state = State::Root;
         (self.waits, self.transactions, self.loans_number) = (false, 0, 0);
-        self.have = Have::default();
+        self.have = Holdings::default();
         self.writes.clear();
         self.compacting.drop_all();
         let grants = self.locking.grants;
@@ -901,7 +906,7 @@ impl Mount {
         if !self.caller.session.is_up()
             || self.waits
             || self.next_at > now
-            || self.caller.session.is_parted()
+            || self.caller.session.is_farewell_done()
         {
             return;
         }
@@ -920,7 +925,7 @@ impl Mount {
             self.start_over();
         }
         if !self.caller.is_dialing()
-            && self.caller.session.is_parted()
+            && self.caller.session.is_farewell_done()
             && self.caller.session.is_idle()
         {
             self.start_over();
@@ -981,9 +986,10 @@ impl Node<'static> for Mount {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let works = self.caller.session.is_up() && !self.waits && !self.caller.session.is_parted();
+        let works =
+            self.caller.session.is_up() && !self.waits && !self.caller.session.is_farewell_done();
         let work = works.then_some(self.next_at);
-        let up = self.caller.session.is_up() && !self.caller.session.is_parted();
+        let up = self.caller.session.is_up() && !self.caller.session.is_farewell_done();
         let locks = up.then(|| self.locking.timeout(self.stepped)).flatten();
         let compacting = up.then(|| self.compacting.timeout(&self.caller.session, self.is_going()));
         let times = [work, locks, compacting.flatten(), self.caller.poll_timeout()];

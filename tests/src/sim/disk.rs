@@ -22,10 +22,10 @@
 //! (data is copied in at submission, and out at completion by the host).
 
 use crate::crash::{Recording, Step};
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{Atlas, Fault};
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{Fault, FaultInjector};
 use crate::sim::rng::{Chance, Rng};
-use crate::sim::time::{Agenda, MICRO, MILLI, SECOND, Time};
+use crate::sim::time::{EventQueue, MICRO, MILLI, SECOND, Time};
 use crate::sim::trace::{Digest, HostId, Trace};
 use outrider_hal::{Block, BlockNo, BlockResult, IoError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ pub enum Command {
 
 /// A completed request.
 #[derive(Debug)]
-pub struct Done {
+pub struct DiskCompletion {
     /// The submitting host.
     pub host: HostId,
     /// The request.
@@ -72,15 +72,15 @@ pub struct Done {
 
 /// Device statistics.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DiskWork {
+pub struct DiskStats {
     /// Blocks read.
     pub reads: u64,
     /// Blocks written.
     pub writes: u64,
     /// Flushes that succeeded.
     pub flushes: u64,
-    /// Resumes from a pause after which a [tracked](Disk::watch) write landed.
-    pub zombies: u64,
+    /// Resumes from a pause after which a [tracked](Disk::track_late_writes) write landed.
+    pub late_landings: u64,
 }
 
 /// One incarnation of a host. Each restart of its node begins a new one.
@@ -91,7 +91,7 @@ struct Owner {
 }
 
 #[derive(Debug)]
-struct Flying {
+struct InFlight {
     owner: Owner,
     command: Command,
     covers: Vec<RequestId>,
@@ -100,9 +100,9 @@ struct Flying {
     held: bool,
     /// The host was fenced before it submitted the request, which therefore never lands.
     is_void: bool,
-    /// The resume for which this write is tracked; see [`Disk::watch`].
+    /// The resume for which this write is tracked; see [`Disk::track_late_writes`].
     tracked_resume: Option<u64>,
-    turn: u32,
+    generation: u32,
     /// Delay between landing and completion.
     completion_delay: Duration,
     result: BlockResult,
@@ -123,7 +123,7 @@ struct Completed {
 }
 
 #[derive(Debug)]
-enum Due {
+enum DiskEvent {
     LandPart { id: RequestId, turn: u32, sectors: u8 },
     Land { id: RequestId, turn: u32 },
     Finish { id: RequestId },
@@ -150,13 +150,13 @@ enum Note {
 /// The device.
 pub struct Disk {
     rng: Rng,
-    medium: Image,
+    medium: DiskImage,
     cache: BTreeMap<u64, Vec<Version>>,
     /// Number of content changes in each region of [`REGION_BLOCKS`] blocks.
     changes: Vec<u64>,
     completed: BTreeMap<RequestId, Completed>,
-    flying: BTreeMap<RequestId, Flying>,
-    agenda: Agenda<Due>,
+    requests: BTreeMap<RequestId, InFlight>,
+    agenda: EventQueue<DiskEvent>,
     incarnations: BTreeMap<HostId, u32>,
     /// Landing and completion time of each host's last request, for runs without reordering.
     last: BTreeMap<HostId, (Time, Time)>,
@@ -166,17 +166,17 @@ pub struct Disk {
     fenced: BTreeSet<HostId>,
     full_until: Time,
     /// Resumes whose tracked writes have landed.
-    zombies: BTreeSet<u64>,
+    late_landings: BTreeSet<u64>,
     queue_max: usize,
     requests_ever: u64,
-    stats: DiskWork,
+    stats: DiskStats,
     recording: Option<Recording>,
 }
 
 impl Disk {
     /// A device that holds `image`.
     #[must_use]
-    pub fn new(root: &Rng, image: Image) -> Disk {
+    pub fn new(root: &Rng, image: DiskImage) -> Disk {
         let mut rng = root.fork("disk");
         let queue_max = rng.within(4..=64) as usize;
         let changes = vec![0; image.blocks().div_ceil(REGION_BLOCKS) as usize];
@@ -186,18 +186,18 @@ impl Disk {
             cache: BTreeMap::new(),
             changes,
             completed: BTreeMap::new(),
-            flying: BTreeMap::new(),
-            agenda: Agenda::new(),
+            requests: BTreeMap::new(),
+            agenda: EventQueue::new(),
             incarnations: BTreeMap::new(),
             last: BTreeMap::new(),
             bad: BTreeSet::new(),
             dead_paths: BTreeSet::new(),
             fenced: BTreeSet::new(),
             full_until: Time(0),
-            zombies: BTreeSet::new(),
+            late_landings: BTreeSet::new(),
             queue_max,
             requests_ever: 0,
-            stats: DiskWork::default(),
+            stats: DiskStats::default(),
             recording: None,
         }
     }
@@ -210,8 +210,8 @@ impl Disk {
 
     /// Returns the statistics.
     #[must_use]
-    pub fn work(&self) -> DiskWork {
-        DiskWork { zombies: self.zombies.len() as u64, ..self.stats }
+    pub fn stats(&self) -> DiskStats {
+        DiskStats { late_landings: self.late_landings.len() as u64, ..self.stats }
     }
 
     /// The data that a fault-free read would return now.
@@ -237,20 +237,20 @@ impl Disk {
 
     /// The durable content: the device after a power loss that drops every cached write.
     #[must_use]
-    pub fn durable(&self) -> &Image {
+    pub fn durable(&self) -> &DiskImage {
         &self.medium
     }
 
     /// The current content, including cached writes.
     #[must_use]
-    pub fn image(&self) -> Image {
+    pub fn image(&self) -> DiskImage {
         let mut image = self.medium.clone();
         for (blkno, versions) in &self.cache {
             if let Some(version) = versions.last() {
                 image.write(*blkno, version.data.clone());
             }
         }
-        image.settle();
+        image.merge_overlay();
         image
     }
 
@@ -273,7 +273,7 @@ impl Disk {
             self.medium.write(at, image.block(blkno).clone());
             self.note_change(at);
         }
-        self.medium.settle();
+        self.medium.merge_overlay();
     }
 
     /// Starts recording writes and flushes. While recording, a flush covers only its own host's
@@ -298,7 +298,7 @@ impl Disk {
     #[must_use]
     pub fn is_writing(&self, host: HostId) -> bool {
         let owner = self.owner(host);
-        self.flying.values().any(|flying| {
+        self.requests.values().any(|flying| {
             let writes = matches!(flying.command, Command::Write(..)) && !flying.landed;
             writes && flying.owner == owner && !flying.orphan
         })
@@ -307,8 +307,8 @@ impl Disk {
     /// The host and block of every write that can still land, including those of crashed or paused
     /// nodes.
     pub fn writes(&self) -> impl Iterator<Item = (HostId, BlockNo)> + '_ {
-        let may_land = |flying: &&Flying| !flying.landed && !flying.is_void;
-        self.flying.values().filter(may_land).filter_map(|flying| match flying.command {
+        let may_land = |flying: &&InFlight| !flying.landed && !flying.is_void;
+        self.requests.values().filter(may_land).filter_map(|flying| match flying.command {
             Command::Write(blkno, _) => Some((flying.owner.host, blkno)),
             Command::Read(_) | Command::Flush => None,
         })
@@ -317,7 +317,7 @@ impl Disk {
     /// Number of requests in flight, including those of crashed or paused nodes.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.flying.len()
+        self.requests.len()
     }
 
     /// Accepts a request, or returns it if the host's queue is full.
@@ -326,12 +326,12 @@ impl Disk {
         now: Time,
         host: HostId,
         command: Command,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> Result<RequestId, Command> {
         let owner = self.owner(host);
-        let queued = self.flying.values().filter(|f| f.owner == owner && !f.orphan).count();
-        if queued >= self.queue_max || (queued > 0 && injector.strike(Fault::DiskQueueFull)) {
+        let queued = self.requests.values().filter(|f| f.owner == owner && !f.orphan).count();
+        if queued >= self.queue_max || (queued > 0 && injector.inject(Fault::DiskQueueFull)) {
             return Err(command);
         }
         let id = RequestId(self.requests_ever);
@@ -342,10 +342,10 @@ impl Disk {
         if matches!(command, Command::Write(..)) && injector.draw(Fault::DiskTornRead) {
             let early = Time(self.rng.within(now.0..=land.0));
             let sectors = self.some_sectors();
-            self.agenda.push(early, Due::LandPart { id, turn: 0, sectors });
+            self.agenda.push(early, DiskEvent::LandPart { id, turn: 0, sectors });
         }
-        self.agenda.push(land, Due::Land { id, turn: 0 });
-        let flying = Flying {
+        self.agenda.push(land, DiskEvent::Land { id, turn: 0 });
+        let flying = InFlight {
             owner,
             command,
             covers,
@@ -354,12 +354,12 @@ impl Disk {
             held: false,
             is_void: self.fenced.contains(&host),
             tracked_resume: None,
-            turn: 0,
+            generation: 0,
             completion_delay,
             result: Ok(()),
             data: None,
         };
-        self.flying.insert(id, flying);
+        self.requests.insert(id, flying);
         Ok(id)
     }
 
@@ -370,11 +370,16 @@ impl Disk {
     }
 
     /// Processes the next due event. Returns the request if the event was a completion.
-    pub fn step(&mut self, now: Time, injector: &mut Atlas, trace: &mut Trace) -> Option<Done> {
+    pub fn step(
+        &mut self,
+        now: Time,
+        injector: &mut FaultInjector,
+        trace: &mut Trace,
+    ) -> Option<DiskCompletion> {
         match self.agenda.pop_due(now)? {
-            Due::LandPart { id, turn, sectors } => {
-                let lands = |f: &&Flying| f.turn == turn && !f.landed && !f.is_void;
-                let flying = self.flying.get(&id).filter(lands)?;
+            DiskEvent::LandPart { id, turn, sectors } => {
+                let lands = |f: &&InFlight| f.generation == turn && !f.landed && !f.is_void;
+                let flying = self.requests.get(&id).filter(lands)?;
                 if let Command::Write(blkno, data) = &flying.command {
                     let (blkno, data) = (blkno.0, data.clone());
                     trace.note(now, Some(flying.owner.host), &Note::LandedPart(id, sectors));
@@ -382,11 +387,11 @@ impl Disk {
                 }
                 None
             }
-            Due::Land { id, turn } => {
+            DiskEvent::Land { id, turn } => {
                 self.land(now, id, turn, injector, trace);
                 None
             }
-            Due::Finish { id } => self.finish(now, id, injector, trace),
+            DiskEvent::Finish { id } => self.finish(now, id, injector, trace),
         }
     }
 
@@ -398,28 +403,28 @@ impl Disk {
         now: Time,
         host: HostId,
         lifetime: Duration,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) {
         let owner = self.owner(host);
-        let mine = self.flying.iter().filter(|(_, f)| f.owner == owner && !f.orphan);
+        let mine = self.requests.iter().filter(|(_, f)| f.owner == owner && !f.orphan);
         let mine: Vec<(RequestId, bool)> = mine.map(|(id, f)| (*id, f.landed)).collect();
         for (id, landed) in mine {
-            let Some(flying) = self.flying.get_mut(&id) else { continue };
+            let Some(flying) = self.requests.get_mut(&id) else { continue };
             let over = landed || flying.is_void;
             let (Command::Write(blkno, data), false) = (&flying.command, over) else {
-                self.flying.remove(&id);
+                self.requests.remove(&id);
                 continue;
             };
             flying.orphan = true;
-            flying.turn += 1;
-            let (turn, blkno, data) = (flying.turn, blkno.0, data.clone());
+            flying.generation += 1;
+            let (turn, blkno, data) = (flying.generation, blkno.0, data.clone());
             if lifetime > MILLI && injector.draw(Fault::DiskLateWrite) {
                 let at = now.plus(self.rng.span(MILLI, lifetime));
-                self.agenda.push(at, Due::Land { id, turn });
+                self.agenda.push(at, DiskEvent::Land { id, turn });
                 continue;
             }
-            if injector.strike(Fault::DiskTorn) {
+            if injector.inject(Fault::DiskTorn) {
                 let sectors = self.some_sectors();
                 trace.note(now, Some(host), &Note::LandedPart(id, sectors));
                 self.store_part(id, blkno, &data, sectors);
@@ -427,7 +432,7 @@ impl Disk {
                 trace.note(now, Some(host), &Note::Landed(id));
                 self.store(id, blkno, data, false);
             }
-            self.flying.remove(&id);
+            self.requests.remove(&id);
         }
         *self.incarnations.entry(host).or_default() += 1;
         self.dead_paths.remove(&host);
@@ -435,26 +440,26 @@ impl Disk {
     }
 
     /// Handles a pause of the host's node: some queued requests land only after `until`.
-    pub fn pause(&mut self, host: HostId, until: Time, injector: &mut Atlas) {
+    pub fn pause(&mut self, host: HostId, until: Time, injector: &mut FaultInjector) {
         let owner = self.owner(host);
-        for (id, flying) in &mut self.flying {
+        for (id, flying) in &mut self.requests {
             if flying.owner == owner && !flying.orphan && !flying.landed {
                 if !injector.draw(Fault::DiskHeldWrite) {
                     continue;
                 }
                 flying.held = true;
-                flying.turn += 1;
+                flying.generation += 1;
                 let at = until.plus(self.rng.span(MICRO, 10 * SECOND));
-                self.agenda.push(at, Due::Land { id: *id, turn: flying.turn });
+                self.agenda.push(at, DiskEvent::Land { id: *id, turn: flying.generation });
             }
         }
     }
 
     /// Tracks the writes in flight of a node that resumes from a pause. If one lands, `wakeup` is
-    /// counted in [`DiskWork::zombies`].
-    pub fn watch(&mut self, host: HostId, wakeup: u64) {
+    /// counted in [`DiskStats::late_landings`].
+    pub fn track_late_writes(&mut self, host: HostId, wakeup: u64) {
         let owner = self.owner(host);
-        let flying = self.flying.values_mut();
+        let flying = self.requests.values_mut();
         let mine = flying.filter(|f| f.owner == owner && !f.orphan && !f.landed);
         for flying in mine.filter(|f| matches!(f.command, Command::Write(..))) {
             flying.tracked_resume = Some(wakeup);
@@ -464,25 +469,25 @@ impl Disk {
     /// Fences the host: its submitted requests never land. With `former`, this affects only earlier
     /// incarnations. Otherwise all further requests of the current incarnation fail too.
     pub fn fence(&mut self, now: Time, host: HostId, former: bool, trace: &mut Trace) {
-        let pending = |(_, f): &(&RequestId, &Flying)| {
+        let pending = |(_, f): &(&RequestId, &InFlight)| {
             f.owner.host == host && !f.landed && (f.orphan || !former)
         };
-        let ids: Vec<RequestId> = self.flying.iter().filter(pending).map(|(id, _)| *id).collect();
+        let ids: Vec<RequestId> = self.requests.iter().filter(pending).map(|(id, _)| *id).collect();
         trace.note(now, Some(host), &Note::Fenced(ids.len()));
         if !former {
             self.fenced.insert(host);
             self.dead_paths.insert(host);
         }
         for id in ids {
-            let Some(flying) = self.flying.get_mut(&id) else { continue };
+            let Some(flying) = self.requests.get_mut(&id) else { continue };
             if flying.orphan {
-                self.flying.remove(&id);
+                self.requests.remove(&id);
                 continue;
             }
-            flying.turn += 1;
+            flying.generation += 1;
             flying.landed = true;
             flying.result = Err(IoError::Device);
-            self.agenda.push(now.plus(MILLI), Due::Finish { id });
+            self.agenda.push(now.plus(MILLI), DiskEvent::Finish { id });
         }
     }
 
@@ -492,13 +497,13 @@ impl Disk {
         &mut self,
         now: Time,
         hosts: &[HostId],
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) {
         trace.note(now, None, &Note::LostPower(self.cache.len()));
-        let ids: Vec<RequestId> = self.flying.keys().copied().collect();
+        let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
-            let Some(flying) = self.flying.get_mut(&id) else { continue };
+            let Some(flying) = self.requests.get_mut(&id) else { continue };
             let pending = match &flying.command {
                 Command::Write(blkno, data) if !flying.landed && !flying.is_void => {
                     Some((blkno.0, data.clone()))
@@ -506,12 +511,12 @@ impl Disk {
                 Command::Read(_) | Command::Write(..) | Command::Flush => None,
             };
             if flying.orphan {
-                self.flying.remove(&id);
+                self.requests.remove(&id);
             } else {
-                flying.turn += 1;
+                flying.generation += 1;
                 flying.landed = true;
                 flying.result = Err(IoError::Device);
-                self.agenda.push(now.plus(MILLI), Due::Finish { id });
+                self.agenda.push(now.plus(MILLI), DiskEvent::Finish { id });
             }
             if let Some((blkno, data)) = pending
                 && self.rng.chance(Chance::EVEN)
@@ -520,7 +525,7 @@ impl Disk {
             }
         }
         for (blkno, versions) in std::mem::take(&mut self.cache) {
-            self.survive(blkno, &versions, injector);
+            self.apply_power_loss(blkno, &versions, injector);
         }
         self.completed.clear();
         self.dead_paths.extend(hosts);
@@ -554,15 +559,15 @@ impl Disk {
 
     /// Stops faults: the device has space again, and requests of live nodes land soon. Late writes
     /// of earlier incarnations stay late, and corrupt blocks stay corrupt until rewritten.
-    pub fn calm(&mut self, now: Time) {
+    pub fn stop_faults(&mut self, now: Time) {
         self.last.clear();
         self.full_until = Time(0);
         let mut at = now;
-        for (id, flying) in &mut self.flying {
+        for (id, flying) in &mut self.requests {
             if !flying.orphan && !flying.landed {
-                flying.turn += 1;
+                flying.generation += 1;
                 at = at.plus(self.rng.span(MICRO, MILLI));
-                self.agenda.push(at, Due::Land { id: *id, turn: flying.turn });
+                self.agenda.push(at, DiskEvent::Land { id: *id, turn: flying.generation });
             }
         }
     }
@@ -576,18 +581,23 @@ impl Disk {
     }
 
     /// The writes that a flush submitted now promises to make durable.
-    fn covers(&self, owner: Owner, command: &Command, injector: &mut Atlas) -> Vec<RequestId> {
+    fn covers(
+        &self,
+        owner: Owner,
+        command: &Command,
+        injector: &mut FaultInjector,
+    ) -> Vec<RequestId> {
         if !matches!(command, Command::Flush) {
             return Vec::new();
         }
         let drawn = injector.draw(Fault::DiskNarrowFlush);
         // Crash exploration must assume only what a flush guarantees.
-        let narrow = drawn || self.recording.unreadableme();
+        let narrow = drawn || self.recording.is_some();
         let covered = |done: &Completed| !narrow || done.owner == owner;
         let covers = self.completed.iter().filter(|(_, done)| covered(done));
         let covers: Vec<RequestId> = covers.map(|(id, _)| *id).collect();
         if drawn && covers.len() < self.completed.len() {
-            injector.happened(Fault::DiskNarrowFlush);
+            injector.record(Fault::DiskNarrowFlush);
         }
         covers
     }
@@ -620,7 +630,7 @@ impl Disk {
         now: Time,
         host: HostId,
         command: &Command,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
     ) -> (Time, Duration) {
         let (min, max) = match command {
             Command::Read(_) => (50 * MICRO, 500 * MICRO),
@@ -629,7 +639,7 @@ impl Disk {
         };
         let mut latency: Duration = self.rng.span(min, max);
         let mut completion_delay = self.rng.span(MICRO, 200 * MICRO);
-        if injector.strike(Fault::DiskSlow) {
+        if injector.inject(Fault::DiskSlow) {
             let slow = self.rng.span(100 * MILLI, 30 * SECOND);
             let late =
                 if self.rng.chance(Chance::EVEN) { &mut latency } else { &mut completion_delay };
@@ -649,10 +659,11 @@ impl Disk {
         now: Time,
         id: RequestId,
         turn: u32,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) {
-        let Some(flying) = self.flying.get(&id).filter(|f| f.turn == turn && !f.landed) else {
+        let Some(flying) = self.requests.get(&id).filter(|f| f.generation == turn && !f.landed)
+        else {
             return;
         };
         let (host, orphan, held) = (flying.owner.host, flying.orphan, flying.held);
@@ -664,17 +675,17 @@ impl Disk {
             self.perform(now, id, &command, injector, trace)
         };
         if result.is_ok() {
-            self.zombies.extend(tracked_resume);
+            self.late_landings.extend(tracked_resume);
         }
         if (orphan || held) && matches!(command, Command::Write(..)) {
             let fault = if orphan { Fault::DiskLateWrite } else { Fault::DiskHeldWrite };
-            injector.happened(fault);
+            injector.record(fault);
             trace.note(now, Some(host), &Note::LandedLate(id));
         } else {
             trace.note(now, Some(host), &Note::Landed(id));
         }
         if orphan {
-            self.flying.remove(&id);
+            self.requests.remove(&id);
             return;
         }
         let mut finish = now.plus(completion_delay);
@@ -683,8 +694,8 @@ impl Disk {
             finish = finish.max(*last_finish);
         }
         *last_finish = finish.max(*last_finish);
-        self.agenda.push(finish, Due::Finish { id });
-        if let Some(flying) = self.flying.get_mut(&id) {
+        self.agenda.push(finish, DiskEvent::Finish { id });
+        if let Some(flying) = self.requests.get_mut(&id) {
             flying.landed = true;
             flying.result = result;
             flying.data = data;
@@ -696,7 +707,7 @@ impl Disk {
         now: Time,
         id: RequestId,
         command: &Command,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> (BlockResult, Option<Rc<Block>>) {
         match command {
@@ -707,14 +718,14 @@ impl Disk {
             Command::Write(blkno, data) => {
                 (self.write(now, id, blkno.0, data, injector, trace), None)
             }
-            Command::Flush if injector.strike(Fault::DiskError) => (Err(IoError::Device), None),
+            Command::Flush if injector.inject(Fault::DiskError) => (Err(IoError::Device), None),
             Command::Flush => {
-                let covers = self.flying.get_mut(&id).map(|f| std::mem::take(&mut f.covers));
+                let covers = self.requests.get_mut(&id).map(|f| std::mem::take(&mut f.covers));
                 let covers = covers.unwrap_or_default();
                 for write in &covers {
                     self.make_durable(*write, injector);
                 }
-                if let Some(flying) = self.flying.get_mut(&id) {
+                if let Some(flying) = self.requests.get_mut(&id) {
                     flying.covers = covers;
                 }
                 (Ok(()), None)
@@ -727,36 +738,36 @@ impl Disk {
         now: Time,
         id: RequestId,
         blkno: u64,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> (BlockResult, Option<Rc<Block>>) {
-        if injector.may_damage(blkno) && !self.cache.contains_key(&blkno) {
-            if injector.strike(Fault::DiskRot) {
+        if injector.may_corrupt(blkno) && !self.cache.contains_key(&blkno) {
+            if injector.inject(Fault::DiskRot) {
                 trace.note(now, None, &Note::Rot(blkno));
                 let rotten = self.flip_a_bit(self.medium.block(blkno).clone());
                 self.medium.write(blkno, rotten);
                 self.note_change(blkno);
-                injector.damage(blkno);
-            } else if injector.strike(Fault::DiskBadBlock) {
+                injector.mark_corrupt(blkno);
+            } else if injector.inject(Fault::DiskBadBlock) {
                 trace.note(now, None, &Note::BadBlock(blkno));
                 self.bad.insert(blkno);
-                injector.damage(blkno);
+                injector.mark_corrupt(blkno);
             }
         }
-        if self.bad.contains(&blkno) || injector.strike(Fault::DiskError) {
+        if self.bad.contains(&blkno) || injector.inject(Fault::DiskError) {
             return (Err(IoError::Device), None);
         }
-        if self.cache.get(&blkno).and_then(|v| v.last()).unreadableme_and(|v| v.partial) {
-            injector.happened(Fault::DiskTornRead);
+        if self.cache.get(&blkno).and_then(|v| v.last()).is_some_and(|v| v.partial) {
+            injector.record(Fault::DiskTornRead);
         }
         let mut data = self.content(BlockNo(blkno)).clone();
-        if injector.may_damage(blkno) {
-            if injector.strike(Fault::DiskRotOnce) {
+        if injector.may_corrupt(blkno) {
+            if injector.inject(Fault::DiskRotOnce) {
                 data = self.flip_a_bit(data);
             } else if injector.draw(Fault::DiskMisdirectedRead) {
                 let other = self.rng.below(self.blocks());
                 if other != blkno {
-                    injector.happened(Fault::DiskMisdirectedRead);
+                    injector.record(Fault::DiskMisdirectedRead);
                     trace.note(now, None, &Note::Misdirected(id, other));
                     data = self.content(BlockNo(other)).clone();
                 }
@@ -771,20 +782,20 @@ impl Disk {
         id: RequestId,
         blkno: u64,
         data: &Rc<Block>,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> BlockResult {
         if now < self.full_until {
             return Err(IoError::Device);
         }
-        if injector.strike(Fault::DiskError) {
+        if injector.inject(Fault::DiskError) {
             if self.rng.chance(Chance::EVEN) {
                 self.store(id, blkno, data.clone(), false);
             }
             return Err(IoError::Device);
         }
-        if injector.may_damage(blkno) && injector.draw(Fault::DiskMisdirectedWrite) {
-            let range = injector.damageable();
+        if injector.may_corrupt(blkno) && injector.draw(Fault::DiskMisdirectedWrite) {
+            let range = injector.corruptible();
             let other = self.rng.within(range.start..=range.end - 1);
             if self.misdirect(blkno, other, data, injector) {
                 trace.note(now, None, &Note::Misdirected(id, other));
@@ -802,22 +813,22 @@ impl Disk {
         blkno: u64,
         other: u64,
         data: &Rc<Block>,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
     ) -> bool {
         let cached = self.cache.contains_key(&blkno) || self.cache.contains_key(&other);
         if cached || other == blkno || other >= self.blocks() {
             return false;
         }
-        let was_corrupt = injector.damaged().contains(&blkno);
-        injector.damage(blkno);
-        if !injector.may_damage(other) {
+        let was_corrupt = injector.corrupt_blocks().contains(&blkno);
+        injector.mark_corrupt(blkno);
+        if !injector.may_corrupt(other) {
             if !was_corrupt {
-                injector.heal(blkno);
+                injector.mark_rewritten(blkno);
             }
             return false;
         }
-        injector.damage(other);
-        injector.happened(Fault::DiskMisdirectedWrite);
+        injector.mark_corrupt(other);
+        injector.record(Fault::DiskMisdirectedWrite);
         self.medium.write(other, data.clone());
         self.note_change(other);
         true
@@ -827,14 +838,14 @@ impl Disk {
         &mut self,
         now: Time,
         id: RequestId,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
-    ) -> Option<Done> {
-        let flying = self.flying.remove(&id)?;
+    ) -> Option<DiskCompletion> {
+        let flying = self.requests.remove(&id)?;
         let host = flying.owner.host;
-        let older = |(_, f): (&RequestId, &Flying)| f.owner == flying.owner && !f.orphan;
-        if self.flying.range(..id).any(older) {
-            injector.happened(Fault::DiskReorder);
+        let older = |(_, f): (&RequestId, &InFlight)| f.owner == flying.owner && !f.orphan;
+        if self.requests.range(..id).any(older) {
+            injector.record(Fault::DiskReorder);
         }
         if flying.result.is_ok() {
             match &flying.command {
@@ -854,7 +865,7 @@ impl Disk {
         }
         let digest = flying.data.as_ref().map(|data| Digest::of(&data.0));
         trace.note(now, Some(host), &Note::Finished(id, flying.result.is_ok(), digest));
-        Some(Done { host, id, result: flying.result, data: flying.data })
+        Some(DiskCompletion { host, id, result: flying.result, data: flying.data })
     }
 
     fn store(&mut self, write: RequestId, blkno: u64, data: Rc<Block>, partial: bool) {
@@ -878,7 +889,7 @@ impl Disk {
     }
 
     /// Moves the block's versions up to this write to the medium, where they survive a power loss.
-    fn make_durable(&mut self, write: RequestId, injector: &mut Atlas) {
+    fn make_durable(&mut self, write: RequestId, injector: &mut FaultInjector) {
         let Some(Completed { blkno, .. }) = self.completed.remove(&write) else { return };
         let Some(versions) = self.cache.get_mut(&blkno) else { return };
         let Some(index) = versions.iter().rposition(|version| version.write == write) else {
@@ -890,11 +901,11 @@ impl Disk {
         if versions.is_empty() {
             self.cache.remove(&blkno);
         }
-        injector.heal(blkno);
+        injector.mark_rewritten(blkno);
     }
 
     /// Chooses a block's content after a power loss.
-    fn survive(&mut self, blkno: u64, versions: &[Version], injector: &mut Atlas) {
+    fn apply_power_loss(&mut self, blkno: u64, versions: &[Version], injector: &mut FaultInjector) {
         let mut candidates = vec![self.medium.block(blkno).clone()];
         candidates.extend(versions.iter().map(|version| version.data.clone()));
         let last = candidates.len() - 1;
@@ -907,15 +918,15 @@ impl Disk {
             let mut mixed = Block(data.0);
             copy_sectors(&mut mixed, &candidates[other], sectors);
             if candidates.iter().all(|candidate| candidate.0 != mixed.0) {
-                injector.happened(Fault::DiskTorn);
+                injector.record(Fault::DiskTorn);
             }
             data = Rc::new(mixed);
         }
         if data.0 != candidates[last].0 {
-            injector.happened(Fault::DiskLost);
+            injector.record(Fault::DiskLost);
         }
         if chosen > 0 {
-            injector.heal(blkno);
+            injector.mark_rewritten(blkno);
         }
         self.medium.write(blkno, data);
         self.note_change(blkno);

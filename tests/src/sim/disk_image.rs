@@ -31,20 +31,20 @@ impl ReadLog {
 
 /// The content of a device.
 #[derive(Clone)]
-pub struct Image {
+pub struct DiskImage {
     blocks: u64,
-    below: Rc<BTreeMap<u64, Rc<Block>>>,
-    above: BTreeMap<u64, Rc<Block>>,
+    base: Rc<BTreeMap<u64, Rc<Block>>>,
+    overlay: BTreeMap<u64, Rc<Block>>,
     zero: Rc<Block>,
     reads: Option<Reads>,
 }
 
-impl Image {
+impl DiskImage {
     /// A device of `blocks` blocks of zeroes.
     #[must_use]
-    pub fn new(blocks: u64) -> Image {
+    pub fn new(blocks: u64) -> DiskImage {
         let zero = Rc::new(Block::ZERO);
-        Image { blocks, below: Rc::default(), above: BTreeMap::new(), zero, reads: None }
+        DiskImage { blocks, base: Rc::default(), overlay: BTreeMap::new(), zero, reads: None }
     }
 
     /// Size of the device in blocks.
@@ -60,9 +60,9 @@ impl Image {
 
     /// Returns a clone that logs reads from it and from its clones.
     #[must_use]
-    pub fn watched(&self) -> (Image, Reads) {
+    pub fn with_read_log(&self) -> (DiskImage, Reads) {
         let reads = Reads::default();
-        (Image { reads: Some(reads.clone()), ..self.clone() }, reads)
+        (DiskImage { reads: Some(reads.clone()), ..self.clone() }, reads)
     }
 
     /// The content of a block. Zeroes past the end of the device.
@@ -74,21 +74,21 @@ impl Image {
                 reads.order.push(blkno);
             }
         }
-        self.above.get(&blkno).or_else(|| self.below.get(&blkno)).unwrap_or(&self.zero)
+        self.overlay.get(&blkno).or_else(|| self.base.get(&blkno)).unwrap_or(&self.zero)
     }
 
     /// Replaces the content of a block. Nothing happens past the end of the device.
     pub fn write(&mut self, blkno: u64, block: Rc<Block>) {
         if blkno < self.blocks {
-            self.above.insert(blkno, block);
+            self.overlay.insert(blkno, block);
         }
     }
 
     /// Moves recent writes into the shared base layer, which makes cloning cheap again.
-    pub fn settle(&mut self) {
-        let above = std::mem::take(&mut self.above);
+    pub fn merge_overlay(&mut self) {
+        let above = std::mem::take(&mut self.overlay);
         if !above.is_empty() {
-            Rc::make_mut(&mut self.below).extend(above);
+            Rc::make_mut(&mut self.base).extend(above);
         }
     }
 
@@ -96,7 +96,7 @@ impl Image {
     #[must_use]
     pub fn digest(&self) -> Digest {
         let mut bytes = Vec::new();
-        let numbers = self.below.keys().chain(self.above.keys());
+        let numbers = self.base.keys().chain(self.overlay.keys());
         let numbers: std::collections::BTreeSet<u64> = numbers.copied().collect();
         for blkno in numbers {
             let content = Digest::of(&self.block(blkno).0);
@@ -108,22 +108,22 @@ impl Image {
 
 #[cfg(test)]
 mod tests {
-    use super::Image;
+    use super::DiskImage;
     use outrider_hal::Block;
     use std::rc::Rc;
 
     #[test]
     fn copies_are_independent() {
         let filled = |byte| Rc::new(Block([byte; 4096]));
-        let mut first = Image::new(10);
+        let mut first = DiskImage::new(10);
         first.write(3, filled(1));
-        first.settle();
+        first.merge_overlay();
         let mut second = first.clone();
         second.write(3, filled(2));
-        second.settle();
+        second.merge_overlay();
         second.write(4, filled(3));
         first.write(10, filled(9));
-        let bytes = |image: &Image| [3, 4, 10].map(|blkno| image.block(blkno).0[7]);
+        let bytes = |image: &DiskImage| [3, 4, 10].map(|blkno| image.block(blkno).0[7]);
         assert_eq!(bytes(&first), [1, 0, 0]);
         assert_eq!(bytes(&second), [2, 3, 0]);
         assert_ne!(first.digest(), second.digest());

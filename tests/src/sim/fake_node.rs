@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Apart from listening at boot, the node acts only on request.
-//! * Events are in [`Puppet::seen`], in order. Received bytes are in [`Puppet::heard`].
+//! * Events are in [`FakeNode::events`], in order. Received bytes are in [`FakeNode::received`].
 
 use crate::sim::node::{Boot, Guest, Program};
 use outrider_core::arena::Arena;
@@ -17,7 +17,7 @@ const RECV_BYTES: usize = 4096;
 
 /// The program that boots fake nodes.
 #[derive(Debug, Clone, Copy)]
-pub struct Puppets {
+pub struct FakeNodeProgram {
     /// Block buffers per node, which limits its reads and writes in flight.
     pub blocks: u32,
     /// The port on which the node listens from boot.
@@ -26,7 +26,7 @@ pub struct Puppets {
 
 /// An event that a fake node has recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum FakeEvent {
     /// A request completed; includes the first byte of its block.
     Completed(Tag, BlockResult, Option<u8>),
     /// A peer connected.
@@ -44,25 +44,25 @@ pub enum Seen {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct StreamState {
     to_send: Vec<u8>,
-    heard: Vec<u8>,
+    received: Vec<u8>,
     recv_blocked: bool,
 }
 
 /// The scriptable node.
 #[derive(Debug)]
-pub struct Puppet {
+pub struct FakeNode {
     /// Recorded events, with the time on the node's clock.
-    pub seen: Vec<(Instant, Seen)>,
+    pub events: Vec<(Instant, FakeEvent)>,
     free: Vec<&'static mut Block>,
     actions: VecDeque<Action<'static>>,
-    lines: BTreeMap<StreamId, Line>,
+    streams: BTreeMap<StreamId, StreamState>,
     space: Box<[u8]>,
     timer: Option<Instant>,
 }
 
-impl Program for Puppets {
+impl Program for FakeNodeProgram {
     fn region_bytes(&self) -> usize {
         self.blocks as usize * size_of::<Block>()
     }
@@ -71,18 +71,18 @@ impl Program for Puppets {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let blocks = arena.slice(self.blocks, |_| Block::ZERO).expect("the region is large enough");
         let listen = Action::Listen(Endpoint { port: self.port, ..boot.addr });
-        Box::new(Puppet {
-            seen: Vec::new(),
+        Box::new(FakeNode {
+            events: Vec::new(),
             free: blocks.iter_mut().collect(),
             actions: VecDeque::from([listen]),
-            lines: BTreeMap::new(),
+            streams: BTreeMap::new(),
             space: vec![0; RECV_BYTES].into_boxed_slice(),
             timer: None,
         })
     }
 }
 
-impl Puppet {
+impl FakeNode {
     /// Reads a block.
     ///
     /// # Panics
@@ -111,31 +111,31 @@ impl Puppet {
     /// Queues an action.
     pub fn act(&mut self, action: Action<'static>) {
         if let Action::Close(stream) = &action {
-            self.lines.remove(stream);
+            self.streams.remove(stream);
         }
         self.actions.push_back(action);
     }
 
     /// Appends bytes to the stream's send queue.
-    pub fn say(&mut self, stream: StreamId, bytes: &[u8]) {
-        self.lines.entry(stream).or_default().to_send.extend_from_slice(bytes);
+    pub fn send(&mut self, stream: StreamId, bytes: &[u8]) {
+        self.streams.entry(stream).or_default().to_send.extend_from_slice(bytes);
     }
 
     /// Number of bytes in the stream's send queue.
     #[must_use]
     pub fn unsent(&self, stream: StreamId) -> usize {
-        self.lines.get(&stream).map_or(0, |state| state.to_send.len())
+        self.streams.get(&stream).map_or(0, |state| state.to_send.len())
     }
 
     /// All bytes received on the stream so far. Remains available after the peer closes it.
     #[must_use]
-    pub fn heard(&self, stream: StreamId) -> &[u8] {
-        self.lines.get(&stream).map_or(&[], |state| &state.heard)
+    pub fn received(&self, stream: StreamId) -> &[u8] {
+        self.streams.get(&stream).map_or(&[], |state| &state.received)
     }
 
     /// Stops or resumes receiving from the stream.
-    pub fn turn_deaf(&mut self, stream: StreamId, recv_blocked: bool) {
-        self.lines.entry(stream).or_default().recv_blocked = recv_blocked;
+    pub fn block_recv(&mut self, stream: StreamId, recv_blocked: bool) {
+        self.streams.entry(stream).or_default().recv_blocked = recv_blocked;
     }
 
     /// Sets the timer.
@@ -145,15 +145,15 @@ impl Puppet {
 
     /// Whether this event was recorded.
     #[must_use]
-    pub fn has_seen(&self, what: Seen) -> bool {
-        self.seen.iter().any(|(_, seen)| *seen == what)
+    pub fn has_event(&self, what: FakeEvent) -> bool {
+        self.events.iter().any(|(_, seen)| *seen == what)
     }
 
     /// The result of the request with this tag, if it has completed.
     #[must_use]
     pub fn result(&self, tag: u64) -> Option<BlockResult> {
-        self.seen.iter().find_map(|(_, seen)| match seen {
-            Seen::Completed(done, result, _) if *done == Tag(tag) => Some(*result),
+        self.events.iter().find_map(|(_, seen)| match seen {
+            FakeEvent::Completed(done, result, _) if *done == Tag(tag) => Some(*result),
             _ => None,
         })
     }
@@ -161,14 +161,14 @@ impl Puppet {
     /// The first stream that was connected or accepted.
     #[must_use]
     pub fn stream(&self) -> Option<StreamId> {
-        self.seen.iter().find_map(|(_, seen)| match seen {
-            Seen::Accepted(stream) | Seen::Connected(_, stream) => Some(*stream),
+        self.events.iter().find_map(|(_, seen)| match seen {
+            FakeEvent::Accepted(stream) | FakeEvent::Connected(_, stream) => Some(*stream),
             _ => None,
         })
     }
 }
 
-impl Node<'static> for Puppet {
+impl Node<'static> for FakeNode {
     fn handle(&mut self, now: Instant, event: Event<'static>) {
         let seen = match event {
             Event::Completed(done) => {
@@ -180,30 +180,30 @@ impl Node<'static> for Puppet {
                     BlockOp::Flush => (None, None),
                 };
                 self.free.extend(block);
-                Seen::Completed(done.tag, done.result, byte)
+                FakeEvent::Completed(done.tag, done.result, byte)
             }
-            Event::Accepted(stream) => Seen::Accepted(stream),
-            Event::Connected { attempt, stream } => Seen::Connected(attempt, stream),
-            Event::ConnectFailed { attempt } => Seen::ConnectFailed(attempt),
-            Event::ListenFailed => Seen::ListenFailed,
+            Event::Accepted(stream) => FakeEvent::Accepted(stream),
+            Event::Connected { attempt, stream } => FakeEvent::Connected(attempt, stream),
+            Event::ConnectFailed { attempt } => FakeEvent::ConnectFailed(attempt),
+            Event::ListenFailed => FakeEvent::ListenFailed,
             Event::Received { stream, len } => {
-                let state = self.lines.entry(stream).or_default();
-                state.heard.extend_from_slice(&self.space[..len]);
+                let state = self.streams.entry(stream).or_default();
+                state.received.extend_from_slice(&self.space[..len]);
                 return;
             }
             Event::Sent { stream, len } => {
-                self.lines.entry(stream).or_default().to_send.drain(..len);
+                self.streams.entry(stream).or_default().to_send.drain(..len);
                 return;
             }
-            Event::Closed(stream) => Seen::Closed(stream),
+            Event::Closed(stream) => FakeEvent::Closed(stream),
         };
-        self.seen.push((now, seen));
+        self.events.push((now, seen));
     }
 
     fn step(&mut self, now: Instant) -> More {
         if self.timer.is_some_and(|at| at <= now) {
             self.timer = None;
-            self.seen.push((now, Seen::Timer));
+            self.events.push((now, FakeEvent::Timer));
         }
         More::No
     }
@@ -217,11 +217,11 @@ impl Node<'static> for Puppet {
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
-        let recv_blocked = self.lines.get(&stream).is_some_and(|state| state.recv_blocked);
+        let recv_blocked = self.streams.get(&stream).is_some_and(|state| state.recv_blocked);
         if recv_blocked { &mut [] } else { &mut self.space }
     }
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
-        self.lines.get(&stream).map_or(&[], |state| &state.to_send)
+        self.streams.get(&stream).map_or(&[], |state| &state.to_send)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Injection stays within the cluster's [`Promise`]: only faults in `survives`, and no more
+//! * Injection stays within the cluster's [`FaultBudget`]: only faults in `survives`, and no more
 //!   impaired hosts or corrupt blocks at once than its limits allow.
 //! * A fault is counted when it takes effect, not when it is drawn. For example, a write counts as
 //!   lost only when a power loss drops it.
@@ -185,27 +185,27 @@ impl FaultSet {
 
 /// The faults that the cluster under test must survive. Nothing beyond them is injected.
 #[derive(Debug, Clone)]
-pub struct Promise {
+pub struct FaultBudget {
     /// The kinds of faults.
     pub survives: FaultSet,
     /// Maximum number of hosts that are down, paused, partitioned or without a disk at once. A
     /// total power loss is a separate fault and is not limited by this.
     pub hosts_impaired_max: u32,
     /// Maximum number of corrupt (bit rot, misdirected write, unreadable) blocks at once.
-    pub blocks_damaged_max: u32,
+    pub blocks_corrupt_max: u32,
     /// The blocks that may be corrupted.
-    pub damageable: Range<u64>,
+    pub corruptible: Range<u64>,
 }
 
-impl Promise {
+impl FaultBudget {
     /// Allows no faults.
     #[must_use]
-    pub fn nothing() -> Promise {
-        Promise {
+    pub fn nothing() -> FaultBudget {
+        FaultBudget {
             survives: FaultSet::NONE,
             hosts_impaired_max: 0,
-            blocks_damaged_max: 0,
-            damageable: 0..0,
+            blocks_corrupt_max: 0,
+            corruptible: 0..0,
         }
     }
 }
@@ -261,28 +261,28 @@ impl Default for Coverage {
 
 /// The fault probabilities and fault counts of one run.
 #[derive(Debug)]
-pub struct Atlas {
+pub struct FaultInjector {
     rng: Rng,
-    promise: Promise,
-    knobs: [Chance; FAULTS],
+    promise: FaultBudget,
+    chances: [Chance; FAULTS],
     stopped: bool,
     coverage: Coverage,
     corrupt: BTreeSet<u64>,
     impaired: BTreeSet<HostId>,
 }
 
-impl Atlas {
+impl FaultInjector {
     /// Draws the probabilities for a run. Each fault is off in one run of three, and otherwise has
     /// between 1/8 and 8 times its default probability.
     #[must_use]
-    pub fn swarm(root: &Rng, promise: Promise) -> Atlas {
-        let mut injector = Atlas::fixed(root, promise, FaultSet::NONE, 1);
+    pub fn swarm(root: &Rng, promise: FaultBudget) -> FaultInjector {
+        let mut injector = FaultInjector::fixed(root, promise, FaultSet::NONE, 1);
         for fault in Fault::ALL {
             let off = injector.rng.below(3) == 0;
             let shift = injector.rng.below(7);
             if !off && injector.promise.survives.has(*fault) {
                 let scaled = (fault.usual().0 << shift) >> 3;
-                injector.knobs[*fault as usize] = Chance(scaled.clamp(1, 1_000_000));
+                injector.chances[*fault as usize] = Chance(scaled.clamp(1, 1_000_000));
             }
         }
         injector
@@ -290,16 +290,16 @@ impl Atlas {
 
     /// Turns on the faults of `on`, each `times` as likely as usual, for tests of single faults.
     #[must_use]
-    pub fn fixed(root: &Rng, promise: Promise, on: FaultSet, times: u32) -> Atlas {
-        let knobs = std::array::from_fn(|index| {
+    pub fn fixed(root: &Rng, promise: FaultBudget, on: FaultSet, times: u32) -> FaultInjector {
+        let chances = std::array::from_fn(|index| {
             let fault = Fault::ALL[index];
             let chance = Chance(fault.usual().0.saturating_mul(times).min(1_000_000));
             if on.has(fault) && promise.survives.has(fault) { chance } else { Chance::NEVER }
         });
-        Atlas {
+        FaultInjector {
             rng: root.fork("faults"),
             promise,
-            knobs,
+            chances,
             stopped: false,
             coverage: Coverage::new(),
             corrupt: BTreeSet::new(),
@@ -309,15 +309,15 @@ impl Atlas {
 
     /// Sets a fault's probability, if the fault is in `survives`.
     #[must_use]
-    pub fn with(mut self, fault: Fault, chance: Chance) -> Atlas {
+    pub fn with(mut self, fault: Fault, chance: Chance) -> FaultInjector {
         if self.promise.survives.has(fault) {
-            self.knobs[fault as usize] = chance;
+            self.chances[fault as usize] = chance;
         }
         self
     }
 
     /// Injects nothing from now on.
-    pub fn calm(&mut self) {
+    pub fn stop(&mut self) {
         self.stopped = true;
     }
 
@@ -336,59 +336,59 @@ impl Atlas {
     /// Whether this fault is possible at all in this run.
     #[must_use]
     pub fn is_on(&self, fault: Fault) -> bool {
-        !self.stopped && self.knobs[fault as usize] > Chance::NEVER
+        !self.stopped && self.chances[fault as usize] > Chance::NEVER
     }
 
     /// Draws whether to inject the fault at this opportunity. The caller reports its effect with
-    /// [`happened`](Self::happened).
+    /// [`record`](Self::record).
     #[must_use]
     pub fn draw(&mut self, fault: Fault) -> bool {
-        self.is_on(fault) && self.rng.chance(self.knobs[fault as usize])
+        self.is_on(fault) && self.rng.chance(self.chances[fault as usize])
     }
 
     /// Counts a fault that has taken effect.
-    pub fn happened(&mut self, fault: Fault) {
+    pub fn record(&mut self, fault: Fault) {
         self.coverage.counts[fault as usize] += 1;
     }
 
     /// Draws, and counts at once: for faults that take effect without further conditions.
     #[must_use]
-    pub fn strike(&mut self, fault: Fault) -> bool {
+    pub fn inject(&mut self, fault: Fault) -> bool {
         let struck = self.draw(fault);
         if struck {
-            self.happened(fault);
+            self.record(fault);
         }
         struck
     }
 
     /// Whether the block may be corrupted. The caller reports corruption with
-    /// [`damage`](Self::damage).
+    /// [`mark_corrupt`](Self::mark_corrupt).
     #[must_use]
-    pub fn may_damage(&self, blkno: u64) -> bool {
+    pub fn may_corrupt(&self, blkno: u64) -> bool {
         let count = self.corrupt.len() as u32 + u32::from(!self.corrupt.contains(&blkno));
-        self.promise.damageable.contains(&blkno) && count <= self.promise.blocks_damaged_max
+        self.promise.corruptible.contains(&blkno) && count <= self.promise.blocks_corrupt_max
     }
 
     /// Records that the block is corrupt.
-    pub fn damage(&mut self, blkno: u64) {
+    pub fn mark_corrupt(&mut self, blkno: u64) {
         self.corrupt.insert(blkno);
     }
 
     /// Records that the block was rewritten.
-    pub fn heal(&mut self, blkno: u64) {
+    pub fn mark_rewritten(&mut self, blkno: u64) {
         self.corrupt.remove(&blkno);
     }
 
     /// The blocks that are corrupt now.
     #[must_use]
-    pub fn damaged(&self) -> &BTreeSet<u64> {
+    pub fn corrupt_blocks(&self) -> &BTreeSet<u64> {
         &self.corrupt
     }
 
     /// The blocks that may be corrupted.
     #[must_use]
-    pub fn damageable(&self) -> Range<u64> {
-        self.promise.damageable.clone()
+    pub fn corruptible(&self) -> Range<u64> {
+        self.promise.corruptible.clone()
     }
 
     /// Whether this host is already impaired, or one more host may be.
@@ -411,43 +411,43 @@ impl Atlas {
 
 #[cfg(test)]
 mod tests {
-    use super::{Atlas, Coverage, Fault, FaultSet, Promise};
+    use super::{Coverage, Fault, FaultBudget, FaultInjector, FaultSet};
     use crate::sim::rng::Rng;
     use crate::sim::trace::HostId;
 
-    fn promise() -> Promise {
-        Promise {
+    fn promise() -> FaultBudget {
+        FaultBudget {
             survives: FaultSet::of(&[Fault::NetReset, Fault::DiskRot]),
             hosts_impaired_max: 1,
-            blocks_damaged_max: 2,
-            damageable: 10..20,
+            blocks_corrupt_max: 2,
+            corruptible: 10..20,
         }
     }
 
     #[test]
     fn injection_stays_within_budget() {
         for seed in 0..50 {
-            let mut injector = Atlas::swarm(&Rng::new(seed), promise());
+            let mut injector = FaultInjector::swarm(&Rng::new(seed), promise());
             for fault in Fault::ALL.iter().filter(|fault| !promise().survives.has(**fault)) {
-                assert!(!injector.is_on(*fault) && !injector.strike(*fault));
+                assert!(!injector.is_on(*fault) && !injector.inject(*fault));
             }
         }
-        let mut injector = Atlas::swarm(&Rng::new(0), promise());
+        let mut injector = FaultInjector::swarm(&Rng::new(0), promise());
         assert!(injector.may_impair(HostId(1)));
         injector.impair(HostId(1));
         assert!(injector.may_impair(HostId(1)) && !injector.may_impair(HostId(2)));
         injector.restore(HostId(1));
-        assert!(injector.may_impair(HostId(2)) && !injector.may_damage(9));
-        injector.damage(10);
-        injector.damage(11);
-        assert!(injector.may_damage(10) && !injector.may_damage(12));
-        injector.heal(10);
-        assert!(injector.may_damage(12));
+        assert!(injector.may_impair(HostId(2)) && !injector.may_corrupt(9));
+        injector.mark_corrupt(10);
+        injector.mark_corrupt(11);
+        assert!(injector.may_corrupt(10) && !injector.may_corrupt(12));
+        injector.mark_rewritten(10);
+        assert!(injector.may_corrupt(12));
     }
 
     #[test]
     fn each_fault_is_off_in_some_runs_and_on_in_others() {
-        let on = |seed| Atlas::swarm(&Rng::new(seed), promise()).is_on(Fault::NetReset);
+        let on = |seed| FaultInjector::swarm(&Rng::new(seed), promise()).is_on(Fault::NetReset);
         let runs = (0..300).filter(|seed| on(*seed)).count();
         assert!((150..250).contains(&runs), "on in {runs} of 300 runs");
     }
@@ -455,11 +455,11 @@ mod tests {
     #[test]
     fn stop_disables_faults_and_keeps_counts() {
         let survives = FaultSet::of(&[Fault::NetReset]);
-        let promise = Promise { survives, ..promise() };
-        let mut injector = Atlas::fixed(&Rng::new(0), promise, FaultSet::ALL, 1_000_000);
-        assert!(injector.strike(Fault::NetReset) && !injector.strike(Fault::NetDrop));
-        injector.calm();
-        assert!(!injector.strike(Fault::NetReset));
+        let promise = FaultBudget { survives, ..promise() };
+        let mut injector = FaultInjector::fixed(&Rng::new(0), promise, FaultSet::ALL, 1_000_000);
+        assert!(injector.inject(Fault::NetReset) && !injector.inject(Fault::NetDrop));
+        injector.stop();
+        assert!(!injector.inject(Fault::NetReset));
         assert_eq!(injector.coverage().count(Fault::NetReset), 1);
         let missing = Coverage::new().missing(FaultSet::of(&[Fault::NetDrop]));
         assert_eq!(missing, [Fault::NetDrop]);

@@ -23,9 +23,9 @@
 //! * An unreachable host sends no response: connection attempts time out, bytes wait and resets are
 //!   lost.
 
-use crate::sim::faults::{Atlas, Fault};
+use crate::sim::faults::{Fault, FaultInjector};
 use crate::sim::rng::Rng;
-use crate::sim::time::{Agenda, MICRO, MILLI, MINUTE, SECOND, Time};
+use crate::sim::time::{EventQueue, MICRO, MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::{Digest, HostId, Trace};
 use outrider_hal::{Endpoint, StreamId};
 use std::collections::{BTreeMap, VecDeque};
@@ -56,7 +56,7 @@ pub enum Notice {
 
 /// Network statistics.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NetWork {
+pub struct NetStats {
     /// Connections established.
     pub connections: u64,
     /// Bytes given to receivers.
@@ -123,7 +123,7 @@ struct ConnId(u64);
 struct DialId(u64);
 
 #[derive(Debug)]
-enum Due {
+enum NetEvent {
     Syn(DialId),
     SynAck(DialId, ConnId),
     Refused(DialId),
@@ -131,7 +131,7 @@ enum Due {
     Arrive { conn: ConnId, from: usize },
     Ack { conn: ConnId, from: usize, bytes: usize },
     Reset { conn: ConnId, end: usize },
-    GiveUp { conn: ConnId, end: usize },
+    SendTimeout { conn: ConnId, end: usize },
 }
 
 #[derive(Debug, Hash)]
@@ -154,11 +154,11 @@ pub struct Net {
     streams: BTreeMap<StreamId, (ConnId, usize)>,
     blocked: BTreeMap<(HostId, HostId), Time>,
     newest: BTreeMap<(HostId, HostId), ConnId>,
-    agenda: Agenda<Due>,
+    agenda: EventQueue<NetEvent>,
     notices: VecDeque<(HostId, Notice)>,
     ids_ever: u64,
     window_max: usize,
-    stats: NetWork,
+    stats: NetStats,
 }
 
 impl Net {
@@ -175,11 +175,11 @@ impl Net {
             streams: BTreeMap::new(),
             blocked: BTreeMap::new(),
             newest: BTreeMap::new(),
-            agenda: Agenda::new(),
+            agenda: EventQueue::new(),
             notices: VecDeque::new(),
             ids_ever: 0,
             window_max,
-            stats: NetWork::default(),
+            stats: NetStats::default(),
         }
     }
 
@@ -197,7 +197,7 @@ impl Net {
 
     /// Returns the statistics.
     #[must_use]
-    pub fn work(&self) -> NetWork {
+    pub fn stats(&self) -> NetStats {
         self.stats
     }
 
@@ -215,7 +215,7 @@ impl Net {
     }
 
     /// Handles a crash of the host's node. Its peers may or may not be notified.
-    pub fn host_down(&mut self, now: Time, host: HostId, injector: &mut Atlas) {
+    pub fn host_down(&mut self, now: Time, host: HostId, injector: &mut FaultInjector) {
         if let Some(host) = self.hosts.get_mut(&host) {
             host.up = false;
             host.listening = None;
@@ -233,11 +233,11 @@ impl Net {
                 dead.state = EndState::Gone;
                 self.streams.remove(&dead.stream);
                 if injector.draw(Fault::NetHalfOpen) {
-                    injector.happened(Fault::NetHalfOpen);
+                    injector.record(Fault::NetHalfOpen);
                 } else {
-                    self.cut_and_finish(now, id, end);
+                    self.truncate_and_finish(now, id, end);
                 }
-                self.forget_if_over(id);
+                self.remove_if_dead(id);
             }
         }
     }
@@ -248,11 +248,11 @@ impl Net {
         now: Time,
         host: HostId,
         at: Endpoint,
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> bool {
         let own = at.addr == Net::addr(host) || at.addr.is_unspecified();
-        let possible = own && !injector.strike(Fault::NetListenFail);
+        let possible = own && !injector.inject(Fault::NetListenFail);
         trace.note(now, Some(host), &Note::Listen(at, possible));
         if let Some(host) = self.hosts.get_mut(&host) {
             host.listening = possible.then_some(at);
@@ -273,9 +273,9 @@ impl Net {
         let id = DialId(self.next_id());
         self.dials.insert(id, Dial { host, attempt, to });
         let syn = now.plus(self.latency());
-        self.agenda.push(syn, Due::Syn(id));
+        self.agenda.push(syn, NetEvent::Syn(id));
         let timeout = now.plus(self.rng.span(3 * SECOND, 20 * SECOND));
-        self.agenda.push(timeout, Due::DialTimeout(id));
+        self.agenda.push(timeout, NetEvent::DialTimeout(id));
     }
 
     /// Accepts as many bytes as fit in the window, possibly none. Returns their number.
@@ -284,7 +284,7 @@ impl Net {
         now: Time,
         stream: StreamId,
         bytes: &[u8],
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> usize {
         let Some((id, end)) = self.streams.get(&stream).copied() else { return 0 };
@@ -292,7 +292,7 @@ impl Net {
         let Some(conn) = self.conns.get_mut(&id) else { return 0 };
         let pipe = &mut conn.pipes[end];
         let mut len = bytes.len().min(conn.window - pipe.unacked);
-        if len > 1 && injector.strike(Fault::NetPartialSend) {
+        if len > 1 && injector.inject(Fault::NetPartialSend) {
             len = self.rng.within(1..=len as u64 - 1) as usize;
         }
         if len == 0 {
@@ -300,14 +300,14 @@ impl Net {
         }
         let mut segment = bytes[..len].to_vec();
         trace.note(now, Some(conn.ends[end].host), &Note::Sent(stream, Digest::of(&segment)));
-        if injector.strike(Fault::NetGarble) {
+        if injector.inject(Fault::NetGarble) {
             let bit = self.rng.below(8 * len as u64) as usize;
             segment[bit / 8] ^= 1 << (bit % 8);
         }
         pipe.unacked += len;
         pipe.last_at = pipe.last_at.max(arrive);
         pipe.flight.push_back(Segment::Bytes(segment));
-        self.agenda.push(pipe.last_at, Due::Arrive { conn: id, from: end });
+        self.agenda.push(pipe.last_at, NetEvent::Arrive { conn: id, from: end });
         len
     }
 
@@ -327,7 +327,7 @@ impl Net {
         now: Time,
         stream: StreamId,
         space: &mut [u8],
-        injector: &mut Atlas,
+        injector: &mut FaultInjector,
         trace: &mut Trace,
     ) -> usize {
         let Some((id, end)) = self.streams.get(&stream).copied() else { return 0 };
@@ -336,7 +336,7 @@ impl Net {
         let from = 1 - end;
         let pipe = &mut conn.pipes[from];
         let mut len = space.len().min(pipe.arrived.len());
-        if len > 1 && injector.strike(Fault::NetPartialRecv) {
+        if len > 1 && injector.inject(Fault::NetPartialRecv) {
             len = self.rng.within(1..=len as u64 - 1) as usize;
         }
         if len == 0 {
@@ -348,26 +348,32 @@ impl Net {
         self.stats.bytes_received += len as u64;
         let note = Note::Received(stream, Digest::of(&space[..len]));
         trace.note(now, Some(conn.ends[end].host), &note);
-        self.agenda.push(now.plus(latency), Due::Ack { conn: id, from, bytes: len });
+        self.agenda.push(now.plus(latency), NetEvent::Ack { conn: id, from, bytes: len });
         if pipe.fin_arrived && pipe.arrived.is_empty() {
-            self.tell_closed(id, end);
+            self.notify_closed(id, end);
         }
         len
     }
 
     /// Closes a stream. The bytes in flight, or only a prefix of them, still arrive.
-    pub fn close(&mut self, now: Time, stream: StreamId, injector: &mut Atlas, trace: &mut Trace) {
+    pub fn close(
+        &mut self,
+        now: Time,
+        stream: StreamId,
+        injector: &mut FaultInjector,
+        trace: &mut Trace,
+    ) {
         let Some((id, end)) = self.streams.remove(&stream) else { return };
         let Some(conn) = self.conns.get_mut(&id) else { return };
         trace.note(now, Some(conn.ends[end].host), &Note::Close(stream));
         conn.ends[end].state = EndState::Closed;
         if injector.draw(Fault::NetReset) {
-            injector.happened(Fault::NetReset);
-            self.cut_and_finish(now, id, end);
+            injector.record(Fault::NetReset);
+            self.truncate_and_finish(now, id, end);
         } else {
             self.finish_sending(now, id, end);
         }
-        self.forget_if_over(id);
+        self.remove_if_dead(id);
     }
 
     /// Resets one of the connections. Returns whether there was one.
@@ -375,7 +381,7 @@ impl Net {
         let ids: Vec<ConnId> = self.conns.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids).copied() else { return false };
         let end = self.rng.below(2) as usize;
-        self.agenda.push(now, Due::Reset { conn: id, end });
+        self.agenda.push(now, NetEvent::Reset { conn: id, end });
         true
     }
 
@@ -394,13 +400,13 @@ impl Net {
         for id in ids {
             for end in [0, 1] {
                 let give_up = now.plus(self.rng.span(10 * SECOND, 2 * MINUTE));
-                self.agenda.push(give_up, Due::GiveUp { conn: id, end });
+                self.agenda.push(give_up, NetEvent::SendTimeout { conn: id, end });
             }
         }
     }
 
     /// Stops faults: all links work, and all data in flight arrives soon.
-    pub fn calm(&mut self, now: Time) {
+    pub fn stop_faults(&mut self, now: Time) {
         self.blocked.clear();
         let ids: Vec<ConnId> = self.conns.keys().copied().collect();
         for id in ids {
@@ -410,7 +416,7 @@ impl Net {
                 let pipe = &mut conn.pipes[from];
                 pipe.last_at = at;
                 for _ in 0..pipe.flight.len() {
-                    self.agenda.push(at, Due::Arrive { conn: id, from });
+                    self.agenda.push(at, NetEvent::Arrive { conn: id, from });
                 }
             }
         }
@@ -423,20 +429,20 @@ impl Net {
     }
 
     /// Processes the next due event, which may produce [notices](Self::poll_notice).
-    pub fn step(&mut self, now: Time, injector: &mut Atlas) {
+    pub fn step(&mut self, now: Time, injector: &mut FaultInjector) {
         match self.agenda.pop_due(now) {
             None => {}
-            Some(Due::Syn(dial)) => self.on_syn(now, dial, injector),
-            Some(Due::SynAck(dial, conn)) => self.on_syn_ack(now, dial, conn, injector),
-            Some(Due::Refused(dial) | Due::DialTimeout(dial)) => {
+            Some(NetEvent::Syn(dial)) => self.on_syn(now, dial, injector),
+            Some(NetEvent::SynAck(dial, conn)) => self.on_syn_ack(now, dial, conn, injector),
+            Some(NetEvent::Refused(dial) | NetEvent::DialTimeout(dial)) => {
                 if let Some(Dial { host, attempt, .. }) = self.dials.remove(&dial) {
                     self.notices.push_back((host, Notice::ConnectFailed { attempt }));
                 }
             }
-            Some(Due::Arrive { conn, from }) => self.on_arrive(now, conn, from, injector),
-            Some(Due::Ack { conn, from, bytes }) => self.on_ack(now, conn, from, bytes),
-            Some(Due::Reset { conn, end }) => self.on_reset(now, conn, end, injector),
-            Some(Due::GiveUp { conn, end }) => {
+            Some(NetEvent::Arrive { conn, from }) => self.on_arrive(now, conn, from, injector),
+            Some(NetEvent::Ack { conn, from, bytes }) => self.on_ack(now, conn, from, bytes),
+            Some(NetEvent::Reset { conn, end }) => self.on_reset(now, conn, end, injector),
+            Some(NetEvent::SendTimeout { conn, end }) => {
                 let Some(found) = self.conns.get(&conn) else { return };
                 let (own, peer) = (found.ends[end].host, found.ends[1 - end].host);
                 let stuck = self.is_blocked(now, own, peer) || self.is_blocked(now, peer, own);
@@ -463,15 +469,15 @@ impl Net {
         self.rng.span(20 * MICRO, 2 * MILLI)
     }
 
-    fn latency_with_faults(&mut self, now: Time, injector: &mut Atlas) -> Time {
+    fn latency_with_faults(&mut self, now: Time, injector: &mut FaultInjector) -> Time {
         let mut after = self.latency();
-        if injector.strike(Fault::NetDrop) {
+        if injector.inject(Fault::NetDrop) {
             after += 200 * MILLI * (1 << self.rng.below(4) as u32);
         }
-        if injector.strike(Fault::NetDelay) {
+        if injector.inject(Fault::NetDelay) {
             after += self.rng.span(MILLI, SECOND);
         }
-        if injector.strike(Fault::NetStall) {
+        if injector.inject(Fault::NetStall) {
             after += self.rng.span(SECOND, 10 * MINUTE);
         }
         now.plus(after)
@@ -487,7 +493,7 @@ impl Net {
         Some(until.plus(self.rng.span(MILLI, SECOND)))
     }
 
-    fn on_syn(&mut self, now: Time, id: DialId, injector: &mut Atlas) {
+    fn on_syn(&mut self, now: Time, id: DialId, injector: &mut FaultInjector) {
         let Some(Dial { host: dialer, to, .. }) = self.dials.get(&id) else { return };
         let (dialer, to) = (*dialer, *to);
         let target = self.hosts.iter().find(|(_, host)| host.addr == to.addr);
@@ -496,18 +502,18 @@ impl Net {
         let listens = host.listening.is_some_and(|at| at.port == to.port);
         if self.is_blocked(now, dialer, target) {
             if let Some(at) = self.retry_at(dialer, target) {
-                self.agenda.push(at, Due::Syn(id));
+                self.agenda.push(at, NetEvent::Syn(id));
             }
             return;
         }
         let answer = now.plus(self.latency());
-        if !listens || injector.strike(Fault::NetRefuse) {
-            self.agenda.push(answer, Due::Refused(id));
+        if !listens || injector.inject(Fault::NetRefuse) {
+            self.agenda.push(answer, NetEvent::Refused(id));
             return;
         }
         let conn = ConnId(self.next_id());
         let streams = [StreamId(self.next_id()), StreamId(self.next_id())];
-        let ghost = injector.strike(Fault::NetGhost);
+        let ghost = injector.inject(Fault::NetGhost);
         let opening = if ghost { EndState::Gone } else { EndState::Opening };
         let ends = [
             End { host: dialer, stream: streams[0], state: opening },
@@ -518,11 +524,11 @@ impl Net {
         self.streams.insert(streams[1], (conn, 1));
         self.notices.push_back((target, Notice::Accepted(streams[1])));
         if !ghost {
-            self.agenda.push(answer, Due::SynAck(id, conn));
+            self.agenda.push(answer, NetEvent::SynAck(id, conn));
         }
     }
 
-    fn on_syn_ack(&mut self, now: Time, dial: DialId, id: ConnId, injector: &mut Atlas) {
+    fn on_syn_ack(&mut self, now: Time, dial: DialId, id: ConnId, injector: &mut FaultInjector) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let (dialer, target) = (conn.ends[0].host, conn.ends[1].host);
         if conn.ends[0].state != EndState::Opening {
@@ -530,14 +536,14 @@ impl Net {
         }
         if self.blocked.get(&(target, dialer)).is_some_and(|until| *until > now) {
             if let Some(at) = self.retry_at(target, dialer) {
-                self.agenda.push(at, Due::SynAck(dial, id));
+                self.agenda.push(at, NetEvent::SynAck(dial, id));
             }
             return;
         }
         let Some(Dial { host, attempt, .. }) = self.dials.remove(&dial) else {
             conn.ends[0].state = EndState::Gone;
-            injector.happened(Fault::NetGhost);
-            self.forget_if_over(id);
+            injector.record(Fault::NetGhost);
+            self.remove_if_dead(id);
             return;
         };
         conn.ends[0].state = EndState::Open;
@@ -547,20 +553,20 @@ impl Net {
         self.notices.push_back((host, Notice::Connected { attempt, stream }));
     }
 
-    fn on_arrive(&mut self, now: Time, id: ConnId, from: usize, injector: &mut Atlas) {
+    fn on_arrive(&mut self, now: Time, id: ConnId, from: usize, injector: &mut FaultInjector) {
         let Some(conn) = self.conns.get(&id) else { return };
         let (sender, receiver) = (conn.ends[from].host, conn.ends[1 - from].host);
         let state = conn.ends[1 - from].state;
         let receiver_up = self.hosts.get(&receiver).is_some_and(|host| host.up);
         if self.is_blocked(now, sender, receiver) {
             if let Some(at) = self.retry_at(sender, receiver) {
-                self.agenda.push(at, Due::Arrive { conn: id, from });
+                self.agenda.push(at, NetEvent::Arrive { conn: id, from });
             }
             return;
         }
         match state {
             EndState::Opening => {
-                self.agenda.push(now.plus(MILLI), Due::Arrive { conn: id, from });
+                self.agenda.push(now.plus(MILLI), NetEvent::Arrive { conn: id, from });
             }
             EndState::Gone if !receiver_up => {
                 // The receiver is down: retransmit, and eventually time out.
@@ -568,21 +574,21 @@ impl Net {
                 let at = now.plus(self.rng.span(SECOND, 4 * SECOND));
                 let end = from;
                 let next = if gives_up {
-                    Due::Reset { conn: id, end }
+                    NetEvent::Reset { conn: id, end }
                 } else {
-                    Due::Arrive { conn: id, from }
+                    NetEvent::Arrive { conn: id, from }
                 };
                 self.agenda.push(at, next);
             }
             EndState::Gone | EndState::Closed => {
                 let at = now.plus(self.latency());
-                self.agenda.push(at, Due::Reset { conn: id, end: from });
+                self.agenda.push(at, NetEvent::Reset { conn: id, end: from });
             }
             EndState::Open => self.deliver(id, from, injector),
         }
     }
 
-    fn deliver(&mut self, id: ConnId, from: usize, injector: &mut Atlas) {
+    fn deliver(&mut self, id: ConnId, from: usize, injector: &mut FaultInjector) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let hosts = (conn.ends[from].host, conn.ends[1 - from].host);
         let (to, stream) = (hosts.1, conn.ends[1 - from].stream);
@@ -593,7 +599,7 @@ impl Net {
                 pipe.arrived.extend(bytes);
                 let newest = self.newest.entry(hosts).or_insert(id);
                 if *newest > id {
-                    injector.happened(Fault::NetReorder);
+                    injector.record(Fault::NetReorder);
                 }
                 *newest = id.max(*newest);
                 self.notices.push_back((to, Notice::Ready(stream)));
@@ -601,7 +607,7 @@ impl Net {
             Some(Segment::Fin) => {
                 pipe.fin_arrived = true;
                 if pipe.arrived.is_empty() {
-                    self.tell_closed(id, 1 - from);
+                    self.notify_closed(id, 1 - from);
                 }
             }
         }
@@ -612,7 +618,7 @@ impl Net {
         let (sender, receiver) = (conn.ends[from].host, conn.ends[1 - from].host);
         if self.blocked.get(&(receiver, sender)).is_some_and(|until| *until > now) {
             if let Some(at) = self.retry_at(receiver, sender) {
-                self.agenda.push(at, Due::Ack { conn: id, from, bytes });
+                self.agenda.push(at, NetEvent::Ack { conn: id, from, bytes });
             }
             return;
         }
@@ -623,7 +629,7 @@ impl Net {
     }
 
     /// Resets one end of a connection. The reset may also reach the other end.
-    fn on_reset(&mut self, now: Time, id: ConnId, end: usize, injector: &mut Atlas) {
+    fn on_reset(&mut self, now: Time, id: ConnId, end: usize, injector: &mut FaultInjector) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let (own, peer) = (conn.ends[end].host, conn.ends[1 - end].host);
         if conn.ends[end].state != EndState::Open {
@@ -631,19 +637,19 @@ impl Net {
         }
         let peer_open = matches!(conn.ends[1 - end].state, EndState::Open | EndState::Opening);
         conn.pipes[1 - end].arrived.clear();
-        self.tell_closed(id, end);
+        self.notify_closed(id, end);
         if !peer_open {
             return;
         }
         if self.is_blocked(now, own, peer) || injector.draw(Fault::NetHalfOpen) {
-            injector.happened(Fault::NetHalfOpen);
+            injector.record(Fault::NetHalfOpen);
             return;
         }
         let at = now.plus(self.latency());
-        self.agenda.push(at, Due::Reset { conn: id, end: 1 - end });
+        self.agenda.push(at, NetEvent::Reset { conn: id, end: 1 - end });
     }
 
-    fn tell_closed(&mut self, id: ConnId, end: usize) {
+    fn notify_closed(&mut self, id: ConnId, end: usize) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let End { host, stream, state } = &mut conn.ends[end];
         if *state == EndState::Open {
@@ -651,11 +657,11 @@ impl Net {
             self.streams.remove(stream);
             self.notices.push_back((*host, Notice::Closed(*stream)));
         }
-        self.forget_if_over(id);
+        self.remove_if_dead(id);
     }
 
     /// Truncates the end's data in flight at a random byte, then sends FIN.
-    fn cut_and_finish(&mut self, now: Time, id: ConnId, end: usize) {
+    fn truncate_and_finish(&mut self, now: Time, id: ConnId, end: usize) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let flight = &mut conn.pipes[end].flight;
         if !flight.is_empty() {
@@ -675,11 +681,11 @@ impl Net {
         pipe.last_at = pipe.last_at.max(at);
         // After a truncation, more arrivals than segments may be scheduled. The extra ones are
         // no-ops.
-        self.agenda.push(pipe.last_at, Due::Arrive { conn: id, from: end });
+        self.agenda.push(pipe.last_at, NetEvent::Arrive { conn: id, from: end });
     }
 
     /// Removes a connection once both ends are `Closed` or `Gone`.
-    fn forget_if_over(&mut self, id: ConnId) {
+    fn remove_if_dead(&mut self, id: ConnId) {
         let over = |end: &End| matches!(end.state, EndState::Closed | EndState::Gone);
         if self.conns.get(&id).is_some_and(|conn| conn.ends.iter().all(over)) {
             self.conns.remove(&id);

@@ -12,12 +12,12 @@
 //!
 //! * Each boot starts a node from only the program, a fresh region, fresh entropy and a clock with
 //!   an arbitrary origin. Only the disk persists.
-//! * Every value that may point into the region is in [`Life`], is counted by its `lease`, and is
-//!   dropped before the next boot.
+//! * Every value that may point into the region is in [`NodeIncarnation`], is counted by its
+//!   `lease`, and is dropped before the next boot.
 //! * A node's clock never goes backwards within one incarnation.
 
 use crate::sim::disk::RequestId;
-use crate::sim::region::{Lease, Lent, Region};
+use crate::sim::region::{Lease, Leased, Region};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};
 use outrider_core::node::{Action, Event, Node};
@@ -119,7 +119,7 @@ impl Clock {
 
 /// A fault that a scenario schedules for a node.
 #[derive(Debug, Clone, Copy)]
-pub enum Blow {
+pub enum ScheduledFault {
     /// The node pauses for this long.
     Pause(Duration),
     /// The node crashes, and its machine reboots after this long.
@@ -127,16 +127,16 @@ pub enum Blow {
 }
 
 /// One incarnation of a node: all state that a crash destroys.
-pub struct Life {
+pub struct NodeIncarnation {
     // Fields drop in this order, so references into the region are dropped before the last lease.
     /// The node.
-    pub node: Lent<Box<dyn Guest>>,
+    pub node: Leased<Box<dyn Guest>>,
     /// Events not yet delivered to the node.
-    pub inbox: VecDeque<Lent<Event<'static>>>,
+    pub inbox: VecDeque<Leased<Event<'static>>>,
     /// An action that the node has emitted and that has not been executed yet.
-    pub held: Option<Lent<Action<'static>>>,
+    pub held: Option<Leased<Action<'static>>>,
     /// Disk requests in flight. Their buffers stay here; the disk has copies.
-    pub flying: BTreeMap<RequestId, Lent<BlockRequest<'static>>>,
+    pub in_flight: BTreeMap<RequestId, Leased<BlockRequest<'static>>>,
     /// Its streams.
     pub streams: BTreeSet<StreamId>,
     /// End of the current pause.
@@ -144,10 +144,10 @@ pub struct Life {
     /// Start of the current pause.
     pub paused_at: Time,
     /// The fault to inject as soon as the node has a write in flight.
-    pub at_write: Option<Blow>,
+    pub at_write: Option<ScheduledFault>,
     /// The node resumed after its lease expired, and has not yet executed the actions from before
     /// the pause.
-    pub is_zombie: bool,
+    pub resumed_late: bool,
     /// Time and sequence number of the next scheduled step. Wake-ups with another number are
     /// ignored.
     pub wake: Option<(Time, u64)>,
@@ -164,7 +164,7 @@ pub struct Machine {
     /// The clock of the current incarnation.
     pub clock: Clock,
     /// The node, while there is one.
-    pub incarnation: Option<Life>,
+    pub incarnation: Option<NodeIncarnation>,
     /// Boots so far.
     pub boots: u32,
     /// First block of its device on the disk. Machines share one device unless attached to a copy.
@@ -200,17 +200,17 @@ impl Machine {
         let (region, lease) = self.region.lend();
         let shown = self.clock.now(now);
         let boot = Boot { region, now: shown, addr, boots: self.boots, blocks, entropy };
-        let node = Lent::new(self.program.start(boot), &lease);
-        self.incarnation = Some(Life {
+        let node = Leased::new(self.program.start(boot), &lease);
+        self.incarnation = Some(NodeIncarnation {
             node,
             inbox: VecDeque::new(),
             held: None,
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             streams: BTreeSet::new(),
             paused_until: None,
             paused_at: now,
             at_write: None,
-            is_zombie: false,
+            resumed_late: false,
             wake: None,
             lease,
         });

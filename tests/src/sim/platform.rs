@@ -12,20 +12,20 @@
 //! * Every block that was read is cached. The cached copy replaces the disk's for as long as the
 //!   mount's epochs allow.
 
-use crate::model::{Done, User};
+use crate::model::{OpOutput, User};
 use crate::sim::rng::Rng;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{
     Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
 };
 use outrider_core::client::op::{
-    Answer, Caller, Direction, Lent, Op, OpError, Place, Question, Reply, Request, RequestId,
-    Resume, Stretch, Transfer, Valid, Verdict,
+    Answer, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, ReplyTtl,
+    Request, RequestId, Resume, Transfer, Verdict,
 };
 use outrider_core::format::item::Time;
-use outrider_core::format::wire::message::Card;
+use outrider_core::format::wire::message::ClientInfo;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
@@ -35,15 +35,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Size of a request buffer.
-pub const LENT_BYTES: usize = 1 << 17;
+pub const REQUEST_BUFFER_BYTES: usize = 1 << 17;
 /// Number of request buffers.
-const LENT: u32 = 4;
+const REQUEST_BUFFERS: u32 = 4;
 /// Number of block buffers for file data I/O.
 const BUFFERS: u32 = 4;
 /// Tags of the platform's own block requests start here.
 const TAG_BASE: u64 = 1 << 40;
 /// The tag of write-behind requests.
-const TAG_BEHIND: Tag = Tag(u64::MAX);
+const TAG_WRITE_BEHIND: Tag = Tag(u64::MAX);
 
 /// Short timeouts, for quick evictions and frequent orphan scans.
 pub const TIMING: MountTiming = MountTiming {
@@ -79,7 +79,7 @@ pub enum Visibility {
 
 /// I/O to all or part of one block.
 #[derive(Debug, Clone)]
-struct Piece {
+struct BlockIo {
     blkno: Option<BlockNo>,
     within: Range<usize>,
     fresh: bool,
@@ -94,16 +94,16 @@ struct Running {
     moved: usize,
     /// Bytes read so far.
     read: Vec<u8>,
-    pieces: VecDeque<Piece>,
+    block_ios: VecDeque<BlockIo>,
     /// The result so far of the transfer in progress, if any.
-    moving: Option<Result<(), IoError>>,
+    transfer_result: Option<Result<(), IoError>>,
     /// The request has block I/O in flight.
-    at_disk: bool,
+    io_in_flight: bool,
 }
 
 /// A write to one block that was acknowledged but has not reached the disk.
-struct Behind {
-    piece: Piece,
+struct DeferredWrite {
+    piece: BlockIo,
     bytes: Vec<u8>,
 }
 
@@ -111,26 +111,26 @@ struct Behind {
 pub struct Platform {
     /// The mount.
     pub mount: Mount<'static>,
-    lent: Vec<&'static mut [u8]>,
+    request_buffers: Vec<&'static mut [u8]>,
     buffers: Vec<&'static mut Block>,
     waiting: VecDeque<(u64, Call)>,
     running: BTreeMap<u64, Running>,
     /// Results of completed calls, until taken.
-    done: BTreeMap<u64, Result<Done, OpError>>,
+    done: BTreeMap<u64, Result<OpOutput, OpError>>,
     /// The TTLs of those results.
-    valid: BTreeMap<u64, Valid>,
+    valid: BTreeMap<u64, ReplyTtl>,
     /// Pending kernel cache invalidations.
-    pub recalls: VecDeque<Recall>,
+    pub invalidations: VecDeque<Invalidation>,
     actions: VecDeque<Action<'static>>,
     /// The write-behind queue. Its head is in flight if `is_writing`.
-    behind: VecDeque<Behind>,
+    write_behind: VecDeque<DeferredWrite>,
     is_writing: bool,
     /// A write-behind write was lost, so the next flush fails.
     is_lost: bool,
     /// Block requests of the mount that wait for the write-behind queue.
-    after: VecDeque<BlockRequest<'static>>,
+    blocked: VecDeque<BlockRequest<'static>>,
     /// Cached blocks: read, and not written by this machine since.
-    kept: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
+    block_cache: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
     ids: u64,
     /// Number of upcoming flushes that fail.
     pub flushes_to_fail: u32,
@@ -154,27 +154,27 @@ impl Platform {
         config: &MountConfig,
     ) -> Result<Platform, StartError> {
         let mut mount = Mount::carve(arena, limits, config)?;
-        mount.introduce(Instant(0), &Card::new(b"host", b"/mnt", 1));
+        mount.set_client_info(Instant(0), &ClientInfo::new(b"host", b"/mnt", 1));
         let pieces = |arena: &mut Arena<'static>| -> Result<Vec<&'static mut [u8]>, ArenaFull> {
-            (0..LENT).map(|_| arena.slice(LENT_BYTES as u32, |_| 0)).collect()
+            (0..REQUEST_BUFFERS).map(|_| arena.slice(REQUEST_BUFFER_BYTES as u32, |_| 0)).collect()
         };
-        let lent = pieces(arena)?;
+        let request_buffers = pieces(arena)?;
         let buffers = arena.slice(BUFFERS, |_| Block::ZERO)?.iter_mut().collect();
         Ok(Platform {
             mount,
-            lent,
+            request_buffers,
             buffers,
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
             done: BTreeMap::new(),
             valid: BTreeMap::new(),
-            recalls: VecDeque::new(),
+            invalidations: VecDeque::new(),
             actions: VecDeque::new(),
-            behind: VecDeque::new(),
+            write_behind: VecDeque::new(),
             is_writing: false,
             is_lost: false,
-            after: VecDeque::new(),
-            kept: BTreeMap::new(),
+            blocked: VecDeque::new(),
+            block_cache: BTreeMap::new(),
             ids: 0,
             flushes_to_fail: 0,
             threads: BTreeMap::new(),
@@ -249,7 +249,7 @@ impl Platform {
     }
 
     /// Removes and returns the result of a completed call.
-    pub fn take(&mut self, id: u64) -> Option<Result<Done, OpError>> {
+    pub fn take(&mut self, id: u64) -> Option<Result<OpOutput, OpError>> {
         self.valid.remove(&id);
         self.done.remove(&id).inspect(|_| {
             self.threads.remove(&id);
@@ -258,27 +258,28 @@ impl Platform {
 
     /// The TTLs of a completed call's result that has not been taken.
     #[must_use]
-    pub fn valid(&self, id: u64) -> Valid {
+    pub fn valid(&self, id: u64) -> ReplyTtl {
         self.valid.get(&id).copied().unwrap_or_default()
     }
 
     /// Whether no call or write-behind write is pending.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.running.is_empty() && self.behind.is_empty()
+        self.waiting.is_empty() && self.running.is_empty() && self.write_behind.is_empty()
     }
 
     /// A summary of the state, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
-        let ops: Vec<_> = self.running.values().map(|at| (&at.call.op, at.moving)).collect();
+        let ops: Vec<_> =
+            self.running.values().map(|at| (&at.call.op, at.transfer_result)).collect();
         let (state, counters) = (self.mount.state(), self.mount.counters());
         format!("{state:?} {ops:?} {} wait, {counters:?}", self.waiting.len())
     }
 
     fn submit_waiting(&mut self, now: Instant) {
         while let Some((id, call)) = self.waiting.pop_front() {
-            if self.lent.is_empty() {
+            if self.request_buffers.is_empty() {
                 return self.waiting.push_front((id, call));
             }
             let forget = matches!(call.op, Op::Forget { .. });
@@ -291,16 +292,16 @@ impl Platform {
                     | Op::Listxattr { .. }
                     | Op::Query(_)
             );
-            let lent = if has_input || has_output { self.lent.pop() } else { None };
-            let lent = lent.map(|buf| {
+            let lent = if has_input || has_output { self.request_buffers.pop() } else { None };
+            let buffer = lent.map(|buf| {
                 let len = if has_input { call.data.len() } else { 0 };
                 buf[..len].copy_from_slice(&call.data[..len]);
-                Lent { buf, len }
+                OpBuffer { buf, len }
             });
             let caller = self.caller(id, &call);
-            let request = Request { caller, now: call.now, op: call.op.clone(), lent };
+            let request = Request { caller, now: call.now, op: call.op.clone(), buffer };
             if let Err(request) = self.mount.submit(now, RequestId(id), request) {
-                self.lent.extend(request.lent.map(|lent| lent.buf));
+                self.request_buffers.extend(request.buffer.map(|lent| lent.buf));
                 match self.mount.state() {
                     MountState::Joining | MountState::Mounted | MountState::Suspended => {
                         return self.waiting.push_front((id, call));
@@ -322,9 +323,9 @@ impl Platform {
                 call,
                 moved: 0,
                 read: Vec::new(),
-                pieces: VecDeque::new(),
-                moving: None,
-                at_disk: false,
+                block_ios: VecDeque::new(),
+                transfer_result: None,
+                io_in_flight: false,
             };
             self.running.insert(id, running);
         }
@@ -336,33 +337,33 @@ impl Platform {
             any = true;
             let running = self.running.get_mut(&id).expect("the request is running");
             match answer {
-                Answer::Done { result, lent, valid } => {
-                    self.valid.insert(id, valid);
+                Answer::Done { result, buffer, ttl } => {
+                    self.valid.insert(id, ttl);
                     let mut data = std::mem::take(&mut running.read);
-                    if let Some(lent) = lent {
+                    if let Some(lent) = buffer {
                         if matches!(result, Ok(Reply::Bytes)) {
                             data = lent.buf[..lent.len].to_vec();
                         }
-                        self.lent.push(lent.buf);
+                        self.request_buffers.push(lent.buf);
                     }
                     self.running.remove(&id);
-                    self.done.insert(id, result.map(|reply| Done { reply, data }));
+                    self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
                 }
                 Answer::Transfer(transfer) => {
-                    running.pieces = pieces(&transfer);
-                    running.moving = Some(Ok(()));
+                    running.block_ios = pieces(&transfer);
+                    running.transfer_result = Some(Ok(()));
                     if transfer.direction == Direction::Write {
-                        let written = running.pieces.iter().filter_map(|piece| piece.blkno);
-                        written.for_each(|blkno| drop(self.kept.remove(&blkno)));
+                        let written = running.block_ios.iter().filter_map(|piece| piece.blkno);
+                        written.for_each(|blkno| drop(self.block_cache.remove(&blkno)));
                     }
                     if transfer.direction == Direction::Write && id.is_multiple_of(2) {
-                        for piece in running.pieces.drain(..) {
+                        for piece in running.block_ios.drain(..) {
                             let end = running.moved + piece.within.len();
                             let bytes = running.call.data[running.moved..end].to_vec();
                             running.moved = end;
-                            self.behind.push_back(Behind { piece, bytes });
+                            self.write_behind.push_back(DeferredWrite { piece, bytes });
                         }
-                        self.mount.note_behind(true);
+                        self.mount.set_write_behind(true);
                     }
                 }
                 Answer::Ask(caller, question) => {
@@ -379,37 +380,37 @@ impl Platform {
                 }
             }
         }
-        self.recalls.extend(std::iter::from_fn(|| self.mount.poll_recall()));
+        self.invalidations.extend(std::iter::from_fn(|| self.mount.poll_invalidation()));
         any
     }
 
     /// Whether the write-behind queue has a write to this block.
-    fn is_behind(&self, blkno: BlockNo) -> bool {
-        self.behind.iter().any(|behind| behind.piece.blkno == Some(blkno))
+    fn has_deferred_write(&self, blkno: BlockNo) -> bool {
+        self.write_behind.iter().any(|behind| behind.piece.blkno == Some(blkno))
     }
 
     /// Whether a block request of the mount must wait for the write-behind queue.
     fn waits(&self, request: &BlockRequest<'_>) -> bool {
         match request.op {
-            BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.is_behind(blkno),
-            BlockOp::Flush => !self.behind.is_empty(),
+            BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.has_deferred_write(blkno),
+            BlockOp::Flush => !self.write_behind.is_empty(),
         }
     }
 
     /// Advances the write-behind queue while the mount's lease is valid, and releases requests that
     /// waited for it. Discards the queue if the mount has terminated.
-    fn catch_up(&mut self, now: Instant) {
+    fn drive_write_behind(&mut self, now: Instant) {
         let has_ended = matches!(
             self.mount.state(),
             MountState::Evicted | MountState::Refused | MountState::Left
         );
-        if has_ended && !self.is_writing && !self.behind.is_empty() {
-            (self.is_lost, self.behind) = (true, VecDeque::new());
-            self.mount.note_behind(false);
+        if has_ended && !self.is_writing && !self.write_behind.is_empty() {
+            (self.is_lost, self.write_behind) = (true, VecDeque::new());
+            self.mount.set_write_behind(false);
         }
         if !self.is_writing
             && self.mount.lease_end().is_some_and(|end| now < end)
-            && let Some(Behind { piece, bytes }) = self.behind.front()
+            && let Some(DeferredWrite { piece, bytes }) = self.write_behind.front()
             && let Some(buffer) = self.buffers.pop()
         {
             let blkno = piece.blkno.expect("a write has a block");
@@ -421,53 +422,56 @@ impl Platform {
                 BlockOp::Read(blkno, buffer)
             };
             self.is_writing = true;
-            self.actions.push_back(Action::Block(BlockRequest { tag: TAG_BEHIND, op }));
+            self.actions.push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
         }
-        for request in std::mem::take(&mut self.after) {
+        for request in std::mem::take(&mut self.blocked) {
             match self.waits(&request) {
-                true => self.after.push_back(request),
+                true => self.blocked.push_back(request),
                 false => self.actions.push_back(Action::Block(request)),
             }
         }
     }
 
-    fn on_behind(&mut self, done: Completion<'static>) {
-        let Behind { piece, bytes } = self.behind.front().expect("a deferred write is in flight");
+    fn on_write_behind(&mut self, done: Completion<'static>) {
+        let DeferredWrite { piece, bytes } =
+            self.write_behind.front().expect("a deferred write is in flight");
         match done.op {
             BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
                 buffer.0[piece.within.clone()].copy_from_slice(bytes);
                 let op = BlockOp::Write(blkno, buffer);
-                return self.actions.push_back(Action::Block(BlockRequest { tag: TAG_BEHIND, op }));
+                return self
+                    .actions
+                    .push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
             }
             BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) => self.buffers.push(buffer),
             BlockOp::Flush => unreachable!("the platform issues no flushes"),
         }
         self.is_lost |= done.result.is_err();
         self.is_writing = false;
-        self.behind.pop_front();
-        self.mount.note_behind(!self.behind.is_empty());
+        self.write_behind.pop_front();
+        self.mount.set_write_behind(!self.write_behind.is_empty());
     }
 
     /// Advances all transfers. Returns whether one completed.
-    fn move_data(&mut self, now: Instant) -> bool {
+    fn drive_transfers(&mut self, now: Instant) -> bool {
         let mut ended = false;
         let behind: BTreeSet<BlockNo> =
-            self.behind.iter().filter_map(|behind| behind.piece.blkno).collect();
+            self.write_behind.iter().filter_map(|behind| behind.piece.blkno).collect();
         for (id, running) in &mut self.running {
-            let Some(result) = running.moving else { continue };
-            if running.at_disk {
+            let Some(result) = running.transfer_result else { continue };
+            if running.io_in_flight {
                 continue;
             }
-            while let Some(piece) = running.pieces.front()
+            while let Some(piece) = running.block_ios.front()
                 && piece.blkno.is_none()
             {
                 let len = piece.within.len();
                 running.read.resize(running.read.len() + len, 0);
-                running.pieces.pop_front();
+                running.block_ios.pop_front();
             }
-            let Some(piece) = running.pieces.front().filter(|_| result.is_ok()) else {
-                running.pieces.clear();
-                running.moving = None;
+            let Some(piece) = running.block_ios.front().filter(|_| result.is_ok()) else {
+                running.block_ios.clear();
+                running.transfer_result = None;
                 self.mount.resume(now, RequestId(*id), Resume::Transferred(result));
                 ended = true;
                 continue;
@@ -485,7 +489,7 @@ impl Platform {
             } else {
                 BlockOp::Read(blkno, buffer)
             };
-            running.at_disk = true;
+            running.io_in_flight = true;
             let tag = Tag(TAG_BASE + id);
             self.actions.push_back(Action::Block(BlockRequest { tag, op }));
         }
@@ -495,21 +499,21 @@ impl Platform {
     fn on_data(&mut self, done: Completion<'static>) {
         let id = done.tag.0 - TAG_BASE;
         let running = self.running.get_mut(&id).expect("the request is running");
-        running.at_disk = false;
-        let piece = running.pieces.front().cloned().expect("a block I/O is pending");
+        running.io_in_flight = false;
+        let piece = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
             BlockOp::Read(blkno, buffer) => {
                 if piece.direction == Direction::Write && done.result.is_ok() {
                     fill(running, buffer);
-                    running.at_disk = true;
+                    running.io_in_flight = true;
                     let op = BlockOp::Write(blkno, buffer);
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
                 if let Some(Epochs { since, now }) = piece.epochs.filter(|_| done.result.is_ok()) {
-                    match self.kept.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
+                    match self.block_cache.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
                         Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
-                        None => drop(self.kept.insert(blkno, (now, buffer.0.to_vec()))),
+                        None => drop(self.block_cache.insert(blkno, (now, buffer.0.to_vec()))),
                     }
                 }
                 running.read.extend_from_slice(&buffer.0[piece.within.clone()]);
@@ -521,25 +525,25 @@ impl Platform {
             }
             BlockOp::Flush => unreachable!("the platform issues no flushes"),
         }
-        running.pieces.pop_front();
+        running.block_ios.pop_front();
         if let Err(error) = done.result {
-            running.moving = Some(Err(error));
+            running.transfer_result = Some(Err(error));
         }
     }
 }
 
 /// Puts the next bytes of a write into a block.
 fn fill(running: &Running, block: &mut Block) {
-    let piece = running.pieces.front().expect("a block I/O is pending");
+    let piece = running.block_ios.front().expect("a block I/O is pending");
     let bytes = &running.call.data[running.moved..][..piece.within.len()];
     block.0[piece.within.clone()].copy_from_slice(bytes);
 }
 
 /// Splits a transfer into per-block I/Os.
-fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
+fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
     let mut pieces = VecDeque::new();
     let block = BLOCK_BYTES as u64;
-    for Stretch { at, len, place } in &transfer.stretches {
+    for IoRange { at, len, place } in &transfer.ranges {
         let (mut from, end) = (*at, at + u64::from(*len));
         while from < end {
             let start = (from % block) as usize;
@@ -548,10 +552,10 @@ fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
             let (blkno, fresh) = match place {
                 Place::Hole => (None, false),
                 Place::Blocks(first) => (Some(BlockNo(first.0 + index)), false),
-                Place::Fresh(first) => (Some(BlockNo(first.0 + index)), true),
+                Place::Unwritten(first) => (Some(BlockNo(first.0 + index)), true),
             };
             let (direction, epochs) = (transfer.direction, transfer.epochs);
-            pieces.push_back(Piece {
+            pieces.push_back(BlockIo {
                 blkno,
                 within: start..start + count,
                 fresh,
@@ -567,7 +571,7 @@ fn pieces(transfer: &Transfer) -> VecDeque<Piece> {
 impl Node<'static> for Platform {
     fn handle(&mut self, now: Instant, event: Event<'static>) {
         match event {
-            Event::Completed(done) if done.tag == TAG_BEHIND => self.on_behind(done),
+            Event::Completed(done) if done.tag == TAG_WRITE_BEHIND => self.on_write_behind(done),
             Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(done),
             Event::Completed(done)
                 if matches!(done.op, BlockOp::Flush)
@@ -586,10 +590,10 @@ impl Node<'static> for Platform {
     fn step(&mut self, now: Instant) -> More {
         self.submit_waiting(now);
         let mut more = self.mount.step(now);
-        if self.take_answers(now) | self.move_data(now) {
+        if self.take_answers(now) | self.drive_transfers(now) {
             more = More::Yes;
         }
-        self.catch_up(now);
+        self.drive_write_behind(now);
         more
     }
 
@@ -598,7 +602,7 @@ impl Node<'static> for Platform {
         while let Some(Action::Block(request)) =
             action.take_if(|action| matches!(action, Action::Block(request) if self.waits(request)))
         {
-            self.after.push_back(request);
+            self.blocked.push_back(request);
             action = self.mount.poll_action();
         }
         let action = action.or_else(|| self.actions.pop_front());

@@ -7,9 +7,9 @@
 //! # Invariants
 //!
 //! * A region is lent to one incarnation at a time.
-//! * Every value that may reference the region is wrapped in a [`Lent`] or dropped before one, and
-//!   each `Lent` holds a [`Lease`]. The region is lent again or freed only when no lease is left.
-//!   Otherwise lending panics and dropping leaks.
+//! * Every value that may reference the region is wrapped in a [`Leased`] or dropped before one,
+//!   and each `Leased` holds a [`Lease`]. The region is lent again or freed only when no lease is
+//!   left. Otherwise lending panics and dropping leaks.
 #![allow(unsafe_code)]
 
 use outrider_hal::{BLOCK_BYTES, Block};
@@ -21,12 +21,12 @@ use std::rc::Rc;
 type Memory = Vec<MaybeUninit<Block>>;
 
 /// Maximum number of allocations in a thread's pool.
-const KEPT_MAX: usize = 16;
+const POOL_MAX: usize = 16;
 
 std::thread_local! {
     /// Allocations of dropped hosts, reused by the next world because the kernel has to zero fresh
     /// memory.
-    static KEPT: RefCell<Vec<Memory>> = const { RefCell::new(Vec::new()) };
+    static POOL: RefCell<Vec<Memory>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Memory of one host.
@@ -44,7 +44,7 @@ pub struct Lease {
 
 /// A value that may hold references into a lent region.
 #[derive(Debug)]
-pub struct Lent<T> {
+pub struct Leased<T> {
     value: T,
     lease: Lease,
 }
@@ -56,11 +56,11 @@ impl Region {
         let blocks = bytes.div_ceil(BLOCK_BYTES);
         let fits = |memory: &Memory| memory.len() == blocks;
         let kept =
-            KEPT.with_borrow_mut(|kept| kept.iter().position(fits).map(|at| kept.swap_remove(at)));
+            POOL.with_borrow_mut(|kept| kept.iter().position(fits).map(|at| kept.swap_remove(at)));
         let memory = kept.unwrap_or_else(|| {
             let mut memory = Vec::with_capacity(blocks);
             memory.resize_with(blocks, MaybeUninit::uninit);
-            ask_for_huge_pages(&mut memory);
+            advise_huge_pages(&mut memory);
             memory
         });
         Region { memory, lease: Rc::new(()) }
@@ -96,7 +96,7 @@ impl Region {
 }
 
 /// Requests huge pages. Failure only costs speed.
-fn ask_for_huge_pages(memory: &mut Memory) {
+fn advise_huge_pages(memory: &mut Memory) {
     let bytes = memory.len() * BLOCK_BYTES;
     // SAFETY: this range is the Vec's own, and the advice changes nothing that is in it.
     let _ = unsafe { madvise(memory.as_mut_ptr().cast(), bytes, Advice::LinuxHugepage) };
@@ -109,22 +109,22 @@ impl Drop for Region {
             std::mem::forget(memory);
             return;
         }
-        KEPT.with_borrow_mut(|kept| {
-            if kept.len() < KEPT_MAX {
+        POOL.with_borrow_mut(|kept| {
+            if kept.len() < POOL_MAX {
                 kept.push(memory);
             }
         });
     }
 }
 
-impl<T> Lent<T> {
+impl<T> Leased<T> {
     /// Ties a value to the incarnation that holds `lease`.
-    pub fn new(value: T, lease: &Lease) -> Lent<T> {
-        Lent { value, lease: lease.clone() }
+    pub fn new(value: T, lease: &Lease) -> Leased<T> {
+        Leased { value, lease: lease.clone() }
     }
 
     /// Passes the value to a function, which must keep it within the same incarnation.
-    pub fn hand_over<R>(self, to: impl FnOnce(T, &Lease) -> R) -> R {
+    pub fn transfer<R>(self, to: impl FnOnce(T, &Lease) -> R) -> R {
         to(self.value, &self.lease)
     }
 
@@ -141,7 +141,7 @@ impl<T> Lent<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Lent, Region};
+    use super::{Leased, Region};
     use outrider_core::arena::Arena;
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
             assert_eq!(*first_at.get_or_insert(at), at);
             let carved =
                 Arena::new(memory).unwrap().slice(16, |index| index ^ incarnation).unwrap();
-            let lent = Lent::new(carved, &lease);
+            let lent = Leased::new(carved, &lease);
             drop(lease);
             assert!(region.is_lent());
             assert_eq!(lent.value()[3], 3 ^ incarnation);

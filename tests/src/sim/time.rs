@@ -4,8 +4,8 @@
 //!
 //! * [`Time`] is internal to the simulator. A node sees only the drifting
 //!   [`Instant`](outrider_hal::Instant) that its host's clock derives from it.
-//! * An [`Agenda`] returns entries in time order, and in insertion order for equal times. The order
-//!   never depends on a hash or an address.
+//! * An [`EventQueue`] returns entries in time order, and in insertion order for equal times. The
+//!   order never depends on a hash or an address.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,16 +47,16 @@ impl fmt::Display for Time {
 
 /// A queue of future events, ordered by time.
 #[derive(Debug)]
-pub struct Agenda<T> {
+pub struct EventQueue<T> {
     entries: BTreeMap<(Time, u64), T>,
     entries_ever: u64,
 }
 
-impl<T> Agenda<T> {
+impl<T> EventQueue<T> {
     /// An empty queue.
     #[must_use]
-    pub fn new() -> Agenda<T> {
-        Agenda { entries: BTreeMap::new(), entries_ever: 0 }
+    pub fn new() -> EventQueue<T> {
+        EventQueue { entries: BTreeMap::new(), entries_ever: 0 }
     }
 
     /// Schedules `what` at `at`.
@@ -90,19 +90,19 @@ impl<T> Agenda<T> {
     }
 }
 
-impl<T> Default for Agenda<T> {
-    fn default() -> Agenda<T> {
-        Agenda::new()
+impl<T> Default for EventQueue<T> {
+    fn default() -> EventQueue<T> {
+        EventQueue::new()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Agenda, Time};
+    use super::{EventQueue, Time};
 
     #[test]
     fn entries_are_ordered_by_time_then_insertion() {
-        let mut agenda = Agenda::new();
+        let mut agenda = EventQueue::new();
         for (at, what) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             agenda.push(Time(at), what);
         }

@@ -7,22 +7,22 @@
 //!
 //! # Invariants
 //!
-//! * A run is a function of its seed, its programs and its [`Promise`]. The [trace](World::trace)
-//!   hash shows whether two runs were identical.
+//! * A run is a function of its seed, its programs and its [`FaultBudget`]. The
+//!   [trace](World::trace) hash shows whether two runs were identical.
 //! * Time always advances: every step of a node takes some.
 //! * A paused machine runs nothing and receives no events, but its disk and network I/O continues.
 //!   An action emitted before the pause is executed after it, before the node can react.
 //! * Once [`settle`](World::settle) has begun, no fault is injected and every machine runs.
 
 use crate::check::{Checker, Violation};
-use crate::sim::disk::{Command, Disk, Done};
-use crate::sim::disk_image::Image;
-use crate::sim::faults::{Atlas, Coverage, Fault, Promise};
+use crate::sim::disk::{Command, Disk, DiskCompletion};
+use crate::sim::disk_image::DiskImage;
+use crate::sim::faults::{Coverage, Fault, FaultBudget, FaultInjector};
 use crate::sim::net::{Net, Notice};
-use crate::sim::node::{Blow, Clock, Machine, Program};
-use crate::sim::region::Lent;
+use crate::sim::node::{Clock, Machine, Program, ScheduledFault};
+use crate::sim::region::Leased;
 use crate::sim::rng::{Chance, Rng};
-use crate::sim::time::{Agenda, MICRO, MILLI, MINUTE, SECOND, Time};
+use crate::sim::time::{EventQueue, MICRO, MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::{HostId, Trace};
 use outrider_core::node::{Action, Event, More};
 use outrider_hal::{
@@ -43,7 +43,7 @@ pub trait Workload {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Happening {
+enum WorldEvent {
     Boot { host: HostId, boots: u32 },
     Wake { host: HostId, plan: u64 },
     Resume { host: HostId, boots: u32 },
@@ -71,12 +71,12 @@ enum Interruption {
     Crash(Fault),
     Pause(Fault),
     /// The fault scheduled for the node's next write.
-    Blow(Blow),
+    Scheduled(ScheduledFault),
 }
 
 /// Machine statistics.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct WorldWork {
+pub struct WorldStats {
     /// Events processed.
     pub turns: u64,
     /// Boots of nodes.
@@ -86,11 +86,11 @@ pub struct WorldWork {
     /// Crashes of nodes.
     pub crashes: u64,
     /// Resumes from a pause.
-    pub wakeups: u64,
+    pub resumes: u64,
     /// Resumes with writes that were emitted or submitted before the pause and are still pending.
-    pub zombies: u64,
+    pub resumes_with_writes: u64,
     /// Resumes with pending writes after a pause longer than the node's lease.
-    pub late_zombies: u64,
+    pub late_resumes_with_writes: u64,
 }
 
 /// The world.
@@ -98,11 +98,11 @@ pub struct World {
     now: Time,
     rng: Rng,
     trace: Trace,
-    injector: Atlas,
+    injector: FaultInjector,
     disk: Disk,
     net: Net,
     machines: Vec<Machine>,
-    agenda: Agenda<Happening>,
+    agenda: EventQueue<WorldEvent>,
     isolated_until: BTreeMap<HostId, Time>,
     /// First block and size of the device's copy.
     copy: Option<(BlockNo, u64)>,
@@ -111,27 +111,27 @@ pub struct World {
     workload: Option<Box<dyn Workload>>,
     violation: Option<Violation>,
     settle_turns_max: u64,
-    stats: WorldWork,
+    stats: WorldStats,
 }
 
 impl World {
     /// A world with the faults that `promise` allows, at probabilities drawn from the seed.
     #[must_use]
-    pub fn new(seed: u64, promise: Promise, image: Image) -> World {
+    pub fn new(seed: u64, promise: FaultBudget, image: DiskImage) -> World {
         let root = Rng::new(seed);
-        let injector = Atlas::swarm(&root, promise);
-        World::with_atlas(&root, injector, image)
+        let injector = FaultInjector::swarm(&root, promise);
+        World::with_injector(&root, injector, image)
     }
 
     /// A world without random faults.
     #[must_use]
-    pub fn calm(seed: u64, image: Image) -> World {
-        World::new(seed, Promise::nothing(), image)
+    pub fn fault_free(seed: u64, image: DiskImage) -> World {
+        World::new(seed, FaultBudget::nothing(), image)
     }
 
     /// A world with this fault injector.
     #[must_use]
-    pub fn with_atlas(root: &Rng, injector: Atlas, image: Image) -> World {
+    pub fn with_injector(root: &Rng, injector: FaultInjector, image: DiskImage) -> World {
         World {
             now: Time(0),
             rng: root.fork("world"),
@@ -140,7 +140,7 @@ impl World {
             disk: Disk::new(root, image),
             net: Net::new(root),
             machines: Vec::new(),
-            agenda: Agenda::new(),
+            agenda: EventQueue::new(),
             isolated_until: BTreeMap::new(),
             copy: None,
             plans_ever: 0,
@@ -148,7 +148,7 @@ impl World {
             workload: None,
             violation: None,
             settle_turns_max: SETTLE_TURNS_MAX,
-            stats: WorldWork::default(),
+            stats: WorldStats::default(),
         }
     }
 
@@ -158,7 +158,7 @@ impl World {
         self.machines.push(Machine::new(name, Box::new(program)));
         self.net.add_host(host);
         let at = self.now.plus(self.rng.span(MICRO, SECOND));
-        self.agenda.push(at, Happening::Boot { host, boots: 0 });
+        self.agenda.push(at, WorldEvent::Boot { host, boots: 0 });
         host
     }
 
@@ -170,7 +170,7 @@ impl World {
     /// Sets the workload, which is called from now on.
     pub fn set_workload(&mut self, workload: impl Workload + 'static) {
         self.workload = Some(Box::new(workload));
-        self.agenda.push(self.now, Happening::Workload);
+        self.agenda.push(self.now, WorldEvent::Workload);
     }
 
     /// Sets how many turns the world may take to settle.
@@ -214,7 +214,7 @@ impl World {
 
     /// The fault injector.
     #[must_use]
-    pub fn atlas(&self) -> &Atlas {
+    pub fn injector(&self) -> &FaultInjector {
         &self.injector
     }
 
@@ -231,31 +231,31 @@ impl World {
 
     /// The machine statistics.
     #[must_use]
-    pub fn work(&self) -> WorldWork {
+    pub fn stats(&self) -> WorldStats {
         self.stats
     }
 
     /// The named statistics of the world and its checkers.
     #[must_use]
-    pub fn work_report(&self) -> Vec<(&'static str, u64)> {
-        let (disk, net) = (self.disk.work(), self.net.work());
+    pub fn stats_report(&self) -> Vec<(&'static str, u64)> {
+        let (disk, net) = (self.disk.stats(), self.net.stats());
         let mut report = vec![
             ("virtual seconds", self.now.since(Time(0)).as_secs()),
             ("turns", self.stats.turns),
             ("steps", self.stats.steps),
             ("boots", self.stats.boots),
             ("crashes", self.stats.crashes),
-            ("wake-ups from a pause", self.stats.wakeups),
-            ("wake-ups with queued I/O", self.stats.zombies),
-            ("wake-ups late with queued I/O", self.stats.late_zombies),
-            ("wake-ups late, and it landed", disk.zombies),
+            ("wake-ups from a pause", self.stats.resumes),
+            ("wake-ups with queued I/O", self.stats.resumes_with_writes),
+            ("wake-ups late with queued I/O", self.stats.late_resumes_with_writes),
+            ("wake-ups late, and it landed", disk.late_landings),
             ("blocks read", disk.reads),
             ("blocks written", disk.writes),
             ("flushes", disk.flushes),
             ("connections", net.connections),
             ("bytes received", net.bytes_received),
         ];
-        report.extend(self.checkers.iter().flat_map(|checker| checker.work()));
+        report.extend(self.checkers.iter().flat_map(|checker| checker.stats()));
         report
     }
 
@@ -306,7 +306,7 @@ impl World {
     ///
     /// The first violation that a checker finds.
     pub fn run(&mut self, how_long: Duration) -> Result<(), Violation> {
-        self.agenda.push(self.now, Happening::FaultTick);
+        self.agenda.push(self.now, WorldEvent::FaultTick);
         self.run_until(how_long, |_| false).map(|_| ())
     }
 
@@ -370,7 +370,7 @@ impl World {
         let lifetime = machine.program.io_lifetime();
         self.disk.crash(self.now, host, lifetime, &mut self.injector, &mut self.trace);
         self.net.host_down(self.now, host, &mut self.injector);
-        self.review(host);
+        self.update_impaired(host);
     }
 
     /// Boots a machine that is down.
@@ -380,7 +380,7 @@ impl World {
             return;
         }
         let mut per_million = 1_000_000;
-        if self.injector.strike(Fault::NodeClockDrift) {
+        if self.injector.inject(Fault::NodeClockDrift) {
             per_million = self.rng.within(999_000..=1_001_000);
         }
         let shown = Instant(self.rng.below(1 << 50));
@@ -391,7 +391,7 @@ impl World {
         self.stats.boots += 1;
         self.trace.note(self.now, Some(host), &Note::Boot(machine.boots, shown));
         self.net.host_up(host);
-        self.review(host);
+        self.update_impaired(host);
         self.wake_soon(host);
     }
 
@@ -406,12 +406,12 @@ impl World {
         self.trace.note(self.now, Some(host), &Note::Pause(until));
         (incarnation.paused_until, incarnation.paused_at) = (Some(until), self.now);
         incarnation.wake = None;
-        if self.injector.strike(Fault::NodeClockFrozen) {
+        if self.injector.inject(Fault::NodeClockFrozen) {
             machine.clock.freeze(self.now, until);
         }
         self.disk.pause(host, until, &mut self.injector);
-        self.agenda.push(until, Happening::Resume { host, boots: machine.boots });
-        self.review(host);
+        self.agenda.push(until, WorldEvent::Resume { host, boots: machine.boots });
+        self.update_impaired(host);
     }
 
     /// Resumes a paused node.
@@ -427,15 +427,15 @@ impl World {
         let queued = incarnation.held.as_ref().is_some_and(|held| is_write(held.value()))
             || self.disk.is_writing(host);
         let late = self.now.since(incarnation.paused_at) > machine.program.lease();
-        self.stats.wakeups += 1;
-        self.stats.zombies += u64::from(queued);
+        self.stats.resumes += 1;
+        self.stats.resumes_with_writes += u64::from(queued);
         if queued && late {
-            self.stats.late_zombies += 1;
-            incarnation.is_zombie = true;
-            self.disk.watch(host, self.stats.late_zombies);
+            self.stats.late_resumes_with_writes += 1;
+            incarnation.resumed_late = true;
+            self.disk.track_late_writes(host, self.stats.late_resumes_with_writes);
         }
         machine.clock.thaw(self.now);
-        self.review(host);
+        self.update_impaired(host);
         self.wake_soon(host);
     }
 
@@ -445,13 +445,13 @@ impl World {
     }
 
     /// Makes every disk request of a machine fail until it reboots.
-    pub fn cut_disk(&mut self, host: HostId) {
+    pub fn fail_disk_path(&mut self, host: HostId) {
         self.disk.kill_path(self.now, host, &mut self.trace);
     }
 
     /// Schedules a fault for the next time the node has a write in flight. Replaces any fault
     /// scheduled earlier.
-    pub fn strike_at_write(&mut self, host: HostId, fault: Blow) {
+    pub fn inject_at_write(&mut self, host: HostId, fault: ScheduledFault) {
         let incarnation =
             self.machines.get_mut(usize::from(host.0)).and_then(|m| m.incarnation.as_mut());
         if let Some(incarnation) = incarnation {
@@ -463,7 +463,7 @@ impl World {
     pub fn restart_after(&mut self, host: HostId, how_long: Duration) {
         self.crash(host);
         let boots = self.boots(host);
-        self.agenda.push(self.now.plus(how_long), Happening::Boot { host, boots });
+        self.agenda.push(self.now.plus(how_long), WorldEvent::Boot { host, boots });
     }
 
     /// Copies the first `blocks` blocks of the device and returns the copy's first block.
@@ -475,7 +475,7 @@ impl World {
     }
 
     /// Refreshes the copy and restarts the machines attached to it.
-    fn copy_again(&mut self, start: BlockNo, blocks: u64) {
+    fn refresh_copy(&mut self, start: BlockNo, blocks: u64) {
         let has_it = |host: &HostId| self.machines[usize::from(host.0)].device == start;
         let hosts: Vec<HostId> = self.hosts().filter(has_it).collect();
         hosts.iter().for_each(|host| self.crash(*host));
@@ -494,7 +494,7 @@ impl World {
     pub fn fence(&mut self, host: HostId) {
         let former = self.machines[usize::from(host.0)].incarnation.is_none();
         self.disk.fence(self.now, host, former, &mut self.trace);
-        self.review(host);
+        self.update_impaired(host);
     }
 
     /// Fences only the requests of a machine's earlier incarnations.
@@ -535,16 +535,16 @@ impl World {
             }
         } else if self.net.poll_timeout().is_some_and(|at| at <= self.now) {
             self.net.step(self.now, &mut self.injector);
-            self.pass_on_notices();
+            self.deliver_notices();
         } else if let Some(event) = self.agenda.pop_due(self.now) {
-            self.on_happening(event);
+            self.on_event(event);
         }
     }
 
-    fn on_happening(&mut self, event: Happening) {
+    fn on_event(&mut self, event: WorldEvent) {
         match event {
-            Happening::Boot { host, boots } if self.boots(host) == boots => self.boot(host),
-            Happening::Resume { host, boots } if self.boots(host) == boots => {
+            WorldEvent::Boot { host, boots } if self.boots(host) == boots => self.boot(host),
+            WorldEvent::Resume { host, boots } if self.boots(host) == boots => {
                 let incarnation = self.machines[usize::from(host.0)].incarnation.as_ref();
                 if incarnation
                     .and_then(|incarnation| incarnation.paused_until)
@@ -553,12 +553,12 @@ impl World {
                     self.resume(host);
                 }
             }
-            Happening::Repair { host, boots } if self.boots(host) == boots => {
+            WorldEvent::Repair { host, boots } if self.boots(host) == boots => {
                 self.crash(host);
                 self.boot(host);
             }
-            Happening::Boot { .. } | Happening::Resume { .. } | Happening::Repair { .. } => {}
-            Happening::Wake { host, plan } => {
+            WorldEvent::Boot { .. } | WorldEvent::Resume { .. } | WorldEvent::Repair { .. } => {}
+            WorldEvent::Wake { host, plan } => {
                 let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
                 let planned =
                     incarnation.filter(|l| l.wake.is_some_and(|(_, number)| number == plan));
@@ -567,14 +567,14 @@ impl World {
                     self.wake(host);
                 }
             }
-            Happening::Reconnect { host } => self.review(host),
-            Happening::FaultTick => self.on_fault_tick(),
-            Happening::Workload => {
+            WorldEvent::Reconnect { host } => self.update_impaired(host),
+            WorldEvent::FaultTick => self.on_fault_tick(),
+            WorldEvent::Workload => {
                 if let Some(mut workload) = self.workload.take() {
                     let again = workload.tick(self);
                     self.workload = Some(workload);
                     if let Some(after) = again {
-                        self.agenda.push(self.now.plus(after), Happening::Workload);
+                        self.agenda.push(self.now.plus(after), WorldEvent::Workload);
                     }
                 }
             }
@@ -582,22 +582,22 @@ impl World {
     }
 
     /// Returns a completed request's buffer to its node.
-    fn on_done(&mut self, done: &Done) {
+    fn on_done(&mut self, done: &DiskCompletion) {
         let Some(incarnation) = &mut self.machines[usize::from(done.host.0)].incarnation else {
             return;
         };
-        let Some(request) = incarnation.flying.remove(&done.id) else { return };
-        let event = request.hand_over(|BlockRequest { tag, mut op }, lease| {
+        let Some(request) = incarnation.in_flight.remove(&done.id) else { return };
+        let event = request.transfer(|BlockRequest { tag, mut op }, lease| {
             if let (BlockOp::Read(_, to), Some(data)) = (&mut op, &done.data) {
                 to.0 = data.0;
             }
-            Lent::new(Event::Completed(Completion { tag, op, result: done.result }), lease)
+            Leased::new(Event::Completed(Completion { tag, op, result: done.result }), lease)
         });
         incarnation.inbox.push_back(event);
         self.wake_soon(done.host);
     }
 
-    fn pass_on_notices(&mut self) {
+    fn deliver_notices(&mut self) {
         while let Some((host, notice)) = self.net.poll_notice(self.now, &mut self.trace) {
             self.on_notice(host, notice);
         }
@@ -612,7 +612,7 @@ impl World {
             Notice::Closed(stream) => Some(Event::Closed(stream)),
             Notice::Ready(_) => None,
         };
-        incarnation.inbox.extend(event.map(|event| Lent::new(event, &incarnation.lease)));
+        incarnation.inbox.extend(event.map(|event| Leased::new(event, &incarnation.lease)));
         self.wake_soon(host);
     }
 
@@ -632,7 +632,7 @@ impl World {
         if incarnation.wake.is_none_or(|(planned, _)| at < planned) {
             self.plans_ever += 1;
             incarnation.wake = Some((at, self.plans_ever));
-            self.agenda.push(at, Happening::Wake { host, plan: self.plans_ever });
+            self.agenda.push(at, WorldEvent::Wake { host, plan: self.plans_ever });
         }
     }
 
@@ -643,21 +643,21 @@ impl World {
         match outcome {
             Ok(()) => {}
             Err(Interruption::Crash(fault)) => {
-                self.injector.happened(fault);
+                self.injector.record(fault);
                 self.crash(host);
                 self.boot_later(host);
             }
             Err(Interruption::Pause(fault)) => {
-                self.injector.happened(fault);
+                self.injector.record(fault);
                 let how_long = self.rng.span(MILLI, 10 * MINUTE);
                 self.pause(host, how_long);
             }
-            Err(Interruption::Blow(Blow::Pause(how_long))) => {
-                self.injector.happened(Fault::NodePauseAtWrite);
+            Err(Interruption::Scheduled(ScheduledFault::Pause(how_long))) => {
+                self.injector.record(Fault::NodePauseAtWrite);
                 self.pause(host, how_long);
             }
-            Err(Interruption::Blow(Blow::Crash(how_long))) => {
-                self.injector.happened(Fault::NodeCrashAtWrite);
+            Err(Interruption::Scheduled(ScheduledFault::Crash(how_long))) => {
+                self.injector.record(Fault::NodeCrashAtWrite);
                 self.restart_after(host, how_long);
             }
         }
@@ -674,18 +674,18 @@ impl World {
     fn drive(&mut self, host: HostId) -> Result<(), Interruption> {
         // An action left over from before a pause, or rejected by a full queue, is executed before
         // the node is stepped again.
-        self.carry_out_actions(host, true)?;
-        self.watch_zombie(host);
+        self.execute_actions(host, true)?;
+        self.track_late_writes(host);
         let machine = &mut self.machines[usize::from(host.0)];
         let Some(incarnation) = &mut machine.incarnation else { return Ok(()) };
         let now = machine.clock.now(self.now);
         while let Some(event) = incarnation.inbox.pop_front() {
             if stream_event_is_due(&mut incarnation.streams, event.value()) {
-                event.hand_over(|event, _| incarnation.node.value_mut().handle(now, event));
+                event.transfer(|event, _| incarnation.node.value_mut().handle(now, event));
             }
         }
         let more = incarnation.node.value_mut().step(now);
-        self.carry_out_actions(host, false)?;
+        self.execute_actions(host, false)?;
         let moved = self.move_bytes(host)?;
         self.plan_next(host, moved || more == More::Yes);
         if self.disk.is_writing(host) && self.injector.may_impair(host) {
@@ -697,22 +697,22 @@ impl World {
             }
             let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
             if let Some(fault) = incarnation.and_then(|incarnation| incarnation.at_write.take()) {
-                return Err(Interruption::Blow(fault));
+                return Err(Interruption::Scheduled(fault));
             }
         }
         Ok(())
     }
 
     /// Tracks the writes that a node has just submitted after resuming with an expired lease.
-    fn watch_zombie(&mut self, host: HostId) {
+    fn track_late_writes(&mut self, host: HostId) {
         let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
-        if incarnation.is_some_and(|incarnation| std::mem::take(&mut incarnation.is_zombie)) {
-            self.disk.watch(host, self.stats.late_zombies);
+        if incarnation.is_some_and(|incarnation| std::mem::take(&mut incarnation.resumed_late)) {
+            self.disk.track_late_writes(host, self.stats.late_resumes_with_writes);
         }
     }
 
     /// Executes the node's actions, or only the held one if `held_only`.
-    fn carry_out_actions(&mut self, host: HostId, held_only: bool) -> Result<(), Interruption> {
+    fn execute_actions(&mut self, host: HostId, held_only: bool) -> Result<(), Interruption> {
         loop {
             let Some(incarnation) = &mut self.machines[usize::from(host.0)].incarnation else {
                 return Ok(());
@@ -721,7 +721,7 @@ impl World {
                 Some(held) => held,
                 None if held_only => return Ok(()),
                 None => match incarnation.node.value_mut().poll_action() {
-                    Some(action) => Lent::new(action, &incarnation.lease),
+                    Some(action) => Leased::new(action, &incarnation.lease),
                     None => return Ok(()),
                 },
             };
@@ -729,7 +729,7 @@ impl World {
                 incarnation.held = Some(action);
                 return Err(interruption);
             }
-            if let Some(refused) = self.carry_out(host, action) {
+            if let Some(refused) = self.execute(host, action) {
                 let incarnation = self.machines[usize::from(host.0)].incarnation.as_mut();
                 if let Some(incarnation) = incarnation {
                     incarnation.held = Some(refused);
@@ -743,11 +743,11 @@ impl World {
     }
 
     /// Executes one action. Returns it if the disk queue is full.
-    fn carry_out(
+    fn execute(
         &mut self,
         host: HostId,
-        action: Lent<Action<'static>>,
-    ) -> Option<Lent<Action<'static>>> {
+        action: Leased<Action<'static>>,
+    ) -> Option<Leased<Action<'static>>> {
         let World { now, disk, net, injector, trace, machines, .. } = self;
         let machine = &mut machines[usize::from(host.0)];
         let (incarnation, device) = (machine.incarnation.as_mut()?, machine.device);
@@ -762,16 +762,18 @@ impl World {
                 };
                 match disk.submit(*now, host, command, injector, trace) {
                     Err(_) => return Some(action),
-                    Ok(id) => action.hand_over(|action, lease| {
+                    Ok(id) => action.transfer(|action, lease| {
                         if let Action::Block(request) = action {
-                            incarnation.flying.insert(id, Lent::new(request, lease));
+                            incarnation.in_flight.insert(id, Leased::new(request, lease));
                         }
                     }),
                 }
             }
             Action::Listen(at) => {
                 if !net.listen(*now, host, *at, injector, trace) {
-                    incarnation.inbox.push_back(Lent::new(Event::ListenFailed, &incarnation.lease));
+                    incarnation
+                        .inbox
+                        .push_back(Leased::new(Event::ListenFailed, &incarnation.lease));
                     self.wake_soon(host);
                 }
             }
@@ -821,7 +823,7 @@ impl World {
                 }
             }
         }
-        self.pass_on_notices();
+        self.deliver_notices();
         Ok(moved)
     }
 
@@ -833,7 +835,7 @@ impl World {
         self.trace.note(self.now, Some(host), &note);
         if let Some(deadline) = timeout {
             let mut at = machine.clock.when(deadline).max(self.now.plus(MICRO));
-            if self.injector.strike(Fault::NodeLateTimer) {
+            if self.injector.inject(Fault::NodeLateTimer) {
                 at = at.plus(self.rng.span(MILLI, 2 * SECOND));
             }
             self.plan_wake(host, at);
@@ -841,7 +843,7 @@ impl World {
         if busy {
             self.wake_soon(host);
         }
-        if self.injector.strike(Fault::NodeSpuriousStep) {
+        if self.injector.inject(Fault::NodeSpuriousStep) {
             let at = self.now.plus(self.rng.span(MICRO, SECOND));
             self.plan_wake(host, at);
         }
@@ -850,11 +852,11 @@ impl World {
     fn boot_later(&mut self, host: HostId) {
         let at = self.now.plus(self.rng.span(MILLI, MINUTE));
         let boots = self.boots(host);
-        self.agenda.push(at, Happening::Boot { host, boots });
+        self.agenda.push(at, WorldEvent::Boot { host, boots });
     }
 
     /// Updates the fault injector's record of whether the host is impaired.
-    fn review(&mut self, host: HostId) {
+    fn update_impaired(&mut self, host: HostId) {
         let isolated = self.isolated_until.get(&host).is_some_and(|until| *until > self.now);
         if self.is_running(host) && !isolated && !self.disk.is_path_dead(host) {
             self.injector.restore(host);
@@ -876,9 +878,9 @@ impl World {
 
     fn stop_faults(&mut self) {
         self.trace.note(self.now, None, &Note::Calm);
-        self.injector.calm();
-        self.disk.calm(self.now);
-        self.net.calm(self.now);
+        self.injector.stop();
+        self.disk.stop_faults(self.now);
+        self.net.stop_faults(self.now);
         self.isolated_until.clear();
         for host in self.hosts() {
             if self.disk.is_path_dead(host) {
@@ -886,7 +888,7 @@ impl World {
             }
             self.resume(host);
             self.boot(host);
-            self.review(host);
+            self.update_impaired(host);
         }
     }
 
@@ -896,10 +898,10 @@ impl World {
             return;
         }
         let next = self.now.plus(self.rng.span(10 * MILLI, 2 * SECOND));
-        self.agenda.push(next, Happening::FaultTick);
-        self.befall_nodes();
-        self.befall_links();
-        self.befall_disk();
+        self.agenda.push(next, WorldEvent::FaultTick);
+        self.inject_node_faults();
+        self.inject_link_faults();
+        self.inject_disk_faults();
     }
 
     /// Picks a machine that is up and may be impaired.
@@ -910,25 +912,25 @@ impl World {
         self.rng.pick(&hosts).copied()
     }
 
-    fn befall_nodes(&mut self) {
+    fn inject_node_faults(&mut self) {
         if self.injector.draw(Fault::NodeCrash)
             && let Some(host) = self.victim()
         {
-            self.injector.happened(Fault::NodeCrash);
+            self.injector.record(Fault::NodeCrash);
             self.crash(host);
             self.boot_later(host);
         }
         if self.injector.draw(Fault::NodePause)
             && let Some(host) = self.victim().filter(|host| self.is_running(*host))
         {
-            self.injector.happened(Fault::NodePause);
+            self.injector.record(Fault::NodePause);
             let how_long = self.rng.span(MILLI, 10 * MINUTE);
             self.pause(host, how_long);
         }
         if self.injector.draw(Fault::NodeClockJump)
             && let Some(host) = self.victim().filter(|host| self.is_running(*host))
         {
-            self.injector.happened(Fault::NodeClockJump);
+            self.injector.record(Fault::NodeClockJump);
             let ahead = self.rng.span(MILLI, 60 * MINUTE);
             self.trace.note(self.now, Some(host), &Note::ClockJump(ahead));
             self.machines[usize::from(host.0)].clock.jump(self.now, ahead);
@@ -936,9 +938,9 @@ impl World {
         }
     }
 
-    fn befall_links(&mut self) {
+    fn inject_link_faults(&mut self) {
         if self.injector.draw(Fault::NetReset) && self.net.reset_one(self.now) {
-            self.injector.happened(Fault::NetReset);
+            self.injector.record(Fault::NetReset);
         }
         let one_way = self.injector.draw(Fault::NetOneWay);
         let partition = self.injector.draw(Fault::NetPartition);
@@ -966,7 +968,7 @@ impl World {
         let outbound = self.rng.chance(Chance::EVEN);
         for host in &isolated {
             self.isolated_until.insert(*host, until);
-            self.agenda.push(until, Happening::Reconnect { host: *host });
+            self.agenda.push(until, WorldEvent::Reconnect { host: *host });
             for other in self.hosts().filter(|other| !isolated.contains(other)) {
                 if !one_way || outbound {
                     self.block(*host, other, how_long);
@@ -976,27 +978,27 @@ impl World {
                 }
             }
         }
-        self.injector.happened(if one_way { Fault::NetOneWay } else { Fault::NetPartition });
+        self.injector.record(if one_way { Fault::NetOneWay } else { Fault::NetPartition });
     }
 
-    fn befall_disk(&mut self) {
+    fn inject_disk_faults(&mut self) {
         if self.injector.draw(Fault::DiskPathDead)
             && let Some(host) = self.victim()
         {
-            self.injector.happened(Fault::DiskPathDead);
+            self.injector.record(Fault::DiskPathDead);
             self.disk.kill_path(self.now, host, &mut self.trace);
             self.repair_later(host);
         }
         if let Some((start, blocks)) = self.copy
-            && self.injector.strike(Fault::DiskCopied)
+            && self.injector.inject(Fault::DiskCopied)
         {
-            self.copy_again(start, blocks);
+            self.refresh_copy(start, blocks);
         }
-        if self.injector.strike(Fault::DiskFull) {
+        if self.injector.inject(Fault::DiskFull) {
             let until = self.now.plus(self.rng.span(10 * MILLI, 10 * SECOND));
             self.disk.fill_up(self.now, until, &mut self.trace);
         }
-        if self.injector.strike(Fault::DiskReset) {
+        if self.injector.inject(Fault::DiskReset) {
             let up = |host: &HostId| self.machines[usize::from(host.0)].incarnation.is_some();
             let hosts: Vec<HostId> = self.hosts().filter(up).collect();
             self.disk.lose_power(self.now, &hosts, &mut self.injector, &mut self.trace);
@@ -1004,7 +1006,7 @@ impl World {
                 self.repair_later(host);
             }
         }
-        if self.injector.strike(Fault::PowerLoss) {
+        if self.injector.inject(Fault::PowerLoss) {
             self.lose_power();
             for host in self.hosts() {
                 self.boot_later(host);
@@ -1014,10 +1016,10 @@ impl World {
 
     /// Schedules the operator's restart of a machine whose disk path has failed.
     fn repair_later(&mut self, host: HostId) {
-        self.review(host);
+        self.update_impaired(host);
         let at = self.now.plus(self.rng.span(SECOND, MINUTE));
         let boots = self.boots(host);
-        self.agenda.push(at, Happening::Repair { host, boots });
+        self.agenda.push(at, WorldEvent::Repair { host, boots });
     }
 }
 
@@ -1039,7 +1041,7 @@ fn is_write(action: &Action<'_>) -> bool {
 }
 
 /// Draws a fault between a node's emitting an action and its execution.
-fn interruption(injector: &mut Atlas, host: HostId) -> Option<Interruption> {
+fn interruption(injector: &mut FaultInjector, host: HostId) -> Option<Interruption> {
     if injector.may_impair(host) {
         if injector.draw(Fault::NodeCrashAtEffect) {
             return Some(Interruption::Crash(Fault::NodeCrashAtEffect));

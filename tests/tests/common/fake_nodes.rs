@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use outrider_hal::{Endpoint, StreamId};
-use outrider_tests::sim::disk_image::Image;
-use outrider_tests::sim::fake_node::{Puppet, Puppets, Seen};
-use outrider_tests::sim::faults::{Atlas, Fault, FaultSet, Promise};
+use outrider_tests::sim::disk_image::DiskImage;
+use outrider_tests::sim::fake_node::{FakeEvent, FakeNode, FakeNodeProgram};
+use outrider_tests::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use outrider_tests::sim::net::Net;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::time::{MINUTE, SECOND};
@@ -17,17 +17,17 @@ pub(crate) const PORT: u16 = 9;
 
 /// A world of `hosts` running fake nodes with only these faults, at `times` their usual rate.
 pub(crate) fn fake_nodes(seed: u64, hosts: u16, faults: &[Fault], times: u32) -> World {
-    let promise = Promise {
+    let promise = FaultBudget {
         survives: FaultSet::ALL,
         hosts_impaired_max: 1,
-        blocks_damaged_max: 4,
-        damageable: 0..BLOCKS,
+        blocks_corrupt_max: 4,
+        corruptible: 0..BLOCKS,
     };
     let root = Rng::new(seed);
-    let atlas = Atlas::fixed(&root, promise, FaultSet::of(faults), times);
-    let mut world = World::with_atlas(&root, atlas, Image::new(BLOCKS));
+    let atlas = FaultInjector::fixed(&root, promise, FaultSet::of(faults), times);
+    let mut world = World::with_injector(&root, atlas, DiskImage::new(BLOCKS));
     for _ in 0..hosts {
-        world.add_host("node", Puppets { blocks: 32, port: PORT });
+        world.add_host("node", FakeNodeProgram { blocks: 32, port: PORT });
     }
     wait(&mut world, |world| world.hosts().all(|host| world.is_running(host)));
     world.run_until(SECOND, |_| false).unwrap();
@@ -39,13 +39,17 @@ pub(crate) fn wait(world: &mut World, so: impl FnMut(&World) -> bool) {
     assert!(world.run_until(30 * MINUTE, so).unwrap(), "timed out");
 }
 
-pub(crate) fn node(world: &World, host: u16) -> &Puppet {
+pub(crate) fn node(world: &World, host: u16) -> &FakeNode {
     world.guest(HostId(host)).expect("it is up")
 }
 
 /// Runs a closure on a host's fake node.
-pub(crate) fn with_node<R>(world: &mut World, host: u16, act: impl FnOnce(&mut Puppet) -> R) -> R {
-    world.with(HostId(host), |node: &mut Puppet, _| act(node)).expect("it runs")
+pub(crate) fn with_node<R>(
+    world: &mut World,
+    host: u16,
+    act: impl FnOnce(&mut FakeNode) -> R,
+) -> R {
+    world.with(HostId(host), |node: &mut FakeNode, _| act(node)).expect("it runs")
 }
 
 /// Waits for the request of this tag. Returns whether it succeeded.
@@ -71,5 +75,5 @@ pub(crate) fn connect(world: &mut World, from: u16, to: u16) -> (StreamId, Strea
 }
 
 pub(crate) fn closed(world: &World, host: u16, stream: StreamId) -> bool {
-    node(world, host).has_seen(Seen::Closed(stream))
+    node(world, host).has_event(FakeEvent::Closed(stream))
 }

@@ -31,7 +31,7 @@ impl Namespace {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation", "private", "perl", "-e", HOLDER, &dir]);
         let mut holder = Process::start(&mut unshare);
-        holder.hear("ready");
+        holder.expect_line("ready");
         Namespace { holder, dir }
     }
 

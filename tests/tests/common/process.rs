@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// The timeout of every wait, long enough for a loaded machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The poll interval of [`until`].
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The program, built first: cargo builds only the programs of the package that is tested.
 pub(crate) fn program() -> &'static Path {
@@ -64,13 +64,13 @@ pub(crate) fn is_linux_at_least(version: [u32; 2]) -> bool {
 
 /// Polls until `poll` returns a value. Panics on timeout.
 pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = poll() {
             return found;
         }
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -96,13 +96,13 @@ impl Process {
     }
 
     /// Waits for a line of standard error that contains `what`, and returns it.
-    pub(crate) fn hear(&mut self, what: &str) -> String {
-        self.hear_all(what).pop().expect("the last line matches")
+    pub(crate) fn expect_line(&mut self, what: &str) -> String {
+        self.lines_until(what).pop().expect("the last line matches")
     }
 
     /// Like the above, but also returns the lines before it.
-    pub(crate) fn hear_all(&mut self, what: &str) -> Vec<String> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn lines_until(&mut self, what: &str) -> Vec<String> {
+        let deadline = Instant::now() + TIMEOUT;
         let mut said = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -117,7 +117,7 @@ impl Process {
     }
 
     /// Takes the lines of standard error that have not been consumed yet.
-    pub(crate) fn said(&mut self) -> Vec<String> {
+    pub(crate) fn take_lines(&mut self) -> Vec<String> {
         self.lines.try_iter().collect()
     }
 
@@ -139,7 +139,7 @@ impl Process {
     }
 
     /// Waits for it to exit.
-    pub(crate) fn end(&mut self) -> ExitStatus {
+    pub(crate) fn wait(&mut self) -> ExitStatus {
         let child = &mut self.child;
         until("the process exits", || child.try_wait().unwrap())
     }
@@ -153,7 +153,7 @@ impl Process {
     /// Shuts it down cleanly with SIGTERM.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
-        let status = self.end();
+        let status = self.wait();
         // Its children may outlive it and keep the pipe open, so do not wait for EOF.
         let said: Vec<String> = self.lines.try_iter().collect();
         assert!(status.success(), "{status}: {said:#?}");
@@ -164,7 +164,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.child.kill();
         // A process blocked in a mount may exit only with that mount, which is dropped later.
-        let deadline = Instant::now() + PATIENCE / 10;
+        let deadline = Instant::now() + TIMEOUT / 10;
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }

@@ -83,7 +83,7 @@ impl Volume {
         let mut command = Command::new(program());
         command.args(["server", "--slot", "0"]).arg(self.device());
         let mut server = Process::start(&mut command);
-        server.hear("listens at");
+        server.expect_line("listens at");
         server
     }
 
@@ -97,7 +97,7 @@ impl Volume {
         let mut command = Command::new(program());
         command.args(["mount", "-f", "-o", options]).arg(self.device()).arg(&at);
         let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-        mount.process.hear("is mounted at");
+        mount.process.expect_line("is mounted at");
         (mount, at)
     }
 

@@ -146,12 +146,12 @@ fn watchdog_kills_mount_paused_too_long() {
     let pid = mount.process.id();
     let watchdog = child_of(pid).unwrap();
     kill_process(watchdog, Signal::KILL).unwrap();
-    mount.process.hear("watchdog exited; restarted it");
+    mount.process.expect_line("watchdog exited; restarted it");
     until("a new watchdog runs", || child_of(pid).filter(|found| *found != watchdog));
     write(&at, 2).unwrap().sync_all().unwrap();
     mount.process.signal(Signal::STOP);
-    assert_eq!(mount.process.end().signal(), Some(9));
-    mount.process.hear("watchdog killed process");
+    assert_eq!(mount.process.wait().signal(), Some(9));
+    mount.process.expect_line("watchdog killed process");
     drop(mount);
     let (mount, at) = volume.mount("again");
     assert_there(&at, 0..3);

@@ -48,7 +48,7 @@ fn outrider(volume: &Volume, args: &[&str]) {
 }
 
 /// Asserts that the mount's contents match `first.list`.
-fn shows_what_it_held(at: &Path) {
+fn assert_original_contents(at: &Path) {
     let listed = Command::new("python3").arg(volumes().join("list.py")).arg(at).output().unwrap();
     let (listed, wanted) = (
         String::from_utf8(listed.stdout).unwrap(),
@@ -62,9 +62,9 @@ fn shows_what_it_held(at: &Path) {
 }
 
 /// Mounts the volume, compares its contents, and changes it.
-fn holds_what_it_held(volume: &Volume) {
+fn assert_intact_and_writable(volume: &Volume) {
     let (mount, at) = volume.mount("at");
-    shows_what_it_held(&at);
+    assert_original_contents(&at);
     fs::write(at.join("dir/deep/new"), "new").unwrap();
     fs::remove_dir_all(at.join("many")).unwrap();
     assert_eq!(fs::read(at.join("dir/deep/new")).unwrap(), b"new");
@@ -77,7 +77,7 @@ fn old_volume_opens_unchanged() {
     let Some(volume) = unpacked("at-rest.xz") else { return };
     outrider(&volume, &["check"]);
     let mut server = volume.serve();
-    holds_what_it_held(&volume);
+    assert_intact_and_writable(&volume);
     server.stop();
     outrider(&volume, &["check"]);
 }
@@ -92,7 +92,7 @@ fn old_crashed_volume_opens_after_manual_fence() {
     let mut server = volume.serve();
     let fenced = Command::new(program()).arg("fenced").arg(volume.device()).arg("1").status();
     assert!(fenced.unwrap().success());
-    holds_what_it_held(&volume);
+    assert_intact_and_writable(&volume);
     server.stop();
     outrider(&volume, &["check"]);
 }
@@ -102,7 +102,7 @@ fn old_crashed_volume_mounts_as_snapshot() {
     let Some(volume) = unpacked("crashed.xz") else { return };
     let before = fs::read(volume.device()).unwrap();
     let (mount, at) = volume.mount_with("at", "snapshot");
-    shows_what_it_held(&at);
+    assert_original_contents(&at);
     mount.stop();
     assert!(fs::read(volume.device()).unwrap() == before, "it has changed");
 }

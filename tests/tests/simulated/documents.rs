@@ -87,7 +87,7 @@ fn as_test(word: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether a backquoted reference exists. A test that follows a file must be in that file.
-fn is_there(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
+fn exists(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
     if let Some(mutant) = word.strip_prefix("Mutant::") {
         return Mutant::ALL.iter().any(|known| format!("{known:?}") == mutant);
     }
@@ -108,7 +108,7 @@ fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
     for (before, word) in quoted(line, '`') {
         let is_scenario = before.ends_with("scenario ") || before.ends_with("scenarios ");
         if is_scenario && Scenario::find(word).is_none()
-            || !is_there(file.filter(|_| before == ": "), word, sources)
+            || !exists(file.filter(|_| before == ": "), word, sources)
         {
             found.push(word);
         }
@@ -240,7 +240,7 @@ fn target(document: &str, link: &str) -> Option<String> {
 }
 
 /// Whether a link's target exists. External links are not checked.
-fn leads(document: &str, link: &str, files: &BTreeSet<String>) -> bool {
+fn link_resolves(document: &str, link: &str, files: &BTreeSet<String>) -> bool {
     if link.starts_with("https://") {
         return true;
     }
@@ -276,7 +276,7 @@ fn no_link_is_dead_and_no_file_is_missing() {
         let text = prose(&read(document));
         let links = links(&text);
         followed += links.len();
-        let dead = links.into_iter().filter(|link| !leads(document, link, &files));
+        let dead = links.into_iter().filter(|link| !link_resolves(document, link, &files));
         let words = text.lines().flat_map(|line| quoted(line, '`')).map(|(_, word)| word);
         let missing = words.filter(|word| !is_file(word, &files));
         wrong.extend(dead.chain(missing).map(|what| format!("{document}: {what}")));
@@ -291,11 +291,11 @@ fn dead_links_are_reported() {
     let from = "docs/operating.md";
     for link in ["start.md", "../README.md", "reference/", "#times", "reference/check.md#findings"]
     {
-        assert!(leads(from, link, &files), "{link}");
+        assert!(link_resolves(from, link, &files), "{link}");
     }
     for link in ["README.md", "../../x", "/etc", "#nowhere", "start.md#nowhere", "reference#times"]
     {
-        assert!(!leads(from, link, &files), "{link}");
+        assert!(!link_resolves(from, link, &files), "{link}");
     }
     let headings = anchors("# What `check` finds\n## A host's end: why?\n## Times\n### Times\n");
     let expected = ["what-check-finds", "a-hosts-end-why", "times", "times-1"];

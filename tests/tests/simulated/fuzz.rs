@@ -38,9 +38,9 @@ use outrider_core::format::{BLOCK_BYTES, Block, RunId};
 use outrider_core::lock::{Held, ToClient, ToServer};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::{check, tree};
-use outrider_tests::crash::volume::SPINS;
-use outrider_tests::crash::workload::Beginning;
-use outrider_tests::sim::disk_image::Image;
+use outrider_tests::crash::volume::LIVELOCK;
+use outrider_tests::crash::workload::BaseVolume;
+use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -289,8 +289,8 @@ fn items() {
     });
 }
 
-fn sample() -> (Image, Super, Vec<Place>) {
-    let beginning = Beginning::new().unwrap();
+fn sample() -> (DiskImage, Super, Vec<Place>) {
+    let beginning = BaseVolume::new().unwrap();
     let image = beginning.image().clone();
     let places = parts(&image, beginning.volume());
     (image, *beginning.volume(), places)
@@ -347,7 +347,7 @@ struct Forged {
 }
 
 /// One of these blocks, with some bytes changed.
-fn forge(rng: &mut Rng, image: &Image, volume: &Super, places: &[Place]) -> Forged {
+fn forge(rng: &mut Rng, image: &DiskImage, volume: &Super, places: &[Place]) -> Forged {
     let place = *rng.pick(places).unwrap();
     let original = image.block(place.blkno.0);
     // Mutations start within the used part of the block.
@@ -441,7 +441,7 @@ fn volumes() {
         if number.is_multiple_of(4)
             && let Err(what) = tree(image, &volume, 9)
         {
-            assert!(!what.starts_with(SPINS), "{what}");
+            assert!(!what.starts_with(LIVELOCK), "{what}");
         }
         clean
     });

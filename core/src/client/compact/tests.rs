@@ -44,7 +44,7 @@ fn key(n: u64) -> KeyBytes {
 struct Rig {
     compactor: Compactor<'static>,
     disk: BTreeMap<u64, Block>,
-    flying: Vec<BlockRequest<'static>>,
+    in_flight: Vec<BlockRequest<'static>>,
     rng: Rng,
     /// One in this many requests fails. 0 disables errors.
     errors: u64,
@@ -63,7 +63,7 @@ impl Rig {
         Rig {
             compactor,
             disk: BTreeMap::new(),
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             rng: Rng(seed),
             errors: 0,
             next: 1,
@@ -113,7 +113,7 @@ impl Rig {
     }
 
     /// Requests a compaction of these level-0 runs, oldest first.
-    fn ask(&mut self, id: u64, runs: &[ManifestEntry], at: u64) -> Result<(), ErrorCode> {
+    fn request(&mut self, id: u64, runs: &[ManifestEntry], at: u64) -> Result<(), ErrorCode> {
         let uppers: Vec<_> =
             (5..).zip(runs).map(|(order, entry)| CompactRunRecord::new(order, entry)).collect();
         let spaces: Vec<_> = (0..2)
@@ -129,13 +129,13 @@ impl Rig {
     /// Steps the compactor and completes one block request. Returns whether work remains.
     fn turn(&mut self) -> bool {
         let more = self.compactor.step();
-        self.flying.extend(std::iter::from_fn(|| self.compactor.poll_request()));
-        assert!(self.flying.len() as u32 <= IN_FLIGHT_MAX);
-        if self.flying.is_empty() {
+        self.in_flight.extend(std::iter::from_fn(|| self.compactor.poll_request()));
+        assert!(self.in_flight.len() as u32 <= IN_FLIGHT_MAX);
+        if self.in_flight.is_empty() {
             return more == More::Yes;
         }
-        let at = self.rng.below(self.flying.len() as u64) as usize;
-        let BlockRequest { tag, mut op } = self.flying.swap_remove(at);
+        let at = self.rng.below(self.in_flight.len() as u64) as usize;
+        let BlockRequest { tag, mut op } = self.in_flight.swap_remove(at);
         let fails = self.errors > 0 && self.rng.one_in(self.errors);
         match &mut op {
             BlockOp::Read(blkno, block) => block.0 = self.disk[&blkno.0].0,
@@ -165,7 +165,7 @@ impl Rig {
             None => Ok(result.runs().map(|entry| u64::from(entry.items.get())).sum()),
         };
         let writes = |request: &BlockRequest<'_>| matches!(request.op, BlockOp::Write(..));
-        assert!(!self.flying.iter().any(writes), "a write is still in flight");
+        assert!(!self.in_flight.iter().any(writes), "a write is still in flight");
         assert!(said.is_err() || self.unflushed.is_empty(), "a write was not flushed");
         self.compactor.handle_result_sent();
         assert!(self.compactor.result().is_none(), "one at a time");
@@ -195,7 +195,7 @@ fn compaction_matches_model_or_reports_io_error() {
             }
         }
         rig.errors = if seed % 3 == 0 { 40 } else { 0 };
-        rig.ask(seed + 1, &runs, SPACE).unwrap();
+        rig.request(seed + 1, &runs, SPACE).unwrap();
         match rig.result(seed + 1) {
             Ok(items) => assert_eq!(items, model.len() as u64),
             Err(error) => assert_eq!((error, seed % 3), (ErrorCode::Io, 0)),
@@ -211,13 +211,13 @@ fn compaction_matches_model_or_reports_io_error() {
 fn failed_flush_of_another_component_fails_compaction() {
     let mut rig = Rig::new(1);
     let runs = [rig.run().1, rig.run().1];
-    rig.ask(1, &runs, SPACE).unwrap();
+    rig.request(1, &runs, SPACE).unwrap();
     while rig.unflushed.is_empty() {
         assert!(rig.turn());
     }
-    rig.compactor.doubt();
+    rig.compactor.handle_failed_flush();
     assert_eq!(rig.result(1), Err(ErrorCode::Io));
-    rig.ask(2, &runs, SPACE).unwrap();
+    rig.request(2, &runs, SPACE).unwrap();
     assert!(rig.result(2).is_ok());
 }
 
@@ -226,27 +226,27 @@ fn ready_is_sent_to_new_leader_after_jobs_are_cancelled() {
     for turns in 0..40 {
         let mut rig = Rig::new(turns);
         let runs: Vec<_> = (0..4).map(|_| rig.run().1).collect();
-        rig.ask(1, &runs[..2], SPACE).unwrap();
-        rig.ask(2, &runs[2..], SPACE + 2 * SEGMENT_BLOCKS).unwrap();
-        assert_eq!(rig.ask(3, &runs, SPACE), Err(ErrorCode::Busy), "two at a time");
+        rig.request(1, &runs[..2], SPACE).unwrap();
+        rig.request(2, &runs[2..], SPACE + 2 * SEGMENT_BLOCKS).unwrap();
+        assert_eq!(rig.request(3, &runs, SPACE), Err(ErrorCode::Busy), "two at a time");
         for _ in 0..turns {
             rig.turn();
         }
-        rig.compactor.handle_server();
-        assert_eq!(rig.ask(4, &runs, SPACE), Err(ErrorCode::Busy), "it is not ready");
+        rig.compactor.handle_new_leader();
+        assert_eq!(rig.request(4, &runs, SPACE), Err(ErrorCode::Busy), "it is not ready");
         while rig.compactor.ready().is_none() {
             assert!(!rig.compactor.has_result());
             assert!(rig.turn() || rig.compactor.ready().is_some(), "no progress");
         }
         let touches = |request: &BlockRequest<'_>| !matches!(request.op, BlockOp::Read(..));
-        assert!(!rig.flying.iter().any(touches), "a write or flush is still in flight");
+        assert!(!rig.in_flight.iter().any(touches), "a write or flush is still in flight");
         rig.compactor.handle_ready_sent();
         assert!(rig.compactor.ready().is_none());
         rig.compactor.handle_ready_answered(None);
-        rig.ask(5, &runs, SPACE).unwrap();
+        rig.request(5, &runs, SPACE).unwrap();
         assert!(rig.result(5).is_ok());
         rig.compactor.close();
-        assert_eq!(rig.ask(6, &runs, SPACE), Err(ErrorCode::Stopping));
+        assert_eq!(rig.request(6, &runs, SPACE), Err(ErrorCode::Stopping));
     }
 }
 
@@ -285,7 +285,7 @@ fn invalid_compaction_request_is_refused() {
     assert!(rig.compactor.is_idle());
     // An input block has been overwritten.
     rig.disk.insert(inside, Block::ZERO);
-    rig.ask(9, &runs, SPACE).unwrap();
+    rig.request(9, &runs, SPACE).unwrap();
     assert_eq!(rig.result(9), Err(ErrorCode::Corrupt));
 }
 

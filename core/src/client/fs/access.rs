@@ -3,7 +3,7 @@
 //! The rules are in [`op`](crate::client::op). The checks that are repeated for a kernel's requests
 //! on directory entries are in [`recheck`](super::recheck).
 
-use super::{Run, Stop};
+use super::{OpAttempt, Stop};
 use crate::client::op::{Capability, OpError, OpenAccess, OpenHow, Question, Verdict};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
@@ -47,7 +47,7 @@ pub(super) fn open_mask(how: OpenHow) -> u8 {
     if how.truncate { mask | WRITE } else { mask }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn is_root(&self) -> bool {
         self.caller.uid == 0
     }

@@ -9,23 +9,23 @@
 
 use super::access::{SET_GID, WRITE};
 use super::xattrs::Stored;
-use super::{Run, Stop};
-use crate::client::acl::{Acl, AclKind, NoAcl};
+use super::{OpAttempt, Stop};
+use crate::client::acl::{Acl, AclError, AclKind};
 use crate::client::op::{OpError, Reply, Verdict, XattrMode};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::lock::Mode;
 
-impl From<NoAcl> for Stop {
-    fn from(why: NoAcl) -> Stop {
+impl From<AclError> for Stop {
+    fn from(why: AclError) -> Stop {
         Stop::Fail(match why {
-            NoAcl::Malformed => OpError::Invalid,
-            NoAcl::TooLong => OpError::TooBig,
+            AclError::Malformed => OpError::Invalid,
+            AclError::TooLong => OpError::TooBig,
         })
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Whether an inode may have an ACL. A fast path: most inodes never had an xattr, and even
     /// returning `None` for so large a type is slow.
     pub(super) fn may_have_acl(&self, inode: &Inode) -> bool {
@@ -74,7 +74,7 @@ impl Run<'_, '_, '_, '_> {
                 new.permissions &= !SET_GID;
             }
         }
-        let kept = kind == AclKind::Default || !list.is_plain();
+        let kept = kind == AclKind::Default || !list.is_minimal();
         self.lock_indices(&[(Some(&inode), false)])?;
         self.fs.changes.clear();
         let value = kept.then(|| list.bytes());
@@ -85,7 +85,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Adds the edits that update the access ACL to the mode bits of `new`.
-    pub(super) fn follow_permissions(&mut self, ino: Ino, new: &mut Inode) -> Result<(), Stop> {
+    pub(super) fn chmod_acl(&mut self, ino: Ino, new: &mut Inode) -> Result<(), Stop> {
         let Some((stored, mut list)) = self.acl(ino, new, AclKind::Access)? else { return Ok(()) };
         list.set_permissions(new.permissions);
         self.edit_xattr(ino, new, AclKind::Access.name(), Some(&stored), Some(list.bytes()))
@@ -116,7 +116,7 @@ impl Run<'_, '_, '_, '_> {
             self.edit_xattr(ino, new, AclKind::Default.name(), None, Some(inherited.bytes()))?;
         }
         inherited.narrow(new.permissions);
-        if inherited.is_plain() {
+        if inherited.is_minimal() {
             return Ok(());
         }
         self.edit_xattr(ino, new, AclKind::Access.name(), None, Some(inherited.bytes()))

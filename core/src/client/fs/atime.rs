@@ -7,7 +7,7 @@
 //! * The inode's lock is taken exclusively only if an update is due.
 //! * An update that waits for room for dirty items holds no lock, so it delays no read.
 
-use super::{Run, Stop, Wait};
+use super::{OpAttempt, Stop, Wait};
 use crate::client::op::Reply;
 use crate::format::Ino;
 use crate::format::item::{Inode, Time};
@@ -24,7 +24,7 @@ fn is_due(inode: &Inode, now: Time) -> bool {
     is_stale && inode.atime != now && !inode.protection.immutable
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn update_atime(&mut self, ino: Ino) -> Result<Reply, Stop> {
         if !self.task.atime_due {
             self.lock_inodes(&[(ino, Mode::Read)])?;
@@ -44,7 +44,7 @@ impl Run<'_, '_, '_, '_> {
         self.fs.changes.replace(Key::inode(ino), updated.emit().as_bytes());
         let applied = self.apply();
         if applied == Err(Stop::Wait(Wait::Durable)) {
-            self.fs.let_go(self.cx, self.task);
+            self.fs.release_locks(self.cx, self.task);
         }
         applied.map(|()| Reply::Empty)
     }

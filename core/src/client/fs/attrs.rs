@@ -2,7 +2,7 @@
 
 use super::access::{SET_GID, WRITE, may_add, may_alter};
 use super::read::attr;
-use super::{Run, Stop};
+use super::{OpAttempt, Stop};
 use crate::client::op::{Capability, Handle, OpError, Question, Reply, SetAttr, SetTime, Verdict};
 use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, FileKind, Inode, Time};
@@ -12,7 +12,7 @@ fn changes_owner(set: &SetAttr) -> bool {
     set.uid.is_some() || set.gid.is_some()
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn getattr(&mut self, ino: Ino) -> Result<Reply, Stop> {
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.inode(ino)?;
@@ -49,11 +49,11 @@ impl Run<'_, '_, '_, '_> {
                     }
                     let inode = self.inode(ino)?;
                     let mut new = inode;
-                    self.set(&mut new, set)?;
+                    self.set_attrs(&mut new, set)?;
                     self.lock_indices(&[(Some(&inode), false)])?;
                     self.fs.changes.clear();
                     if set.permissions.is_some() {
-                        self.follow_permissions(ino, &mut new)?;
+                        self.chmod_acl(ino, &mut new)?;
                     }
                     self.rewrite_inode(ino, &inode, new, false);
                     self.apply()?;
@@ -68,7 +68,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Applies `set` to an inode's fields. Extents past the new size are not touched.
-    pub(super) fn set(&self, inode: &mut Inode, set: &SetAttr) -> Result<(), Stop> {
+    pub(super) fn set_attrs(&self, inode: &mut Inode, set: &SetAttr) -> Result<(), Stop> {
         if let Some(size) = set.size {
             inode.data_version += u64::from(size != inode.size);
             inode.size = size;

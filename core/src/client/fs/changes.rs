@@ -7,8 +7,8 @@
 //! * A change is applied only if the client holds blocks that its [`Effect`] may use.
 
 use super::pools::admission::{Attempts, Effect};
-use super::read::{Found, fill, value_room};
-use super::{Run, Stop, Wait};
+use super::read::{FoundEntry, fill, value_buf};
+use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Edit, Needs};
@@ -119,7 +119,7 @@ impl<'m> Changes<'m> {
     }
 
     /// Deletes an entry's three items.
-    pub(super) fn delete_entry(&mut self, dir: Ino, found: &Found) {
+    pub(super) fn delete_entry(&mut self, dir: Ino, found: &FoundEntry) {
         self.delete(Key::dirent(dir, found.hash, found.pos));
         self.delete(Key::readdir(dir, found.pos));
         self.delete(Key::backref(found.ino, dir, found.pos));
@@ -147,7 +147,7 @@ impl<'m> Changes<'m> {
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Adds a new inode, with its index entries.
     pub(super) fn create_inode(&mut self, ino: Ino, mut inode: Inode) -> Inode {
         inode.meta_seq = self.cx.feed_seq;
@@ -198,7 +198,7 @@ impl Run<'_, '_, '_, '_> {
                 Kind::Create | Kind::CreateBlind => 0,
                 Kind::DeleteBlind => ITEM_BYTES,
                 Kind::Replace | Kind::Delete => {
-                    ITEM_BYTES + self.get(key, &mut value_room())?.map_or(0, <[u8]>::len)
+                    ITEM_BYTES + self.get(key, &mut value_buf())?.map_or(0, <[u8]>::len)
                 }
             };
         }

@@ -1,6 +1,6 @@
 //! File data operations: block mapping, reads, writes and size changes.
 //!
-//! A write takes up to [`STRETCHES_MAX`] ranges at a time through these states:
+//! A write takes up to [`IO_RANGES_MAX`] ranges at a time through these states:
 //!
 //! ```text
 //!   hole --allocate--> reserved --Step::Transfer--> (on the device) --written--> data
@@ -12,9 +12,9 @@
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
 use super::pools::admission::Effect;
-use super::{Moving, Run, Stage, Stop, Wait};
+use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
 use crate::client::op::{
-    Direction, Handle, IO_BYTES_MAX, OpError, Place, Reply, STRETCHES_MAX, SetAttr, Stretch,
+    Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
     Transfer, WriteAt,
 };
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
@@ -31,7 +31,7 @@ pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Maximum blocks per allocation, including speculative preallocation: 8 MiB.
 const ALLOCATE_MAX: u64 = 2048;
 
-type IoRanges = Vec<Stretch, STRETCHES_MAX>;
+type IoRanges = Vec<IoRange, IO_RANGES_MAX>;
 
 /// The device block of file block `block`, in an extent that starts at device block `at`.
 fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
@@ -47,10 +47,10 @@ fn add(ranges: &mut IoRanges, at: u64, end: u64, place: Place) -> bool {
         last.len += len;
         return true;
     }
-    ranges.push(Stretch { at, len, place }).is_ok()
+    ranges.push(IoRange { at, len, place }).is_ok()
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn read(
         &mut self,
         ino: Ino,
@@ -66,13 +66,13 @@ impl Run<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.file(ino)?;
         self.task.file_state = Some((&inode).into());
-        match self.task.moving {
-            Moving::No => {}
-            Moving::Under(_) => return Err(Wait::Busy(ino).into()),
-            Moving::Done(bytes, true) => self.task.progress += bytes,
-            Moving::Done(_, false) => return Err(OpError::Io.into()),
+        match self.task.transfer_state {
+            TransferState::Idle => {}
+            TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
+            TransferState::Done(bytes, true) => self.task.progress += bytes,
+            TransferState::Done(_, false) => return Err(OpError::Io.into()),
         }
-        self.task.moving = Moving::No;
+        self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
         let mut from = at.saturating_add(self.task.progress.into());
         if from >= end {
@@ -81,7 +81,7 @@ impl Run<'_, '_, '_, '_> {
         let start = from;
         let mut ranges = IoRanges::new();
         while from < end {
-            let (place, to) = self.place(ino, from, end)?;
+            let (place, to) = self.map_range(ino, from, end)?;
             if !add(&mut ranges, from, to, place) {
                 break;
             }
@@ -90,7 +90,7 @@ impl Run<'_, '_, '_, '_> {
         if from - at == u64::from(len) {
             self.fs.last_reads.add(self.cx.op, ino, at, len);
         }
-        Err(self.move_data(ino, Direction::Read, ranges, start, from))
+        Err(self.start_transfer(ino, Direction::Read, ranges, start, from))
     }
 
     pub(super) fn read_pages(
@@ -107,22 +107,22 @@ impl Run<'_, '_, '_, '_> {
         let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
         if locked.is_err() && !is_active(Mutant::PagesWaitInFile) {
             // The lock may be waiting for writeback of other pages of this file, so drop the claim.
-            self.task.busy = None;
+            self.task.claim = None;
             self.fs.table.unclaim(ino, false);
         }
         locked?;
-        let is_first = self.task.moving == Moving::No;
+        let is_first = self.task.transfer_state == TransferState::Idle;
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
-                let hole = IoRanges::from_iter([Stretch { at, len: 1, place: Place::Hole }]);
-                Err(self.move_data(ino, Direction::Read, hole, at, at))
+                let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
+                Err(self.start_transfer(ino, Direction::Read, hole, at, at))
             }
             reply => Ok(reply),
         }
     }
 
     /// The mapping of the byte at `from`, and the offset at which that mapping ends.
-    fn place(&mut self, ino: Ino, from: u64, end: u64) -> Result<(Place, u64), Stop> {
+    fn map_range(&mut self, ino: Ino, from: u64, end: u64) -> Result<(Place, u64), Stop> {
         let block = FileBlock(from / BLOCK);
         let Some(extent) = self.extent(ino, block)? else { return Ok((Place::Hole, end)) };
         if extent.first() > block {
@@ -136,7 +136,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    fn move_data(
+    fn start_transfer(
         &mut self,
         ino: Ino,
         direction: Direction,
@@ -144,9 +144,9 @@ impl Run<'_, '_, '_, '_> {
         from: u64,
         to: u64,
     ) -> Stop {
-        self.task.moving = Moving::Under((to - from) as u32);
+        self.task.transfer_state = TransferState::InFlight((to - from) as u32);
         let epochs = self.cx.locks.epochs(&LockName::inode(ino));
-        self.task.transfer = Some(Transfer { direction, stretches: ranges, epochs });
+        self.task.transfer = Some(Transfer { direction, ranges, epochs });
         Stop::Transfer
     }
 
@@ -164,7 +164,7 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::Invalid.into());
         }
         let passed = match at {
-            WriteAt::Offset(at) => self.fs.last_reads.count_beside(ino, at, len),
+            WriteAt::Offset(at) => self.fs.last_reads.count_disjoint(ino, at, len),
             WriteAt::End | WriteAt::Mapped(_) => 0,
         };
         self.claim_past(ino, true, passed)?;
@@ -199,18 +199,18 @@ impl Run<'_, '_, '_, '_> {
         self.clear_tail(ino, inode.size, at)?;
         loop {
             let from = at + u64::from(self.task.progress);
-            match self.task.moving {
-                Moving::No if from >= end => return Ok(()),
-                Moving::No => match self.allocate(ino, handle, from, end) {
+            match self.task.transfer_state {
+                TransferState::Idle if from >= end => return Ok(()),
+                TransferState::Idle => match self.allocate(ino, handle, from, end) {
                     Ok((ranges, to)) => {
-                        return Err(self.move_data(ino, Direction::Write, ranges, from, to));
+                        return Err(self.start_transfer(ino, Direction::Write, ranges, from, to));
                     }
                     Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),
                 },
-                Moving::Under(_) => return Err(Wait::Busy(ino).into()),
-                Moving::Done(bytes, true) => {
-                    match self.written(ino, from, from + u64::from(bytes), clear_setid) {
+                TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
+                TransferState::Done(bytes, true) => {
+                    match self.finish_write(ino, from, from + u64::from(bytes), clear_setid) {
                         Err(Stop::Fail(OpError::NoSpace))
                             if may_be_short && self.task.progress > 0 =>
                         {
@@ -220,23 +220,25 @@ impl Run<'_, '_, '_, '_> {
                     }
                     self.task.progress += bytes;
                 }
-                Moving::Done(_, false) if may_be_short && self.task.progress > 0 => return Ok(()),
-                Moving::Done(_, false) => return Err(OpError::Io.into()),
+                TransferState::Done(_, false) if may_be_short && self.task.progress > 0 => {
+                    return Ok(());
+                }
+                TransferState::Done(_, false) => return Err(OpError::Io.into()),
             }
-            self.task.moving = Moving::No;
+            self.task.transfer_state = TransferState::Idle;
         }
     }
 
     /// Replies with the byte count. A synchronous write first releases the file and waits for
     /// durability.
-    pub(super) fn answer_write(
+    pub(super) fn write_reply(
         &mut self,
         ino: Ino,
         handle: Handle,
         sync: bool,
     ) -> Result<Reply, Stop> {
         if sync && self.task.progress > 0 {
-            self.fs.let_go(self.cx, self.task);
+            self.fs.release_locks(self.cx, self.task);
             self.fsync(ino, handle, false)?;
         }
         Ok(Reply::Count(self.task.progress))
@@ -273,7 +275,7 @@ impl Run<'_, '_, '_, '_> {
             let to = end.min((extent.last.0 + 1) * BLOCK);
             let place = match extent.mapping {
                 Mapping::Data(at) => Place::Blocks(block_at(&extent, at, block)),
-                Mapping::Reserved(at) => Place::Fresh(block_at(&extent, at, block)),
+                Mapping::Reserved(at) => Place::Unwritten(block_at(&extent, at, block)),
                 Mapping::Offline | Mapping::OfflineReserved(_) => {
                     return Err(OpError::NotSupported.into());
                 }
@@ -336,7 +338,13 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Updates extents and inode after the data of these bytes has reached the device.
-    fn written(&mut self, ino: Ino, from: u64, to: u64, clear_setid: bool) -> Result<(), Stop> {
+    fn finish_write(
+        &mut self,
+        ino: Ino,
+        from: u64,
+        to: u64,
+        clear_setid: bool,
+    ) -> Result<(), Stop> {
         let inode = self.file(ino)?;
         let mut new = inode;
         if clear_setid {
@@ -451,7 +459,7 @@ impl Run<'_, '_, '_, '_> {
         self.drop_capabilities(ino)?;
         let inode = self.file(ino)?;
         let mut new = inode;
-        self.set(&mut new, set)?;
+        self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
         if size <= inode.size {
             let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
@@ -461,7 +469,7 @@ impl Run<'_, '_, '_, '_> {
         self.lock_indices(&[(Some(&inode), true)])?;
         self.fs.changes.clear();
         if set.permissions.is_some() {
-            self.follow_permissions(ino, &mut new)?;
+            self.chmod_acl(ino, &mut new)?;
         }
         self.rewrite_inode(ino, &inode, new, true);
         self.apply()?;
@@ -473,11 +481,17 @@ impl Run<'_, '_, '_, '_> {
     /// be left from a truncation, or from an append that a crash rolled back.
     pub(super) fn clear_tail(&mut self, ino: Ino, size: u64, to: u64) -> Result<(), Stop> {
         let end = to.min(size.next_multiple_of(BLOCK)).max(size);
-        self.zero(ino, size, end, Stage::Tail)
+        self.zero(ino, size, end, ZeroStage::Tail)
     }
 
     /// Requests zeroing of bytes within one block, if the block holds data.
-    pub(super) fn zero(&mut self, ino: Ino, at: u64, end: u64, stage: Stage) -> Result<(), Stop> {
+    pub(super) fn zero(
+        &mut self,
+        ino: Ino,
+        at: u64,
+        end: u64,
+        stage: ZeroStage,
+    ) -> Result<(), Stop> {
         let is_done = |(done, from)| done > stage || (done == stage && from <= at);
         if self.task.zeroed.is_some_and(is_done) {
             return Ok(());
@@ -486,22 +500,22 @@ impl Run<'_, '_, '_, '_> {
             self.task.zeroed = Some((stage, at));
             return Ok(());
         }
-        match self.task.moving {
-            Moving::No => {}
-            Moving::Under(_) => return Err(Wait::Busy(ino).into()),
-            Moving::Done(_, ok) => {
-                self.task.moving = Moving::No;
+        match self.task.transfer_state {
+            TransferState::Idle => {}
+            TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
+            TransferState::Done(_, ok) => {
+                self.task.transfer_state = TransferState::Idle;
                 self.task.zeroed = Some((stage, at));
                 return if ok { Ok(()) } else { Err(OpError::Io.into()) };
             }
         }
-        let (place, _) = self.place(ino, at, end)?;
+        let (place, _) = self.map_range(ino, at, end)?;
         match place {
             Place::Blocks(_) => {
-                self.task.moving = Moving::Under(0);
-                Err(Stop::Zero(Stretch { at, len: (end - at) as u32, place }))
+                self.task.transfer_state = TransferState::InFlight(0);
+                Err(Stop::Zero(IoRange { at, len: (end - at) as u32, place }))
             }
-            Place::Hole | Place::Fresh(_) => {
+            Place::Hole | Place::Unwritten(_) => {
                 self.task.zeroed = Some((stage, at));
                 Ok(())
             }

@@ -9,8 +9,8 @@
 //! checked that no other client uses the inode.
 
 use super::locking::{Wanted, want};
-use super::read::value_room;
-use super::{Run, Stop};
+use super::read::value_buf;
+use super::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode, symlink_parts};
@@ -20,14 +20,14 @@ use crate::lock::{LockName, Mode};
 /// Number of xattr items deleted per change.
 const BATCH: usize = 64;
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Returns whether this call deleted the inode; another client may have done so first.
     pub(super) fn delete(&mut self, ino: Ino) -> Result<bool, Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         if self.fs.table.uses(ino) {
             // It is reported as an orphan again when its last use ends.
-            self.fs.table.lose_names(ino);
+            self.fs.table.note_unlinked(ino);
             return Ok(false);
         }
         let Some(inode) = self.find_inode(ino)? else {
@@ -69,7 +69,7 @@ impl Run<'_, '_, '_, '_> {
         let mut first = Key::xattr(ino, 0, 0, 0);
         let mut count = 0;
         while count < BATCH
-            && let Some(item) = self.next(first, last, &mut value_room())?
+            && let Some(item) = self.next(first, last, &mut value_buf())?
         {
             let key = item.key.key();
             self.fs.changes.delete(key);

@@ -29,7 +29,7 @@ impl LastReads {
     }
 
     /// The number of listed reads of the file that a write of these bytes does not overlap.
-    pub(super) fn count_beside(&self, ino: Ino, at: u64, len: u32) -> u32 {
+    pub(super) fn count_disjoint(&self, ino: Ino, at: u64, len: u32) -> u32 {
         let written = blocks(at, len);
         let is_disjoint = |read: &Range<u64>| {
             read.end <= written.start

@@ -1,6 +1,6 @@
 //! Lock acquisition by tasks: local inode claims, and cluster locks in rank order.
 
-use super::{HOLDS_MAX, Run, Stop, Wait};
+use super::{HOLDS_MAX, OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::IndexKind;
@@ -12,7 +12,7 @@ use heapless::Vec;
 /// The locks to acquire in one call.
 pub(super) type Wanted = Vec<(LockName, Mode), HOLDS_MAX>;
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Claims an inode against other multi-step tasks of this client. A shared claim excludes only
     /// writers. A task claims at most one inode.
     pub(super) fn claim(&mut self, ino: Ino, exclusive: bool) -> Result<(), Stop> {
@@ -26,14 +26,14 @@ impl Run<'_, '_, '_, '_> {
         exclusive: bool,
         passed: u32,
     ) -> Result<(), Stop> {
-        if let Some(busy) = self.task.busy {
+        if let Some(busy) = self.task.claim {
             assert!(busy == (ino, exclusive), "a task claims one inode");
             return Ok(());
         }
-        let turn = self.fs.give_up_turn(self.task);
+        let turn = self.fs.cancel_pending_claim(self.task);
         turn.filter(|turn| *turn != ino).into_iter().for_each(|turn| self.task.note_released(turn));
         if !self.fs.table.claim(ino, exclusive, passed)? {
-            self.task.turn = exclusive.then_some(ino);
+            self.task.pending_claim = exclusive.then_some(ino);
             // The other task may wait for a lock that is not granted again until this one releases
             // it.
             while let Some(held) = self.task.held.last().copied() {
@@ -42,7 +42,7 @@ impl Run<'_, '_, '_, '_> {
             self.task.waits = None;
             return Err(Wait::Busy(ino).into());
         }
-        self.task.busy = Some((ino, exclusive));
+        self.task.claim = Some((ino, exclusive));
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl Run<'_, '_, '_, '_> {
             loop {
                 // First release locks of later rank, and a lock that would need an upgrade: two
                 // clients that upgrade would deadlock.
-                self.give_up_place(name);
+                self.cancel_other_wait(name);
                 self.release_from(name.rank(), *mode, name);
                 if self.task.held.contains(name) || self.task.held.len() < HOLDS_MAX {
                     break;
@@ -178,7 +178,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Cancels the wait for another lock than `name`, or releases that lock if it was granted.
-    fn give_up_place(&mut self, name: &LockName) {
+    fn cancel_other_wait(&mut self, name: &LockName) {
         if !self.task.held.contains(name)
             && let Some(waits) = self.task.waits.take()
         {

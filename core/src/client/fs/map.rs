@@ -25,7 +25,7 @@ pub enum Change {
     /// Marks reserved blocks as written.
     Write,
     /// Marks written blocks as reserved, so that they read as zeros.
-    Blank,
+    Unwrite,
     /// Unmaps the blocks.
     Free,
     /// Maps a hole to reserved blocks, starting at this device block.
@@ -82,7 +82,7 @@ impl Patch {
                 len: last - first + 1,
                 mapping: Mapping::Reserved(at),
             }),
-            Change::Write | Change::Blank | Change::Free => None,
+            Change::Write | Change::Unwrite | Change::Free => None,
         };
         for extent in old {
             if extent.first().0 > last
@@ -123,12 +123,12 @@ impl Patch {
                 self.online += len;
                 self.push(FileExtent { mapping: Mapping::Data(at), ..extent });
             }
-            (Change::Blank, Mapping::Data(at)) => {
+            (Change::Unwrite, Mapping::Data(at)) => {
                 self.online -= len;
                 self.push(FileExtent { mapping: Mapping::Reserved(at), ..extent });
             }
             (Change::Free, mapping) => self.free(extent.len, mapping),
-            (Change::Write | Change::Blank | Change::Fill(_), _) => self.push(extent),
+            (Change::Write | Change::Unwrite | Change::Fill(_), _) => self.push(extent),
         }
     }
 

@@ -10,11 +10,11 @@
 //! * The change that removes an inode's last link also creates its orphan entry.
 
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
-use super::read::{Found, attr, value_room};
-use super::{ROOT, Run, Stop, Wait};
+use super::read::{FoundEntry, attr, value_buf};
+use super::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::op::{
-    Attr, EntryWriter, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess, OpenHow, Reply,
-    Seen, SetAttr, TARGET_BYTES_MAX,
+    Attr, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess,
+    OpenHow, Reply, SetAttr, TARGET_BYTES_MAX,
 };
 use crate::format::Ino;
 use crate::format::item::{
@@ -36,12 +36,12 @@ struct NewInode<'a> {
     target: &'a [u8],
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Locks the directory and the inode that the entry named in an earlier attempt. The inode's
     /// lock may rank first. Locking the directory alone would then release the lock just waited
     /// for, in this attempt and every later one.
-    fn lock_guessed(&mut self, dir: Ino, mode: Mode) -> Result<(), Stop> {
-        match self.task.guess {
+    fn lock_with_last_found(&mut self, dir: Ino, mode: Mode) -> Result<(), Stop> {
+        match self.task.last_found {
             None => self.lock_only(&[(dir, mode)]),
             Some(ino) => self.lock_only(&[(dir, mode), (ino, mode)]),
         }
@@ -53,16 +53,16 @@ impl Run<'_, '_, '_, '_> {
         dir: Ino,
         name: Name<'_>,
         mode: Mode,
-    ) -> Result<(Inode, Option<(Found, Inode)>), Stop> {
+    ) -> Result<(Inode, Option<(FoundEntry, Inode)>), Stop> {
         loop {
-            let guess = self.task.guess;
-            self.lock_guessed(dir, mode)?;
+            let guess = self.task.last_found;
+            self.lock_with_last_found(dir, mode)?;
             let parent = self.directory(dir)?;
             self.may(&parent, SEARCH)?;
             let Some(found) = self.entry(dir, name)? else { return Ok((parent, None)) };
             // Only now is the inode known. Lock it, then read everything again.
-            self.task.guess = Some(found.ino);
-            if guess == self.task.guess {
+            self.task.last_found = Some(found.ino);
+            if guess == self.task.last_found {
                 let inode = self.find_inode(found.ino)?.ok_or(OpError::Io)?;
                 return Ok((parent, Some((found, inode))));
             }
@@ -78,7 +78,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     pub(super) fn find(&mut self, ino: Ino, parent: bool) -> Result<Reply, Stop> {
-        self.lock_guessed(ino, Mode::Read)?;
+        self.lock_with_last_found(ino, Mode::Read)?;
         let found = if parent {
             self.directory(ino)?;
             self.parent(ino)?.ok_or(OpError::Stale)?
@@ -137,7 +137,7 @@ impl Run<'_, '_, '_, '_> {
         how: OpenHow,
         exclusive: bool,
     ) -> Result<Reply, Stop> {
-        if let Some(ino) = self.created_before(dir, name, exclusive)? {
+        if let Some(ino) = self.find_existing(dir, name, exclusive)? {
             if self.caller.checked && !is_active(Mutant::CreateOpensUnchecked) {
                 self.recheck_create(dir, ino, how)?;
             }
@@ -178,17 +178,17 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// The inode that already has the name to be created, if any.
-    fn created_before(
+    fn find_existing(
         &mut self,
         dir: Ino,
         name: Name<'_>,
         exclusive: bool,
     ) -> Result<Option<Ino>, Stop> {
-        if let (true, Some(ino)) = (self.task.opened.is_some(), self.task.guess) {
+        if let (true, Some(ino)) = (self.task.opened.is_some(), self.task.last_found) {
             // The file may already be truncated, so keep it even if the name now refers to another.
             return Ok(Some(ino));
         }
-        if self.task.guess.is_none() {
+        if self.task.last_found.is_none() {
             // Usually the name is free, so take the locks needed to create it.
             let Some(ino) = self.cx.inos.peek(dir, false) else {
                 let (_, found) = self.with_entry(dir, name, Mode::Read)?;
@@ -205,10 +205,14 @@ impl Run<'_, '_, '_, '_> {
         self.existing(found.map(|(found, _)| found), exclusive)
     }
 
-    fn existing(&mut self, found: Option<Found>, exclusive: bool) -> Result<Option<Ino>, Stop> {
+    fn existing(
+        &mut self,
+        found: Option<FoundEntry>,
+        exclusive: bool,
+    ) -> Result<Option<Ino>, Stop> {
         match found {
             None => {
-                self.task.guess = None;
+                self.task.last_found = None;
                 Ok(None)
             }
             Some(_) if exclusive => Err(OpError::Exists.into()),
@@ -311,7 +315,7 @@ impl Run<'_, '_, '_, '_> {
         self.fs.table.look_up(ino)?;
         let handle = if open { Some(self.fs.table.open(ino, self.caller.uid)?) } else { None };
         if name.is_none() {
-            self.fs.table.begin_unnamed(ino)?;
+            self.fs.table.note_tmpfile(ino)?;
         }
         Ok((attr(ino, &inode), handle))
     }
@@ -372,8 +376,8 @@ impl Run<'_, '_, '_, '_> {
         dir: Ino,
         parent: &mut Inode,
         name: Name<'_>,
-        old: &Found,
-        new: &Found,
+        old: &FoundEntry,
+        new: &FoundEntry,
     ) {
         let (ino, kind) = (new.ino, new.kind);
         let entry = Dirent { ino, hash: old.hash, pos: old.pos, kind, name };
@@ -387,7 +391,7 @@ impl Run<'_, '_, '_, '_> {
         dir: Ino,
         parent: &mut Inode,
         name: Name<'_>,
-        found: &Found,
+        found: &FoundEntry,
     ) -> Result<(), Stop> {
         self.fs.changes.delete_entry(dir, found);
         let len = name.bytes().len() as u64;
@@ -403,7 +407,7 @@ impl Run<'_, '_, '_, '_> {
 
     /// Decrements the link count of an inode, and of its parent if it is a directory. Returns
     /// whether that was the last link.
-    pub(super) fn drop_name(
+    pub(super) fn drop_link(
         &mut self,
         parent: &mut Inode,
         inode: &mut Inode,
@@ -430,7 +434,7 @@ impl Run<'_, '_, '_, '_> {
         let is_first = inode.nlink == 0;
         let indices = [(Some(&parent), false), (Some(&inode), false)];
         match inode.nlink {
-            0 if self.fs.table.is_unnamed(ino) => self.lock_with_orphan(&indices, ino)?,
+            0 if self.fs.table.is_tmpfile(ino) => self.lock_with_orphan(&indices, ino)?,
             0 => return Err(OpError::NotFound.into()),
             LINKS_MAX.. => return Err(OpError::TooManyLinks.into()),
             1..LINKS_MAX => self.lock_indices(&indices)?,
@@ -448,7 +452,7 @@ impl Run<'_, '_, '_, '_> {
         self.rewrite_inode(ino, &inode, linked, false);
         self.apply()?;
         if is_first {
-            self.fs.table.gain_name(ino);
+            self.fs.table.note_linked(ino);
         }
         self.fs.table.look_up(ino)?;
         Ok(Reply::Entry(attr(ino, &linked)))
@@ -472,7 +476,7 @@ impl Run<'_, '_, '_, '_> {
         self.fs.changes.clear();
         let (mut from, mut removed) = (parent, inode);
         self.drop_entry(dir, &mut from, name, &found)?;
-        let last = self.drop_name(&mut from, &mut removed)?;
+        let last = self.drop_link(&mut from, &mut removed)?;
         let indices = [(Some(&parent), false), (Some(&inode), false)];
         if last {
             self.lock_with_orphan(&indices, found.ino)?;
@@ -484,7 +488,7 @@ impl Run<'_, '_, '_, '_> {
         self.rewrite_inode(found.ino, &inode, removed, false);
         self.apply()?;
         if last {
-            self.fs.table.lose_names(found.ino);
+            self.fs.table.note_unlinked(found.ino);
         }
         Ok(Reply::Empty)
     }
@@ -497,7 +501,7 @@ impl Run<'_, '_, '_, '_> {
         }
         let mut at = 0;
         for part in 0..symlink_parts(inode.size) {
-            let mut value = value_room();
+            let mut value = value_buf();
             let value = self.get(Key::symlink(ino, part), &mut value)?.ok_or(OpError::Io)?;
             let bytes = parse_symlink_part(value, part, inode.size)?;
             let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
@@ -533,7 +537,7 @@ impl Run<'_, '_, '_, '_> {
         }
         self.may(&inode, open_mask(how))?;
         let size = if how.truncate { 0 } else { inode.size };
-        self.task.file_state = Some(Seen { size, ..(&inode).into() });
+        self.task.file_state = Some(FileState { size, ..(&inode).into() });
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {
@@ -577,7 +581,7 @@ impl Run<'_, '_, '_, '_> {
         self.check_handle(dir, handle)?;
         let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
         buffer.len = 0;
-        self.lock_guessed(dir, Mode::Read)?;
+        self.lock_with_last_found(dir, Mode::Read)?;
         let inode = self.directory(dir)?;
         if inode.nlink == 0 {
             return Ok(Reply::Bytes);
@@ -616,7 +620,7 @@ impl Run<'_, '_, '_, '_> {
             let entry = ListEntry { ino: named, kind, next, name, attr };
             return Ok(writer.push(&entry).then_some(next));
         }
-        let (end, mut room) = (self.fs.table.list_end(handle), value_room());
+        let (end, mut room) = (self.fs.table.list_end(handle), value_buf());
         let Some(item) = self.entry_at(dir, pos, end, &mut room)? else { return Ok(None) };
         let entry = Dirent::parse(item.value)?;
         if !entry.agrees(&item.key) {
@@ -636,8 +640,8 @@ impl Run<'_, '_, '_, '_> {
     }
 
     fn list_attr(&mut self, dir: Ino, ino: Ino) -> Result<Attr, Stop> {
-        self.task.guess = Some(ino);
-        self.lock_guessed(dir, Mode::Read)?;
+        self.task.last_found = Some(ino);
+        self.lock_with_last_found(dir, Mode::Read)?;
         let inode = self.find_inode(ino)?.ok_or(OpError::Io)?;
         Ok(attr(ino, &inode))
     }

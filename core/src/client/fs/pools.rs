@@ -39,10 +39,10 @@ const INO_USES_LONG: usize = INO_USES_MAX - 4;
 pub const FREED_PER_CHANGE: usize = 20;
 
 /// Maximum length of an extent, limited by the wire format.
-pub(in crate::client) const LONGEST: u64 = u32::MAX as u64;
+pub(in crate::client) const EXTENT_BLOCKS_MAX: u64 = u32::MAX as u64;
 
 /// The block extents that the open transaction lists, and counts for the one in flight.
-pub struct Named<'m> {
+pub struct TxnExtents<'m> {
     open: CarvedExtents<'m>,
     /// The part of `open` that a journal entry lists.
     logged: CarvedExtents<'m>,
@@ -54,10 +54,10 @@ pub struct Named<'m> {
     max: usize,
 }
 
-impl<'m> Named<'m> {
-    fn carve(arena: &mut Arena<'m>, max: usize) -> Result<Named<'m>, ArenaFull> {
-        let mut carve = || CarvedExtents::carve(arena, max as u32, LONGEST);
-        Ok(Named {
+impl<'m> TxnExtents<'m> {
+    fn carve(arena: &mut Arena<'m>, max: usize) -> Result<TxnExtents<'m>, ArenaFull> {
+        let mut carve = || CarvedExtents::carve(arena, max as u32, EXTENT_BLOCKS_MAX);
+        Ok(TxnExtents {
             open: carve()?,
             logged: carve()?,
             in_flight: 0,
@@ -80,7 +80,7 @@ impl<'m> Named<'m> {
 
     /// Removes an extent if the open transaction lists all of it, no journal entry lists any of it,
     /// and there is room to split the extent that contains it. Returns whether it was removed.
-    fn strike(&mut self, extent: Extent) -> bool {
+    fn try_remove(&mut self, extent: Extent) -> bool {
         let meets =
             |other: &Extent| other.contains(extent.start()) || extent.contains(other.start());
         self.room() > 0
@@ -90,7 +90,7 @@ impl<'m> Named<'m> {
 
     /// Records that a journal entry lists the open transaction's extents.
     pub fn log(&mut self) {
-        if !is_active(Mutant::LoggedBlocksGivenBack) {
+        if !is_active(Mutant::LoggedBlocksReturned) {
             self.logged.copy_from(&self.open);
         }
     }
@@ -158,17 +158,17 @@ impl<'m> Named<'m> {
 }
 
 /// The inode numbers that transactions list as used.
-pub struct NamedInos<'m> {
+pub struct TxnInos<'m> {
     /// Those of the open transaction.
     open: CarvedExtents<'m>,
     /// Those of the open and the in-flight transaction.
     both: CarvedExtents<'m>,
 }
 
-impl<'m> NamedInos<'m> {
-    fn carve(arena: &mut Arena<'m>) -> Result<NamedInos<'m>, ArenaFull> {
-        let mut carve = || CarvedExtents::carve(arena, INO_USES_MAX as u32, LONGEST);
-        Ok(NamedInos { open: carve()?, both: carve()? })
+impl<'m> TxnInos<'m> {
+    fn carve(arena: &mut Arena<'m>) -> Result<TxnInos<'m>, ArenaFull> {
+        let mut carve = || CarvedExtents::carve(arena, INO_USES_MAX as u32, EXTENT_BLOCKS_MAX);
+        Ok(TxnInos { open: carve()?, both: carve()? })
     }
 
     /// Whether this number can be recorded: there is room, or it extends an extent in both lists.
@@ -233,34 +233,34 @@ impl Group {
 }
 
 /// The pool of inode numbers.
-pub struct Inos<'m> {
+pub struct InoPool<'m> {
     groups: &'m mut [Group],
     /// Cached result of [`spare`](Self::spare), which the mount calls in every step.
     spare: usize,
     clock: u64,
     /// Allocated numbers.
-    pub used: NamedInos<'m>,
+    pub used: TxnInos<'m>,
     /// Tasks that wait for a number.
     pub need: Need,
     is_closed: bool,
 }
 
-impl<'m> Inos<'m> {
+impl<'m> InoPool<'m> {
     /// Allocates an empty pool for up to `groups` lock groups.
-    pub fn carve(arena: &mut Arena<'m>, groups: u32) -> Result<Inos<'m>, ArenaFull> {
+    pub fn carve(arena: &mut Arena<'m>, groups: u32) -> Result<InoPool<'m>, ArenaFull> {
         let empty = Group { dir: Ino(0), next: 0, end: 0, used: 0 };
-        Ok(Inos {
+        Ok(InoPool {
             groups: arena.slice(groups, |_| empty)?,
             spare: 0,
             clock: 0,
-            used: NamedInos::carve(arena)?,
+            used: TxnInos::carve(arena)?,
             need: Need::default(),
             is_closed: false,
         })
     }
 
     /// Adds `count` numbers of one lock group, from `first` on. Returns whether there was room.
-    pub fn lend(&mut self, first: Ino, count: u64) -> bool {
+    pub fn add_loan(&mut self, first: Ino, count: u64) -> bool {
         self.need.on_lent();
         let Some(group) = self.groups.iter_mut().find(|group| group.is_empty()) else {
             return false;
@@ -338,12 +338,12 @@ impl<'m> Inos<'m> {
 }
 
 /// The pool of data blocks, and the blocks used and freed by transactions.
-pub struct Blocks<'m> {
+pub struct BlockPool<'m> {
     free: CarvedExtents<'m>,
     /// Allocated blocks.
-    pub used: Named<'m>,
+    pub used: TxnExtents<'m>,
     /// Freed blocks.
-    pub freed: Named<'m>,
+    pub freed: TxnExtents<'m>,
     /// Tasks that wait for blocks.
     pub need: Need,
     /// Which changes may use the blocks for runs.
@@ -353,17 +353,17 @@ pub struct Blocks<'m> {
     is_closed: bool,
 }
 
-impl<'m> Blocks<'m> {
+impl<'m> BlockPool<'m> {
     /// Allocates a pool of up to `free` extents. `freed` limits the extents freed by the open and
     /// the in-flight transaction together: at least [`FREED_PER_CHANGE`], at most what fits in a
     /// message.
-    pub fn carve(arena: &mut Arena<'m>, free: u32, freed: u32) -> Result<Blocks<'m>, ArenaFull> {
+    pub fn carve(arena: &mut Arena<'m>, free: u32, freed: u32) -> Result<BlockPool<'m>, ArenaFull> {
         let freed = freed as usize;
         assert!((FREED_PER_CHANGE..=FREED_MAX).contains(&freed));
-        Ok(Blocks {
-            free: CarvedExtents::carve(arena, free, LONGEST)?,
-            used: Named::carve(arena, USES_MAX)?,
-            freed: Named::carve(arena, freed)?,
+        Ok(BlockPool {
+            free: CarvedExtents::carve(arena, free, EXTENT_BLOCKS_MAX)?,
+            used: TxnExtents::carve(arena, USES_MAX)?,
+            freed: TxnExtents::carve(arena, freed)?,
             need: Need::default(),
             runs: Admission::new(),
             is_returned: false,
@@ -372,8 +372,8 @@ impl<'m> Blocks<'m> {
     }
 
     /// Adds blocks, unless the pool is full or already has them. Returns whether they were added.
-    pub fn lend(&mut self, run: Extent) -> bool {
-        if run.len() > LONGEST {
+    pub fn add_loan(&mut self, run: Extent) -> bool {
+        if run.len() > EXTENT_BLOCKS_MAX {
             return false;
         }
         self.need.on_lent();
@@ -439,19 +439,19 @@ impl<'m> Blocks<'m> {
     /// Takes back an extent that never held data. It returns to the pool if no transaction has
     /// listed it yet, and is freed otherwise. The caller has checked `has_room`.
     pub(in crate::client) fn put_back(&mut self, run: Extent) {
-        if self.free.room() > 0 && self.used.strike(run) {
+        if self.free.room() > 0 && self.used.try_remove(run) {
             self.is_returned |= self.free.add(run).is_ok();
         } else {
             self.free(run);
         }
     }
 
-    /// Frees an extent; the caller has checked `has_room`. An extent longer than `LONGEST` is
-    /// split, and parts that do not fit in the list are not reported.
+    /// Frees an extent; the caller has checked `has_room`. An extent longer than
+    /// `EXTENT_BLOCKS_MAX` is split, and parts that do not fit in the list are not reported.
     pub(in crate::client) fn free(&mut self, run: Extent) {
         let mut left = run;
         while !left.is_empty() {
-            let (first, rest) = left.split(LONGEST);
+            let (first, rest) = left.split(EXTENT_BLOCKS_MAX);
             self.freed.note(first);
             left = rest;
         }
@@ -471,7 +471,7 @@ mod tests {
         ino.0 / GROUP
     }
 
-    fn make(inos: &mut Inos<'_>, dir: Ino, directory: bool) -> Option<Ino> {
+    fn make(inos: &mut InoPool<'_>, dir: Ino, directory: bool) -> Option<Ino> {
         let ino = inos.peek(dir, directory)?;
         inos.take(dir, directory);
         Some(ino)
@@ -482,12 +482,12 @@ mod tests {
     #[test]
     fn each_directory_allocates_from_its_own_group() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
-        let mut inos = Inos::carve(&mut arena, 8).unwrap();
+        let mut inos = InoPool::carve(&mut arena, 8).unwrap();
         for lent in 5..11 {
-            assert!(inos.lend(Ino(lent * GROUP), GROUP));
+            assert!(inos.add_loan(Ino(lent * GROUP), GROUP));
         }
         let [a, b] = [Ino(1), Ino(2)];
-        let groups = |inos: &mut Inos<'_>, dir| {
+        let groups = |inos: &mut InoPool<'_>, dir| {
             let made: std::vec::Vec<Ino> =
                 (0..100).map(|_| make(inos, dir, false).unwrap()).collect();
             assert!(
@@ -511,9 +511,9 @@ mod tests {
     #[test]
     fn each_inode_number_is_allocated_once() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
-        let mut inos = Inos::carve(&mut arena, 2).unwrap();
-        assert!(inos.lend(Ino(GROUP), 3) && inos.lend(Ino(2 * GROUP), 2));
-        assert!(!inos.lend(Ino(9 * GROUP), 1), "the pool is full");
+        let mut inos = InoPool::carve(&mut arena, 2).unwrap();
+        assert!(inos.add_loan(Ino(GROUP), 3) && inos.add_loan(Ino(2 * GROUP), 2));
+        assert!(!inos.add_loan(Ino(9 * GROUP), 1), "the pool is full");
         let made: std::vec::Vec<Ino> =
             core::iter::from_fn(|| make(&mut inos, Ino(1), false)).collect();
         let numbers = [GROUP, GROUP + 1, GROUP + 2, 2 * GROUP, 2 * GROUP + 1];
@@ -525,12 +525,12 @@ mod tests {
     fn round_robin_creates_fit_one_transaction() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let dirs = INO_USES_MAX as u64 - 12;
-        let mut inos = Inos::carve(&mut arena, dirs as u32).unwrap();
+        let mut inos = InoPool::carve(&mut arena, dirs as u32).unwrap();
         // The groups are not adjacent, so that their extents cannot merge.
         for dir in 1..=dirs {
-            assert!(inos.lend(Ino(2 * dir * GROUP), GROUP));
+            assert!(inos.add_loan(Ino(2 * dir * GROUP), GROUP));
         }
-        let round = |inos: &mut Inos<'_>| {
+        let round = |inos: &mut InoPool<'_>| {
             (1..=dirs).for_each(|dir| assert!(make(inos, Ino(dir), false).is_some()));
         };
         (0..400).for_each(|_| round(&mut inos));
@@ -554,9 +554,9 @@ mod tests {
     #[test]
     fn returned_blocks_are_reused_until_a_transaction_lists_them() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
-        let mut blocks = Blocks::carve(&mut arena, 8, 32).unwrap();
+        let mut blocks = BlockPool::carve(&mut arena, 8, 32).unwrap();
         let run = |first, len| Extent::new(BlockNo(first), len);
-        assert!(blocks.lend(run(100, 50)));
+        assert!(blocks.add_loan(run(100, 50)));
         (0..3).for_each(|at| blocks.take(run(100 + 10 * at, 10)));
         blocks.put_back(run(115, 5));
         assert_eq!(blocks.used.extents(), [run(100, 15), run(120, 10)]);
@@ -573,9 +573,9 @@ mod tests {
     fn full_extent_list_accepts_consecutive_numbers() {
         let mut arena = Arena::new(region(1 << 16)).unwrap();
         let groups = INO_USES_MAX as u64 + 1;
-        let mut inos = Inos::carve(&mut arena, groups as u32).unwrap();
+        let mut inos = InoPool::carve(&mut arena, groups as u32).unwrap();
         for dir in 1..=groups {
-            assert!(inos.lend(Ino(2 * dir * GROUP), GROUP));
+            assert!(inos.add_loan(Ino(2 * dir * GROUP), GROUP));
         }
         let made: std::vec::Vec<_> =
             (1..=groups).map(|dir| make(&mut inos, Ino(dir), false)).collect();

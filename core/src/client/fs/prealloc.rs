@@ -12,8 +12,8 @@
 //!   task may be the one that waits for space.
 
 use super::data::BLOCK;
-use super::read::value_room;
-use super::{Fs, Purpose, Run, Stop, Task, Wait};
+use super::read::value_buf;
+use super::{Fs, OpAttempt, Purpose, Stop, Task, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
@@ -133,10 +133,10 @@ impl Fs<'_> {
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Frees the speculative preallocation of a file, unless another task works on the file.
     pub(super) fn trim(&mut self, ino: Ino) -> Result<(), Stop> {
-        match self.give_back(ino) {
+        match self.free_preallocation(ino) {
             Err(Stop::Wait(Wait::Busy(_))) => Ok(()),
             Err(Stop::Fail(error)) => {
                 // The file is gone or unreadable. A later scan finds it if it still has blocks.
@@ -156,7 +156,7 @@ impl Run<'_, '_, '_, '_> {
             if at > from.0 | (GROUP_KEYS - 1) {
                 return Ok(());
             }
-            let mut room = value_room();
+            let mut room = value_buf();
             let Some(item) = self.next(Key::inode(Ino(at)), last, &mut room)? else {
                 return Ok(());
             };

@@ -4,8 +4,8 @@
 //! one at a time, so concurrent renames can yield a path in which each component has the name that
 //! it had when it was read.
 
-use super::read::value_room;
-use super::{ROOT, Run, Stop};
+use super::read::value_buf;
+use super::{OpAttempt, ROOT, Stop};
 use crate::client::op::query::{Link, PathWriter, Query, StatRecord};
 use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
@@ -14,7 +14,7 @@ use crate::format::key::{ItemKey, Key};
 use crate::lock::Mode;
 use zerocopy::IntoBytes;
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn query(&mut self, query: &Query) -> Result<Reply, Stop> {
         match query {
             // The mount handles feed walks, which need no lock.
@@ -47,7 +47,7 @@ impl Run<'_, '_, '_, '_> {
         }
         loop {
             let used = self.task.progress as usize;
-            let below = self.task.guess.unwrap_or(ino);
+            let below = self.task.last_found.unwrap_or(ino);
             if below == ROOT && used > 0 {
                 let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
                 buffer.len = PathWriter::new(buffer.buf).finish(used);
@@ -56,7 +56,7 @@ impl Run<'_, '_, '_, '_> {
             self.lock_inodes(&[(below, Mode::Read)])?;
             let first = if used == 0 { from } else { Link::FIRST };
             let first = Key::backref(below, first.dir, first.pos);
-            let mut value = value_room();
+            let mut value = value_buf();
             let item =
                 self.next(first, Key::backref(below, Ino(u64::MAX), u64::MAX), &mut value)?;
             let Some(item) = item else {
@@ -73,7 +73,7 @@ impl Run<'_, '_, '_, '_> {
                 return Err(OpError::Range.into());
             }
             let used = writer.prepend(used, name.bytes()).ok_or(OpError::Range)?;
-            (self.task.progress, self.task.guess) = (used as u32, Some(dir));
+            (self.task.progress, self.task.last_found) = (used as u32, Some(dir));
         }
     }
 }

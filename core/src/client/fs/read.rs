@@ -1,11 +1,11 @@
 //! Reads of single items: inodes, directory entries, back references and extents. The caller holds
 //! the locks.
 
-use super::{Context, ROOT, Run, Stop, Wait};
+use super::{Context, OpAttempt, ROOT, Stop, Wait};
 use crate::client::items;
 use crate::client::items::key::key_bytes;
 use crate::client::op::{Attr, OpError};
-use crate::client::reader::{Busy, Now};
+use crate::client::reader::{Busy, FillStatus};
 use crate::error::Corruption;
 use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Name, VALUE_BYTES_MAX, ValueBuf};
 use crate::format::key::{FileBlock, ItemKey, Key, KeyBytes, name_hash};
@@ -21,21 +21,21 @@ impl From<Corruption> for Stop {
 
 /// An entry that was found by its name or its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct FoundEntry {
     pub(super) ino: Ino,
     pub(super) hash: u64,
     pub(super) pos: u64,
     pub(super) kind: FileKind,
 }
 
-impl From<&Dirent<'_>> for Found {
-    fn from(entry: &Dirent<'_>) -> Found {
-        Found { ino: entry.ino, hash: entry.hash, pos: entry.pos, kind: entry.kind }
+impl From<&Dirent<'_>> for FoundEntry {
+    fn from(entry: &Dirent<'_>) -> FoundEntry {
+        FoundEntry { ino: entry.ino, hash: entry.hash, pos: entry.pos, kind: entry.kind }
     }
 }
 
 /// A buffer for a value. The caller owns it, to avoid moving a mostly unused array.
-pub(super) fn value_room() -> ValueBuf {
+pub(super) fn value_buf() -> ValueBuf {
     [0; VALUE_BYTES_MAX]
 }
 
@@ -66,7 +66,7 @@ pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// The value of an item, if there is one.
     pub(super) fn get<'b>(
         &mut self,
@@ -109,7 +109,7 @@ impl Run<'_, '_, '_, '_> {
 
     /// The inode, if there is one.
     pub(super) fn find_inode(&mut self, ino: Ino) -> Result<Option<Inode>, Stop> {
-        match self.get(Key::inode(ino), &mut value_room())? {
+        match self.get(Key::inode(ino), &mut value_buf())? {
             Some(value) => Ok(Some(Inode::parse(value)?)),
             None => Ok(None),
         }
@@ -147,17 +147,17 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// The entry with this name. Entries whose names have the same hash are adjacent.
-    pub(super) fn entry(&mut self, dir: Ino, name: Name<'_>) -> Result<Option<Found>, Stop> {
+    pub(super) fn entry(&mut self, dir: Ino, name: Name<'_>) -> Result<Option<FoundEntry>, Stop> {
         let hash = name_hash(&self.fs.secret, name.bytes());
         let mut first = Key::dirent(dir, hash, 0);
         let last = Key::dirent(dir, hash, u64::MAX);
-        while let Some(item) = self.next(first, last, &mut value_room())? {
+        while let Some(item) = self.next(first, last, &mut value_buf())? {
             let entry = Dirent::parse(item.value)?;
             if !entry.agrees(&item.key) {
                 return Err(OpError::Io.into());
             }
             if entry.name == name {
-                return Ok(Some(Found::from(&entry)));
+                return Ok(Some(FoundEntry::from(&entry)));
             }
             first = Key::dirent(dir, hash, entry.pos + 1);
         }
@@ -186,7 +186,7 @@ impl Run<'_, '_, '_, '_> {
         }
         let (first, last) =
             (Key::backref(dir, Ino(0), 0), Key::backref(dir, Ino(u64::MAX), u64::MAX));
-        let mut room = value_room();
+        let mut room = value_buf();
         let Some(item) = self.next(first, last, &mut room)? else { return Ok(None) };
         match item.key {
             ItemKey::Backref { ino: _, dir, pos: _ } => Ok(Some(dir)),
@@ -204,7 +204,7 @@ impl Run<'_, '_, '_, '_> {
 
     /// The extent that holds this block, or the next one.
     pub(super) fn extent(&mut self, ino: Ino, from: FileBlock) -> Result<Option<FileExtent>, Stop> {
-        let mut room = value_room();
+        let mut room = value_buf();
         let item =
             self.next(Key::extent(ino, from), Key::extent(ino, FileBlock::MAX), &mut room)?;
         let Some(item) = item else { return Ok(None) };
@@ -235,13 +235,13 @@ pub(super) fn fill(
     let now = match &mut cx.reader {
         Some(reader) if *left > 0 => {
             *left -= 1;
-            reader.want_now(cx.items, at, range)
+            reader.request_fill_now(cx.items, at, range)
         }
         Some(_) | None => Err(Busy),
     };
     match now {
-        Ok(Now::Filled) => Ok(()),
-        Ok(Now::Wanted) => Err(Wait::Fill { at, range, asked: true }.into()),
+        Ok(FillStatus::Filled) => Ok(()),
+        Ok(FillStatus::Pending) => Err(Wait::Fill { at, range, asked: true }.into()),
         Err(Busy) => Err(Wait::Fill { at, range, asked: false }.into()),
     }
 }

@@ -28,7 +28,7 @@
 //!   moving or removing a name changes the inode that it leads to.
 
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, open_mask};
-use super::{Run, Stop};
+use super::{OpAttempt, Stop};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::acl::AclKind;
 use crate::client::op::{Capability, OpError, OpenHow, Question, Verdict};
@@ -97,7 +97,7 @@ fn barrier_index(dir: Ino) -> usize {
     (dir.0 % u64::from(BARRIERS)) as usize
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Checks access to a directory whose entries the request changes. If the caller's credentials
     /// are unknown, the kernel's check of this same inode stands.
     pub(super) fn may_in(&mut self, dir: Ino, parent: &Inode, mask: u8) -> Result<(), Stop> {

@@ -7,8 +7,8 @@
 
 use super::access::{Entry, SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
-use super::read::Found;
-use super::{Pair, ROOT, Run, Stop, Walk};
+use super::read::FoundEntry;
+use super::{AncestorWalk, OpAttempt, ROOT, RenamePair, Stop};
 use crate::client::op::{OpError, RenameMode, Reply};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode, LINKS_MAX, Name};
@@ -22,7 +22,7 @@ const RENAMES: Ino = Ino(0);
 const WHITEOUT: FileKind = FileKind::CharDevice;
 
 /// The arguments of a rename.
-pub(super) struct Names<'n> {
+pub(super) struct RenameArgs<'n> {
     pub(super) dir: Ino,
     pub(super) name: Name<'n>,
     pub(super) to_dir: Ino,
@@ -35,16 +35,17 @@ struct Locked {
     source: Inode,
     /// Equal to `source` if the rename stays in one directory.
     target: Inode,
-    moved: (Found, Inode),
-    replaced: Option<(Found, Inode)>,
+    moved: (FoundEntry, Inode),
+    replaced: Option<(FoundEntry, Inode)>,
     /// The inode number of the whiteout to create.
     whiteout: Option<Ino>,
 }
 
 impl Locked {
     /// The entry that is moved, and the one that it replaces.
-    fn entries<'s>(&'s self, names: &Names<'_>) -> (Entry<'s>, Option<Entry<'s>>) {
-        let entry = |dir, (found, inode): &'s (Found, Inode)| Entry { dir, ino: found.ino, inode };
+    fn entries<'s>(&'s self, names: &RenameArgs<'_>) -> (Entry<'s>, Option<Entry<'s>>) {
+        let entry =
+            |dir, (found, inode): &'s (FoundEntry, Inode)| Entry { dir, ino: found.ino, inode };
         (entry(names.dir, &self.moved), self.replaced.as_ref().map(|it| entry(names.to_dir, it)))
     }
 }
@@ -53,8 +54,8 @@ fn is_directory(inode: &Inode) -> bool {
     inode.kind == FileKind::Directory
 }
 
-impl Run<'_, '_, '_, '_> {
-    pub(super) fn rename(&mut self, names: &Names<'_>) -> Result<Reply, Stop> {
+impl OpAttempt<'_, '_, '_, '_> {
+    pub(super) fn rename(&mut self, names: &RenameArgs<'_>) -> Result<Reply, Stop> {
         loop {
             if self.task.walk.is_some() {
                 self.claim(RENAMES, true)?;
@@ -63,8 +64,8 @@ impl Run<'_, '_, '_, '_> {
                 self.lock(wanted)?;
             }
             let searched = match self.task.walk {
-                Some(Walk::Over(pair, result)) => Some((pair, result)),
-                Some(walk @ (Walk::Target(..) | Walk::Source(..))) => {
+                Some(AncestorWalk::Done(pair, result)) => Some((pair, result)),
+                Some(walk @ (AncestorWalk::Target(..) | AncestorWalk::Source(..))) => {
                     self.task.walk = Some(self.climb(names, walk)?);
                     continue;
                 }
@@ -80,7 +81,7 @@ impl Run<'_, '_, '_, '_> {
             let Some((found, replaced)) = self.find_both(names)? else {
                 return Ok(Reply::Empty);
             };
-            let pair = Pair { ino: found.ino, other: replaced.map(|found| found.ino) };
+            let pair = RenamePair { ino: found.ino, other: replaced.map(|found| found.ino) };
             if known != Some(pair) {
                 self.task.pair = Some(pair);
                 continue;
@@ -90,7 +91,7 @@ impl Run<'_, '_, '_, '_> {
                 match searched {
                     Some((searched, result)) if searched == pair => result?,
                     Some(_) | None => {
-                        self.task.walk = Some(Walk::Target(pair, names.to_dir));
+                        self.task.walk = Some(AncestorWalk::Target(pair, names.to_dir));
                         continue;
                     }
                 }
@@ -100,34 +101,39 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Advances the ancestor check by one directory.
-    fn climb(&mut self, names: &Names<'_>, walk: Walk) -> Result<Walk, Stop> {
+    fn climb(&mut self, names: &RenameArgs<'_>, walk: AncestorWalk) -> Result<AncestorWalk, Stop> {
         let (pair, at, top) = match walk {
-            Walk::Target(pair, at) if at == pair.ino => {
-                return Ok(Walk::Over(pair, Err(OpError::Invalid)));
+            AncestorWalk::Target(pair, at) if at == pair.ino => {
+                return Ok(AncestorWalk::Done(pair, Err(OpError::Invalid)));
             }
-            Walk::Source(pair, at) if Some(at) == pair.other => {
+            AncestorWalk::Source(pair, at) if Some(at) == pair.other => {
                 let exchange = names.mode == RenameMode::Exchange;
                 let error = if exchange { OpError::Invalid } else { OpError::NotEmpty };
-                return Ok(Walk::Over(pair, Err(error)));
+                return Ok(AncestorWalk::Done(pair, Err(error)));
             }
-            Walk::Target(pair, at) => (pair, at, Walk::Source(pair, names.dir)),
-            Walk::Source(pair, at) => (pair, at, Walk::Over(pair, Ok(()))),
-            Walk::Over(..) => return Ok(walk),
+            AncestorWalk::Target(pair, at) => (pair, at, AncestorWalk::Source(pair, names.dir)),
+            AncestorWalk::Source(pair, at) => (pair, at, AncestorWalk::Done(pair, Ok(()))),
+            AncestorWalk::Done(..) => return Ok(walk),
         };
         if at == ROOT {
             return Ok(top);
         }
         self.lock_only(&[(at, Mode::Read)])?;
         Ok(match (self.parent(at)?, walk) {
-            (Some(parent), Walk::Target(..)) => Walk::Target(pair, parent),
-            (Some(parent), Walk::Source(..) | Walk::Over(..)) => Walk::Source(pair, parent),
+            (Some(parent), AncestorWalk::Target(..)) => AncestorWalk::Target(pair, parent),
+            (Some(parent), AncestorWalk::Source(..) | AncestorWalk::Done(..)) => {
+                AncestorWalk::Source(pair, parent)
+            }
             // The directory is removed, so nothing can be moved into it.
             (None, _) => top,
         })
     }
 
     /// The source and target entries, or `None` if both name the same inode.
-    fn find_both(&mut self, names: &Names<'_>) -> Result<Option<(Found, Option<Found>)>, Stop> {
+    fn find_both(
+        &mut self,
+        names: &RenameArgs<'_>,
+    ) -> Result<Option<(FoundEntry, Option<FoundEntry>)>, Stop> {
         let source = self.directory(names.dir)?;
         self.may(&source, SEARCH)?;
         let found = self.entry(names.dir, names.name)?;
@@ -146,9 +152,9 @@ impl Run<'_, '_, '_, '_> {
 
     fn rename_found(
         &mut self,
-        names: &Names<'_>,
-        found: Found,
-        replaced: Option<Found>,
+        names: &RenameArgs<'_>,
+        found: FoundEntry,
+        replaced: Option<FoundEntry>,
         whiteout: Option<Ino>,
     ) -> Result<Reply, Stop> {
         let source = self.directory(names.dir)?;
@@ -168,7 +174,7 @@ impl Run<'_, '_, '_, '_> {
         self.apply_rename(names, &locked)
     }
 
-    fn check_rename(&mut self, names: &Names<'_>, locked: &Locked) -> Result<(), Stop> {
+    fn check_rename(&mut self, names: &RenameArgs<'_>, locked: &Locked) -> Result<(), Stop> {
         let (moved, replaced) = locked.entries(names);
         let moves_directory = is_directory(moved.inode);
         let exchange = names.mode == RenameMode::Exchange;
@@ -220,7 +226,7 @@ impl Run<'_, '_, '_, '_> {
         }
     }
 
-    fn apply_rename(&mut self, names: &Names<'_>, locked: &Locked) -> Result<Reply, Stop> {
+    fn apply_rename(&mut self, names: &RenameArgs<'_>, locked: &Locked) -> Result<Reply, Stop> {
         let (found, inode) = &locked.moved;
         let one = names.dir == names.to_dir;
         let exchange = names.mode == RenameMode::Exchange;
@@ -235,7 +241,7 @@ impl Run<'_, '_, '_, '_> {
             self.repoint_entry(names.to_dir, &mut target, names.to_name, gone, found);
             if exchange {
                 inode.ctime = self.now;
-            } else if self.drop_name(&mut target, inode)? {
+            } else if self.drop_link(&mut target, inode)? {
                 last = Some(gone.ino);
             }
         } else {
@@ -255,7 +261,7 @@ impl Run<'_, '_, '_, '_> {
         } else if let Some(ino) = locked.whiteout {
             let (_, gid) = self.inherit(from, WHITEOUT, 0, 0)?;
             self.create_inode(ino, Inode { nlink: 1, gid, ..self.blank(WHITEOUT) });
-            let whiteout = Found { ino, kind: WHITEOUT, ..*found };
+            let whiteout = FoundEntry { ino, kind: WHITEOUT, ..*found };
             self.repoint_entry(names.dir, from, names.name, found, &whiteout);
         } else {
             self.drop_entry(names.dir, from, names.name, found)?;
@@ -279,12 +285,12 @@ impl Run<'_, '_, '_, '_> {
         }
         // The kernel moves its cached dentry along with the name.
         let (from, to) = (LockName::inode(names.dir), LockName::inode(names.to_dir));
-        self.cx.locks.believe_moved(self.cx.now, &from, &to);
+        self.cx.locks.move_ttl(self.cx.now, &from, &to);
         if exchange {
-            self.cx.locks.believe_moved(self.cx.now, &to, &from);
+            self.cx.locks.move_ttl(self.cx.now, &to, &from);
         }
         if let Some(last) = last {
-            self.fs.table.lose_names(last);
+            self.fs.table.note_unlinked(last);
         }
         Ok(Reply::Empty)
     }

@@ -3,14 +3,14 @@
 use super::access::{may_add, may_alter};
 use super::data::BLOCK;
 use super::map::{Change, Patch};
-use super::{Run, Stage, Stop, Wait};
+use super::{OpAttempt, Stop, Wait, ZeroStage};
 use crate::client::op::{FallocateMode, Handle, OpError, Reply, Whence};
 use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, Mapping};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn fallocate(
         &mut self,
         ino: Ino,
@@ -39,7 +39,7 @@ impl Run<'_, '_, '_, '_> {
             return Err(OpError::NotSupported.into());
         }
         if let Some(error) = self.task.refused {
-            self.give_back(ino)?;
+            self.free_preallocation(ino)?;
             return Err(error.into());
         }
         // All blocks that the range touches; `inner` below are those that it covers completely.
@@ -51,7 +51,7 @@ impl Run<'_, '_, '_, '_> {
         if self.fs.acls && inode.unwritten_blocks == 0 {
             // Speculative preallocation is not counted as unwritten, so free it before it can take
             // the place of blocks that must be.
-            self.give_back(ino)?;
+            self.free_preallocation(ino)?;
         }
         // A range that reaches EOF covers the rest of the last block.
         let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
@@ -62,9 +62,9 @@ impl Run<'_, '_, '_, '_> {
         }
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
-            FallocateMode::PunchHole => self.empty(ino, (at, upto), inner, Change::Free)?,
+            FallocateMode::PunchHole => self.zero_range(ino, (at, upto), inner, Change::Free)?,
             FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
-                self.empty(ino, (at, upto), inner, Change::Blank)?;
+                self.zero_range(ino, (at, upto), inner, Change::Unwrite)?;
             }
         }
         if mode != FallocateMode::PunchHole {
@@ -72,7 +72,7 @@ impl Run<'_, '_, '_, '_> {
                 Err(Stop::Fail(error)) => {
                     // Free the partial allocation: it is invisible, and other tasks need the space.
                     self.task.refused = Some(error);
-                    self.give_back(ino)?;
+                    self.free_preallocation(ino)?;
                     return Err(error.into());
                 }
                 result => result?,
@@ -119,7 +119,7 @@ impl Run<'_, '_, '_, '_> {
 
     /// Makes a range read as zeros: partial blocks are zeroed on the device, full blocks are
     /// remapped.
-    fn empty(
+    fn zero_range(
         &mut self,
         ino: Ino,
         (at, end): (u64, u64),
@@ -127,9 +127,9 @@ impl Run<'_, '_, '_, '_> {
         change: Change,
     ) -> Result<(), Stop> {
         let head = end.min(at.next_multiple_of(BLOCK));
-        self.zero(ino, at, head, Stage::RangeHead)?;
+        self.zero(ino, at, head, ZeroStage::RangeHead)?;
         let tail = (end - end % BLOCK).max(head);
-        self.zero(ino, tail, end, Stage::RangeTail)?;
+        self.zero(ino, tail, end, ZeroStage::RangeTail)?;
         let Some(last) = last else { return Ok(()) };
         loop {
             let from = self.task.at.map_or(first, FileBlock);
@@ -170,7 +170,7 @@ impl Run<'_, '_, '_, '_> {
         // The handle is closed however the task ends.
         self.task.opened = Some(handle);
         if self.fs.table.blocks_reserved(handle).1 {
-            match self.give_back(ino) {
+            match self.free_preallocation(ino) {
                 Ok(()) | Err(Stop::Fail(_)) => {}
                 Err(stop) => return Err(stop),
             }
@@ -179,7 +179,7 @@ impl Run<'_, '_, '_, '_> {
     }
 
     /// Frees the unwritten blocks past the end of a file, unless fallocate(2) has reserved any.
-    pub(super) fn give_back(&mut self, ino: Ino) -> Result<(), Stop> {
+    pub(super) fn free_preallocation(&mut self, ino: Ino) -> Result<(), Stop> {
         self.free_past_end(ino)?;
         self.fs.prealloc.remove(ino);
         Ok(())
@@ -192,7 +192,7 @@ impl Run<'_, '_, '_, '_> {
             let inode = self.file(ino)?;
             // Truncation and deletion free everything anyway. An `O_TMPFILE` file may still be
             // linked.
-            let is_deleted = inode.nlink == 0 && !self.fs.table.is_unnamed(ino);
+            let is_deleted = inode.nlink == 0 && !self.fs.table.is_tmpfile(ino);
             if inode.preallocated || inode.truncating || is_deleted {
                 return Ok(());
             }

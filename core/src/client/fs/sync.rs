@@ -9,7 +9,7 @@
 //! * Each open file reports a failed flush once, because the lost data cannot be written again.
 
 use super::map::Patch;
-use super::{Fs, Run, Stop, Wait};
+use super::{Fs, OpAttempt, Stop, Wait};
 use crate::client::op::{Handle, OpError, Reply};
 use crate::format::Ino;
 use crate::format::item::Inode;
@@ -27,12 +27,12 @@ pub struct Synced {
 impl Synced {
     /// This many edits are durable for both calls.
     #[must_use]
-    pub fn whole(edits: u64) -> Synced {
+    pub fn both(edits: u64) -> Synced {
         Synced { all: edits, data: edits }
     }
 
     /// Advances both counts to at least those of `other`.
-    pub fn reach(&mut self, other: Synced) {
+    pub fn advance_to(&mut self, other: Synced) {
         *self = Synced { all: self.all.max(other.all), data: self.data.max(other.data) };
     }
 }
@@ -45,7 +45,7 @@ impl Fs<'_> {
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn fsync(
         &mut self,
         ino: Ino,
@@ -58,7 +58,7 @@ impl Run<'_, '_, '_, '_> {
         if synced < edits && self.cx.items.usage().dirty_items > 0 {
             return Err(Wait::Synced { data_only }.into());
         }
-        match self.fs.table.tell_write_error(handle) {
+        match self.fs.table.take_write_error(handle) {
             true => Err(OpError::Io.into()),
             false => Ok(Reply::Empty),
         }

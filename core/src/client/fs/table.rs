@@ -48,7 +48,7 @@ struct Slot {
     /// The inode has no link: it lost the last one, or never had one.
     unlinked: bool,
     /// It was created by `O_TMPFILE` and may still be linked.
-    unnamed: bool,
+    tmpfile: bool,
     /// An orphan scan has found it since it lost its last link.
     scanned: bool,
     /// If the file has been written: the write error count up to which errors predate that, or were
@@ -67,7 +67,7 @@ impl Slot {
         writer: false,
         writer_waits: false,
         unlinked: false,
-        unnamed: false,
+        tmpfile: false,
         scanned: false,
         errors_seen: None,
         next: NONE,
@@ -272,7 +272,7 @@ impl<'m> Table<'m> {
 
     /// Records that the inode has lost its last link. If no slot is free, the next orphan scan
     /// finds it.
-    pub(super) fn lose_names(&mut self, ino: Ino) {
+    pub(super) fn note_unlinked(&mut self, ino: Ino) {
         if let Ok(slot) = self.slot(ino) {
             slot.scanned &= slot.unlinked;
             slot.unlinked = true;
@@ -281,28 +281,28 @@ impl<'m> Table<'m> {
     }
 
     /// Records that an open inode was created without a link.
-    pub(super) fn begin_unnamed(&mut self, ino: Ino) -> Result<(), OpError> {
+    pub(super) fn note_tmpfile(&mut self, ino: Ino) -> Result<(), OpError> {
         let slot = self.slot(ino)?;
-        (slot.unlinked, slot.unnamed) = (true, true);
+        (slot.unlinked, slot.tmpfile) = (true, true);
         Ok(())
     }
 
     /// Whether the inode may get its first link.
-    pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
-        self.find(ino).is_some_and(|id| self.slots[id as usize].unnamed)
+    pub(super) fn is_tmpfile(&self, ino: Ino) -> bool {
+        self.find(ino).is_some_and(|id| self.slots[id as usize].tmpfile)
     }
 
     /// Records that the inode has got its first link.
-    pub(super) fn gain_name(&mut self, ino: Ino) {
+    pub(super) fn note_linked(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
-            (slot.unlinked, slot.unnamed, slot.scanned) = (false, false, false);
+            (slot.unlinked, slot.tmpfile, slot.scanned) = (false, false, false);
             self.reusable.include(&mut self.in_reusable, id);
         }
     }
 
     /// Records that an orphan scan has found the inode.
-    pub(super) fn sight(&mut self, ino: Ino) {
+    pub(super) fn note_orphan_scan(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
             if slot.unlinked && slot.opens == 0 {
@@ -321,7 +321,7 @@ impl<'m> Table<'m> {
 
     /// Tries to claim the inode, exclusively or shared, and returns whether that succeeded. An
     /// exclusive claim ignores `passed` readers. If other readers block it, new readers wait until
-    /// it succeeds or is [cancelled](Self::give_up_turn), so that writers do not starve.
+    /// it succeeds or is [cancelled](Self::cancel_pending_claim), so that writers do not starve.
     pub(super) fn claim(
         &mut self,
         ino: Ino,
@@ -342,7 +342,7 @@ impl<'m> Table<'m> {
     }
 
     /// Cancels a pending exclusive claim, so that readers are admitted again.
-    pub(super) fn give_up_turn(&mut self, ino: Ino) {
+    pub(super) fn cancel_pending_claim(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             self.slots[id as usize].writer_waits = false;
         }
@@ -477,7 +477,7 @@ impl<'m> Table<'m> {
     }
 
     /// Whether this handle has a write error to report. Marks the error as reported.
-    pub(super) fn tell_write_error(&mut self, handle: Handle) -> bool {
+    pub(super) fn take_write_error(&mut self, handle: Handle) -> bool {
         let Some(id) = self.opened(handle) else { return false };
         self.errors_seen = self.errors;
         if let Some(slot) = self.find(self.handles[id].ino) {
@@ -529,16 +529,16 @@ mod tests {
     fn each_handle_reports_a_write_error_once() {
         with_table(|table| {
             let [one, other] = [1, 2].map(|ino| table.open(Ino(ino), 0).unwrap());
-            assert!(!table.tell_write_error(one));
+            assert!(!table.take_write_error(one));
             table.note_write_errors(2);
             let late = table.open(Ino(1), 0).unwrap();
-            assert!(table.tell_write_error(late), "the error is unreported");
+            assert!(table.take_write_error(late), "the error is unreported");
             let later = table.open(Ino(1), 0).unwrap();
-            assert!(!table.tell_write_error(later));
-            assert!(table.tell_write_error(one) && !table.tell_write_error(one));
+            assert!(!table.take_write_error(later));
+            assert!(table.take_write_error(one) && !table.take_write_error(one));
             table.note_write_errors(3);
-            assert!([one, other, late, later].iter().all(|at| table.tell_write_error(*at)));
-            assert!([one, other, late, later].iter().all(|at| !table.tell_write_error(*at)));
+            assert!([one, other, late, later].iter().all(|at| table.take_write_error(*at)));
+            assert!([one, other, late, later].iter().all(|at| !table.take_write_error(*at)));
         });
     }
 
@@ -555,11 +555,11 @@ mod tests {
             table.note_written(written);
             table.close(handle);
             table.note_write_errors(1);
-            assert!(table.tell_write_error(other));
+            assert!(table.take_write_error(other));
             let [of_written, of_read] = [written, read].map(|ino| table.open(ino, 0).unwrap());
-            assert!(table.tell_write_error(of_written) && !table.tell_write_error(of_read));
+            assert!(table.take_write_error(of_written) && !table.take_write_error(of_read));
             let later = table.open(written, 0).unwrap();
-            assert!(!table.tell_write_error(later));
+            assert!(!table.take_write_error(later));
         });
     }
 
@@ -568,17 +568,17 @@ mod tests {
     fn second_orphan_scan_releases_unopened_inode() {
         with_table(|table| {
             table.look_up(Ino(3)).unwrap();
-            table.sight(Ino(3));
-            table.sight(Ino(3));
-            table.lose_names(Ino(3));
+            table.note_orphan_scan(Ino(3));
+            table.note_orphan_scan(Ino(3));
+            table.note_unlinked(Ino(3));
             let handle = table.open(Ino(4), 0).unwrap();
-            table.lose_names(Ino(4));
-            table.sight(Ino(3));
+            table.note_unlinked(Ino(4));
+            table.note_orphan_scan(Ino(3));
             assert!(table.uses(Ino(3)), "one scan does not release the inode");
-            table.lose_names(Ino(3));
+            table.note_unlinked(Ino(3));
             for _ in 0..5 {
-                table.sight(Ino(3));
-                table.sight(Ino(4));
+                table.note_orphan_scan(Ino(3));
+                table.note_orphan_scan(Ino(4));
             }
             assert!(!table.uses(Ino(3)) && table.uses(Ino(4)));
             table.forget(Ino(3), 1);
@@ -595,7 +595,7 @@ mod tests {
             let handle = table.open(Ino(1), 0).unwrap();
             assert!(table.claim(Ino(2), false, 0).unwrap());
             table.look_up(Ino(3)).unwrap();
-            table.lose_names(Ino(3));
+            table.note_unlinked(Ino(3));
             for ino in 10..30 {
                 table.look_up(Ino(ino)).unwrap();
             }
@@ -644,7 +644,7 @@ mod tests {
         {
             with_table(|table| {
                 activate(mutant);
-                (1..20).for_each(|ino| table.lose_names(Ino(ino)));
+                (1..20).for_each(|ino| table.note_unlinked(Ino(ino)));
                 let found = table.look_up(Ino(30));
                 activate(None);
                 assert_eq!(found, result);

@@ -5,8 +5,8 @@
 //! * All parts of an xattr change atomically. An xattr that is replaced keeps its id.
 
 use super::access::{READ, STICKY, WRITE, may_add, may_alter};
-use super::read::value_room;
-use super::{Run, Stop};
+use super::read::value_buf;
+use super::{OpAttempt, Stop};
 use crate::client::acl::AclKind;
 use crate::client::op::{Capability, OpError, Reply, VALUE_BYTES_MAX, XattrMode};
 use crate::format::Ino;
@@ -38,7 +38,7 @@ impl Stored {
     }
 }
 
-impl Run<'_, '_, '_, '_> {
+impl OpAttempt<'_, '_, '_, '_> {
     /// Checks that the caller may read or write the xattr with this name.
     pub(super) fn check_xattr(
         &self,
@@ -87,7 +87,7 @@ impl Run<'_, '_, '_, '_> {
         let hash = name_hash(&self.fs.secret, name.bytes());
         let (mut first, last) =
             (Key::xattr(ino, hash, 0, 0), Key::xattr(ino, hash, u64::MAX, u8::MAX));
-        while let Some(item) = self.next(first, last, &mut value_room())? {
+        while let Some(item) = self.next(first, last, &mut value_buf())? {
             let ItemKey::Xattr { ino: _, hash: _, id, part: 0 } = item.key else {
                 return Err(OpError::Io.into());
             };
@@ -129,7 +129,7 @@ impl Run<'_, '_, '_, '_> {
         let mut at = head.start.len();
         let hash = name_hash(&self.fs.secret, name.bytes());
         for part in 1..stored.parts {
-            let mut value = value_room();
+            let mut value = value_buf();
             let value = self.get(Key::xattr(ino, hash, stored.id, part), &mut value)?;
             let bytes = head.parse_part(part, value.ok_or(OpError::Io)?)?;
             room[at..at + bytes.len()].copy_from_slice(bytes);
@@ -246,7 +246,7 @@ impl Run<'_, '_, '_, '_> {
         let last = Key::xattr(ino, u64::MAX, u64::MAX, u8::MAX);
         loop {
             let first = self.task.cursor.unwrap_or(Key::xattr(ino, 0, 0, 0));
-            let mut value = value_room();
+            let mut value = value_buf();
             let Some(item) = self.next(first, last, &mut value)? else { break };
             let ItemKey::Xattr { ino: _, hash, id, part: 0 } = item.key else {
                 return Err(OpError::Io.into());

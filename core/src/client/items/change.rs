@@ -138,7 +138,7 @@ impl ItemCache<'_> {
         {
             return Err(Wait::Durable);
         }
-        if self.chaos.as_mut().is_some_and(Chaos::strikes) {
+        if self.chaos.as_mut().is_some_and(Chaos::triggers) {
             let _ = self.evict();
         }
         self.make_room(needs.items, needs.chunks());
@@ -146,7 +146,7 @@ impl ItemCache<'_> {
     }
 
     /// Sets the dirty budget, capped by the limits. Returns whether it has grown.
-    pub fn narrow(&mut self, items: u32, chunks: u32) -> bool {
+    pub fn set_dirty_max(&mut self, items: u32, chunks: u32) -> bool {
         let limits = &self.limits;
         let items = items.min(limits.dirty_items);
         let chunks = chunks.min(limits.dirty_chunks);
@@ -276,7 +276,7 @@ impl ItemCache<'_> {
         let old_marks = marks(slot.flags);
         slot.flags = slot.flags & !(TOMBSTONE | PROTECTED) | tombstone | self.open.bit();
         let value = value.unwrap_or(&[]);
-        self.values.forfeit(slot.head, slot.len);
+        self.values.release(slot.head, slot.len);
         slot.head = self.values.store(value);
         slot.len = value.len() as u16;
         if marks(slot.flags) != old_marks {

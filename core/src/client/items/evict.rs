@@ -85,7 +85,7 @@ impl ItemCache<'_> {
         let Some(victim) = self.probation.front().or(self.protected.front()) else {
             return false;
         };
-        self.ghosts.make_room();
+        self.evicted_names.clear_if_full();
         let key = self.slots[victim as usize].key;
         let Some(range) = self.ranges.find(&key) else {
             self.evict_item(&key, victim);
@@ -95,7 +95,7 @@ impl ItemCache<'_> {
         let (last, bound_last) = self.window_last(&key, &range);
         let hole = Range { first: bound_first, last: bound_last };
         let is_inside = hole == Range { first, last };
-        let tracked = if is_inside { self.ghosts.follow(&range, &hole) } else { None };
+        let tracked = if is_inside { self.evicted_names.track(&range, &hole) } else { None };
         self.ranges.subtract(&tracked.unwrap_or(hole));
         let mut item = (key, victim);
         if first < last {
@@ -111,7 +111,7 @@ impl ItemCache<'_> {
     }
 
     fn evict_item(&mut self, key: &Key, id: u32) {
-        self.ghosts.on_evicted(key);
+        self.evicted_names.on_evicted(key);
         self.drop_item(key, id);
         self.counters.items_evicted += 1;
     }

@@ -39,22 +39,22 @@ const PROBES: u32 = 4;
 struct Line([u64; 8]);
 
 /// The filter and the key ranges that it tracks.
-pub(super) struct Ghosts<'m> {
+pub(super) struct EvictedNameFilter<'m> {
     tracked: Ranges<'m>,
     lines: &'m mut [Line],
     names: u32,
     names_max: u32,
 }
 
-impl<'m> Ghosts<'m> {
+impl<'m> EvictedNameFilter<'m> {
     /// Allocates a filter for this many names and tracked ranges (at least one).
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         names: u32,
         ranges: u32,
-    ) -> Result<Ghosts<'m>, ArenaFull> {
+    ) -> Result<EvictedNameFilter<'m>, ArenaFull> {
         let lines = names.div_ceil(NAMES_PER_LINE).max(1);
-        Ok(Ghosts {
+        Ok(EvictedNameFilter {
             tracked: Ranges::carve(arena, ranges.max(1))?,
             lines: arena.slice(lines, |_| Line([0; 8]))?,
             names: 0,
@@ -63,7 +63,7 @@ impl<'m> Ghosts<'m> {
     }
 
     /// Whether `first..=last` is one name hash of a tracked directory that has no evicted entry.
-    pub(super) fn deny(&mut self, first: &Key, last: &Key) -> bool {
+    pub(super) fn rules_out(&mut self, first: &Key, last: &Key) -> bool {
         first[..NAME_BYTES] == last[..NAME_BYTES]
             && is_entry(first)
             && self.tracked.touch(first).is_some()
@@ -72,7 +72,7 @@ impl<'m> Ghosts<'m> {
 
     /// Starts to track a directory, if `hole` lies among its entries and `known` covers all of
     /// them. Returns the key range of the entries.
-    pub(super) fn follow(&mut self, known: &Range, hole: &Range) -> Option<Range> {
+    pub(super) fn track(&mut self, known: &Range, hole: &Range) -> Option<Range> {
         let (mut first, mut last) = (FIRST, LAST);
         first[..DIRECTORY_BYTES].copy_from_slice(&hole.first[..DIRECTORY_BYTES]);
         last[..DIRECTORY_BYTES].copy_from_slice(&hole.first[..DIRECTORY_BYTES]);
@@ -86,7 +86,10 @@ impl<'m> Ghosts<'m> {
 
     /// Adds an evicted item to the filter if it is an entry of a tracked directory.
     pub(super) fn on_evicted(&mut self, key: &Key) {
-        if !is_entry(key) || self.tracked.find(key).is_none() || is_active(Mutant::GhostForgotten) {
+        if !is_entry(key)
+            || self.tracked.find(key).is_none()
+            || is_active(Mutant::EvictedNameNotFiltered)
+        {
             return;
         }
         let (line, bits) = self.place(key);
@@ -100,14 +103,14 @@ impl<'m> Ghosts<'m> {
     }
 
     /// Stops tracking these keys, because other clients may now change them.
-    pub(super) fn forget(&mut self, range: &Range) {
-        if !is_active(Mutant::GhostsOutliveLock) {
+    pub(super) fn untrack(&mut self, range: &Range) {
+        if !is_active(Mutant::NameFilterOutlivesLock) {
             self.tracked.subtract(range);
         }
     }
 
     /// Clears the filter and stops all tracking if the filter is full.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn clear_if_full(&mut self) {
         if self.names > 0 && self.names >= self.names_max {
             self.tracked.clear();
             self.lines.iter_mut().for_each(|line| line.0 = [0; 8]);
@@ -145,7 +148,7 @@ fn is_entry(key: &Key) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ghosts, NAMES_PER_LINE};
+    use super::{EvictedNameFilter, NAMES_PER_LINE};
     use crate::btree::rig::carve;
     use crate::client::items::Range;
     use crate::client::items::key::{FIRST, Key, LAST};
@@ -165,18 +168,18 @@ mod tests {
 
     /// False positives among 100,000 free names, when a filter of 1000 lines holds this many.
     fn false_positives(names: u32) -> usize {
-        let mut filter = carve(|arena| Ghosts::carve(arena, 1000 * NAMES_PER_LINE, 2));
+        let mut filter = carve(|arena| EvictedNameFilter::carve(arena, 1000 * NAMES_PER_LINE, 2));
         let known = Range { first: FIRST, last: LAST };
         for dir in [1, 2] {
             let hole = Range { first: entry(dir, 0), last: entry(dir, 0) };
-            assert!(filter.follow(&known, &hole).is_some());
+            assert!(filter.track(&known, &hole).is_some());
         }
         for hash in 0..u64::from(names) / 2 {
             filter.on_evicted(&entry(1, hash));
             filter.on_evicted(&entry(2, hash));
         }
-        assert!((0..100).all(|hash| !filter.deny(&entry(1, hash), &entry(1, hash))));
+        assert!((0..100).all(|hash| !filter.rules_out(&entry(1, hash), &entry(1, hash))));
         let free = u64::from(names)..u64::from(names) + 100_000;
-        free.filter(|hash| !filter.deny(&entry(2, *hash), &entry(2, *hash))).count()
+        free.filter(|hash| !filter.rules_out(&entry(2, *hash), &entry(2, *hash))).count()
     }
 }

@@ -175,7 +175,7 @@ impl ItemCache<'_> {
     pub fn fill_renew(&mut self, id: FillId, root: CommitNo) -> Result<(), FillEnd> {
         self.fill_rest(id)?;
         if root < self.root_min && !is_active(Mutant::FillUnderOldRoot) {
-            return Err(self.fill_over(id, FillEnd::Stale));
+            return Err(self.fail_fill(id, FillEnd::Stale));
         }
         self.fills.get(id).expect("the fill has not ended").root = root;
         Ok(())
@@ -185,10 +185,10 @@ impl ItemCache<'_> {
     pub fn fill_item(&mut self, id: FillId, key: &Key, value: &[u8]) -> Result<(), FillEnd> {
         let rest = self.fill_rest(id)?;
         let Some(rest) = rest.filter(|rest| rest.contains(key)) else {
-            return Err(self.fill_over(id, FillEnd::Order));
+            return Err(self.fail_fill(id, FillEnd::Order));
         };
         if value.len() > VALUE_BYTES_MAX {
-            return Err(self.fill_over(id, FillEnd::TooLong));
+            return Err(self.fail_fill(id, FillEnd::TooLong));
         }
         self.make_room(1, chunks_of(value.len()));
         if self.index.find(key).is_none() && self.ranges.find(key).is_none() {
@@ -206,7 +206,7 @@ impl ItemCache<'_> {
     pub fn fill_end(&mut self, id: FillId, last: &Key) -> Result<(), FillEnd> {
         if let Some(rest) = self.fill_rest(id)? {
             if !rest.contains(last) {
-                return Err(self.fill_over(id, FillEnd::Order));
+                return Err(self.fail_fill(id, FillEnd::Order));
             }
             self.fill_to(id, rest.first, *last);
         }
@@ -259,11 +259,11 @@ impl ItemCache<'_> {
         match self.fills.get(id).map(|fill| (fill.state, fill.rest)) {
             Some((State::Running, rest)) => Ok(Some(rest)),
             Some((State::Complete, _)) => Ok(None),
-            Some((State::Stale | State::Free, _)) | None => Err(self.fill_over(id, FillEnd::Stale)),
+            Some((State::Stale | State::Free, _)) | None => Err(self.fail_fill(id, FillEnd::Stale)),
         }
     }
 
-    fn fill_over(&mut self, id: FillId, end: FillEnd) -> FillEnd {
+    fn fail_fill(&mut self, id: FillId, end: FillEnd) -> FillEnd {
         if end == FillEnd::Stale {
             self.counters.fills_stale += 1;
         }

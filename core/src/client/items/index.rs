@@ -332,7 +332,7 @@ impl<'m> Index<'m> {
         if let Some(right) = new {
             let old = self.root;
             let marks = self.nodes[old as usize].marks();
-            self.root = self.acquire(false);
+            self.root = self.alloc_node(false);
             let root = &mut self.nodes[self.root as usize];
             root.insert(0, Entry { key: FIRST, marks, id: old });
             root.insert(1, right);
@@ -375,7 +375,7 @@ impl<'m> Index<'m> {
             let old = self.root;
             self.root = self.nodes[old as usize].entries[0].id;
             self.height -= 1;
-            self.forfeit(old);
+            self.free_node(old);
         }
         Some(found.id)
     }
@@ -424,7 +424,7 @@ impl<'m> Index<'m> {
     /// Splits a full node in halves, one of which takes the entry for position `at`. Returns the
     /// parent's entry for the right half.
     fn split(&mut self, id: u32, at: usize, entry: Entry) -> Entry {
-        let right_id = self.acquire(self.nodes[id as usize].is_leaf);
+        let right_id = self.alloc_node(self.nodes[id as usize].is_leaf);
         let [left, right] = self.pair(id, right_id);
         right.entries[..HALF].copy_from_slice(&left.entries[HALF..]);
         (left.len, right.len) = (HALF as u16, HALF as u16);
@@ -461,7 +461,7 @@ impl<'m> Index<'m> {
         parent.entries[at - 1].marks = left_marks;
         if merge {
             parent.remove(at);
-            self.forfeit(right_id);
+            self.free_node(right_id);
         } else {
             parent.entries[at].marks = right_marks;
             parent.entries[at].key = right_key;
@@ -473,7 +473,7 @@ impl<'m> Index<'m> {
         pair.expect("siblings are two nodes")
     }
 
-    fn acquire(&mut self, is_leaf: bool) -> u32 {
+    fn alloc_node(&mut self, is_leaf: bool) -> u32 {
         let id = self.free;
         let node = &mut self.nodes[id as usize];
         self.free = node.entries[0].id;
@@ -481,7 +481,7 @@ impl<'m> Index<'m> {
         id
     }
 
-    fn forfeit(&mut self, id: u32) {
+    fn free_node(&mut self, id: u32) {
         let node = &mut self.nodes[id as usize];
         (node.len, node.entries[0].id) = (0, self.free);
         self.free = id;

@@ -49,7 +49,7 @@ pub struct Limits {
     pub ranges: u32,
     /// Capacity of the filter of entries evicted from large directories. With 0, each lookup of a
     /// free name in such a directory needs a fill.
-    pub ghosts: u32,
+    pub evicted_names: u32,
     /// Fills in progress.
     pub fills: u32,
     /// The largest change: a long extended attribute, or a rename that replaces a file.
@@ -109,7 +109,7 @@ impl Limits {
             dirty_items: change.items,
             dirty_chunks: change.chunks(),
             ranges: reads.saturating_add(2),
-            ghosts: 0,
+            evicted_names: 0,
             fills: 1,
             change,
         }
@@ -120,7 +120,7 @@ impl Limits {
         let least = Limits::least(self.change);
         let clean_items = self.items.saturating_sub(self.dirty_items);
         let clean_chunks = self.chunks.saturating_sub(self.dirty_chunks);
-        let names = [self.items, self.chunks, self.ranges, self.ghosts, self.fills];
+        let names = [self.items, self.chunks, self.ranges, self.evicted_names, self.fills];
         if names.iter().any(|count| *count > 1 << 30) {
             Err(LimitsError::TooMany)
         } else if self.change.items == 0

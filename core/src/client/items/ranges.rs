@@ -68,7 +68,7 @@ impl<'m> Ranges<'m> {
     }
 
     /// Number of ranges evicted for lack of slots.
-    pub(super) fn forgotten(&self) -> u64 {
+    pub(super) fn evicted(&self) -> u64 {
         self.evicted
     }
 

@@ -76,7 +76,7 @@ pub(super) enum Phase {
 
 /// The reason why no snapshot can begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotNow {
+pub enum SnapshotRefused {
     /// Nothing is dirty.
     Clean,
     /// The last snapshot has not ended, or [`ItemCache::step`] has not processed all its items.
@@ -104,14 +104,14 @@ pub struct Dirty {
 impl ItemCache<'_> {
     /// Begins a snapshot of all dirty items. Later changes belong to the next generation, and wait
     /// until the items have been copied.
-    pub fn begin_snapshot(&mut self) -> Result<Generation, NotNow> {
+    pub fn begin_snapshot(&mut self) -> Result<Generation, SnapshotRefused> {
         match self.phase {
             Phase::Idle => {}
             Phase::Copying { .. } | Phase::InFlight | Phase::Ending { .. } => {
-                return Err(NotNow::Busy);
+                return Err(SnapshotRefused::Busy);
             }
         }
-        let first = self.index.ceil(&FIRST, self.open.bit()).ok_or(NotNow::Clean)?;
+        let first = self.index.ceil(&FIRST, self.open.bit()).ok_or(SnapshotRefused::Clean)?;
         let snapshot = self.open;
         self.open = Generation(snapshot.0 + 1);
         self.phase = Phase::Copying { next: first.key, id: first.id };

@@ -8,7 +8,7 @@ use super::key::{FIRST, Key, LAST, predecessor, successor};
 use super::values::chunks_of;
 use super::{
     ANY, BLIND, DIRTY, Dirty, Edit, FillEnd, FillRefused, Generation, ItemCache, Limits,
-    LimitsError, Miss, Needs, NotNow, PERSISTENT, PROTECTED, Range, Stop, TOMBSTONE,
+    LimitsError, Miss, Needs, PERSISTENT, PROTECTED, Range, SnapshotRefused, Stop, TOMBSTONE,
     VALUE_BYTES_MAX, Wait, marks,
 };
 use crate::arena::{Arena, ArenaFull, REGION_ALIGN};
@@ -378,7 +378,7 @@ fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
         let both = Dirty { open: Some(Generation(2)), in_flight: Some(snapshot) };
         assert_eq!(cache.dirty_in(&two), both);
         assert!(cache.snapshot_done(snapshot, CommitNo(2)));
-        assert_eq!(cache.begin_snapshot(), Err(NotNow::Busy));
+        assert_eq!(cache.begin_snapshot(), Err(SnapshotRefused::Busy));
         // A duplicate reply is ignored.
         assert!(!cache.snapshot_done(snapshot, CommitNo(3)));
         let one = Range { first: key(1), last: key(1) };
@@ -443,7 +443,7 @@ fn an_item_that_never_left_the_cache_leaves_no_tombstone() {
         create(cache, 5, b"five");
         delete(cache, 5);
         assert_eq!(cache.usage().items, 0);
-        assert_eq!(cache.begin_snapshot(), Err(NotNow::Clean));
+        assert_eq!(cache.begin_snapshot(), Err(SnapshotRefused::Clean));
         assert_eq!(read(cache, 5), Ok(None));
     });
 }
@@ -686,7 +686,7 @@ fn memory_use_matches_documentation() {
     assert_eq!(each(|limits| limits.items += 100_000), 112);
     assert_eq!(each(|limits| limits.chunks += 100_000), 68);
     assert_eq!(each(|limits| limits.ranges += 100_000), 151);
-    let filter = measured(|limits| limits.ghosts += 4800) - base;
+    let filter = measured(|limits| limits.evicted_names += 4800) - base;
     assert!(filter.abs_diff(4800 * 2 / 3) <= 64, "{filter}");
     assert_eq!(each(|limits| limits.fills += 100_000), 104);
 }

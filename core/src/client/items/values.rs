@@ -58,7 +58,7 @@ impl<'m> Values<'m> {
 
     /// Frees a value by splicing its chunks onto the free list. For a single chunk, the common
     /// case, no link is read.
-    pub(super) fn forfeit(&mut self, head: u32, len: u16) {
+    pub(super) fn release(&mut self, head: u32, len: u16) {
         let count = chunks_of(usize::from(len));
         if count > 0 {
             let last = (1..count).fold(head, |id, _| self.links[id as usize]);

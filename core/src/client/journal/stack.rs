@@ -34,7 +34,7 @@ const _: () = assert!(UNLOGGED_MAX <= FILTER_ITEMS);
 
 /// The changes do not fit. The stack is unusable until it is cleared.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TooMuch;
+pub(super) struct Overflow;
 
 /// The logged runs and their keys.
 pub(super) struct Stack<'m> {
@@ -67,7 +67,7 @@ impl<'m> Stack<'m> {
     }
 
     /// Whether the stack is nearly full.
-    pub(super) fn is_high(&self) -> bool {
+    pub(super) fn is_nearly_full(&self) -> bool {
         self.keys_used() > (KEYS_MAX - UNLOGGED_MAX) as usize
     }
 
@@ -83,14 +83,14 @@ impl<'m> Stack<'m> {
         id: RunId,
         room: Extent,
         blocks: &mut RunBlocks<'m>,
-    ) -> Result<u64, TooMuch> {
+    ) -> Result<u64, Overflow> {
         let used = self.keys_used();
-        let mut count = items.take_unlogged(&mut self.keys[used..]).ok_or(TooMuch)?;
+        let mut count = items.take_unlogged(&mut self.keys[used..]).ok_or(Overflow)?;
         if count == 0 {
             return Ok(0);
         }
         while let Some(top) = self.runs.last().map(items_of)
-            && (self.runs.is_full() || takes_in(count, top))
+            && (self.runs.is_full() || absorbs(count, top))
         {
             self.runs.pop();
             count += top;
@@ -109,7 +109,7 @@ impl<'m> Stack<'m> {
             let Some(item) = items.log(&keys[at]) else { continue };
             if !blocks.push(&mut builder, &item) {
                 self.space = Some(blocks.abandon(builder));
-                return Err(TooMuch);
+                return Err(Overflow);
             }
             keys[kept] = item.key;
             kept += 1;
@@ -126,6 +126,6 @@ fn items_of(run: &RunRecord) -> usize {
 }
 
 /// Whether a new run of `new` items absorbs the run of `top` items below it.
-fn takes_in(new: usize, top: usize) -> bool {
+fn absorbs(new: usize, top: usize) -> bool {
     new + top <= ITEMS_FEW || (top <= new && new + top <= UNLOGGED_MAX as usize)
 }

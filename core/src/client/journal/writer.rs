@@ -10,9 +10,9 @@
 //! # The eviction epoch block
 //!
 //! A client may be unaware of its eviction if its clock stopped, or if it was wrongly declared
-//! fenced. So the leader writes the [eviction epoch block](Bulletin) and then reads the journal,
-//! while the client writes its entry and then reads that block. At least one of them sees the
-//! other's write. No clock is involved.
+//! fenced. So the leader writes the [eviction epoch block](EvictionEpoch) and then reads the
+//! journal, while the client writes its entry and then reads that block. At least one of them sees
+//! the other's write. No clock is involved.
 //!
 //! # Invariants
 //!
@@ -30,8 +30,8 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::Synced;
 use crate::client::run_blocks::{RunBlocks, TAG_WRITES};
 use crate::format::block::Volume;
-use crate::format::journal::{Author, Bulletin, JournalEntry};
-use crate::format::layout::BULLETIN_BLKNO;
+use crate::format::journal::{EvictionEpoch, JournalEntry, JournalOwner};
+use crate::format::layout::EVICTION_EPOCH_BLKNO;
 use crate::format::{Block, BlockNo};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
@@ -51,7 +51,7 @@ enum Phase {
     Starting,
     Idle,
     /// An entry is staged, but no sync has needed it yet.
-    Kept,
+    Staged,
     /// The entry's run is being written.
     Run,
     /// The run and the file data are being flushed.
@@ -67,8 +67,8 @@ pub(super) struct Writer<'m> {
     volume: Volume,
     phase: Phase,
     /// Requests of this phase that were submitted, and that have completed.
-    asked: u32,
-    ended: u32,
+    submitted: u32,
+    completed: u32,
     has_failed: bool,
     pub(super) run: RunBlocks<'m>,
     /// Buffer for the entry, then for the eviction epoch block. `None` while in flight.
@@ -78,7 +78,7 @@ pub(super) struct Writer<'m> {
     goal: Synced,
     /// The eviction epoch block as last read. Compared as raw bytes, since it may never have been
     /// written.
-    bulletin: Option<Bulletin>,
+    eviction_epoch: Option<EvictionEpoch>,
     pub(super) counters: Counters,
 }
 
@@ -93,15 +93,15 @@ impl<'m> Writer<'m> {
         Ok(Writer {
             volume,
             phase: if is_wanted { Phase::Starting } else { Phase::Idle },
-            asked: 0,
-            ended: 0,
+            submitted: 0,
+            completed: 0,
             has_failed: false,
             // Finishing a run needs one extra block.
             run: RunBlocks::carve(arena, RUN_BLOCKS_MAX + 1)?,
             block: arena.one(Block::ZERO)?,
             blkno: BlockNo(0),
             goal: Synced::default(),
-            bulletin: None,
+            eviction_epoch: None,
             counters: Counters::default(),
         })
     }
@@ -111,28 +111,28 @@ impl<'m> Writer<'m> {
     }
 
     pub(super) fn is_writing(&self) -> bool {
-        !matches!(self.phase, Phase::Starting | Phase::Idle | Phase::Kept)
+        !matches!(self.phase, Phase::Starting | Phase::Idle | Phase::Staged)
     }
 
     pub(super) fn has_entry(&self) -> bool {
-        self.phase == Phase::Kept
+        self.phase == Phase::Staged
     }
 
     pub(super) fn in_flight(&self) -> u32 {
-        self.asked - self.ended
+        self.submitted - self.completed
     }
 
     /// Stages an entry that covers `edits` edits. Its new run is in `run`.
-    pub(super) fn keep_entry(
+    pub(super) fn stage_entry(
         &mut self,
         entry: &JournalEntry<'_>,
         blkno: BlockNo,
-        author: &Author,
+        author: &JournalOwner,
         edits: u64,
     ) {
         assert_eq!(self.phase, Phase::Idle);
         entry.seal(self.block.as_mut().expect("no I/O in flight"), &self.volume, blkno, author);
-        (self.phase, self.blkno, self.goal) = (Phase::Kept, blkno, Synced::whole(edits));
+        (self.phase, self.blkno, self.goal) = (Phase::Staged, blkno, Synced::both(edits));
     }
 
     /// Discards the staged entry, if any.
@@ -152,18 +152,18 @@ impl<'m> Writer<'m> {
         self.enter(Phase::Seal);
     }
 
-    pub(super) fn doubt(&mut self) {
+    pub(super) fn handle_failed_flush(&mut self) {
         self.has_failed = true;
     }
 
     fn enter(&mut self, phase: Phase) {
-        (self.phase, self.asked, self.ended, self.has_failed) = (phase, 0, 0, false);
+        (self.phase, self.submitted, self.completed, self.has_failed) = (phase, 0, 0, false);
     }
 
     /// How many requests this phase has.
     fn requests(&self) -> u32 {
         match self.phase {
-            Phase::Idle | Phase::Kept => 0,
+            Phase::Idle | Phase::Staged => 0,
             Phase::Starting | Phase::Flush | Phase::Entry => 1,
             Phase::Run => self.run.len as u32,
             Phase::Seal if is_active(Mutant::LoggedBeforeFlush) => 1,
@@ -172,20 +172,20 @@ impl<'m> Writer<'m> {
     }
 
     pub(super) fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
-        if self.asked == self.requests() {
+        if self.submitted == self.requests() {
             return None;
         }
         let of_block = |op| BlockRequest { tag: TAG_BLOCK, op };
-        let request = match (self.phase, self.asked) {
-            (Phase::Idle | Phase::Kept, _) => return None,
+        let request = match (self.phase, self.submitted) {
+            (Phase::Idle | Phase::Staged, _) => return None,
             (Phase::Run, _) => self.run.poll()?,
             (Phase::Entry, _) => of_block(BlockOp::Write(self.blkno, self.block.take()?)),
             (Phase::Starting, _) | (Phase::Seal, 0) => {
-                of_block(BlockOp::Read(BULLETIN_BLKNO, self.block.take()?))
+                of_block(BlockOp::Read(EVICTION_EPOCH_BLKNO, self.block.take()?))
             }
             (Phase::Flush | Phase::Seal, _) => BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush },
         };
-        self.asked += 1;
+        self.submitted += 1;
         Some(request)
     }
 
@@ -194,8 +194,8 @@ impl<'m> Writer<'m> {
         &mut self,
         done: Completion<'m>,
     ) -> Option<Result<Synced, Failed>> {
-        self.take_back(done);
-        if self.ended < self.requests() {
+        self.record_completion(done);
+        if self.completed < self.requests() {
             return None;
         }
         let (next, outcome) = match self.phase {
@@ -206,7 +206,7 @@ impl<'m> Writer<'m> {
             Phase::Flush => (Phase::Entry, None),
             Phase::Entry => (Phase::Seal, None),
             Phase::Seal => (Phase::Idle, Some(Ok(self.goal))),
-            Phase::Idle | Phase::Kept => unreachable!("no request was submitted"),
+            Phase::Idle | Phase::Staged => unreachable!("no request was submitted"),
         };
         match outcome {
             Some(Ok(synced)) => self.counters.entries += u64::from(synced.all > 0),
@@ -218,8 +218,8 @@ impl<'m> Writer<'m> {
         outcome
     }
 
-    fn take_back(&mut self, Completion { tag, op, result }: Completion<'m>) {
-        self.ended += 1;
+    fn record_completion(&mut self, Completion { tag, op, result }: Completion<'m>) {
+        self.completed += 1;
         self.has_failed |= result.is_err();
         match op {
             BlockOp::Flush => self.counters.flushes += 1,
@@ -231,9 +231,10 @@ impl<'m> Writer<'m> {
                 }
             }
             BlockOp::Read(_, block) => {
-                if let (Ok(()), Ok((read, _))) = (result, Bulletin::read_from_prefix(&block.0)) {
-                    let is_new = self.bulletin.replace(read) != Some(read);
-                    self.has_failed |= is_new && !is_active(Mutant::BulletinIgnored);
+                if let (Ok(()), Ok((read, _))) = (result, EvictionEpoch::read_from_prefix(&block.0))
+                {
+                    let is_new = self.eviction_epoch.replace(read) != Some(read);
+                    self.has_failed |= is_new && !is_active(Mutant::EvictionEpochIgnored);
                 }
                 self.block = Some(block);
             }

@@ -13,7 +13,7 @@ impl Loans<'_> {
         used: &mut [PoolPartRecord],
         freed: &mut [PoolPartRecord],
     ) -> (usize, usize) {
-        let (used_len, freed_len) = self.copy_named(used, freed);
+        let (used_len, freed_len) = self.copy_lists(used, freed);
         self.counters.broken_frees += (self.blocks.freed.extents().len() - freed_len) as u64;
         self.blocks.used.cut();
         self.blocks.freed.cut();
@@ -28,13 +28,13 @@ impl Loans<'_> {
         room: &'p mut [PoolPartRecord],
     ) -> [PoolParts<'p>; 2] {
         let (used, freed) = room.split_at_mut(USED_MAX);
-        let (used_len, freed_len) = self.copy_named(used, freed);
+        let (used_len, freed_len) = self.copy_lists(used, freed);
         self.blocks.used.log();
         [&used[..used_len], &freed[..freed_len]]
             .map(|parts| PoolParts::new(parts).expect("locally built extents are valid"))
     }
 
-    fn copy_named(
+    fn copy_lists(
         &self,
         used: &mut [PoolPartRecord],
         freed: &mut [PoolPartRecord],

@@ -1,7 +1,7 @@
 //! Allocation of lent blocks to the runs of a transaction.
 
 use super::Loans;
-use crate::client::budget::{DirtyBudget, Share};
+use crate::client::budget::{DirtyBudget, Unassigned};
 use crate::client::fs::pools::admission::Effect;
 use crate::format::extent::Extent;
 use crate::format::records::Pool;
@@ -13,7 +13,7 @@ use heapless::Vec;
 
 /// Blocks reserved for a run.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::client) struct Piece {
+pub(in crate::client) struct RunReservation {
     /// The extent, at most a segment long.
     pub(in crate::client) blocks: Extent,
     /// Number of filter blocks among them.
@@ -23,7 +23,8 @@ pub(in crate::client) struct Piece {
 }
 
 impl Loans<'_> {
-    /// The part of the dirty budget that one transaction can write with the available blocks and ids.
+    /// The part of the dirty budget that one transaction can write with the available blocks and
+    /// ids.
     pub(in crate::client) fn fitting(&mut self) -> DirtyBudget {
         let changes = self.runs.changes() + self.ids.changes();
         if self.fitting.1 != changes {
@@ -34,11 +35,11 @@ impl Loans<'_> {
 
     /// Whether one transaction can write `dirty` with the available blocks and ids.
     pub(super) fn holds(&self, dirty: DirtyBudget) -> bool {
-        fits(self.longest(), self.runs_max(), dirty.share())
+        fits(self.longest(), self.runs_max(), dirty.unassigned())
     }
 
-    /// The number of runs that the next transaction can have. Each needs a run id, and the loan that
-    /// brings more ids may wait at the server for as long as a compaction takes.
+    /// The number of runs that the next transaction can have. Each needs a run id, and the loan
+    /// that brings more ids may wait at the server for as long as a compaction takes.
     fn runs_max(&self) -> usize {
         match is_active(Mutant::DirtyWithoutRunIds) {
             true => RUNS_MAX,
@@ -51,7 +52,7 @@ impl Loans<'_> {
         // A binary search: `low` parts fit, `high` parts do not.
         let (mut low, mut high, mut parts) = (0, DirtyBudget::PARTS + 1, DirtyBudget::PARTS);
         while low + 1 < high {
-            match fits(longest.clone(), self.runs_max(), all.parts(parts).share()) {
+            match fits(longest.clone(), self.runs_max(), all.parts(parts).unassigned()) {
                 true => low = parts,
                 false => high = parts,
             }
@@ -77,21 +78,24 @@ impl Loans<'_> {
 
     /// Reserves blocks and ids for the runs of these items, in fill order, up to a transaction's
     /// number of runs. `None` if there are too few; more will then be requested.
-    pub(in crate::client) fn reserve(&mut self, mut share: Share) -> Option<Vec<Piece, RUNS_MAX>> {
+    pub(in crate::client) fn reserve(
+        &mut self,
+        mut share: Unassigned,
+    ) -> Option<Vec<RunReservation, RUNS_MAX>> {
         let mut pieces = Vec::new();
         while share.bytes > 0 {
             let piece = match pieces.is_full() {
                 true => None,
-                false => self.reserve_piece(&mut share),
+                false => self.reserve_run(&mut share),
             };
             let Some(piece) = piece else {
-                pieces.iter().for_each(|piece| self.forfeit(piece, 0, false));
+                pieces.iter().for_each(|piece| self.release_unused(piece, 0, false));
                 self.want_runs();
                 return None;
             };
             pieces.push(piece).expect("it is not full");
         }
-        (self.runs_lent, self.vain, self.short.vain) = (false, 0, false);
+        (self.runs_lent, self.futile_loans, self.short.futile) = (false, 0, false);
         Some(pieces)
     }
 
@@ -101,31 +105,36 @@ impl Loans<'_> {
         self.runs_wanted = true;
         self.counters.stalls += 1;
         if core::mem::take(&mut self.runs_lent) {
-            self.vain = self.vain.saturating_add(1);
-            self.counters.vain += 1;
+            self.futile_loans = self.futile_loans.saturating_add(1);
+            self.counters.futile += 1;
             self.note_short(false, Some(Effect::Frees));
-            self.short.vain = true;
+            self.short.futile = true;
         }
     }
 
     /// Reserves from the shortest extent that holds the remaining items or a whole segment, or else
     /// from the longest.
-    fn reserve_piece(&mut self, share: &mut Share) -> Option<Piece> {
+    fn reserve_run(&mut self, share: &mut Unassigned) -> Option<RunReservation> {
         let wanted = share.blocks().unwrap_or(SEGMENT_BLOCKS);
         let extents = self.runs.extents().iter();
         let fitting = extents.clone().filter(|extent| extent.len() >= wanted);
         let fitting = fitting.min_by_key(|extent| extent.len());
         let (blocks, _) =
             fitting.or_else(|| extents.max_by_key(|extent| extent.len()))?.split(wanted);
-        let filter_blocks = share.part(blocks.len())?;
+        let filter_blocks = share.assign_run(blocks.len())?;
         let (id, _) = self.ids.extents().first()?.split(1);
         self.runs.remove(blocks).expect("the extent is in the pool");
         self.ids.remove(id).expect("it is the first");
-        Some(Piece { blocks, filter_blocks, id: RunId(id.start().0) })
+        Some(RunReservation { blocks, filter_blocks, id: RunId(id.start().0) })
     }
 
     /// Puts a reservation's unused blocks back into the pool, and its id if that is unused.
-    pub(in crate::client) fn forfeit(&mut self, piece: &Piece, blocks_used: u32, id_used: bool) {
+    pub(in crate::client) fn release_unused(
+        &mut self,
+        piece: &RunReservation,
+        blocks_used: u32,
+        id_used: bool,
+    ) {
         let (_, rest) = piece.blocks.split(blocks_used.into());
         if self.runs.add(rest).is_err() {
             self.give_back(Pool::Runs, rest);
@@ -140,7 +149,7 @@ impl Loans<'_> {
     /// because blocks with that id have been written.
     pub(in crate::client) fn restore_run(&mut self, run: RunId, blocks: Extent) {
         let id = Extent::new(BlockNo(run.0), 1);
-        match self.back.last_mut().filter(|last| last.pool == Pool::RunIds) {
+        match self.to_return.last_mut().filter(|last| last.pool == Pool::RunIds) {
             Some(last) if last.start + u64::from(last.count) == run.0 => last.count += 1,
             Some(_) | None => self.give_back(Pool::RunIds, id),
         }
@@ -151,14 +160,14 @@ impl Loans<'_> {
 }
 
 /// Whether runs in extents of these lengths hold all of this, if [`Loans::reserve`] fills them.
-fn fits(mut lengths: Vec<u64, RUNS_MAX>, runs_max: usize, mut share: Share) -> bool {
+fn fits(mut lengths: Vec<u64, RUNS_MAX>, runs_max: usize, mut share: Unassigned) -> bool {
     for _ in 0..runs_max {
         if share.bytes == 0 {
             break;
         }
         let Some(longest) = lengths.iter_mut().max() else { return false };
         let taken = share.blocks().unwrap_or(SEGMENT_BLOCKS).min(*longest);
-        if share.part(taken).is_none() {
+        if share.assign_run(taken).is_none() {
             return false;
         }
         *longest -= taken;

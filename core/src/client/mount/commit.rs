@@ -4,14 +4,14 @@ mod syncs;
 mod transactions;
 
 use outrider_hal::Instant;
-use syncs::Company;
-use transactions::Due;
+use syncs::GroupCommit;
+use transactions::CommitSchedule;
 
 /// State of commit and sync scheduling.
 #[derive(Debug, Default)]
 pub(super) struct Commit {
-    schedule: Due,
-    group: Company,
+    schedule: CommitSchedule,
+    group: GroupCommit,
 }
 
 impl Commit {
@@ -27,11 +27,11 @@ impl Commit {
 
     /// Has freed blocks committed at once until this time, because a request waits for them.
     pub(super) fn expedite_frees(&mut self, until: Instant) {
-        self.schedule.hurries_until = until;
+        self.schedule.expedite_until = until;
     }
 
     /// Ends the delay of a transaction that lacked run blocks.
     pub(super) fn on_loans_changed(&mut self, now: Instant) {
-        self.schedule.room_at = now;
+        self.schedule.loan_retry_at = now;
     }
 }

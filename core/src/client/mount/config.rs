@@ -29,7 +29,7 @@ pub struct MountTiming {
     pub orphan_scan: Duration,
     /// Base interval between an idle client's empty transactions while other clients commit. They
     /// let the change feeds advance.
-    pub pass: Duration,
+    pub empty_commit: Duration,
 }
 
 impl MountTiming {
@@ -43,7 +43,7 @@ impl MountTiming {
         redial_max: Duration::from_secs(2),
         retry: Duration::from_millis(500),
         orphan_scan: Duration::from_secs(60),
-        pass: Duration::from_secs(1),
+        empty_commit: Duration::from_secs(1),
     };
 
     /// The timing for a volume with this recovery window. The lease is a third of it, so that a
@@ -57,11 +57,13 @@ impl MountTiming {
     /// Whether the intervals are consistent, and the lease is renewed in time.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let MountTiming { lease, renew, redial, redial_max, retry, orphan_scan, pass, .. } = *self;
+        let MountTiming {
+            lease, renew, redial, redial_max, retry, orphan_scan, empty_commit, ..
+        } = *self;
         // The lease must survive two lost renewals.
         renew.saturating_mul(3) <= lease
             && redial <= redial_max
-            && [renew, redial, retry, orphan_scan, pass].iter().all(|time| !time.is_zero())
+            && [renew, redial, retry, orphan_scan, empty_commit].iter().all(|time| !time.is_zero())
     }
 }
 

@@ -7,7 +7,7 @@
 //!   write once, and to any one of them.
 
 use super::Mount;
-use super::link::device_check::Looks;
+use super::link::device_check::DeviceCheck;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
@@ -22,8 +22,8 @@ const TAG_READER: u64 = 0;
 const TAG_TRANSACTION: u64 = TAG_READER + Reader::TAGS;
 const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
 pub(super) const TAG_WATCHER: u64 = TAG_JOURNAL + Journal::TAGS;
-pub(super) const TAG_LOOKS: u64 = TAG_WATCHER + Watcher::TAGS;
-pub(super) const TAG_ZEROING: u64 = TAG_LOOKS + Looks::TAGS;
+pub(super) const TAG_DEVICE_CHECK: u64 = TAG_WATCHER + Watcher::TAGS;
+pub(super) const TAG_ZEROING: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
 
 /// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
@@ -48,7 +48,7 @@ impl<'m> Mount<'m> {
                 action
             } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
                 Action::Block(request)
-            } else if let Some(request) = self.poll_look(now) {
+            } else if let Some(request) = self.poll_device_check(now) {
                 Action::Block(request)
             } else if let Some(request) = may.then(|| self.reader.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_READER))
@@ -75,26 +75,26 @@ impl<'m> Mount<'m> {
 
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
         if !matches!(done.op, BlockOp::Flush) {
-            return self.hand_back(now, done);
+            return self.dispatch_completion(now, done);
         }
         self.flushes.in_flight -= 1;
         if done.result.is_ok() {
             self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
             self.counters.flushes_failed += 1;
-            self.transactions.doubt();
-            self.journal.doubt();
-            self.space.compactor.doubt();
-            self.hand_back(now, done);
+            self.transactions.handle_failed_flush();
+            self.journal.handle_failed_flush();
+            self.space.compactor.handle_failed_flush();
+            self.dispatch_completion(now, done);
         }
         while self.flushes.in_flight == 0
             && let Some(tag) = self.flushes.done.pop()
         {
-            self.hand_back(now, Completion { tag, op: BlockOp::Flush, result: Ok(()) });
+            self.dispatch_completion(now, Completion { tag, op: BlockOp::Flush, result: Ok(()) });
         }
     }
 
-    fn hand_back(&mut self, now: Instant, done: Completion<'m>) {
+    fn dispatch_completion(&mut self, now: Instant, done: Completion<'m>) {
         match done.tag.0 {
             TAG_READER..TAG_TRANSACTION => {
                 self.reader.handle_completion(untagged(done, TAG_READER));
@@ -103,8 +103,8 @@ impl<'m> Mount<'m> {
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
             TAG_JOURNAL..TAG_WATCHER => self.on_journal(now, untagged(done, TAG_JOURNAL)),
-            TAG_WATCHER..TAG_LOOKS => self.link.leader.watcher.handle_completion(now, done),
-            TAG_LOOKS..TAG_ZEROING => self.on_look(now, done),
+            TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
+            TAG_DEVICE_CHECK..TAG_ZEROING => self.on_device_check(now, done),
             TAG_ZEROING..TAG_COMPACT => self.ops.zeroing.handle_completion(done),
             TAG_COMPACT.. => self.space.compactor.handle_completion(untagged(done, TAG_COMPACT)),
         }

@@ -10,7 +10,7 @@ use crate::format::journal::JOURNAL_BLOCKS_MIN;
 use crate::format::super_block::Super;
 use crate::lock;
 use crate::lsm::window::WindowLimits;
-use crate::net::{ClientSessionLimits, LineLimits, SessionLimits};
+use crate::net::{BufferLimits, ClientSessionLimits, SessionLimits};
 use core::time::Duration;
 
 /// Sizes of a mount's pools.
@@ -95,7 +95,7 @@ impl MountLimits {
                 dirty_chunks: 1 << 15,
                 ranges: 1 << 15,
                 // 8 MiB.
-                ghosts: 12 << 20,
+                evicted_names: 12 << 20,
                 fills: 32,
                 change: fs::change_needs(),
             },
@@ -103,7 +103,7 @@ impl MountLimits {
             ReaderLimits {
                 fills: 32,
                 frames: 8192,
-                ahead: 1024,
+                prefetch: 1024,
                 window: WindowLimits { items: 1024, bytes: 1 << 16 },
             },
         )
@@ -118,12 +118,12 @@ impl MountLimits {
             dirty_items: 1024,
             dirty_chunks: 3072,
             ranges: 1024,
-            ghosts: 512,
+            evicted_names: 512,
             fills: 4,
             change: fs::change_needs(),
         };
         let window = WindowLimits { items: 64, bytes: 1 << 14 };
-        let reader = ReaderLimits { fills: 4, frames: 256, ahead: 32, window };
+        let reader = ReaderLimits { fills: 4, frames: 256, prefetch: 32, window };
         MountLimits::of(16, 18, items, fs::Limits { inodes: 1024, handles: 256 }, reader)
     }
 
@@ -147,16 +147,16 @@ impl MountLimits {
             idle,
             grace: Duration::from_millis(50),
             linger: Duration::from_millis(1),
-            believed: Duration::ZERO,
-            valid: Duration::ZERO,
-            calm_max: Duration::from_secs(60),
+            brief_lifetime: Duration::ZERO,
+            ttl: Duration::ZERO,
+            backoff_max: Duration::from_secs(60),
             retry: Duration::from_millis(200),
             retries: 50,
         };
-        let session = SessionLimits { asks_max: 32, answers_max: 16 };
-        let line = LineLimits {
-            recv_bytes: 2 * LineLimits::MIN.recv_bytes,
-            send_bytes: 2 * LineLimits::MIN.send_bytes,
+        let session = SessionLimits { own_requests_max: 32, peer_requests_max: 16 };
+        let buffers = BufferLimits {
+            recv_bytes: 2 * BufferLimits::MIN.recv_bytes,
+            send_bytes: 2 * BufferLimits::MIN.send_bytes,
         };
         MountLimits {
             requests,
@@ -173,7 +173,7 @@ impl MountLimits {
             ino_groups: 16,
             ino_spare: 2,
             compaction: CompactLimits { at_once: 2, frames: 64 },
-            session: ClientSessionLimits { session, line },
+            session: ClientSessionLimits { session, buffers },
         }
     }
 
@@ -200,8 +200,8 @@ impl MountLimits {
         self.reader.validate().map_err(LimitsError::Reader)?;
         self.loans().validate().map_err(|_| LimitsError::Loans)?;
         self.compaction.validate().map_err(LimitsError::Compaction)?;
-        let SessionLimits { asks_max, answers_max } = self.session.session;
-        if !self.session.line.is_valid() || asks_max == 0 || answers_max == 0 {
+        let SessionLimits { own_requests_max, peer_requests_max } = self.session.session;
+        if !self.session.buffers.is_valid() || own_requests_max == 0 || peer_requests_max == 0 {
             return Err(LimitsError::Link);
         }
         Ok(())

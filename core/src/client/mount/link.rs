@@ -13,18 +13,18 @@ use crate::arena::Arena;
 use crate::format::wire::Kind;
 use crate::format::wire::message::ClientRequest;
 use crate::net::ClientSessionLimits;
-use client_info::Introduction;
-use device_check::Looks;
-use leader::Way;
+use client_info::ClientInfoState;
+use device_check::DeviceCheck;
+use leader::LeaderLink;
 use lease::Lease;
 use outrider_hal::Instant;
 
 /// State of the client's relation to the leader.
 pub(super) struct Link<'m> {
-    pub(super) leader: Way<'m>,
+    pub(super) leader: LeaderLink<'m>,
     pub(super) lease: Lease,
-    device_check: Looks<'m>,
-    client_info: Introduction,
+    device_check: DeviceCheck<'m>,
+    client_info: ClientInfoState,
 }
 
 impl<'m> Link<'m> {
@@ -37,13 +37,14 @@ impl<'m> Link<'m> {
         watcher_tags: u64,
         check_tag: u64,
     ) -> Result<Link<'m>, StartError> {
-        let leader = Way::carve(arena, limits, config, watcher_tags)?.ok_or(StartError::Timing)?;
+        let leader =
+            LeaderLink::carve(arena, limits, config, watcher_tags)?.ok_or(StartError::Timing)?;
         let volume = config.volume.volume();
         Ok(Link {
             leader,
             lease: Lease::NONE,
-            device_check: Looks::carve(arena, volume, config.timing.lease, check_tag)?,
-            client_info: Introduction::default(),
+            device_check: DeviceCheck::carve(arena, volume, config.timing.lease, check_tag)?,
+            client_info: ClientInfoState::default(),
         })
     }
 
@@ -81,9 +82,9 @@ impl<'m> Link<'m> {
     /// Handles admission by a leader.
     fn on_admitted(&mut self, now: Instant) {
         let greeted_at = self.leader.greeted_at();
-        self.leader.welcomed();
-        self.device_check.welcomed(self.leader.greeted(), greeted_at);
+        self.leader.on_admitted();
+        self.device_check.on_admitted(self.leader.greeted(), greeted_at);
         self.lease.on_admitted(now, greeted_at);
-        self.client_info.begin();
+        self.client_info.mark_unsent();
     }
 }

@@ -9,7 +9,7 @@ mod zeroing;
 
 use super::MountLimits;
 use crate::arena::{Arena, ArenaFull};
-use feed::Changes;
+use feed::FeedState;
 use slots::Slots;
 use zeroing::Zeroing;
 
@@ -17,7 +17,7 @@ use zeroing::Zeroing;
 pub(super) struct Ops<'m> {
     pub(super) slots: Slots<'m>,
     pub(super) zeroing: Zeroing<'m>,
-    pub(super) feed: Changes,
+    pub(super) feed: FeedState,
 }
 
 impl<'m> Ops<'m> {
@@ -30,7 +30,7 @@ impl<'m> Ops<'m> {
         Ok(Ops {
             slots: Slots::carve(arena, limits)?,
             zeroing: Zeroing::carve(arena, limits.zeroings, zeroing_tags)?,
-            feed: Changes::default(),
+            feed: FeedState::default(),
         })
     }
 }

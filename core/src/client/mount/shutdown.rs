@@ -32,7 +32,7 @@
 //!   answer may be lost. Otherwise the client waits for a later server to answer.
 //! * A failed mount sends its farewell by itself. Its requests keep failing until it is unmounted.
 
-use super::{Life, Mount};
+use super::{Lifecycle, Mount};
 use crate::format::Term;
 use crate::format::quorum::Slot;
 use crate::format::wire::message::ClientRequest;
@@ -49,7 +49,7 @@ pub enum Refusal {
     OtherDevice(Endpoint),
     /// The device no longer holds the volume.
     VolumeGone,
-    /// The server in this slot uses the volume of a [snapshot mount](super::Frozen).
+    /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
     InUse(Slot),
 }
 
@@ -58,7 +58,7 @@ const REFUSALS_MAX: u8 = 4;
 
 /// State of the shutdown.
 #[derive(Debug, Default)]
-pub(super) struct Ending {
+pub(super) struct Shutdown {
     /// Consecutive refusals of transactions, and of loans.
     transactions: u8,
     loans: u8,
@@ -72,108 +72,114 @@ pub(super) struct Ending {
     /// The farewell is not sent before this time.
     farewell_at: Instant,
     /// The farewell was answered, or needs no answer.
-    pub(super) parted: bool,
+    pub(super) is_complete: bool,
 }
 
 impl Mount<'_> {
     /// A transaction was carried out.
     pub(super) fn note_transaction_done(&mut self) {
-        self.ending.transactions = 0;
+        self.shutdown.transactions = 0;
     }
 
     /// A loan was made.
     pub(super) fn note_loan_done(&mut self) {
-        self.ending.loans = 0;
+        self.shutdown.loans = 0;
     }
 
     /// Counts a refused transaction.
     pub(super) fn note_transaction_refused(&mut self, now: Instant, error: ErrorCode) {
         if disagrees(error) || error == ErrorCode::TooMany {
-            self.ending.transactions += 1;
-            self.judge_refusals(now, error);
+            self.shutdown.transactions += 1;
+            self.check_refusals(now, error);
         }
     }
 
     /// Counts a refused loan. `TooMany` is transient here: it ends when some extents are used.
     pub(super) fn note_loan_refused(&mut self, now: Instant, error: ErrorCode) {
         if disagrees(error) {
-            self.ending.loans += 1;
-            self.judge_refusals(now, error);
+            self.shutdown.loans += 1;
+            self.check_refusals(now, error);
         }
     }
 
-    fn judge_refusals(&mut self, now: Instant, error: ErrorCode) {
-        let most = self.ending.transactions.max(self.ending.loans);
+    fn check_refusals(&mut self, now: Instant, error: ErrorCode) {
+        let most = self.shutdown.transactions.max(self.shutdown.loans);
         if most >= REFUSALS_MAX && !self.has_ended() {
             self.refuse(now, Refusal::Disagreement(error));
         }
     }
 
     /// Fails a joining mount if its device is not the leader's.
-    pub(super) fn judge_device(&mut self, now: Instant) {
-        if let (Life::Joining, Some(at)) = (self.life, self.link.leader.stranger()) {
+    pub(super) fn check_foreign_leader(&mut self, now: Instant) {
+        if let (Lifecycle::Joining, Some(at)) = (self.lifecycle, self.link.leader.foreign_leader())
+        {
             self.refuse(now, Refusal::OtherDevice(at));
         }
     }
 
     pub(super) fn refuse(&mut self, now: Instant, refusal: Refusal) {
-        self.ending.refusal = Some(refusal);
-        self.give_up(now, Life::Refused);
+        self.shutdown.refusal = Some(refusal);
+        self.abort(now, Lifecycle::Refused);
     }
 
     /// Handles an eviction: the client's locks have been reassigned.
     pub(super) fn on_evicted(&mut self, now: Instant) {
-        if self.life != Life::Evicted {
-            self.give_up(now, Life::Evicted);
+        if self.lifecycle != Lifecycle::Evicted {
+            self.abort(now, Lifecycle::Evicted);
             self.link.leader.end();
         }
     }
 
-    fn give_up(&mut self, now: Instant, life: Life) {
+    fn abort(&mut self, now: Instant, life: Lifecycle) {
         if !self.has_ended() {
             self.counters.items_lost += u64::from(self.items.usage().dirty_items);
         }
-        self.life = life;
-        self.ending.quiescing = true;
+        self.lifecycle = life;
+        self.shutdown.quiescing = true;
         self.loans.close();
         self.space.orphans.abandon();
-        self.locking.file_locks.lose();
+        self.locking.file_locks.handle_eviction();
         self.fail_all(now);
     }
 
     /// Completes the shutdown: the farewell was answered, or needs no answer.
-    pub(super) fn on_parted(&mut self) {
-        match self.life {
-            Life::Joining | Life::Mounted | Life::Leaving => self.life = Life::Left,
-            Life::Left | Life::Evicted | Life::Refused => {}
+    pub(super) fn on_farewell_done(&mut self) {
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {
+                self.lifecycle = Lifecycle::Left
+            }
+            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {}
         }
-        self.ending.parted = true;
+        self.shutdown.is_complete = true;
         self.link.leader.end();
     }
 
     /// The farewell was refused.
     pub(super) fn on_farewell_failed(&mut self, later: Instant) {
-        self.ending.farewell_sent = false;
-        self.ending.farewell_at = later;
+        self.shutdown.farewell_sent = false;
+        self.shutdown.farewell_at = later;
     }
 
     /// Advances the shutdown.
-    pub(super) fn step_ending(&mut self, now: Instant) {
-        match self.life {
-            Life::Joining | Life::Mounted | Life::Left => {}
-            Life::Leaving => self.step_leaving(now),
-            Life::Evicted | Life::Refused if self.ending.parted || !self.is_still() => {}
-            Life::Evicted | Life::Refused if self.is_forgotten() => self.on_parted(),
-            Life::Refused => self.say_farewell(now),
-            Life::Evicted => {
-                if self.ending.is_session_reset || !self.link.leader.session.is_idle() {
-                    return self.say_farewell(now);
+    pub(super) fn step_shutdown(&mut self, now: Instant) {
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Left => {}
+            Lifecycle::Leaving => self.step_leaving(now),
+            Lifecycle::Evicted | Lifecycle::Refused
+                if self.shutdown.is_complete || !self.is_drained() => {}
+            Lifecycle::Evicted | Lifecycle::Refused if self.is_unrecorded() => {
+                self.on_farewell_done()
+            }
+            Lifecycle::Refused => self.send_farewell(now),
+            Lifecycle::Evicted => {
+                if self.shutdown.is_session_reset || !self.link.leader.session.is_idle() {
+                    return self.send_farewell(now);
                 }
-                self.ending.is_session_reset = true;
-                self.ending.farewell_sent = false;
-                self.link.leader.session.forget_messages();
-                self.say_farewell(now);
-                self.link.leader.begin_again();
+                self.shutdown.is_session_reset = true;
+                self.shutdown.farewell_sent = false;
+                self.link.leader.session.discard_messages();
+                self.send_farewell(now);
+                self.link.leader.restart();
             }
         }
     }
@@ -183,29 +189,29 @@ impl Mount<'_> {
     fn step_leaving(&mut self, now: Instant) {
         if self.link.leader.session.client().is_none() && !self.link.is_up() {
             // No server has admitted the client. One that has recorded it will time it out.
-            self.life = Life::Left;
+            self.lifecycle = Lifecycle::Left;
             return self.link.leader.end();
         }
         let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
         let durable = is_idle && self.items.usage().dirty_items == 0;
-        if self.is_still() && self.space.orphans.is_empty() && durable {
+        if self.is_drained() && self.space.orphans.is_empty() && durable {
             self.loans.close();
-            self.ending.quiescing = true;
-            if self.is_forgotten() {
-                return self.on_parted();
+            self.shutdown.quiescing = true;
+            if self.is_unrecorded() {
+                return self.on_farewell_done();
             }
-            self.say_farewell(now);
+            self.send_farewell(now);
         }
     }
 
-    fn say_farewell(&mut self, now: Instant) {
+    fn send_farewell(&mut self, now: Instant) {
         // The farewell releases all locks, so the kernel's TTLs under them must have expired.
-        if !is_active(Mutant::DeathToldAtOnce) {
-            self.ending.farewell_at = self.ending.farewell_at.max(self.locks.believed_until());
+        if !is_active(Mutant::ExitReportedBeforeTtl) {
+            self.shutdown.farewell_at = self.shutdown.farewell_at.max(self.locks.cached_until());
         }
-        let due = !self.ending.farewell_sent && self.ending.farewell_at <= now;
+        let due = !self.shutdown.farewell_sent && self.shutdown.farewell_at <= now;
         if due && self.link.can_send(Kind::Farewell) {
-            self.ending.farewell_sent =
+            self.shutdown.farewell_sent =
                 self.link.leader.session.request(&ClientRequest::Farewell).is_ok();
         }
     }
@@ -215,7 +221,7 @@ impl Mount<'_> {
     /// down cleanly with no client recorded. Then the farewell was executed or the client was
     /// fenced, and no server may be left to answer. An earlier leader's block proves nothing, since
     /// the client was recorded after it.
-    fn is_forgotten(&self) -> bool {
+    fn is_unrecorded(&self) -> bool {
         let admitted = self.link.leader.session.term();
         let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { admitted };
         self.link.leader.session.client().is_none() || self.link.leader.watcher.is_vacated(since)
@@ -226,22 +232,23 @@ impl Mount<'_> {
     /// anything. The servers then treat the client as crashed.
     #[must_use]
     pub fn lacks_only_farewell(&self) -> bool {
-        self.life == Life::Leaving
+        self.lifecycle == Lifecycle::Leaving
             && !self.link.is_up()
             && self.items.usage().dirty_items == 0
             && self.is_quiet()
     }
 
     /// When the farewell is due.
-    pub(super) fn ending_timeout(&self) -> Option<Instant> {
-        let Ending { quiescing, farewell_sent, parted, farewell_at, .. } = self.ending;
-        (quiescing && !farewell_sent && !parted && farewell_at > Instant(0)).then_some(farewell_at)
+    pub(super) fn shutdown_timeout(&self) -> Option<Instant> {
+        let Shutdown { quiescing, farewell_sent, is_complete, farewell_at, .. } = self.shutdown;
+        (quiescing && !farewell_sent && !is_complete && farewell_at > Instant(0))
+            .then_some(farewell_at)
     }
 
     /// Whether the mount has no operation in progress and no I/O in flight.
-    pub(super) fn is_still(&self) -> bool {
+    pub(super) fn is_drained(&self) -> bool {
         self.ops.slots.used() == 0
-            && (!self.behind || is_active(Mutant::GivenBackUnwritten))
+            && (!self.has_write_behind || is_active(Mutant::ReturnedUnwritten))
             && self.transactions.in_flight() == 0
             && self.journal.in_flight() == 0
             && self.ops.zeroing.in_flight() == 0

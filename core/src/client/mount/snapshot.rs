@@ -20,7 +20,7 @@
 //! been replayed. Open transactions and loans do not matter to a reader.
 
 use super::shutdown::Refusal;
-use super::{Life, Mount};
+use super::{Lifecycle, Mount};
 use crate::format::quorum::Slot;
 use crate::format::records::ManifestEntry;
 use crate::format::root::Root;
@@ -35,7 +35,7 @@ use outrider_hal::Instant;
 
 /// Upper bound on the observation period before the mount starts. A leader whose lease is up to
 /// four times as long writes within it; any other is detected later.
-const PATIENCE: Duration = Duration::from_secs(2);
+const OBSERVE_MAX: Duration = Duration::from_secs(2);
 /// The term of the local grants; any would do.
 const TERM: Term = Term::new(1, 0);
 /// The lease never expires.
@@ -43,13 +43,13 @@ const LEASE_END: Instant = Instant(u64::MAX);
 
 /// The state of a volume that a snapshot mount needs in place of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct Frozen<'m> {
+pub struct SnapshotVolume<'m> {
     logged: &'m [ManifestEntry],
     root: RootNow,
-    numbers: Statfs,
+    statfs: Statfs,
 }
 
-impl<'m> Frozen<'m> {
+impl<'m> SnapshotVolume<'m> {
     /// Builds it from the newest root of a volume of `blocks` blocks. `open` is the lowest sequence
     /// number of the transactions that were open, and `lent` the number of data blocks that were
     /// lent but unused. `logged` holds the runs of the
@@ -61,7 +61,7 @@ impl<'m> Frozen<'m> {
         open: Option<Seq>,
         lent: u64,
         logged: &'m [ManifestEntry],
-    ) -> Frozen<'m> {
+    ) -> SnapshotVolume<'m> {
         let fields = root.fields();
         let manifest = ManifestRoot {
             commit: root.commit(),
@@ -72,14 +72,14 @@ impl<'m> Frozen<'m> {
         let seq_next = Seq(fields.next_seq.get());
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
         let blocks_free = fields.free_blocks.get().saturating_sub(data_floor(blocks));
-        Frozen {
+        SnapshotVolume {
             logged,
             root: RootNow {
                 root: manifest,
                 seq_stable: Seq(first_open.0.saturating_sub(1)),
                 seq_open: seq_next.max(Seq(1)),
             },
-            numbers: Statfs {
+            statfs: Statfs {
                 blocks,
                 blocks_free: blocks_free.saturating_add(lent).min(blocks),
                 ino_next: fields.next_ino.into(),
@@ -90,7 +90,7 @@ impl<'m> Frozen<'m> {
 
 /// The local substitute for a server.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stand {
+pub(super) struct LocalServer {
     root: ManifestRoot,
     /// Locks granted so far.
     grants: u64,
@@ -100,7 +100,7 @@ impl<'m> Mount<'m> {
     /// Makes this a snapshot mount. Must be the first call on a read-only mount.
     ///
     /// Returns false if the volume's state is invalid.
-    pub fn freeze(&mut self, now: Instant, frozen: &Frozen<'m>) -> bool {
+    pub fn mount_snapshot(&mut self, now: Instant, frozen: &SnapshotVolume<'m>) -> bool {
         assert!(self.config.read_only, "a snapshot mount is read-only");
         let RootNow { root, seq_stable, seq_open } = frozen.root;
         if self.note_root(&root).is_err() || self.locks.handle_greeting(TERM, false).is_err() {
@@ -109,29 +109,31 @@ impl<'m> Mount<'m> {
         if frozen.logged.iter().any(|run| run.check(self.config.volume.blocks()).is_err()) {
             return false;
         }
-        if !is_active(Mutant::FrozenWithoutJournals) {
+        if !is_active(Mutant::SnapshotWithoutJournals) {
             self.reader.overlay(frozen.logged);
         }
-        self.ops.feed.learn(seq_stable);
+        self.ops.feed.note_stable(seq_stable);
         self.transactions.open(seq_open);
-        self.space.statfs.learn(now, &frozen.numbers);
+        self.space.statfs.update(now, &frozen.statfs);
         self.link.watch_only(now);
-        self.frozen = Some(Stand { root, grants: 0 });
+        self.snapshot = Some(LocalServer { root, grants: 0 });
         true
     }
 
     /// Does the server's work locally.
-    pub(super) fn step_frozen(&mut self, now: Instant) -> More {
-        let Some(mut server) = self.frozen.filter(|_| !self.has_ended()) else { return More::No };
+    pub(super) fn step_snapshot(&mut self, now: Instant) -> More {
+        let Some(mut server) = self.snapshot.filter(|_| !self.has_ended()) else { return More::No };
         let is_written = |slot: &Slot| self.link.leader.watcher.is_written(*slot);
         if let Some(slot) = Slot::ALL.into_iter().find(is_written)
-            && !is_active(Mutant::FrozenWithoutLook)
+            && !is_active(Mutant::SnapshotWithoutDeviceCheck)
         {
             self.refuse(now, Refusal::InUse(slot));
             return More::Yes;
         }
-        if self.life == Life::Joining && self.link.leader.watcher.is_deserted(PATIENCE) {
-            self.life = Life::Mounted;
+        if self.lifecycle == Lifecycle::Joining
+            && self.link.leader.watcher.sees_no_running_voter(OBSERVE_MAX)
+        {
+            self.lifecycle = Lifecycle::Mounted;
             self.link.lease.grant_locally(LEASE_END);
             self.locks.handle_lease(now, LEASE_END);
             return More::Yes;
@@ -146,14 +148,14 @@ impl<'m> Mount<'m> {
             assert!(taken.is_ok(), "the grant matches the request");
             more = More::Yes;
         }
-        self.frozen = Some(server);
+        self.snapshot = Some(server);
         if self.link.lease.take_root_wanted() {
             let known = self.reader.answer_root(&server.root);
             assert!(known.is_ok(), "the root was accepted at the start");
             more = More::Yes;
         }
         if self.ops.wants_feed() {
-            self.ops.feed.asked();
+            self.ops.feed.on_root_requested();
             self.ops.feed.answered();
             more = More::Yes;
         }

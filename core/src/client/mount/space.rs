@@ -9,7 +9,7 @@ mod statfs;
 use crate::arena::{Arena, ArenaFull};
 use crate::client::compact::{CompactLimits, Compactor};
 use crate::format::super_block::Super;
-use loans::Pauses;
+use loans::LoanTimers;
 use orphans::{Orphans, Scan};
 use outrider_hal::Instant;
 use statfs::StatfsCache;
@@ -17,7 +17,7 @@ use statfs::StatfsCache;
 /// State of the mount's space management.
 pub(super) struct Space<'m> {
     pub(super) statfs: StatfsCache,
-    timers: Pauses,
+    timers: LoanTimers,
     pub(super) orphans: Orphans,
     scan: Scan,
     pub(super) compactor: Compactor<'m>,
@@ -34,7 +34,7 @@ impl<'m> Space<'m> {
     ) -> Result<Space<'m>, ArenaFull> {
         Ok(Space {
             statfs: StatfsCache::new(volume.blocks()),
-            timers: Pauses::default(),
+            timers: LoanTimers::default(),
             orphans: Orphans::default(),
             scan: Scan::NEW,
             compactor: Compactor::carve(arena, limits, volume)?,

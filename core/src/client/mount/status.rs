@@ -2,7 +2,7 @@
 
 use super::ops::slots::Stage;
 use super::shutdown::Refusal;
-use super::{Life, Mount, MountConfig};
+use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
 use crate::client::{compact, items, journal};
 use crate::file_locks::FileLock;
@@ -79,34 +79,34 @@ impl Mount<'_> {
     /// The state as of the last step.
     #[must_use]
     pub fn state(&self) -> MountState {
-        match self.life {
-            Life::Joining => MountState::Joining,
-            Life::Mounted if self.link.lease.is_expired() => MountState::Suspended,
-            Life::Mounted => MountState::Mounted,
-            Life::Leaving => MountState::Leaving,
-            Life::Left => MountState::Left,
-            Life::Evicted => MountState::Evicted,
-            Life::Refused => MountState::Refused,
+        match self.lifecycle {
+            Lifecycle::Joining => MountState::Joining,
+            Lifecycle::Mounted if self.link.lease.is_expired() => MountState::Suspended,
+            Lifecycle::Mounted => MountState::Mounted,
+            Lifecycle::Leaving => MountState::Leaving,
+            Lifecycle::Left => MountState::Left,
+            Lifecycle::Evicted => MountState::Evicted,
+            Lifecycle::Refused => MountState::Refused,
         }
     }
 
     /// The reason for [`MountState::Refused`].
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
-        self.ending.refusal
+        self.shutdown.refusal
     }
 
     /// The error from the last server that refused the client, if none has admitted it since.
     #[must_use]
-    pub fn turned_away(&self) -> Option<ErrorCode> {
-        self.link.leader.turned_away()
+    pub fn admission_error(&self) -> Option<ErrorCode> {
+        self.link.leader.admission_error()
     }
 
     /// Whether the farewell is complete: the servers keep nothing for the client, and it has no I/O
     /// in flight.
     #[must_use]
-    pub fn has_parted(&self) -> bool {
-        self.ending.parted
+    pub fn is_farewell_done(&self) -> bool {
+        self.shutdown.is_complete
     }
 
     /// When the lease expires; `None` unless the mount may submit I/O and return read results.
@@ -121,8 +121,8 @@ impl Mount<'_> {
         let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
             || self.ops.zeroing.in_flight() > 0;
         !transfers
-            && !self.behind
-            && self.ops.slots.oldest(|stage| *stage == Stage::Moving).is_none()
+            && !self.has_write_behind
+            && self.ops.slots.oldest(|stage| *stage == Stage::Transferring).is_none()
     }
 
     /// Statistics since the start.

@@ -3,7 +3,7 @@
 extern crate std;
 
 use super::ops::slots::{Park, Stage};
-use super::{Frozen, Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal};
+use super::{Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal, SnapshotVolume};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::client::items::Edit;
@@ -12,15 +12,15 @@ use crate::client::op::{Answer, Caller, NameBuf, Op, OpError, Request, RequestId
 use crate::format::item::Time;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
-use crate::format::quorum::{Ballot, BootId, HostId, Incarnation, LEASE_MS_MAX, Slot, State};
+use crate::format::quorum::{BootId, HostId, Incarnation, LEASE_MS_MAX, Slot, SlotRecord, State};
 use crate::format::records::Pool;
 use crate::format::root::{Root, RootBlock};
 use crate::format::super_block::tests::identity;
 use crate::format::super_block::{LEASE_MS_MIN, Super, recovery_ms_min};
-use crate::format::wire::greeting::{FEATURE_CARDS, FEATURE_ONE_DEVICE};
+use crate::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_ONE_DEVICE};
 use crate::format::wire::greeting::{Greeting, Machine};
 use crate::format::wire::message::{
-    ClientRequest, LockTell, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
+    ClientRequest, LockNotify, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
     ServerAnswer, ServerRequest, Statfs, TransactionDone,
 };
 use crate::format::wire::message::{LoanPurpose, LoanRequest};
@@ -29,7 +29,7 @@ use crate::format::{ClientId, CommitNo, Ino, Seq, Term};
 use crate::lock::{LockName, Mode, ToClient, ToServer};
 use crate::mutant::{Mutant, activate};
 use crate::net::{
-    Cluster, ClusterKey, Incoming, LineLimits, ServerSessions, ServerSessionsConfig,
+    BufferLimits, Cluster, ClusterKey, Incoming, ServerSessions, ServerSessionsConfig,
     ServerSessionsEvent, ServerSessionsLimits, SessionLimits, Timing,
 };
 use crate::node::{Action, Event, Node};
@@ -69,7 +69,7 @@ struct Script {
     replaced: bool,
     /// It has exited, and left this quorum block.
     gone: bool,
-    ballot: Option<Ballot>,
+    ballot: Option<SlotRecord>,
     /// It grants locks, when the test says so.
     grants: bool,
     /// It handles no messages for now.
@@ -122,15 +122,15 @@ impl Rig {
         };
         let sessions_limits = ServerSessionsLimits {
             clients_max: 2,
-            guests_max: 1,
+            admins_max: 1,
             half_open_max: 2,
-            session: SessionLimits { asks_max: 8, answers_max: 32 },
-            line: LineLimits::MIN,
+            session: SessionLimits { own_requests_max: 8, peer_requests_max: 32 },
+            buffers: BufferLimits::MIN,
         };
         let carve = |arena: &mut Arena<'static>| {
             let cluster = Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key));
             // The server does not support file locks.
-            let cluster = Cluster { features: FEATURE_ONE_DEVICE | FEATURE_CARDS, ..cluster };
+            let cluster = Cluster { features: FEATURE_ONE_DEVICE | FEATURE_CLIENT_INFO, ..cluster };
             let sessions = ServerSessionsConfig { cluster, timing: Timing::DEFAULT };
             let sessions = ServerSessions::carve(arena, sessions_limits, sessions).unwrap();
             (Mount::carve(arena, limits, &config).unwrap(), sessions)
@@ -231,7 +231,7 @@ impl Rig {
     /// Reads the head, the super block, or a quorum block.
     fn read(&mut self, at: BlockNo, block: &mut Block) {
         // The block has no address.
-        let leads = Ballot { state: State::Elected, ..stopped(TERM, false) };
+        let leads = SlotRecord { state: State::Elected, ..stopped(TERM, false) };
         let ballot = self.script.ballot.or((!self.script.silent).then_some(leads));
         if at < SUPER_BLKNO {
             *block = Block::ZERO;
@@ -239,7 +239,7 @@ impl Rig {
             self.volume.seal(block, at);
         } else if let Some(ballot) = ballot.filter(|it| at == it.slot.blkno(QUORUM_BLKNO)) {
             let seq = if ballot.state == State::Elected { self.now.0 >> 20 } else { ballot.seq };
-            Ballot { seq, ..ballot }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
+            SlotRecord { seq, ..ballot }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
         }
         if self.script.replaced {
             *block = Block([0x5a; 4096]);
@@ -316,14 +316,14 @@ impl Rig {
             Some(Incoming::Request(ClientRequest::CompactReady(_))) => {
                 Outcome::Done(ServerAnswer::CompactReady)
             }
-            Some(Incoming::Request(ClientRequest::LockAsk(record))) => {
+            Some(Incoming::Request(ClientRequest::LockRequest(record))) => {
                 match ToServer::parse(&record).unwrap() {
                     ToServer::Request { name, mode } => self.asked.push((name, mode)),
                     ToServer::Release { name, generation, .. } => {
                         self.held.retain(|held| *held != (name, generation));
                     }
                 }
-                Outcome::Done(ServerAnswer::LockAsk)
+                Outcome::Done(ServerAnswer::LockRequest)
             }
             Some(Incoming::Answer(..)) => {
                 let ticket = self.sessions.take(self.now, session).unwrap();
@@ -353,8 +353,8 @@ impl Rig {
 
     fn tell(&mut self, message: &ToClient, root: Option<ManifestRoot>) {
         let session = self.sessions.find(CLIENT).unwrap();
-        let tell = LockTell { lock: message.emit().unwrap(), root };
-        self.sessions.request(session, &ServerRequest::LockTell(tell)).unwrap();
+        let tell = LockNotify { lock: message.emit().unwrap(), root };
+        self.sessions.request(session, &ServerRequest::LockNotify(tell)).unwrap();
     }
 
     /// Submits a request that waits for a lock of its own.
@@ -368,7 +368,7 @@ impl Rig {
 
     fn submit_from(&mut self, pid: u32, id: u64, op: Op) -> bool {
         let (caller, now) = (Caller::new(0, 0, pid), Time::default());
-        let request = Request { caller, now, op, lent: None };
+        let request = Request { caller, now, op, buffer: None };
         self.mount.submit(self.now, RequestId(id), request).is_ok()
     }
 
@@ -419,7 +419,7 @@ fn root() -> ManifestRoot {
 fn messages_are_handled_while_the_session_is_full() {
     let mut limits = MountLimits::small();
     limits.locks.idle = 1;
-    limits.session.session.asks_max = 2;
+    limits.session.session.own_requests_max = 2;
     let mut rig = Rig::with(&limits);
     rig.script.grants = true;
     rig.run(Duration::from_secs(1));
@@ -431,7 +431,7 @@ fn messages_are_handled_while_the_session_is_full() {
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.answers.len(), 4);
     assert!(
-        rig.mount.link.leader.session.can_request(Kind::LockAsk).is_err(),
+        rig.mount.link.leader.session.can_request(Kind::LockRequest).is_err(),
         "the session is full"
     );
     rig.revoke();
@@ -452,10 +452,10 @@ fn refused_greeting_is_reported() {
     rig.script.greetings = Some(ErrorCode::TooMany);
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.mount.state(), MountState::Joining);
-    assert_eq!(rig.mount.turned_away(), Some(ErrorCode::TooMany));
+    assert_eq!(rig.mount.admission_error(), Some(ErrorCode::TooMany));
     rig.script.greetings = None;
     rig.run(Duration::from_secs(3));
-    assert_eq!((rig.mount.state(), rig.mount.turned_away()), (MountState::Mounted, None));
+    assert_eq!((rig.mount.state(), rig.mount.admission_error()), (MountState::Mounted, None));
 }
 
 /// How long a mount with a responsive server keeps working on such a device, and its final state.
@@ -483,7 +483,7 @@ fn writes_to_foreign_device_stop_within_a_lease() {
 
 #[test]
 fn missing_device_check_caught() {
-    activate(Some(Mutant::MountWithoutLook));
+    activate(Some(Mutant::MountWithoutDeviceCheck));
     let (worked, _) = works_on(false, true);
     activate(None);
     assert_eq!(worked, Duration::from_secs(60));
@@ -492,14 +492,19 @@ fn missing_device_check_caught() {
 /// A snapshot mount of a copy that was taken while a leader was listening.
 fn snapshot_rig() -> Rig {
     let mut rig = Rig::of(&MountLimits::small(), true);
-    let listened = Ballot { state: State::Listening, ..stopped(TERM, false) };
-    rig.script.ballot = Some(Ballot { endpoint: Some(LEADER.endpoint), ..listened });
+    let listened = SlotRecord { state: State::Listening, ..stopped(TERM, false) };
+    rig.script.ballot = Some(SlotRecord { endpoint: Some(LEADER.endpoint), ..listened });
     rig.script.silent = true;
     let root = RootBlock::empty();
     let mut block = Block::ZERO;
     let at = Root::seal(&root, &rig.volume.volume(), CommitNo(1), &mut block);
     let root = Root::open(&block, &rig.volume.volume(), at, rig.volume.blocks()).unwrap();
-    assert!(rig.mount.freeze(rig.now, &Frozen::new(&root, rig.volume.blocks(), None, 0, &[])));
+    assert!(
+        rig.mount.mount_snapshot(
+            rig.now,
+            &SnapshotVolume::new(&root, rig.volume.blocks(), None, 0, &[])
+        )
+    );
     rig
 }
 
@@ -523,7 +528,7 @@ fn snapshot_mount_works_until_a_server_starts() {
     (rig.script.silent, rig.script.ballot) = (false, None);
     rig.run(Duration::from_secs(2));
     assert_eq!(rig.mount.refusal(), Some(Refusal::InUse(Slot::ALL[0])));
-    assert!(!rig.ask(101) && rig.mount.has_parted());
+    assert!(!rig.ask(101) && rig.mount.is_farewell_done());
     assert_eq!(rig.connects, 0);
 }
 
@@ -591,7 +596,7 @@ fn permanently_refused_transactions_fail_the_mount() {
         assert_eq!(rig.answers, [(RequestId(1), Err(OpError::Io))], "the waiter failed");
         assert!(!rig.ask(2), "new requests are rejected");
         // The farewell has returned its loans, and it does not reconnect.
-        assert!(rig.mount.has_parted());
+        assert!(rig.mount.is_farewell_done());
         assert_eq!((rig.farewells, rig.greetings.len()), (1, 1));
         rig.mount.leave(rig.now);
         rig.run(Duration::from_secs(1));
@@ -647,7 +652,7 @@ fn dirty_budget_waiter_needs_no_second_transaction() {
     }
     assert!(rig.mount.usage().dirty_items > 0);
     let (at, transactions) = (rig.mount.ops.slots.oldest(|_| true).unwrap(), rig.transactions);
-    rig.mount.ops.slots.stand(at, Stage::Parked(Park::Durable));
+    rig.mount.ops.slots.set_stage(at, Stage::Parked(Park::Durable));
     rig.run(STEP * 10);
     assert_eq!(rig.mount.usage().dirty_items, 0);
     assert_eq!(rig.transactions, transactions);
@@ -695,7 +700,7 @@ fn permanently_refused_loans_fail_the_mount() {
     rig.script.loans = Some(ErrorCode::Invalid);
     rig.run(Duration::from_secs(20));
     assert_eq!(rig.mount.refusal(), Some(Refusal::Disagreement(ErrorCode::Invalid)));
-    assert!(rig.mount.has_parted());
+    assert!(rig.mount.is_farewell_done());
 }
 
 #[test]
@@ -712,15 +717,15 @@ fn evicted_client_sends_farewell_once_drained() {
     assert_eq!(rig.answers, [(RequestId(1), Err(OpError::Io))]);
     let [farewell] = rig.greetings[greeted..] else { panic!("{:?}", rig.greetings) };
     assert!(farewell.farewell && farewell.client == Some(CLIENT));
-    assert!(rig.mount.has_parted() && rig.farewells == 1);
+    assert!(rig.mount.is_farewell_done() && rig.farewells == 1);
     assert_eq!(rig.mount.state(), MountState::Evicted, "the state is unchanged");
     rig.run(Duration::from_secs(60));
     assert_eq!(rig.greetings.len(), greeted + 1, "no further greeting");
 }
 
 /// The quorum block of slot 0 after a clean shutdown, whose last term was `held`.
-fn stopped(held: Term, vacant: bool) -> Ballot {
-    Ballot {
+fn stopped(held: Term, vacant: bool) -> SlotRecord {
+    SlotRecord {
         slot: Slot::ALL[0],
         seq: 9,
         state: State::Stopped,
@@ -766,11 +771,11 @@ fn waits(life: MountState, held: Term, vacant: bool) -> bool {
     rig.script = Script { gone: true, ballot, ..rig.script };
     rig.mount.link.leader.session.disconnect();
     rig.run(Duration::from_secs(60));
-    let ended = rig.mount.has_parted();
+    let ended = rig.mount.is_farewell_done();
     let end = if life == MountState::Leaving && ended { MountState::Left } else { life };
     assert_eq!(rig.mount.state(), end);
     // The search for a leader stops when the farewell is complete.
-    assert_eq!(rig.mount.link.leader.watcher.is_looking(), !ended);
+    assert_eq!(rig.mount.link.leader.watcher.is_polling(), !ended);
     !ended
 }
 
@@ -812,7 +817,7 @@ fn farewell_is_retried_until_acknowledged() {
         rig.run(Duration::from_secs(3));
         rig.script.farewells = None;
         rig.run(Duration::from_secs(3));
-        assert!(rig.mount.has_parted());
+        assert!(rig.mount.is_farewell_done());
     }
 }
 
@@ -831,7 +836,7 @@ fn refused_then_evicted_client_completes_farewell() {
     assert_eq!(rig.mount.state(), MountState::Evicted);
     rig.polls_answers = true;
     rig.run(Duration::from_secs(5));
-    assert!(rig.mount.has_parted());
+    assert!(rig.mount.is_farewell_done());
 }
 
 /// Inequality I8 of `docs/internals/proofs/leases.md`. A leader that is unaware of its pause renews
@@ -846,7 +851,7 @@ fn lease_from_paused_leader_expires_before_eviction() {
         let recovery = ms(recovery_ms_min(lease_ms));
         let mount = MountTiming::of_recovery(recovery);
         assert!(mount.is_valid());
-        let answers = Timing::DEFAULT.silence + 2 * ms(election.lease_ms) + mount.lease;
+        let answers = Timing::DEFAULT.idle_timeout + 2 * ms(election.lease_ms) + mount.lease;
         let evicted = ms(election.observe_ms) + recovery;
         assert!(answers * slow < evicted * fast, "a lease of {lease_ms} ms");
     }
@@ -858,19 +863,19 @@ fn returns_unwritten_blocks() -> (bool, bool) {
     rig.run(Duration::from_secs(1));
     let lent = [PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 64 })];
     rig.mount.loans.accept(&PoolParts::new(&lent).unwrap());
-    rig.mount.note_behind(true);
+    rig.mount.set_write_behind(true);
     rig.mount.on_recall(rig.now);
     let returned = |rig: &Rig| rig.mount.loans.counters().blocks_returned;
     rig.run(Duration::from_secs(5));
     let before = returned(&rig) > 0;
-    rig.mount.note_behind(false);
+    rig.mount.set_write_behind(false);
     rig.run(Duration::from_secs(5));
     assert!(returned(&rig) >= 64, "blocks are returned after the write");
-    rig.mount.note_behind(true);
+    rig.mount.set_write_behind(true);
     rig.mount.leave(rig.now);
     rig.run(Duration::from_secs(5));
     let left = rig.farewells > 0;
-    rig.mount.note_behind(false);
+    rig.mount.set_write_behind(false);
     rig.run(Duration::from_secs(5));
     assert_eq!(rig.mount.state(), MountState::Left);
     (before, left)
@@ -879,7 +884,7 @@ fn returns_unwritten_blocks() -> (bool, bool) {
 #[test]
 fn blocks_are_not_returned_during_write_behind() {
     assert_eq!(returns_unwritten_blocks(), (false, false));
-    activate(Some(Mutant::GivenBackUnwritten));
+    activate(Some(Mutant::ReturnedUnwritten));
     assert_eq!(returns_unwritten_blocks(), (true, true));
     activate(None);
 }
@@ -889,7 +894,7 @@ fn blocks_are_not_returned_during_write_behind() {
 /// be invalidated.
 fn gets_estale_retry(pid: u32) -> bool {
     let mut limits = MountLimits::small();
-    limits.locks.valid = Duration::from_secs(1);
+    limits.locks.ttl = Duration::from_secs(1);
     let mut rig = Rig::with(&limits);
     rig.script.grants = true;
     rig.run(Duration::from_secs(1));
@@ -899,7 +904,7 @@ fn gets_estale_retry(pid: u32) -> bool {
     rig.grant();
     rig.run(Duration::from_secs(1));
     let dir = Ino(1 << 10);
-    assert_eq!(rig.mount.locks.believe(rig.now, &LockName::inode(dir)), limits.locks.valid);
+    assert_eq!(rig.mount.locks.grant_ttl(rig.now, &LockName::inode(dir)), limits.locks.ttl);
     assert!(rig.submit_from(pid, 2, Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() }));
     rig.run(3 * STEP);
     assert_eq!(rig.asked, [(LockName::inode(dir), Mode::Write)]);
@@ -912,8 +917,8 @@ fn gets_estale_retry(pid: u32) -> bool {
     assert!(rig.submit_from(pid, 3, Op::Getattr { ino: dir }));
     rig.run(STEP);
     let is_delayed = rig.mount.counters().runs == runs;
-    let recall = rig.mount.poll_recall().unwrap();
-    rig.mount.forgotten(rig.now, &recall);
+    let recall = rig.mount.poll_invalidation().unwrap();
+    rig.mount.invalidated(rig.now, &recall);
     rig.run(STEP);
     assert!(rig.mount.counters().runs > runs, "the walk resumes after the invalidation");
     is_delayed && rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
@@ -927,7 +932,7 @@ fn unidentified_thread_gets_no_estale_retry() {
 #[test]
 fn operation_blocking_an_invalidation_gets_estale() {
     assert!(gets_estale_retry(1));
-    for mutant in [Mutant::StaleNotAnswered, Mutant::RepeatedInRecall] {
+    for mutant in [Mutant::StaleNotAnswered, Mutant::RetriedInInvalidation] {
         activate(Some(mutant));
         let is_retried = gets_estale_retry(1);
         activate(None);

@@ -1,12 +1,12 @@
 //! The mount's debug events. Each `trace_*` method returns at once while tracing is off.
 
 use super::Mount;
-use super::ops::slots::{Park, Say, Stage};
+use super::ops::slots::{Park, PendingAnswer, Stage};
 use super::status::MountState;
 use crate::client::op::{Op, OpError, Reply};
 use crate::client::transaction::Durable;
 use crate::format::{Ino, Seq};
-use crate::lock::client::kernel_cache::Recall;
+use crate::lock::client::kernel_cache::Invalidation;
 use crate::lock::client::{OpId, Revocation};
 use crate::lock::{ToClient, ToServer};
 use crate::node::Event;
@@ -120,13 +120,14 @@ impl Mount<'_> {
             return;
         }
         let id = self.ops.slots.id(at).0;
-        let is_transfer = matches!(self.ops.slots.body(at).say, Some(Say::Transfer(_)));
+        let is_transfer =
+            matches!(self.ops.slots.body(at).answer, Some(PendingAnswer::Transfer(_)));
         let on = match self.ops.slots.stage(at) {
-            Stage::Ready | Stage::Said if !self.may_submit() => "lease",
-            Stage::Said if is_transfer => "data-io",
-            Stage::Free | Stage::Ready | Stage::Said => return,
-            Stage::Moving => "data-io",
-            Stage::Asking => "permission-check",
+            Stage::Ready | Stage::Answering if !self.may_submit() => "lease",
+            Stage::Answering if is_transfer => "data-io",
+            Stage::Free | Stage::Ready | Stage::Answering => return,
+            Stage::Transferring => "data-io",
+            Stage::CheckingAccess => "permission-check",
             Stage::Parked(park) => park_name(&park),
         };
         let event = match self.locks.wanted_by(OpId(at as u32)) {
@@ -175,14 +176,18 @@ impl Mount<'_> {
     }
 
     #[inline]
-    pub(super) fn trace_invalidation_started(&mut self, invalidation: &Recall) {
+    pub(super) fn trace_invalidation_started(&mut self, invalidation: &Invalidation) {
         let event =
             TraceEvent::InvalidationStarted { lock: invalidation.name, cache: cache(invalidation) };
         self.emit(self.trace.tracer.now(), event);
     }
 
     #[inline]
-    pub(super) fn trace_invalidation_finished(&mut self, now: Instant, invalidation: &Recall) {
+    pub(super) fn trace_invalidation_finished(
+        &mut self,
+        now: Instant,
+        invalidation: &Invalidation,
+    ) {
         self.emit(
             now,
             TraceEvent::InvalidationFinished {
@@ -202,7 +207,10 @@ impl Mount<'_> {
             "revoke"
         } else if self.syncs_need_server() {
             "sync"
-        } else if self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
+        } else if self
+            .ops
+            .slots
+            .waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
         {
             "request"
         } else {
@@ -236,7 +244,7 @@ impl Mount<'_> {
     }
 }
 
-fn cache(invalidation: &Recall) -> &'static str {
+fn cache(invalidation: &Invalidation) -> &'static str {
     match (invalidation.pages, invalidation.names) {
         (Some(_), _) => "pages",
         (None, true) => "dentries",
@@ -259,11 +267,11 @@ fn state_name(state: MountState) -> &'static str {
 fn park_name(park: &Park) -> &'static str {
     match park {
         Park::Fill { .. } | Park::Reading => "metadata-read",
-        Park::Durable | Park::Recorded { .. } => "transaction",
+        Park::Durable | Park::Committed { .. } => "transaction",
         Park::Synced { .. } => "sync",
         Park::Snapshot => "transaction-snapshot",
         Park::Lock => "lock",
-        Park::Recall(_) => "kernel-invalidation",
+        Park::Invalidation(_) => "kernel-invalidation",
         Park::Closing(_) => "file-lock-release",
         Park::Busy => "other-request",
         Park::Inos => "inode-numbers",

@@ -11,44 +11,44 @@ const SET_ID: u16 = 0o6000;
 
 /// The TTLs of a reply, for a kernel that also honours invalidations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Valid {
+pub struct ReplyTtl {
     /// TTL of the dentry, positive or negative.
     pub names: Duration,
-    /// TTL of attributes. For a specific inode use [`of`](Self::of).
+    /// TTL of attributes. For a specific inode use [`for_attr`](Self::for_attr).
     pub attributes: Duration,
     /// The invalidation count when the reply was made: see
     /// [`Recall::number`](crate::lock::client::kernel_cache::Recall). `None` if it was made under
     /// no lock.
-    pub recalled: Option<u64>,
+    pub invalidations: Option<u64>,
     /// Identifies the grant of the lock under which the attributes of a single inode were read.
     pub grant: Epoch,
     /// The operation did not wait for a lock.
     pub is_prompt: bool,
     /// The state of the file that the operation opened or read.
-    pub seen: Option<Seen>,
+    pub file_state: Option<FileState>,
 }
 
 /// The state of a file at the time of a reply that carries no attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct FileState {
     /// Size in bytes.
     pub size: u64,
     /// The immutable flag.
     pub immutable: bool,
 }
 
-impl From<&Inode> for Seen {
-    fn from(inode: &Inode) -> Seen {
-        Seen { size: inode.size, immutable: inode.protection.immutable }
+impl From<&Inode> for FileState {
+    fn from(inode: &Inode) -> FileState {
+        FileState { size: inode.size, immutable: inode.protection.immutable }
     }
 }
 
-impl Valid {
+impl ReplyTtl {
     /// The TTL of these attributes. A write clears set-ID bits without the writer's kernel learning
     /// of it, so that kernel could execute the file with the old privileges. Set-ID files therefore
     /// get the shortest possible TTL.
     #[must_use]
-    pub fn of(&self, attr: &Attr) -> Duration {
+    pub fn for_attr(&self, attr: &Attr) -> Duration {
         let is_set_id = attr.kind == FileKind::Regular && attr.permissions & SET_ID != 0;
         if is_set_id { self.attributes.min(BRIEF) } else { self.attributes }
     }
@@ -56,11 +56,11 @@ impl Valid {
     /// The TTLs for a reply that is delivered when the invalidation count is `recalled`: zero if an
     /// invalidation has started since the reply was made.
     #[must_use]
-    pub fn heard_at(self, recalled: u64) -> Valid {
-        match self.recalled {
+    pub fn delivered_at(self, recalled: u64) -> ReplyTtl {
+        match self.invalidations {
             Some(before) if before < recalled => {
                 let (names, attributes) = (Duration::ZERO, Duration::ZERO);
-                Valid { names, attributes, recalled: Some(recalled), ..self }
+                ReplyTtl { names, attributes, invalidations: Some(recalled), ..self }
             }
             Some(_) | None => self,
         }

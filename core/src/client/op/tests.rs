@@ -99,7 +99,7 @@ fn names_are_bounded_and_keep_their_bytes() {
 
 #[test]
 fn io_range_counts_the_blocks_it_touches() {
-    let blocks = |at, len| Stretch { at, len, place: Place::Hole }.blocks();
+    let blocks = |at, len| IoRange { at, len, place: Place::Hole }.blocks();
     assert_eq!(blocks(0, 4096), 1);
     assert_eq!(blocks(1, 4096), 2);
     assert_eq!(blocks(4095, 1), 1);

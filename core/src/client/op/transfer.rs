@@ -5,7 +5,7 @@ use crate::lock::client::epochs::Epochs;
 use heapless::Vec;
 
 /// Maximum number of ranges in one [`Transfer`]. The rest goes into the next one.
-pub const STRETCHES_MAX: usize = 16;
+pub const IO_RANGES_MAX: usize = 16;
 
 /// A read or write of file data for the platform to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub struct Transfer {
     /// Read or write.
     pub direction: Direction,
     /// Contiguous ranges, in file order.
-    pub stretches: Vec<Stretch, STRETCHES_MAX>,
+    pub ranges: Vec<IoRange, IO_RANGES_MAX>,
     /// The lock epochs for which a read may use blocks from the readahead cache, if any.
     pub epochs: Option<Epochs>,
 }
@@ -29,7 +29,7 @@ pub enum Direction {
 
 /// A byte range of a file with a single mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stretch {
+pub struct IoRange {
     /// Offset in the file, in bytes.
     pub at: u64,
     /// Length in bytes, at least 1.
@@ -49,10 +49,10 @@ pub enum Place {
     Blocks(BlockNo),
     /// Reserved, unwritten blocks. They read as zeros, and a write zero-fills the uncovered parts
     /// of the first and last block.
-    Fresh(BlockNo),
+    Unwritten(BlockNo),
 }
 
-impl Stretch {
+impl IoRange {
     /// Number of blocks that the range touches.
     #[must_use]
     pub fn blocks(&self) -> u64 {

@@ -44,7 +44,7 @@ enum Phase {
 }
 
 /// The state of the prefetch.
-pub(super) struct Ahead<'m> {
+pub(super) struct Prefetch<'m> {
     id: RequestId,
     pins: Pins<'m>,
     phase: Phase,
@@ -55,17 +55,17 @@ pub(super) struct Ahead<'m> {
     spent: u32,
 }
 
-impl<'m> Ahead<'m> {
+impl<'m> Prefetch<'m> {
     /// Allocates a prefetch of up to `budget` blocks, with this request index in the block cache.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         index: u32,
         cache: &block::Limits,
         budget: u32,
-    ) -> Result<Ahead<'m>, ArenaFull> {
+    ) -> Result<Prefetch<'m>, ArenaFull> {
         let id = RequestId { index, generation: 0 };
         let pins = Pins::carve(arena, cache)?;
-        Ok(Ahead { id, pins, phase: Phase::Nothing, asleep: false, budget, spent: 0 })
+        Ok(Prefetch { id, pins, phase: Phase::Nothing, asleep: false, budget, spent: 0 })
     }
 
     /// Starts the prefetch. Called when the first root is known.

@@ -42,7 +42,7 @@ pub(super) struct Root {
 
 /// The target of a job.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum What {
+pub(super) enum Target {
     /// The items around a key.
     Around(KeyBytes, KeyRange, Reach),
     /// The first item of a range.
@@ -51,11 +51,11 @@ pub(super) enum What {
 
 /// The progress of the root request for a parked job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum RootCheck {
     /// Not sent yet.
     Due,
     /// Sent.
-    Asked,
+    Requested,
     /// The leader has confirmed that the job's root is the newest.
     Confirmed,
 }
@@ -66,7 +66,7 @@ pub(super) enum State {
     Idle,
     Ready,
     Asleep,
-    Parked(Error, Question),
+    Parked(Error, RootCheck),
     Done(Result<(), Error>),
 }
 
@@ -76,7 +76,7 @@ pub(super) struct Job<'m> {
     pub(super) state: State,
     pub(super) fill: Fill<'m>,
     pins: Pins<'m>,
-    what: What,
+    target: Target,
     /// The commit of the root that it reads.
     pub(super) root: CommitNo,
     /// A failure under a root that the leader has since confirmed.
@@ -98,7 +98,7 @@ impl<'m> Job<'m> {
             state: State::Idle,
             fill: Fill::carve(arena, window, filter_key)?,
             pins: Pins::carve(arena, cache)?,
-            what: What::First(KeyRange::all()),
+            target: Target::First(KeyRange::all()),
             root: CommitNo(0),
             confirmed_failure: None,
             tries: 0,
@@ -106,21 +106,21 @@ impl<'m> Job<'m> {
     }
 
     /// Begins to read under this root.
-    pub(super) fn begin(&mut self, what: What, root: &Root) {
+    pub(super) fn begin(&mut self, what: Target, root: &Root) {
         assert!(self.state == State::Idle);
         self.id.generation = self.id.generation.wrapping_add(1);
         self.pins.begin(self.id);
-        (self.what, self.confirmed_failure, self.tries) = (what, None, 0);
+        (self.target, self.confirmed_failure, self.tries) = (what, None, 0);
         self.renew(root);
     }
 
     /// Restarts under this root.
     pub(super) fn renew(&mut self, root: &Root) {
-        match &self.what {
-            What::Around(key, range, reach) => {
+        match &self.target {
+            Target::Around(key, range, reach) => {
                 self.fill.begin(&root.manifest, key, range, *reach);
             }
-            What::First(range) => self.fill.begin_search(&root.manifest, range),
+            Target::First(range) => self.fill.begin_search(&root.manifest, range),
         }
         (self.root, self.state) = (root.commit, State::Ready);
     }
@@ -147,8 +147,8 @@ impl<'m> Job<'m> {
     pub(super) fn is_runnable(&self, newest: Option<&Root>) -> bool {
         match self.state {
             State::Ready => true,
-            State::Parked(_, Question::Confirmed) => true,
-            State::Parked(_, Question::Due | Question::Asked) => self.is_old(newest),
+            State::Parked(_, RootCheck::Confirmed) => true,
+            State::Parked(_, RootCheck::Due | RootCheck::Requested) => self.is_old(newest),
             State::Idle | State::Asleep | State::Done(_) => false,
         }
     }
@@ -159,25 +159,25 @@ impl<'m> Job<'m> {
     }
 
     /// Whether the job is blocked until the leader's root is requested.
-    pub(super) fn is_question_due(&self, newest: Option<&Root>) -> bool {
-        matches!(self.state, State::Parked(_, Question::Due)) && !self.is_old(newest)
+    pub(super) fn needs_root_request(&self, newest: Option<&Root>) -> bool {
+        matches!(self.state, State::Parked(_, RootCheck::Due)) && !self.is_old(newest)
     }
 
     /// Records that the leader's root was requested.
-    pub(super) fn on_asked(&mut self) {
-        if let State::Parked(_, question @ Question::Due) = &mut self.state {
-            *question = Question::Asked;
+    pub(super) fn on_root_requested(&mut self) {
+        if let State::Parked(_, question @ RootCheck::Due) = &mut self.state {
+            *question = RootCheck::Requested;
         }
     }
 
     /// Handles the reply to a root request; `None` if the root in it is invalid.
     pub(super) fn on_answer(&mut self, commit: Option<CommitNo>) {
-        if let State::Parked(error, question @ Question::Asked) = &mut self.state {
+        if let State::Parked(error, question @ RootCheck::Requested) = &mut self.state {
             if commit == Some(self.root) {
                 self.confirmed_failure = Some((self.root, *error));
-                *question = Question::Confirmed;
+                *question = RootCheck::Confirmed;
             } else {
-                *question = Question::Due;
+                *question = RootCheck::Due;
             }
         }
     }
@@ -203,14 +203,14 @@ impl<'m> Job<'m> {
             Err(Stop::Wait(Wait::Commit)) => unreachable!("a job only reads"),
             Err(Stop::Fail(error)) => {
                 cache.release(&mut self.pins);
-                self.state = self.judge(error, self.is_old(Some(newest)));
+                self.state = self.state_after_error(error, self.is_old(Some(newest)));
                 Some(error)
             }
         }
     }
 
     /// The job's state after an error. `is_old` means that a newer root is known.
-    fn judge(&mut self, error: Error, is_old: bool) -> State {
+    fn state_after_error(&mut self, error: Error, is_old: bool) -> State {
         match error {
             Error::Io { .. } => {
                 self.tries += 1;
@@ -219,7 +219,7 @@ impl<'m> Job<'m> {
             Error::Corrupt { .. } => {
                 let open = is_stale(&error) && self.confirmed_failure != Some((self.root, error));
                 if open || is_old {
-                    State::Parked(error, Question::Due)
+                    State::Parked(error, RootCheck::Due)
                 } else {
                     State::Done(Err(error))
                 }
@@ -231,7 +231,7 @@ impl<'m> Job<'m> {
     /// Restricts the job to the range that its window still covers, and returns that range.
     pub(super) fn narrow(&mut self) -> KeyRange {
         let narrowed = *self.fill.window().range();
-        if let What::Around(_, range, _) = &mut self.what {
+        if let Target::Around(_, range, _) = &mut self.target {
             *range = narrowed;
         }
         narrowed

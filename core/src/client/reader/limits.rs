@@ -14,7 +14,7 @@ pub struct ReaderLimits {
     /// runs and the manifest.
     pub frames: u32,
     /// Manifest and filter blocks to prefetch when the first root is known, most useful first.
-    pub ahead: u32,
+    pub prefetch: u32,
     /// Maximum size of one fill. There is one window per fill, and one for the search or scan.
     pub window: WindowLimits,
 }
@@ -48,7 +48,7 @@ impl ReaderLimits {
     pub const LEAST: ReaderLimits = ReaderLimits {
         fills: 1,
         frames: PINS_PER_FILL,
-        ahead: 0,
+        prefetch: 0,
         window: WindowLimits { items: 1, bytes: ITEM_BYTES_MAX },
     };
 

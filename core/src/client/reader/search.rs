@@ -1,7 +1,7 @@
 //! Reads that bypass the item cache: a search for the first item in a range, or a scan of one
 //! window.
 
-use super::job::What;
+use super::job::Target;
 use super::{Busy, Reader, job, key_range};
 use crate::client::items::{Key, Range};
 use crate::error::Error;
@@ -21,7 +21,7 @@ pub(super) enum Search {
     /// The scan has ended; the event is pending.
     Scanned(Result<(), Error>),
     /// The scan's result is available.
-    Shown,
+    ResultReady,
 }
 
 /// The result of a scan.
@@ -48,9 +48,9 @@ impl<'m> Reader<'m> {
     /// [`ReaderEvent::Searched`](super::ReaderEvent::Searched).
     pub fn search(&mut self, range: Range) -> Result<(), Busy> {
         let root = self.newest.filter(|_| self.search == Search::Idle);
-        self.starved |= self.newest.is_none();
+        self.needs_root |= self.newest.is_none();
         let index = self.slots.len();
-        job(self.jobs, index).begin(What::First(key_range(&range)), &root.ok_or(Busy)?);
+        job(self.jobs, index).begin(Target::First(key_range(&range)), &root.ok_or(Busy)?);
         self.search = Search::Running;
         self.counters.searches += 1;
         Ok(())
@@ -61,9 +61,9 @@ impl<'m> Reader<'m> {
     /// [`ReaderEvent::Scanned`](super::ReaderEvent::Scanned).
     pub fn scan(&mut self, range: Range) -> Result<(), Busy> {
         let root = self.newest.filter(|_| self.search == Search::Idle);
-        self.starved |= self.newest.is_none();
+        self.needs_root |= self.newest.is_none();
         let (index, around) = (self.slots.len(), key_range(&range));
-        let what = What::Around(around.first, around, Reach::Wide);
+        let what = Target::Around(around.first, around, Reach::Wide);
         job(self.jobs, index).begin(what, &root.ok_or(Busy)?);
         self.search = Search::Scanning;
         self.counters.searches += 1;
@@ -74,12 +74,12 @@ impl<'m> Reader<'m> {
     #[must_use]
     pub fn scanned(&self) -> Option<Scanned<'_, 'm>> {
         let job = self.jobs.last().and_then(Option::as_ref)?;
-        (self.search == Search::Shown).then(|| Scanned { window: job.window() })
+        (self.search == Search::ResultReady).then(|| Scanned { window: job.window() })
     }
 
     /// Releases the result of the last scan.
     pub fn end_scan(&mut self) {
-        if self.search == Search::Shown {
+        if self.search == Search::ResultReady {
             job(self.jobs, self.slots.len()).reset(&mut self.cache);
             self.search = Search::Idle;
         }

@@ -4,7 +4,7 @@ extern crate std;
 
 mod model;
 
-use super::{Busy, Now, Reader, ReaderEvent, ReaderLimits, ReaderLimitsError};
+use super::{Busy, FillStatus, Reader, ReaderEvent, ReaderLimits, ReaderLimitsError};
 use crate::btree::rig::{Rng, VOLUME, carve};
 use crate::client::items::key::{FIRST, LAST, successor};
 use crate::client::items::{ItemCache, Key, Limits, Miss, Needs, Range};
@@ -26,7 +26,7 @@ use zerocopy::transmute;
 const ROOMY: ReaderLimits = ReaderLimits {
     fills: 4,
     frames: 256,
-    ahead: 0,
+    prefetch: 0,
     window: WindowLimits { items: 256, bytes: 1 << 15 },
 };
 
@@ -105,7 +105,7 @@ impl Bench {
 
     fn want(&mut self, at: Key) -> Result<(), Busy> {
         let miss = self.items.lookup(&at).map(drop).expect_err("the key is already known");
-        self.reader.want(&mut self.items, at, miss.gap)
+        self.reader.request_fill(&mut self.items, at, miss.gap)
     }
 
     fn step(&mut self) {
@@ -157,7 +157,7 @@ impl Bench {
     }
 
     fn fill(&mut self, miss: &Miss) {
-        self.reader.want(&mut self.items, miss.at, miss.gap).unwrap();
+        self.reader.request_fill(&mut self.items, miss.at, miss.gap).unwrap();
         assert!(
             matches!(self.run()[..], [ReaderEvent::Filled { range }] if range.contains(&miss.at))
         );
@@ -271,15 +271,15 @@ fn prefetched_blocks_are_not_read_again() {
             .map(|n| (KeyBytes::from(Fields::inode(Ino(owner + 16 * n))), Some(Vec::new())))
             .collect()
     };
-    for (ahead, reads) in [(0, 0), (3, 3), (64, 9)] {
-        let mut bench = Bench::new(5, &ReaderLimits { ahead, ..ROOMY }, &item_limits(4));
+    for (prefetch, reads) in [(0, 0), (3, 3), (64, 9)] {
+        let mut bench = Bench::new(5, &ReaderLimits { prefetch, ..ROOMY }, &item_limits(4));
         bench.record((1..9).map(run));
         assert_eq!(bench.root().height, 1);
         bench.reader.set_root(&bench.root()).unwrap();
         assert_eq!(bench.run(), []);
         // The manifest, and eight filters.
         assert_eq!(bench.reader.counters().reads, reads);
-        bench.reader.want(&mut bench.items, inode(19), one(inode(19))).unwrap();
+        bench.reader.request_fill(&mut bench.items, inode(19), one(inode(19))).unwrap();
         assert_eq!(bench.run().len(), 1);
         assert_eq!(bench.value(inode(19)), Ok(Some(Vec::new())));
         assert_eq!(bench.reader.counters().reads, 11, "an index block and an item block more");
@@ -292,7 +292,7 @@ fn joined_requests_wake_when_fill_drops_their_keys() {
     let mut bench = Bench::with(1, [inodes(1..1000, "old"), inodes([1, 1500], "new")]);
     let everything = Range { first: FIRST, last: LAST };
     for ino in [900, 3, 901, 900] {
-        assert_eq!(bench.reader.want(&mut bench.items, inode(ino), everything), Ok(()));
+        assert_eq!(bench.reader.request_fill(&mut bench.items, inode(ino), everything), Ok(()));
     }
     assert_eq!(bench.reader.counters().joins, 3);
     let mut events = Vec::new();
@@ -322,12 +322,15 @@ fn joined_requests_wake_when_fill_drops_their_keys() {
 fn fills_run_concurrently_up_to_the_limit() {
     let mut bench = Bench::with(1, [inodes(1..1000, "x")]);
     for ino in 1..=4 {
-        assert_eq!(bench.reader.want(&mut bench.items, inode(ino), one(inode(ino))), Ok(()));
+        assert_eq!(
+            bench.reader.request_fill(&mut bench.items, inode(ino), one(inode(ino))),
+            Ok(())
+        );
     }
-    assert_eq!(bench.reader.want(&mut bench.items, inode(5), one(inode(5))), Err(Busy));
-    assert_eq!(bench.reader.want(&mut bench.items, inode(4), one(inode(4))), Ok(()));
+    assert_eq!(bench.reader.request_fill(&mut bench.items, inode(5), one(inode(5))), Err(Busy));
+    assert_eq!(bench.reader.request_fill(&mut bench.items, inode(4), one(inode(4))), Ok(()));
     assert_eq!(bench.run().len(), 4);
-    assert_eq!(bench.reader.want(&mut bench.items, inode(5), one(inode(5))), Ok(()));
+    assert_eq!(bench.reader.request_fill(&mut bench.items, inode(5), one(inode(5))), Ok(()));
     assert_eq!(bench.run().len(), 1);
     let counters = bench.reader.counters();
     assert_eq!((counters.fills, counters.joins, counters.refusals), (5, 1, 1));
@@ -337,25 +340,25 @@ fn fills_run_concurrently_up_to_the_limit() {
 fn fill_from_cached_blocks_completes_immediately() {
     let mut bench = Bench::with(1, [inodes(1..1000, "x"), inodes([7, 3000], "new")]);
     let now = |bench: &mut Bench, ino| {
-        bench.reader.want_now(&mut bench.items, inode(ino), one(inode(ino)))
+        bench.reader.request_fill_now(&mut bench.items, inode(ino), one(inode(ino)))
     };
-    assert_eq!(now(&mut bench, 7), Ok(Now::Wanted), "a block must be read");
+    assert_eq!(now(&mut bench, 7), Ok(FillStatus::Pending), "a block must be read");
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(7)) }]);
     assert_eq!(text(bench.value(inode(7)).unwrap()).as_deref(), Some("new"));
     // The item is in the blocks that were read for its neighbour.
     let reads = bench.reader.counters().reads;
-    assert_eq!(now(&mut bench, 8), Ok(Now::Wanted), "the older run must be read");
+    assert_eq!(now(&mut bench, 8), Ok(FillStatus::Pending), "the older run must be read");
     assert_eq!(bench.run().len(), 1);
     assert!(bench.reader.counters().reads > reads);
     let reads = bench.reader.counters().reads;
-    assert_eq!(now(&mut bench, 9), Ok(Now::Filled));
+    assert_eq!(now(&mut bench, 9), Ok(FillStatus::Filled));
     assert_eq!(text(bench.value(inode(9)).unwrap()).as_deref(), Some("x"));
     assert_eq!(bench.run(), [], "no event is pending");
     assert_eq!((bench.reader.counters().reads, bench.reader.counters().prompt), (reads, 1));
     assert_eq!(bench.items.usage().fills, 0);
     // A request joins a running fill.
-    assert_eq!(bench.reader.want(&mut bench.items, inode(10), one(inode(10))), Ok(()));
-    assert_eq!(now(&mut bench, 10), Ok(Now::Wanted));
+    assert_eq!(bench.reader.request_fill(&mut bench.items, inode(10), one(inode(10))), Ok(()));
+    assert_eq!(now(&mut bench, 10), Ok(FillStatus::Pending));
     assert_eq!(bench.run().len(), 1);
     // The item cache knows a newer root than the reader.
     bench.items.note_root(CommitNo(100));
@@ -396,7 +399,7 @@ fn io_errors_are_retried_up_to_the_limit() {
     assert_eq!(bench.run(), [ReaderEvent::Filled { range: one(inode(5)) }]);
     let mut bench = Bench::with(1, [inodes(1..100, "x")]);
     bench.want(inode(5)).unwrap();
-    bench.reader.want(&mut bench.items, inode(6), one(inode(6))).unwrap();
+    bench.reader.request_fill(&mut bench.items, inode(6), one(inode(6))).unwrap();
     bench.read_errors = 1;
     let [ReaderEvent::Failed { at, range, error: Error::Io { .. } }] = bench.run()[..] else {
         panic!("expected an I/O failure")
@@ -410,7 +413,7 @@ fn io_errors_are_retried_up_to_the_limit() {
 
 /// The first run block that a lookup of this key reads.
 fn block_of(bench: &mut Bench, key: Key) -> BlockNo {
-    bench.reader.want(&mut bench.items, key, one(key)).unwrap();
+    bench.reader.request_fill(&mut bench.items, key, one(key)).unwrap();
     loop {
         bench.step();
         let BlockOp::Read(blkno, _) = bench.in_flight[0].op else {
@@ -452,7 +455,7 @@ fn root_reply_does_not_confirm_later_failure() {
     let blkno = block_of(&mut bench, inode(5));
     bench.flip_bit(blkno);
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
-    bench.reader.want(&mut bench.items, inode(6), one(inode(6))).unwrap();
+    bench.reader.request_fill(&mut bench.items, inode(6), one(inode(6))).unwrap();
     assert_eq!(bench.run(), [], "one root request at a time");
     bench.reader.answer_root(&bench.root()).unwrap();
     let events = bench.run();

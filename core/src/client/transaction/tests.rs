@@ -3,11 +3,11 @@
 
 extern crate std;
 
-use super::super::budget::Share;
+use super::super::budget::Unassigned;
 use super::super::fs::pools::admission::{Attempts, Effect};
 use super::super::items::{Edit, Needs, Range, Stop, Wait, key};
 use super::super::loans::{LoanLimits, Loans};
-use super::{DirtyBudget, Failure, ItemCache, NotNow, Transactions, is_decided, items};
+use super::{BeginError, DirtyBudget, Failure, ItemCache, Transactions, is_definitive, items};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::format::extent::Extent;
@@ -323,7 +323,7 @@ impl World {
             dirty_items: DIRTY.dirty_items,
             dirty_chunks: DIRTY.dirty_chunks,
             ranges: 50,
-            ghosts: 0,
+            evicted_names: 0,
             fills: 1,
             change: Needs { items: 4, value_bytes: 4 * VALUE_BYTES_MAX as u32 },
         };
@@ -380,7 +380,7 @@ impl World {
             KeyBytes::from(Key::inode(Ino(number))).as_bytes().try_into().unwrap();
         if self.narrows {
             let max = self.loans.fitting();
-            self.items.narrow(max.dirty_items, max.dirty_chunks);
+            self.items.set_dirty_max(max.dirty_items, max.dirty_chunks);
         }
         let exists = self.model.contains_key(&name);
         let edit = match &value {
@@ -459,8 +459,8 @@ impl World {
                 self.sent = core::mem::take(&mut self.open);
                 assert_eq!(self.transactions.is_copying(), generation.is_some());
             }
-            Err(NotNow::Busy | NotNow::Loan) => {}
-            Err(NotNow::Closed) => panic!("it is open"),
+            Err(BeginError::Busy | BeginError::Loan) => {}
+            Err(BeginError::Closed) => panic!("it is open"),
         }
     }
 
@@ -529,7 +529,7 @@ impl World {
         let Some(transaction) = self.transactions.message() else { return };
         let known = self.server.transaction == transaction.number;
         // A committed transaction is refused only by a server that fails to look it up.
-        let refuse = refuse.filter(|error| !known || !is_decided(*error));
+        let refuse = refuse.filter(|error| !known || !is_definitive(*error));
         // Blocks that are only in the write cache are lost now.
         if refuse.is_none() {
             self.server.commit(&transaction, &self.disk, &self.sent, &self.copied);
@@ -543,8 +543,8 @@ impl World {
         let (items, loans) = (&mut self.items, &mut self.loans);
         if let Some(error) = refuse {
             self.transactions.handle_refused(items, loans, error);
-            assert_eq!(self.transactions.is_idle(), is_decided(error));
-            return self.note_failure(Some(error).filter(|error| is_decided(*error)));
+            assert_eq!(self.transactions.is_idle(), is_definitive(error));
+            return self.note_failure(Some(error).filter(|error| is_definitive(*error)));
         }
         let seq = self.transactions.seq().unwrap();
         let done = self.done(self.server.transaction, self.server.open);
@@ -593,7 +593,7 @@ impl World {
             None if self.loans.request().is_some() => {
                 self.loans.handle_sent();
                 let known = self.loans.request().unwrap().number == self.server.loan;
-                let answer = match refuse.filter(|error| !known || !is_decided(*error)) {
+                let answer = match refuse.filter(|error| !known || !is_definitive(*error)) {
                     Some(error) => Err(error),
                     None => self.server.lend(&self.loans, piece),
                 };
@@ -630,7 +630,7 @@ impl World {
         };
         let known = self.loans.request().is_some_and(|r| r.number == self.server.loan);
         for pool in [Pool::Data, Pool::Inodes] {
-            let back = self.loans.going_back(pool, !known);
+            let back = self.loans.being_returned(pool, !known);
             let here = match pool {
                 Pool::Data => {
                     self.loans.blocks.available() + used(&self.open.used, &self.sent.used)
@@ -640,7 +640,7 @@ impl World {
             assert_eq!(self.server.held(pool), here + back + on_way(pool), "{pool:?}");
         }
         if self.transactions.is_idle() {
-            let back = self.loans.going_back(Pool::Runs, !known);
+            let back = self.loans.being_returned(Pool::Runs, !known);
             let here = self.loans.run_blocks();
             assert_eq!(self.server.held(Pool::Runs), here + back + on_way(Pool::Runs));
         }
@@ -901,14 +901,14 @@ fn transaction_fits_fragmented_loans() {
             world.send(None, false);
             world.step(1000);
         }
-        assert_eq!(world.loans.counters().vain, 0, "{piece}");
+        assert_eq!(world.loans.counters().futile, 0, "{piece}");
         assert!(attempts > 60, "{piece}: {attempts}");
         world.finish();
     }
 }
 
 /// More items than a few one-block extents can hold.
-const MUCH: Share = Share { items: 300, bytes: 100_000 };
+const MUCH: Unassigned = Unassigned { items: 300, bytes: 100_000 };
 
 #[test]
 fn futile_loan_causes_backoff() {
@@ -940,13 +940,13 @@ fn futile_loan_causes_backoff() {
         }
         assert!(requests <= 4, "{requests} requests without a pause");
         assert!(world.loans.is_short());
-        factors.push(world.loans.patience());
+        factors.push(world.loans.backoff_factor());
         world.loans.retry();
     }
     assert!(factors.is_sorted() && factors.last() == Some(&8), "{factors:?}");
     let whole = [lend(Pool::Runs, 12_000, 256)];
     assert!(answer(&mut world.loans, &whole) && world.loans.reserve(MUCH).is_some());
-    assert_eq!(world.loans.patience(), 1);
+    assert_eq!(world.loans.backoff_factor(), 1);
 }
 
 #[test]
@@ -1089,7 +1089,7 @@ fn failed_flush_of_another_component_rewrites_runs() {
     world.device(100, 0);
     assert!(!world.cached.is_empty());
     world.cached.clear();
-    world.transactions.doubt();
+    world.transactions.handle_failed_flush();
     for _ in 0..3 {
         assert!(world.transactions.message().is_none());
         world.device(100, 0);

@@ -3,7 +3,7 @@
 //! The [client](super) has the state diagram. Each query takes logarithmic time, however
 //! many requests wait.
 
-use super::{AskId, Outcome, Want};
+use super::{CallId, LockCommand, Outcome};
 use crate::arena::{Arena, ArenaFull};
 use crate::file_locks::{Family, File, FileLock};
 use crate::format::Ino;
@@ -24,8 +24,8 @@ pub(super) enum Stage {
     Parked,
     Cancelling,
     /// Refused once. It is resent at this time, which the next step sets.
-    Doubted(Option<Instant>),
-    Over(Outcome),
+    RetryAt(Option<Instant>),
+    Done(Outcome),
 }
 
 impl Stage {
@@ -39,51 +39,53 @@ impl Stage {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request {
     /// The call that waits for the answer, if any does.
-    pub(super) id: Option<AskId>,
+    pub(super) id: Option<CallId>,
     /// Its number in messages; later requests have greater ones.
     pub(super) number: u64,
     pub(super) user: u32,
-    pub(super) want: Want,
+    pub(super) want: LockCommand,
     pub(super) lock: FileLock,
     pub(super) stage: Stage,
     pub(super) is_cancelled: bool,
     /// The leader has refused it before.
     pub(super) was_refused: bool,
     /// A flock conversion that has to wait, and so drops the old lock first.
-    pub(super) lets_go: bool,
+    pub(super) unlocks_first: bool,
     /// The leader has no room for the file's locks.
-    pub(super) is_crowded: bool,
+    pub(super) is_leader_full: bool,
     /// A downgrade that the leader may have applied. If it fails, the old lock is not restored.
-    pub(super) is_weakened: bool,
+    pub(super) is_downgraded: bool,
 }
 
 impl Request {
     /// Whether it is retried if the leader refuses it.
-    pub(super) fn doubts(&self) -> bool {
-        (self.want, self.lock.file.family) == (Want::Try, Family::Whole)
+    pub(super) fn retries_refusal(&self) -> bool {
+        (self.want, self.lock.file.family) == (LockCommand::Try, Family::Flock)
             && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
     }
 
     /// Whether a program is in a call for this lock, and may still get it.
     pub(super) fn is_wanted(&self) -> bool {
-        self.id.is_some() && self.is_open() && matches!(self.want, Want::Try | Want::Wait)
+        self.id.is_some()
+            && self.is_open()
+            && matches!(self.want, LockCommand::Try | LockCommand::Wait)
     }
 
     /// The final stage for an outcome.
-    pub(super) fn ends(&self, outcome: Outcome) -> Stage {
-        match (outcome, self.is_weakened) {
-            (Outcome::Done, _) | (_, false) => Stage::Over(outcome),
-            (_, true) => Stage::Over(Outcome::Lost),
+    pub(super) fn final_stage(&self, outcome: Outcome) -> Stage {
+        match (outcome, self.is_downgraded) {
+            (Outcome::Done, _) | (_, false) => Stage::Done(outcome),
+            (_, true) => Stage::Done(Outcome::Lost),
         }
     }
 
     fn is_open(&self) -> bool {
-        !matches!(self.stage, Stage::Over(_))
+        !matches!(self.stage, Stage::Done(_))
     }
 
     /// Whether it has ended with an outcome that can be delivered without a lease.
     fn is_aborted(&self) -> bool {
-        matches!(self.stage, Stage::Over(Outcome::Interrupted | Outcome::Lost))
+        matches!(self.stage, Stage::Done(Outcome::Interrupted | Outcome::Lost))
     }
 
     fn next_step(&self) -> Option<Next> {
@@ -91,9 +93,9 @@ impl Request {
             Stage::New | Stage::Unsent => Some(Next::Send),
             Stage::Parked => self.is_cancelled.then_some(Next::Send),
             Stage::Sent | Stage::Cancelling => None,
-            Stage::Doubted(due) => Some(Next::Retry(due)),
-            Stage::Over(_) if self.id.is_none() || self.is_aborted() => Some(Next::Answer),
-            Stage::Over(_) => Some(Next::AnswerUnderLease),
+            Stage::RetryAt(due) => Some(Next::Retry(due)),
+            Stage::Done(_) if self.id.is_none() || self.is_aborted() => Some(Next::Answer),
+            Stage::Done(_) => Some(Next::AnswerUnderLease),
         }
     }
 }
@@ -147,12 +149,12 @@ impl Record for Request {
             1 => id.map(|id| Key::Call(id.0)),
             2 => self.next_step().map(|next| Key::Next(next, number)),
             3 => self.is_open().then_some(Key::Open(file, owner.id, number)),
-            4 => (self.is_open() && (want, file.family) == (Want::Give, Family::Ranges))
+            4 => (self.is_open() && (want, file.family) == (LockCommand::Unlock, Family::Fcntl))
                 .then_some(Key::Unlock(file.ino, number)),
             5 => (self.is_cancelled && id.is_some() && !self.is_aborted())
                 .then_some(Key::Cancelled(number)),
-            _ => (self.is_open() && want != Want::Give)
-                .then_some(Key::User(want != Want::Try, self.user)),
+            _ => (self.is_open() && want != LockCommand::Unlock)
+                .then_some(Key::User(want != LockCommand::Try, self.user)),
         }
     }
 }
@@ -180,9 +182,9 @@ impl<'m> Requests<'m> {
     /// Adds a request. The caller has made sure that there is room.
     pub(super) fn push(
         &mut self,
-        id: Option<AskId>,
+        id: Option<CallId>,
         user: u32,
-        want: Want,
+        want: LockCommand,
         lock: FileLock,
         stage: Stage,
     ) {
@@ -196,9 +198,9 @@ impl<'m> Requests<'m> {
             stage,
             is_cancelled: false,
             was_refused: false,
-            lets_go: false,
-            is_crowded: false,
-            is_weakened: false,
+            unlocks_first: false,
+            is_leader_full: false,
+            is_downgraded: false,
         };
         self.table.insert(request).expect("admission leaves room");
     }
@@ -217,7 +219,7 @@ impl<'m> Requests<'m> {
 
     /// Ends a request with an outcome.
     pub(super) fn end(&mut self, slot: u32, outcome: Outcome) {
-        self.update(slot, |request| request.stage = request.ends(outcome));
+        self.update(slot, |request| request.stage = request.final_stage(outcome));
     }
 
     /// The first slot from `from` on that has a request.
@@ -225,7 +227,7 @@ impl<'m> Requests<'m> {
         (from..self.table.slots_end()).find(|slot| self.table.get(*slot).is_some())
     }
 
-    pub(super) fn of_call(&self, id: AskId) -> Option<u32> {
+    pub(super) fn of_call(&self, id: CallId) -> Option<u32> {
         self.table.find(Key::Call(id.0))
     }
 
@@ -246,7 +248,7 @@ impl<'m> Requests<'m> {
     pub(super) fn next_retry(&self) -> Option<(u32, Option<Instant>)> {
         let last = Key::Next(Next::Retry(Some(Instant(u64::MAX))), u64::MAX);
         let slot = self.table.first(Key::Next(Next::Retry(None), 0)..=last)?;
-        let Stage::Doubted(due) = self[slot].stage else { unreachable!("indexed as a retry") };
+        let Stage::RetryAt(due) = self[slot].stage else { unreachable!("indexed as a retry") };
         Some((slot, due))
     }
 

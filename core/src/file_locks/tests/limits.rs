@@ -2,9 +2,9 @@
 
 use super::std::vec::Vec;
 use super::{RANGES, byte, new_client, new_server};
-use crate::file_locks::client::{self, AskId, FileLockClient, Outcome, Tables, Want};
+use crate::file_locks::client::{self, CallId, FileLockClient, LockCommand, Outcome, Tables};
 use crate::file_locks::server::{self, FileLockServer};
-use crate::file_locks::{Ask, File, FileLock, Kind, Message, Owner, Span, Tell};
+use crate::file_locks::{ClientOp, File, FileLock, Kind, LeaderOp, Message, Owner, Span};
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
@@ -46,7 +46,7 @@ impl Pair {
             for request in &batch {
                 let Ok(answer) = self.leader.handle(MOUNT, request) else { return false };
                 reply.push(answer);
-                if request.what == Ask::Reported {
+                if request.what == ClientOp::Reported {
                     self.leader.recovered();
                 }
             }
@@ -60,19 +60,19 @@ impl Pair {
         false
     }
 
-    fn begin(&mut self, user: u32, want: Want, lock: FileLock) {
+    fn begin(&mut self, user: u32, want: LockCommand, lock: FileLock) {
         self.calls += 1;
-        self.mount.begin(AskId(self.calls), user, want, &lock).unwrap();
+        self.mount.begin(CallId(self.calls), user, want, &lock).unwrap();
     }
 
-    fn call(&mut self, user: u32, want: Want, lock: FileLock) -> Option<Outcome> {
+    fn call(&mut self, user: u32, want: LockCommand, lock: FileLock) -> Option<Outcome> {
         self.begin(user, want, lock);
         assert!(self.settle());
         self.mount.poll_answer(true).map(|(_, outcome)| outcome)
     }
 
     /// Sends a request as another client and returns the leader's answer.
-    fn ask(&mut self, what: Ask, lock: FileLock) -> Tell {
+    fn ask(&mut self, what: ClientOp, lock: FileLock) -> LeaderOp {
         self.calls += 1;
         self.leader.handle(OTHER, &Message { what, request: self.calls, lock }).unwrap().what
     }
@@ -92,28 +92,31 @@ fn user_at_the_limit_of_locks_is_refused_while_other_users_get_theirs() {
         let mut pair = Pair::new(tables);
         for at in 0..max {
             let lock = byte(2 * u64::from(at), 10);
-            assert_eq!(pair.call(USER, Want::Try, lock), Some(Outcome::Done), "lock {at}");
+            assert_eq!(pair.call(USER, LockCommand::Try, lock), Some(Outcome::Done), "lock {at}");
         }
-        assert_eq!(pair.call(USER, Want::Try, of_file(2)), Some(Outcome::NoLocks));
+        assert_eq!(pair.call(USER, LockCommand::Try, of_file(2)), Some(Outcome::NoLocks));
         let reached = LimitReached { limit: Limit::FileLocks, user: Some(USER), max };
         assert_eq!(pair.mount.poll_limit(), Some(reached));
-        assert_eq!(pair.call(USER + 1, Want::Try, of_file(2)), Some(Outcome::Done));
-        assert_eq!(pair.call(USER, Want::Give, byte(0, 10)), Some(Outcome::Done));
-        assert_eq!(pair.call(USER, Want::Try, of_file(3)), Some(Outcome::Done));
+        assert_eq!(pair.call(USER + 1, LockCommand::Try, of_file(2)), Some(Outcome::Done));
+        assert_eq!(pair.call(USER, LockCommand::Unlock, byte(0, 10)), Some(Outcome::Done));
+        assert_eq!(pair.call(USER, LockCommand::Try, of_file(3)), Some(Outcome::Done));
     }
 }
 
 #[test]
 fn user_at_the_limit_of_waiters_is_refused_while_other_users_wait() {
     let mut pair = Pair::new(Tables::Large);
-    assert_eq!(pair.call(USER, Want::Try, byte(0, 10)), Some(Outcome::Done));
+    assert_eq!(pair.call(USER, LockCommand::Try, byte(0, 10)), Some(Outcome::Done));
     let max = 1 << 14;
-    (1..=u64::from(max)).for_each(|id| pair.begin(USER, Want::Wait, owned(id, byte(0, 11))));
-    assert_eq!(pair.call(USER, Want::Wait, owned(1 << 20, byte(0, 11))), Some(Outcome::NoLocks));
+    (1..=u64::from(max)).for_each(|id| pair.begin(USER, LockCommand::Wait, owned(id, byte(0, 11))));
+    assert_eq!(
+        pair.call(USER, LockCommand::Wait, owned(1 << 20, byte(0, 11))),
+        Some(Outcome::NoLocks)
+    );
     let reached = LimitReached { limit: Limit::FileLockWaiters, user: Some(USER), max };
     assert_eq!(pair.mount.poll_limit(), Some(reached));
-    assert_eq!(pair.call(USER + 1, Want::Wait, owned(1 << 21, byte(0, 11))), None);
-    assert_eq!(pair.call(USER + 1, Want::Wait, of_file(2)), Some(Outcome::Done));
+    assert_eq!(pair.call(USER + 1, LockCommand::Wait, owned(1 << 21, byte(0, 11))), None);
+    assert_eq!(pair.call(USER + 1, LockCommand::Wait, of_file(2)), Some(Outcome::Done));
 }
 
 /// Queues waiters for one byte, two readers for each writer, and lets each unlock when it has the
@@ -125,10 +128,10 @@ fn queue_is_served(count: u64) -> bool {
         owned(id, FileLock { kind, ..byte(0, 0) })
     };
     // A lock of the first client prevents a delegation to the other.
-    pair.call(USER, Want::Try, byte(9, 10));
-    assert_eq!(pair.ask(Ask::Wait, lock(0)), Tell::Waits);
+    pair.call(USER, LockCommand::Try, byte(9, 10));
+    assert_eq!(pair.ask(ClientOp::Wait, lock(0)), LeaderOp::Queued);
     assert!(pair.settle());
-    (1..count).for_each(|id| assert_eq!(pair.ask(Ask::Wait, lock(id)), Tell::Waits));
+    (1..count).for_each(|id| assert_eq!(pair.ask(ClientOp::Wait, lock(id)), LeaderOp::Queued));
     let mut next = 0;
     while next < count {
         let granted: Vec<_> = core::iter::from_fn(|| pair.leader.poll_message(OTHER)).collect();
@@ -136,10 +139,10 @@ fn queue_is_served(count: u64) -> bool {
         if !granted.iter().map(|reply| reply.lock.owner.id).eq(next..end) {
             return false;
         }
-        (next..end).for_each(|id| assert_eq!(pair.ask(Ask::Give, lock(id)), Tell::Done));
+        (next..end).for_each(|id| assert_eq!(pair.ask(ClientOp::Unlock, lock(id)), LeaderOp::Done));
         next = end;
     }
-    pair.leader.judged() < 8 * count
+    pair.leader.evaluations() < 8 * count
 }
 
 #[test]
@@ -151,10 +154,10 @@ fn ten_thousand_waiters_are_served_in_order_with_constant_work_each() {
 fn cancel_wakes_next() -> bool {
     let mut pair = Pair::new(Tables::Large);
     let shared = FileLock { kind: Kind::Shared, ..byte(0, 10) };
-    pair.call(USER, Want::Try, shared);
-    pair.call(USER, Want::Wait, owned(1, byte(0, 11)));
-    let writer = AskId(pair.calls);
-    assert_eq!(pair.call(USER, Want::Wait, owned(2, shared)), None);
+    pair.call(USER, LockCommand::Try, shared);
+    pair.call(USER, LockCommand::Wait, owned(1, byte(0, 11)));
+    let writer = CallId(pair.calls);
+    assert_eq!(pair.call(USER, LockCommand::Wait, owned(2, shared)), None);
     pair.mount.cancel(writer, true);
     pair.settle() && pair.mount.held_count() == 2
 }
@@ -168,12 +171,19 @@ fn interrupted_waiter_unblocks_later_waiters() {
 fn cycle_that_a_grant_closes_is_detected() {
     let mut pair = Pair::new(Tables::Large);
     let mut call = |id, want, at| pair.call(USER, want, owned(id, byte(at, 10)));
-    assert_eq!([call(1, Want::Try, 10), call(2, Want::Try, 20)], [Some(Outcome::Done); 2]);
+    assert_eq!(
+        [call(1, LockCommand::Try, 10), call(2, LockCommand::Try, 20)],
+        [Some(Outcome::Done); 2]
+    );
     // Owner 3 holds something too, so it comes before owner 2 for byte 10.
-    assert_eq!(call(3, Want::Try, 30), Some(Outcome::Done));
-    let waits = [call(3, Want::Wait, 10), call(2, Want::Wait, 10), call(3, Want::Wait, 20)];
+    assert_eq!(call(3, LockCommand::Try, 30), Some(Outcome::Done));
+    let waits = [
+        call(3, LockCommand::Wait, 10),
+        call(2, LockCommand::Wait, 10),
+        call(3, LockCommand::Wait, 20),
+    ];
     assert_eq!(waits, [None; 3]);
-    let first = call(1, Want::Give, 10);
+    let first = call(1, LockCommand::Unlock, 10);
     let rest = core::iter::from_fn(|| pair.mount.poll_answer(true).map(|(_, outcome)| outcome));
     let outcomes: Vec<_> = first.into_iter().chain(rest).collect();
     assert_eq!(outcomes, [Outcome::Done, Outcome::Deadlock, Outcome::Done]);
@@ -182,13 +192,13 @@ fn cycle_that_a_grant_closes_is_detected() {
 #[test]
 fn locks_of_a_departed_mount_are_freed_in_bounded_steps() {
     let mut pair = Pair::new(Tables::Large);
-    (1..=3000).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    (1..=3000).for_each(|ino| pair.begin(USER, LockCommand::Try, of_file(ino)));
     assert!(pair.settle());
-    assert_eq!(pair.ask(Ask::Wait, of_file(2000)), Tell::Waits);
-    pair.leader.forget(MOUNT);
+    assert_eq!(pair.ask(ClientOp::Wait, of_file(2000)), LeaderOp::Queued);
+    pair.leader.remove_client(MOUNT);
     assert!(pair.leader.held().count() > 2000);
     while pair.leader.step() == More::Yes {}
-    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(Tell::Granted));
+    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(LeaderOp::Granted));
     assert_eq!(pair.leader.held().count(), 1);
 }
 
@@ -196,7 +206,7 @@ fn locks_of_a_departed_mount_are_freed_in_bounded_steps() {
 /// being evicted, and reports them once enough are released.
 fn outlives_small_leader() -> bool {
     let mut pair = Pair::new(Tables::Large);
-    (1..=5000).for_each(|ino| pair.begin(USER, Want::Try, of_file(ino)));
+    (1..=5000).for_each(|ino| pair.begin(USER, LockCommand::Try, of_file(ino)));
     assert!(pair.settle());
     assert_eq!(core::iter::from_fn(|| pair.mount.poll_answer(true)).count(), 5000);
     pair.elect(Tables::Small);
@@ -204,14 +214,14 @@ fn outlives_small_leader() -> bool {
         return false;
     }
     assert_eq!(pair.mount.poll_limit().map(|it| it.limit), Some(Limit::ReportedFileLocks));
-    assert_eq!(pair.ask(Ask::Try, of_file(1)), Tell::Waits);
-    assert_eq!(pair.call(USER + 1, Want::Try, of_file(9000)), Some(Outcome::NoLocks));
+    assert_eq!(pair.ask(ClientOp::Try, of_file(1)), LeaderOp::Queued);
+    assert_eq!(pair.call(USER + 1, LockCommand::Try, of_file(9000)), Some(Outcome::NoLocks));
     for ino in 101..=5000 {
         let all = FileLock { span: Span::ALL, ..of_file(ino) };
-        assert_eq!(pair.call(USER, Want::Give, all), Some(Outcome::Done));
+        assert_eq!(pair.call(USER, LockCommand::Unlock, all), Some(Outcome::Done));
     }
-    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(Tell::Refused));
-    pair.call(USER + 1, Want::Try, of_file(9000)) == Some(Outcome::Done)
+    assert_eq!(pair.leader.poll_message(OTHER).map(|reply| reply.what), Some(LeaderOp::Refused));
+    pair.call(USER + 1, LockCommand::Try, of_file(9000)) == Some(Outcome::Done)
 }
 
 #[test]
@@ -224,12 +234,13 @@ fn mount_with_many_locks_is_not_evicted_by_a_leader_with_small_tables() {
 fn survives_full_leader() -> bool {
     let mut pair = Pair::new(Tables::Small);
     // Another client fills all but one entry, in a file on which this client also has a lock.
-    pair.call(USER, Want::Try, owned(1, byte(1, 10)));
-    pair.ask(Ask::Try, byte(4, 0));
+    pair.call(USER, LockCommand::Try, owned(1, byte(1, 10)));
+    pair.ask(ClientOp::Try, byte(4, 0));
     assert!(pair.settle());
-    (3..4096).for_each(|at| assert_eq!(pair.ask(Ask::Try, byte(2 * at, 0)), Tell::Granted));
+    (3..4096)
+        .for_each(|at| assert_eq!(pair.ask(ClientOp::Try, byte(2 * at, 0)), LeaderOp::Granted));
     // Even inodes do not share the recalled file's backoff counter, so each is delegated.
-    (2..700).for_each(|at| pair.begin(USER, Want::Try, of_file(2 * at)));
+    (2..700).for_each(|at| pair.begin(USER, LockCommand::Try, of_file(2 * at)));
     if !pair.settle() {
         return false;
     }
@@ -237,8 +248,8 @@ fn survives_full_leader() -> bool {
     assert_eq!(outcomes.len(), 698, "each call is answered");
     assert!(outcomes.iter().any(|(_, outcome)| *outcome == Outcome::NoLocks));
     assert_eq!(pair.mount.poll_limit().map(|it| it.limit), Some(Limit::LeaderFileLocks));
-    pair.ask(Ask::Give, FileLock { span: Span::ALL, ..byte(0, 0) });
-    pair.call(USER, Want::Try, of_file(9000)) == Some(Outcome::Done)
+    pair.ask(ClientOp::Unlock, FileLock { span: Span::ALL, ..byte(0, 0) });
+    pair.call(USER, LockCommand::Try, of_file(9000)) == Some(Outcome::Done)
 }
 
 #[test]
@@ -252,7 +263,7 @@ fn mutants_of_file_lock_limits_are_caught() {
         (Mutant::GrantWakesNoWaiter, || queue_is_served(30)),
         (Mutant::CancelWakesNoWaiter, cancel_wakes_next),
         (Mutant::SmallLeaderOverfilled, outlives_small_leader),
-        (Mutant::FullLeaderPestered, survives_full_leader),
+        (Mutant::FullLeaderRetried, survives_full_leader),
     ];
     for (mutant, check) in checks {
         activate(Some(mutant));

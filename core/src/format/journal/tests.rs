@@ -12,10 +12,10 @@ use std::vec::Vec;
 
 const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9 };
 const START: BlockNo = BlockNo(1000);
-const AUTHOR: Author = Author { client: ClientId(3), nonce: [5; 16] };
+const AUTHOR: JournalOwner = JournalOwner { client: ClientId(3), nonce: [5; 16] };
 
 /// Builds an entry of maximum size.
-fn sealed(at: usize, (base, number): (u64, u64), author: &Author) -> Block {
+fn sealed(at: usize, (base, number): (u64, u64), author: &JournalOwner) -> Block {
     let mut run = ManifestEntry::new_zeroed();
     (run.run, run.blkno, run.items) = (1.into(), 1004.into(), 1.into());
     (run.item_blocks, run.index_blocks) = (1.into(), 1.into());
@@ -31,7 +31,7 @@ fn sealed(at: usize, (base, number): (u64, u64), author: &Author) -> Block {
     block
 }
 
-fn journal(author: &Author) -> [Block; 4] {
+fn journal(author: &JournalOwner) -> [Block; 4] {
     core::array::from_fn(|at| sealed(at, [(2, 6), (2, 5), (6, 8), (6, 9)][at], author))
 }
 
@@ -57,9 +57,9 @@ fn replay_follows_newest_entry_of_each_transaction() {
 
 #[test]
 fn entries_of_other_clients_are_ignored() {
-    assert_eq!(numbers(&journal(&Author { client: ClientId(2), ..AUTHOR }), 2), []);
+    assert_eq!(numbers(&journal(&JournalOwner { client: ClientId(2), ..AUTHOR }), 2), []);
     // A volume that was rolled back to an older root reuses client IDs.
-    let same_id = journal(&Author { nonce: [6; 16], ..AUTHOR });
+    let same_id = journal(&JournalOwner { nonce: [6; 16], ..AUTHOR });
     assert_eq!(numbers(&same_id, 2), []);
     activate(Some(Mutant::ForeignEntryTaken));
     let taken = numbers(&same_id, 2);

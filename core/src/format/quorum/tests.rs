@@ -16,8 +16,8 @@ fn at(text: &str) -> Endpoint {
 }
 
 /// The slot records of `golden.txt`, by name.
-fn golden_record(name: &str) -> Option<Ballot> {
-    let parsed = Ballot {
+fn golden_record(name: &str) -> Option<SlotRecord> {
+    let parsed = SlotRecord {
         slot: Slot(2),
         seq: 41,
         state: State::Listening,
@@ -38,28 +38,28 @@ fn golden_record(name: &str) -> Option<Ballot> {
     Some(match name {
         "blank" => return None,
         "listening" => parsed,
-        "claiming" => Ballot {
+        "claiming" => SlotRecord {
             state: State::Claiming,
             term: Term::new(12, 2),
             highest_round: 12,
             endpoint: None,
             ..parsed
         },
-        "idle" => Ballot {
+        "idle" => SlotRecord {
             state: State::Idle,
             term: Term::NONE,
             held: Term::NONE,
             endpoint: None,
             ..parsed
         },
-        "leaving" => Ballot { leaving: true, ..parsed },
-        "stopped" => Ballot { state: State::Stopped, endpoint: None, ..parsed },
-        "vacant" => Ballot { state: State::Stopped, endpoint: None, vacant: true, ..parsed },
+        "leaving" => SlotRecord { leaving: true, ..parsed },
+        "stopped" => SlotRecord { state: State::Stopped, endpoint: None, ..parsed },
+        "vacant" => SlotRecord { state: State::Stopped, endpoint: None, vacant: true, ..parsed },
         _ => panic!("no golden record called {name}"),
     })
 }
 
-fn emitted(parsed: Option<&Ballot>, slot: Slot) -> Block {
+fn emitted(parsed: Option<&SlotRecord>, slot: Slot) -> Block {
     let mut block = Block([0xee; BLOCK_BYTES]);
     match parsed {
         Some(parsed) => parsed.emit(&mut block, &VOLUME, BASE),
@@ -117,23 +117,26 @@ fn each_invalid_field_has_its_error() {
     let claiming = golden_record("claiming").unwrap();
     let vacant = golden_record("vacant").unwrap();
     let cases = [
-        (Ballot { held: Term::new(8, 2), ..listening }, Corruption::Mismatch),
-        (Ballot { endpoint: None, ..listening }, Corruption::Mismatch),
-        (Ballot { endpoint: Some(at("[::1]:0")), ..listening }, Corruption::Mismatch),
-        (Ballot { state: State::Idle, endpoint: None, ..listening }, Corruption::Mismatch),
-        (Ballot { term: Term::new(9, 3), ..listening }, Corruption::Mismatch),
-        (Ballot { held: Term::new(12, 2), ..claiming }, Corruption::Mismatch),
-        (Ballot { vacant: true, ..listening }, Corruption::Mismatch),
-        (Ballot { term: Term::NONE, held: Term::NONE, ..vacant }, Corruption::Mismatch),
-        (Ballot { highest_round: 8, ..listening }, Corruption::Bounds),
-        (Ballot { highest_round: ROUND_MAX + 1, ..listening }, Corruption::Bounds),
-        (Ballot { lease_ms: 0, ..listening }, Corruption::Bounds),
-        (Ballot { lease_ms: LEASE_MS_MAX + 1, ..listening }, Corruption::Bounds),
-        (Ballot { confirmed: (Term::new(12, 0), CommitNo(5)), ..listening }, Corruption::Bounds),
-        (Ballot { confirmed: (Term::new(9, 7), CommitNo(5)), ..listening }, Corruption::Value),
-        (Ballot { seq: 0, ..listening }, Corruption::Value),
-        (Ballot { seq: SEQ_MAX + 1, ..listening }, Corruption::Bounds),
-        (Ballot { seq: u64::MAX, ..listening }, Corruption::Bounds),
+        (SlotRecord { held: Term::new(8, 2), ..listening }, Corruption::Mismatch),
+        (SlotRecord { endpoint: None, ..listening }, Corruption::Mismatch),
+        (SlotRecord { endpoint: Some(at("[::1]:0")), ..listening }, Corruption::Mismatch),
+        (SlotRecord { state: State::Idle, endpoint: None, ..listening }, Corruption::Mismatch),
+        (SlotRecord { term: Term::new(9, 3), ..listening }, Corruption::Mismatch),
+        (SlotRecord { held: Term::new(12, 2), ..claiming }, Corruption::Mismatch),
+        (SlotRecord { vacant: true, ..listening }, Corruption::Mismatch),
+        (SlotRecord { term: Term::NONE, held: Term::NONE, ..vacant }, Corruption::Mismatch),
+        (SlotRecord { highest_round: 8, ..listening }, Corruption::Bounds),
+        (SlotRecord { highest_round: ROUND_MAX + 1, ..listening }, Corruption::Bounds),
+        (SlotRecord { lease_ms: 0, ..listening }, Corruption::Bounds),
+        (SlotRecord { lease_ms: LEASE_MS_MAX + 1, ..listening }, Corruption::Bounds),
+        (
+            SlotRecord { confirmed: (Term::new(12, 0), CommitNo(5)), ..listening },
+            Corruption::Bounds,
+        ),
+        (SlotRecord { confirmed: (Term::new(9, 7), CommitNo(5)), ..listening }, Corruption::Value),
+        (SlotRecord { seq: 0, ..listening }, Corruption::Value),
+        (SlotRecord { seq: SEQ_MAX + 1, ..listening }, Corruption::Bounds),
+        (SlotRecord { seq: u64::MAX, ..listening }, Corruption::Bounds),
     ];
     for (parsed, why) in cases {
         let block = emitted(Some(&parsed), Slot(2));
@@ -158,12 +161,12 @@ fn each_invalid_field_has_its_error() {
 fn write_sequence_wraps_to_one() {
     assert_eq!([0, 1, SEQ_MAX - 1].map(seq_after), [1, 2, SEQ_MAX]);
     assert_eq!(seq_after(SEQ_MAX), 1);
-    let last = Ballot { seq: SEQ_MAX, ..golden_record("listening").unwrap() };
+    let last = SlotRecord { seq: SEQ_MAX, ..golden_record("listening").unwrap() };
     let block = emitted(Some(&last), Slot(2));
     assert_eq!(parse(&block, &VOLUME, BASE, Slot(2)), Ok(Some(last)));
 }
 
-fn slot_records() -> impl Strategy<Value = Ballot> {
+fn slot_records() -> impl Strategy<Value = SlotRecord> {
     let numbers = (1..=SEQ_MAX, 0..1000u64, 0..1000u64, any::<u64>(), any::<u64>());
     let ids = (any::<[u8; 16]>(), any::<[u8; 16]>(), any::<[u8; 16]>(), any::<[u8; 16]>());
     let rest = (any::<u32>(), 1..=u16::MAX, any::<bool>(), any::<bool>());
@@ -184,7 +187,7 @@ fn slot_records() -> impl Strategy<Value = Ballot> {
                 State::Claiming | State::Stopped => held,
             };
             let claimed = if state == State::Claiming { held + 1 + more } else { held };
-            Ballot {
+            SlotRecord {
                 slot: Slot(slot),
                 seq,
                 state,

@@ -15,7 +15,7 @@
 //! Client and server prove that they know the cluster key with MACs over both random numbers and
 //! with different labels, so neither a replayed nor a reflected greeting is accepted.
 
-use super::{ErrorCode, Malformed, named, reserved, whole};
+use super::{ErrorCode, Malformed, exact, nonzero, reserved};
 use crate::format::quorum::{BootId, HostId};
 use crate::format::{ClientId, Term};
 use crate::record;
@@ -138,7 +138,7 @@ record! {
 pub const FEATURE_ONE_DEVICE: u64 = 1;
 /// In [`Hello::features`]: clients send their host name and mount point, and admin connections can
 /// list them.
-pub const FEATURE_CARDS: u64 = 2;
+pub const FEATURE_CLIENT_INFO: u64 = 2;
 /// In [`Hello::features`]: flock(2) and fcntl(2) locks are cluster-wide.
 pub const FEATURE_FILE_LOCKS: u64 = 4;
 /// In [`Hello::features`]: admin connections can list the holders of a file's locks.
@@ -168,17 +168,17 @@ pub enum Role {
     /// A mount's session with the leader.
     Mount = 1,
     /// A reachability probe from a client that has lost the leader. Ends with the welcome.
-    Knock = 2,
+    ReachProbe = 2,
     /// An admin connection. Its session ends with the connection.
-    Status = 3,
+    Admin = 3,
 }
 
 impl Role {
     fn from_wire(raw: u8) -> Result<Role, Malformed> {
         match raw {
             1 => Ok(Role::Mount),
-            2 => Ok(Role::Knock),
-            3 => Ok(Role::Status),
+            2 => Ok(Role::ReachProbe),
+            3 => Ok(Role::Admin),
             _ => Err(Malformed::Value),
         }
     }
@@ -243,7 +243,7 @@ pub struct Admission {
 impl Hello {
     /// Checks everything but the version, the volume and the features.
     pub fn parse(body: &[u8]) -> Result<(&Hello, Greeting), Malformed> {
-        let hello: &Hello = whole(body)?;
+        let hello: &Hello = exact(body)?;
         step(hello.step, STEP_HELLO)?;
         reserved(&[hello.reserved])?;
         reserved(&hello.reserved_end)?;
@@ -265,7 +265,7 @@ impl Hello {
             client,
             term: hello.term.into(),
             received: hello.received.get(),
-            attempt: named(hello.attempt)?,
+            attempt: nonzero(hello.attempt)?,
             machine: Machine { host: HostId(hello.host_id), boot: BootId(hello.boot_id) },
             requests_max: hello.requests_max.get(),
         };
@@ -304,7 +304,7 @@ impl Hello {
 impl Challenge {
     /// Parses a challenge, and returns it with its error, if any.
     pub fn parse(body: &[u8]) -> Result<(&Challenge, Option<ErrorCode>), Malformed> {
-        let challenge: &Challenge = whole(body)?;
+        let challenge: &Challenge = exact(body)?;
         step(challenge.step, STEP_CHALLENGE)?;
         Ok((challenge, ErrorCode::from_wire(challenge.error)))
     }
@@ -329,7 +329,7 @@ impl Challenge {
 impl Proof {
     /// Parses a proof without verifying its MAC.
     pub fn parse(body: &[u8]) -> Result<&Proof, Malformed> {
-        let proof: &Proof = whole(body)?;
+        let proof: &Proof = exact(body)?;
         step(proof.step, STEP_PROOF)?;
         reserved(&proof.reserved)?;
         Ok(proof)
@@ -345,7 +345,7 @@ impl Proof {
 impl Welcome {
     /// Parses a welcome. Its contents must not be trusted until its MAC is verified.
     pub fn parse(body: &[u8]) -> Result<(&Welcome, Result<Admission, ErrorCode>), Malformed> {
-        let welcome: &Welcome = whole(body)?;
+        let welcome: &Welcome = exact(body)?;
         step(welcome.step, STEP_WELCOME)?;
         reserved(&[welcome.reserved])?;
         reserved(&welcome.reserved_mid)?;

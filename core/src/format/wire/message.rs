@@ -1,7 +1,8 @@
 //! Requests and replies: a closed set for each direction.
 //!
 //! The table below declares every kind, and all code that depends on the kind is generated from it.
-//! `docs/internals/format/wire-messages.md` specifies the payloads, and a test compares it with the table.
+//! `docs/internals/format/wire-messages.md` specifies the payloads, and a test compares it with the
+//! table.
 //!
 //! # Exactly-once execution across failovers
 //!
@@ -13,7 +14,7 @@
 //! from the record without any change, executes the next number, and rejects any other with
 //! [`ErrorCode::Invalid`].
 //!
-//! Lock messages are valid for one term ([`Kind::is_of_one_term`]) and are not delivered to the
+//! Lock messages are valid for one term ([`Kind::is_term_scoped`]) and are not delivered to the
 //! next server, which asks for the held locks instead. So are compaction messages: a client
 //! abandons the previous server's compactions, and sends [`Kind::CompactReady`] once none of their
 //! writes is in flight. All other requests are idempotent.
@@ -30,7 +31,7 @@ mod pin;
 mod space;
 mod status;
 
-pub use client_info::{CARDS_MAX, Card, CardList, Program};
+pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
 pub use compact::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_DROP_TOMBSTONES, COMPACT_INPUTS_MAX,
     COMPACT_LOWERS_MAX, COMPACT_TAIL, COMPACT_UPPERS_MAX, Compact, CompactReady,
@@ -38,10 +39,10 @@ pub use compact::{
     CompactedRecord, OUTPUTS_MAX,
 };
 pub use content::{Bytes, Emitter, Structure};
-pub use fenced::{Gone, GoneRecord};
+pub use fenced::{FenceConfirmation, FenceRecord};
 pub use file_lock::{FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord};
 pub use kind::{Party, Window};
-pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockRecord, LockTell};
+pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
 pub use space::{
@@ -51,7 +52,7 @@ pub use space::{
     TransactionRecord, USED_MAX,
 };
 pub use status::{
-    ClientList, ClientStanding, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Statfs,
+    ClientLifecycle, ClientList, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Statfs,
     StatfsRecord, Status, StatusRecord, WaitList,
 };
 
@@ -68,7 +69,7 @@ messages! {
     /// A reply from the server.
     ServerAnswer, sent by Client {
         /// Requests, releases or downgrades a lock. Answered immediately.
-        LockAsk = 1, SHARED.term_scoped(), (lock: LockRecord) -> ();
+        LockRequest = 1, SHARED.term_scoped(), (lock: LockRecord) -> ();
         /// Asks which of some orphans no client uses.
         Orphans = 2, ONE, (inos: Inos<'p>) -> (unused: InoSet);
         /// Records what a client transaction wrote. Answered when it is durable.
@@ -90,7 +91,7 @@ messages! {
         Compacted = 10, ONE.term_scoped(), (compacted: Compacted<'p>) -> ();
         /// Confirms that a client is fenced. Answered when the end of all waits for that client is
         /// durable.
-        Fence = 11, ONE.for_admin(), (fenced: Gone) -> ();
+        Fence = 11, ONE.for_admin(), (fenced: FenceConfirmation) -> ();
         /// Lists the status of clients, starting at this one. An empty list is the end.
         Clients = 12, ONE.for_admin(), (from: ClientId) -> (clients: ClientList<'p>);
         /// Lists waiting lock requests, skipping this many. An empty list is the end.
@@ -98,11 +99,11 @@ messages! {
         /// Creates, renews or releases a pin. A new pin is issued when a root that it can be used
         /// for is durable.
         Pin = 14, ONE.term_scoped().for_admin(), (request: PinRequest) -> (pin: Pin);
-        /// Sends the client's information for status reports. Requires `FEATURE_CARDS`.
-        Introduce = 15, ONE.term_scoped(), (info: Card) -> ();
+        /// Sends the client's information for status reports. Requires `FEATURE_CLIENT_INFO`.
+        SetClientInfo = 15, ONE.term_scoped(), (info: ClientInfo) -> ();
         /// Lists client information, starting at this client. An empty list is the end. Requires
-        /// `FEATURE_CARDS`.
-        Cards = 16, ONE.for_admin(), (from: ClientId) -> (infos: CardList<'p>);
+        /// `FEATURE_CLIENT_INFO`.
+        ListClientInfo = 16, ONE.for_admin(), (from: ClientId) -> (infos: ClientInfoList<'p>);
         /// Requests, reports and releases flock(2) and fcntl(2) locks. The reply to each record is
         /// at the same index. Requires `FEATURE_FILE_LOCKS`.
         FileLocks = 17, ONE.term_scoped(),
@@ -117,7 +118,7 @@ messages! {
     /// A reply from a client.
     ClientAnswer, sent by Server {
         /// Grants, revokes, downgrades or refuses a lock. Answered immediately.
-        LockTell = 129, SHARED.term_scoped(), (notice: LockTell) -> ();
+        LockNotify = 129, SHARED.term_scoped(), (notice: LockNotify) -> ();
         /// Asks which locks a client holds, starting at this key. An empty list is the end.
         Recover = 130, ONE.term_scoped(), (from: KeyBytes) -> (held: HeldLocks<'p>);
         /// Asks for unused loans back. The reply is the number of blocks that the next loan request
@@ -127,7 +128,7 @@ messages! {
         InUse = 132, ONE.term_scoped(), (inos: Inos<'p>) -> (used: InoSet);
         /// Delivers the results of file lock requests that had to wait, and recalls files. Sent
         /// only to clients that have requested file locks.
-        FileLockTell = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
+        FileLockNotify = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
         /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
     }
@@ -146,11 +147,11 @@ pub trait Payload<'p>: Sized {
 }
 
 /// A party and its message types.
-pub trait Speaker {
+pub trait Side {
     /// The party.
     const PARTY: Party;
     /// The other party.
-    type Peer: Speaker;
+    type Peer: Side;
     /// The party's requests.
     type Request<'p>: Payload<'p>;
     /// The party's replies to its peer's requests.
@@ -165,14 +166,14 @@ pub enum Client {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {}
 
-impl Speaker for Client {
+impl Side for Client {
     const PARTY: Party = Party::Client;
     type Peer = Server;
     type Request<'p> = ClientRequest<'p>;
     type Answer<'p> = ClientAnswer<'p>;
 }
 
-impl Speaker for Server {
+impl Side for Server {
     const PARTY: Party = Party::Server;
     type Peer = Client;
     type Request<'p> = ServerRequest<'p>;
@@ -236,13 +237,13 @@ impl Kind {
 
     /// Whether a request is valid only within one term, and is not resent to the next server.
     #[must_use]
-    pub const fn is_of_one_term(self) -> bool {
+    pub const fn is_term_scoped(self) -> bool {
         self.properties().is_term_scoped
     }
 
     /// Whether the request is allowed on admin connections: reports, pins and manual fences.
     #[must_use]
-    pub const fn is_for_guests(self) -> bool {
+    pub const fn is_for_admin(self) -> bool {
         self.properties().is_for_admin
     }
 

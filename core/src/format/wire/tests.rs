@@ -6,14 +6,14 @@ use super::greeting::{
     Admission, Challenge, Greeting, Hello, MAC_BYTES, Machine, Proof, RANDOM_BYTES, Role, Welcome,
 };
 use super::message::{
-    AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX, Card, CardList,
-    ClientAnswer, ClientList, ClientRequest, ClientStatusRecord, Compact, CompactReady,
-    CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX, FileLockList,
-    FileLockRecord, Gone, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord,
-    INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockRecord, LockTell,
-    LockWaitRecord, OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord,
-    PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ServerAnswer, ServerRequest, Statfs,
-    Status, Transaction, TransactionDone, USED_MAX, WaitList,
+    AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX, ClientAnswer,
+    ClientInfo, ClientInfoList, ClientList, ClientRequest, ClientStatusRecord, Compact,
+    CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX,
+    FenceConfirmation, FileLockList, FileLockRecord, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord,
+    HeldRecord, HoldersRecord, INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest,
+    LockNotify, LockRecord, LockWaitRecord, OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool,
+    PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ServerAnswer,
+    ServerRequest, Statfs, Status, Transaction, TransactionDone, USED_MAX, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -148,17 +148,17 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     for (name, answer) in server_answers(lent) {
         vectors.insert(name, payload(&answer));
     }
-    let revoke = LockTell::sample(LockRecord::REVOKE, key(5));
-    let grant = LockTell::sample(LockRecord::GRANT, key(5));
+    let revoke = LockNotify::sample(LockRecord::REVOKE, key(5));
+    let grant = LockNotify::sample(LockRecord::GRANT, key(5));
     let held = [HeldRecord { name: key(1), mode: 3 }, HeldRecord { name: key(2), mode: 2 }];
     let (inputs, spaces) = ([input()], [space()]);
     let fixed = Compact::fixed(0x55, 2, true, Some(key(6)));
     let compact = Compact::new(fixed, &inputs, &inputs, &spaces).unwrap();
     for (name, request) in [
         ("request compact", ServerRequest::Compact(compact)),
-        ("request filelocknotify", ServerRequest::FileLockTell(file_locks())),
-        ("request locknotify", ServerRequest::LockTell(revoke)),
-        ("request locknotify grant", ServerRequest::LockTell(grant)),
+        ("request filelocknotify", ServerRequest::FileLockNotify(file_locks())),
+        ("request locknotify", ServerRequest::LockNotify(revoke)),
+        ("request locknotify grant", ServerRequest::LockNotify(grant)),
         ("request recover", ServerRequest::Recover(key(4))),
         ("request recall", ServerRequest::Recall),
         ("request inuse", ServerRequest::InUse(inos)),
@@ -166,9 +166,9 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
         vectors.insert(name, payload(&request));
     }
     for (name, answer) in [
-        ("answer locknotify", ClientAnswer::LockTell),
+        ("answer locknotify", ClientAnswer::LockNotify),
         ("answer compact", ClientAnswer::Compact),
-        ("answer filelocknotify", ClientAnswer::FileLockTell),
+        ("answer filelocknotify", ClientAnswer::FileLockNotify),
         ("answer recover", ClientAnswer::Recover(HeldLocks::new(&held).unwrap())),
         ("answer recall", ClientAnswer::Recall(4096)),
         ("answer inuse", ClientAnswer::InUse(InoSet(0b101))),
@@ -189,7 +189,7 @@ fn client_requests<'p>(
         Transaction::new(12, Seq(0x99), CommitNo(0x1121), runs, extents, extents).unwrap();
     let [new, renew, end] = PinRequest::samples();
     [
-        ("request lockrequest", ClientRequest::LockAsk(lock(LockRecord::RELEASE))),
+        ("request lockrequest", ClientRequest::LockRequest(lock(LockRecord::RELEASE))),
         ("request orphans", ClientRequest::Orphans(inos)),
         ("request transaction", ClientRequest::Transaction(transaction)),
         ("request loan", ClientRequest::Loan(LoanRequest::sample(extents))),
@@ -203,8 +203,11 @@ fn client_requests<'p>(
             "request compacted failed",
             ClientRequest::Compacted(Compacted::failed(0x56, ErrorCode::NoSpace)),
         ),
-        ("request fence", ClientRequest::Fence(Gone::sample(None))),
-        ("request fence watchdog", ClientRequest::Fence(Gone::sample(Some([0xa7; 16])))),
+        ("request fence", ClientRequest::Fence(FenceConfirmation::sample(None))),
+        (
+            "request fence watchdog",
+            ClientRequest::Fence(FenceConfirmation::sample(Some([0xa7; 16]))),
+        ),
         ("request clients", ClientRequest::Clients(ClientId(0x1235))),
         ("request waits", ClientRequest::Waits(0x20)),
         ("request pin", ClientRequest::Pin(new)),
@@ -212,9 +215,9 @@ fn client_requests<'p>(
         ("request pin end", ClientRequest::Pin(end)),
         (
             "request setclientinfo",
-            ClientRequest::Introduce(Card { client: 0.into(), ..Card::SAMPLE }),
+            ClientRequest::SetClientInfo(ClientInfo { client: 0.into(), ..ClientInfo::SAMPLE }),
         ),
-        ("request listclientinfo", ClientRequest::Cards(ClientId(0x1235))),
+        ("request listclientinfo", ClientRequest::ListClientInfo(ClientId(0x1235))),
         ("request holders", ClientRequest::Holders(HoldersRecord::SAMPLE)),
         ("request filelocks", ClientRequest::FileLocks(file_locks())),
     ]
@@ -222,7 +225,7 @@ fn client_requests<'p>(
 
 fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18] {
     [
-        ("answer lockrequest", ServerAnswer::LockAsk),
+        ("answer lockrequest", ServerAnswer::LockRequest),
         ("answer orphans", ServerAnswer::Orphans(InoSet(0b010))),
         ("answer transaction", ServerAnswer::Transaction(TransactionDone::sample())),
         ("answer loan", ServerAnswer::Loan(Loan::sample(lent))),
@@ -239,8 +242,11 @@ fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18]
         ),
         ("answer waits", ServerAnswer::Waits(WaitList::new(&[LockWaitRecord::SAMPLE]).unwrap())),
         ("answer pin", ServerAnswer::Pin(Pin::sample())),
-        ("answer setclientinfo", ServerAnswer::Introduce),
-        ("answer listclientinfo", ServerAnswer::Cards(CardList::new(&[Card::SAMPLE]).unwrap())),
+        ("answer setclientinfo", ServerAnswer::SetClientInfo),
+        (
+            "answer listclientinfo",
+            ServerAnswer::ListClientInfo(ClientInfoList::new(&[ClientInfo::SAMPLE]).unwrap()),
+        ),
         ("answer holders", ServerAnswer::Holders(file_locks())),
         ("answer filelocks", ServerAnswer::FileLocks(file_locks())),
     ]
@@ -283,7 +289,7 @@ fn greeting_records() -> Vec<(&'static str, Vec<u8>)> {
 
 fn frames() -> Vec<(&'static str, Vec<u8>)> {
     let message =
-        Message { seq: 17, request: 5, kind: Kind::LockAsk, part: Part::Request, payload: &[] };
+        Message { seq: 17, request: 5, kind: Kind::LockRequest, part: Part::Request, payload: &[] };
     let failed = Part::Answer(Some(ErrorCode::NoSpace));
     let answer = Message { kind: Kind::Loan, part: failed, ..message };
     let frame = |message| Frame { ack: 16, message }.header().as_bytes().to_vec();
@@ -302,14 +308,14 @@ fn rewritten(name: &str, bytes: &[u8]) -> Result<Vec<u8>, Malformed> {
     let (what, which) = name.split_once(' ').unwrap();
     let named = which.split(' ').next().unwrap();
     let kind = Kind::ALL.into_iter().find(|kind| format!("{kind:?}").to_lowercase() == named);
-    Ok(match (what, kind.map(|kind| (kind, kind.asker()))) {
+    Ok(match (what, kind.map(|kind| (kind, kind.sender()))) {
         ("request", Some((kind, Party::Client))) => payload(&ClientRequest::parse(kind, bytes)?),
         ("request", Some((kind, Party::Server))) => payload(&ServerRequest::parse(kind, bytes)?),
         ("answer", Some((kind, Party::Client))) => payload(&ServerAnswer::parse(kind, bytes)?),
         ("answer", Some((kind, Party::Server))) => payload(&ClientAnswer::parse(kind, bytes)?),
         ("greeting", None) => rewritten_greeting(which, bytes)?,
         ("frame", None) => Frame::parse(bytes)?.header().as_bytes().to_vec(),
-        ("record", None) => super::whole::<RecordHeader>(bytes)?.as_bytes().to_vec(),
+        ("record", None) => super::exact::<RecordHeader>(bytes)?.as_bytes().to_vec(),
         other => panic!("{other:?}"),
     })
 }
@@ -415,9 +421,9 @@ fn the_largest_messages_fit() {
     let bytes = payload(&ServerRequest::InUse(Inos::new(&inos).unwrap()));
     assert_eq!(bytes.len(), Kind::InUse.request_bytes().max);
     assert_eq!(bytes.len(), Kind::Orphans.request_bytes().max);
-    let grant = LockTell::sample(LockRecord::GRANT, key(5));
-    let bytes = payload(&ServerRequest::LockTell(grant));
-    assert_eq!(bytes.len(), Kind::LockTell.request_bytes().max);
+    let grant = LockNotify::sample(LockRecord::GRANT, key(5));
+    let bytes = payload(&ServerRequest::LockNotify(grant));
+    assert_eq!(bytes.len(), Kind::LockNotify.request_bytes().max);
     let (inputs, spaces) = ([input(); COMPACT_INPUTS_MAX], [space(); COMPACT_CHANGE_MAX]);
     let spaces = &spaces[..COMPACT_CHANGE_MAX - COMPACT_INPUTS_MAX];
     let compact = Compact::new(Compact::fixed(1, 0, false, None), &inputs, &[], spaces);

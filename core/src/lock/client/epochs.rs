@@ -30,7 +30,7 @@ impl LockClient<'_> {
     #[must_use]
     pub fn epochs(&self, name: &LockName) -> Option<Epochs> {
         let granted = self.locks[self.table.find(name)? as usize].refresh;
-        let granted = Epoch(if is_active(Mutant::AheadOutlivesLock) { 0 } else { granted });
+        let granted = Epoch(if is_active(Mutant::ReadaheadOutlivesLock) { 0 } else { granted });
         Some(Epochs { since: granted.max(self.copies_since), now: Epoch(self.refresh) })
     }
 
@@ -48,8 +48,8 @@ impl LockClient<'_> {
     }
 
     /// Invalidates all copies, because file data has changed without the platform's knowledge.
-    pub fn outdate_copies(&mut self) {
-        if !is_active(Mutant::AheadOutlivesZeroing) {
+    pub fn invalidate_copies(&mut self) {
+        if !is_active(Mutant::ReadaheadOutlivesZeroing) {
             self.refresh += 1;
             self.copies_since = Epoch(self.refresh);
         }

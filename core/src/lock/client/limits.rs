@@ -20,11 +20,11 @@ pub struct Limits {
     pub linger: Duration,
     /// How long the kernel may use a reply with the shortest TTL unless it is invalidated. The
     /// lifetime of a reply with the full TTL applies if that is longer.
-    pub believed: Duration,
+    pub brief_lifetime: Duration,
     /// The TTL of dentries: see [`kernel_cache`](super::kernel_cache). Zero disables their caching.
-    pub valid: Duration,
+    pub ttl: Duration,
     /// Upper bound on the time for which a lock must be held before dentries are cached under it.
-    pub calm_max: Duration,
+    pub backoff_max: Duration,
     /// Retry delay after a refusal.
     pub retry: Duration,
     /// Retries while the server lacks capacity, before the waiting operations fail. Below 255.

@@ -1,7 +1,7 @@
 //! The lock client's protocol: messages from and to the server, and lock recovery.
 
-use super::kernel_cache::Belief;
-use super::{LockClient, Phase, Refused, Reply, Standing, Violation};
+use super::kernel_cache::CachedState;
+use super::{LockClient, Phase, Refused, Reply, SessionState, Violation};
 use crate::format::Term;
 use crate::format::key::Key;
 use crate::lock::{Held, LockName, Mode, Refusal, ToClient, ToServer};
@@ -21,15 +21,15 @@ impl LockClient<'_> {
             return Err(Violation::Term);
         }
         if !recorded && !self.holds_nothing() {
-            return Err(Violation::Forgotten);
+            return Err(Violation::UnrecordedLocks);
         }
         self.term = term;
-        self.standing = Standing::Recovering;
+        self.session_state = SessionState::Recovering;
         for slot in 0..self.table.slots_end() {
             let lock = &mut self.locks[slot as usize];
-            lock.told = Mode::Null;
+            lock.server_mode = Mode::Null;
             lock.generation = 0;
-            lock.asked = Mode::Null;
+            lock.requested = Mode::Null;
             lock.retry_at = None;
             lock.retries = 0;
             if self.table.name(slot).is_some() {
@@ -68,11 +68,11 @@ impl LockClient<'_> {
             }
             // The server also recovers a new client, which holds nothing yet.
             ToClient::Recover { from }
-                if self.standing == Standing::Recovering || self.holds_nothing() =>
+                if self.session_state == SessionState::Recovering || self.holds_nothing() =>
             {
                 Reply::Batch(from)
             }
-            ToClient::Recover { .. } => return Err(Violation::NotAsked),
+            ToClient::Recover { .. } => return Err(Violation::Unsolicited),
         };
         self.trim(now);
         Ok(reply)
@@ -98,10 +98,10 @@ impl LockClient<'_> {
         }
         for held in &batch[..len] {
             let slot = self.table.find(&held.name).expect("it has just been listed");
-            self.locks[slot as usize].told = held.mode;
+            self.locks[slot as usize].server_mode = held.mode;
             self.relist(slot);
         }
-        if len == 0 && self.standing == Standing::Recovering {
+        if len == 0 && self.session_state == SessionState::Recovering {
             self.go_live();
         }
         len
@@ -117,8 +117,8 @@ impl LockClient<'_> {
             let message = self.due(slot);
             let lock = &mut self.locks[slot as usize];
             match message {
-                Some(ToServer::Release { kept, .. }) => lock.told = kept,
-                Some(ToServer::Request { mode, .. }) => lock.asked = mode,
+                Some(ToServer::Release { kept, .. }) => lock.server_mode = kept,
+                Some(ToServer::Request { mode, .. }) => lock.requested = mode,
                 None => continue,
             }
             self.relist(slot);
@@ -135,10 +135,10 @@ impl LockClient<'_> {
         generation: u64,
         mode: Mode,
     ) -> Result<(), Violation> {
-        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
+        let slot = self.table.find(&name).ok_or(Violation::Unsolicited)?;
         let lock = &mut self.locks[slot as usize];
-        if lock.asked != mode || mode == Mode::Null {
-            return Err(Violation::NotAsked);
+        if lock.requested != mode || mode == Mode::Null {
+            return Err(Violation::Unsolicited);
         }
         if generation <= lock.generation {
             return Err(Violation::Generation);
@@ -149,13 +149,13 @@ impl LockClient<'_> {
         if !lock.mode.reads() {
             self.refresh += 1;
             lock.refresh = self.refresh;
-            lock.belief = Belief::since(now);
+            lock.cached = CachedState::since(now);
         }
-        lock.asked = Mode::Null;
+        lock.requested = Mode::Null;
         lock.retries = 0;
         lock.generation = generation;
         lock.mode = mode;
-        lock.told = mode;
+        lock.server_mode = mode;
         self.advance(now, slot);
         Ok(())
     }
@@ -170,7 +170,7 @@ impl LockClient<'_> {
     ) -> Result<(), Violation> {
         let Some(slot) = self.table.find(&name) else { return Ok(()) };
         let lock = &self.locks[slot as usize];
-        if lock.told == Mode::Null {
+        if lock.server_mode == Mode::Null {
             // A lock that is held but not yet recovered cannot have been granted in this term.
             return if lock.mode == Mode::Null { Ok(()) } else { Err(Violation::Generation) };
         }
@@ -180,7 +180,7 @@ impl LockClient<'_> {
         if generation > lock.generation {
             return Err(Violation::Generation);
         }
-        if !lock.told.covers(to) {
+        if !lock.server_mode.covers(to) {
             return Err(Violation::Revoking);
         }
         if !to.covers(lock.mode) {
@@ -196,12 +196,12 @@ impl LockClient<'_> {
         mode: Mode,
         refusal: Refusal,
     ) -> Result<(), Violation> {
-        let slot = self.table.find(&name).ok_or(Violation::NotAsked)?;
+        let slot = self.table.find(&name).ok_or(Violation::Unsolicited)?;
         let lock = &mut self.locks[slot as usize];
-        if lock.asked != mode || mode == Mode::Null {
-            return Err(Violation::NotAsked);
+        if lock.requested != mode || mode == Mode::Null {
+            return Err(Violation::Unsolicited);
         }
-        lock.asked = Mode::Null;
+        lock.requested = Mode::Null;
         let final_refusal = match refusal {
             Refusal::Full | Refusal::ClientFull => {
                 lock.retries += 1;
@@ -222,30 +222,30 @@ impl LockClient<'_> {
         }
         self.relist(slot);
         if refusal != Refusal::Recovering {
-            self.give_back_idle(now);
+            self.release_idle(now);
         }
         Ok(())
     }
 
     /// The message that the lock's state calls for.
     pub(super) fn due(&self, slot: u32) -> Option<ToServer> {
-        if self.standing != Standing::Live {
+        if self.session_state != SessionState::Live {
             return None;
         }
         let lock = &self.locks[slot as usize];
         let name = self.table.name(slot)?;
-        if lock.told != lock.mode {
+        if lock.server_mode != lock.mode {
             let (generation, kept) = (lock.generation, lock.mode);
             return Some(ToServer::Release { name, generation, kept });
         }
         let first = self.holds[lock.waiters.front()? as usize].mode;
         let mode = lock.needs(first);
-        let free = lock.asked == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
+        let free = lock.requested == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
         (free && mode != Mode::Null).then_some(ToServer::Request { name, mode })
     }
 
     fn go_live(&mut self) {
-        self.standing = Standing::Live;
+        self.session_state = SessionState::Live;
         for slot in 0..self.table.slots_end() {
             if self.table.name(slot).is_some() {
                 self.relist(slot);

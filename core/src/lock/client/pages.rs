@@ -22,11 +22,11 @@ pub(super) struct Pages {
     /// Operations that are reading pages.
     readers: u32,
     /// An invalidation is in progress.
-    is_recalled: bool,
+    is_invalidating: bool,
 }
 
 impl Pages {
-    pub(super) const NONE: Pages = Pages { mode: Mode::Null, readers: 0, is_recalled: false };
+    pub(super) const NONE: Pages = Pages { mode: Mode::Null, readers: 0, is_invalidating: false };
 
     pub(super) fn begin_read(&mut self, mode: Mode) {
         self.readers += 1;
@@ -40,8 +40,8 @@ impl Pages {
     }
 
     /// Records that only pages covered by `kept` remain.
-    pub(super) fn forget(&mut self, kept: Mode) {
-        self.is_recalled = false;
+    pub(super) fn retain(&mut self, kept: Mode) {
+        self.is_invalidating = false;
         if !kept.covers(self.mode) {
             self.mode = kept;
         }
@@ -56,13 +56,13 @@ impl Pages {
 impl Lock {
     /// If a page invalidation is due: the mode that covers the pages that may stay.
     pub(super) fn pages_due(&self) -> Option<Mode> {
-        let revoke = self.revoke.filter(|revoke| revoke.phase == Phase::Unmapping)?;
-        (self.pages.readers == 0 && !self.pages.is_recalled).then_some(revoke.to)
+        let revoke = self.revoke.filter(|revoke| revoke.phase == Phase::InvalidatePages)?;
+        (self.pages.readers == 0 && !self.pages.is_invalidating).then_some(revoke.to)
     }
 
     /// Like `pages_due`, and marks the invalidation as started.
-    pub(super) fn recall_pages(&mut self) -> Option<Mode> {
-        self.pages_due().inspect(|_| self.pages.is_recalled = true)
+    pub(super) fn start_page_invalidation(&mut self) -> Option<Mode> {
+        self.pages_due().inspect(|_| self.pages.is_invalidating = true)
     }
 }
 
@@ -70,14 +70,14 @@ impl LockClient<'_> {
     /// Whether pages under the lock may be dirty. Then the lock is held for writing until they are
     /// written back.
     #[must_use]
-    pub fn has_stores(&self, name: &LockName) -> bool {
+    pub fn may_have_dirty_pages(&self, name: &LockName) -> bool {
         self.table.find(name).is_some_and(|slot| self.locks[slot as usize].pages.mode.writes())
     }
 
-    pub(super) fn pages_forgotten(&mut self, now: Instant, slot: u32, kept: Mode) {
+    pub(super) fn pages_invalidated(&mut self, now: Instant, slot: u32, kept: Mode) {
         let pages = &mut self.locks[slot as usize].pages;
-        if pages.is_recalled {
-            pages.forget(kept);
+        if pages.is_invalidating {
+            pages.retain(kept);
             self.advance(now, slot);
             self.trim(now);
         }

@@ -21,9 +21,9 @@ const LIMITS: Limits = Limits {
     idle: 3,
     grace: Duration::from_millis(10),
     linger: Duration::from_micros(500),
-    believed: Duration::ZERO,
-    valid: Duration::ZERO,
-    calm_max: Duration::from_secs(60),
+    brief_lifetime: Duration::ZERO,
+    ttl: Duration::ZERO,
+    backoff_max: Duration::from_secs(60),
     retry: Duration::from_millis(50),
     retries: 2,
 };
@@ -86,7 +86,7 @@ fn drops(to: Mode, pass: u32) -> Option<Action> {
     Some(Action::DropCaches { name: name(), to, pass })
 }
 
-fn silent(client: &mut LockClient<'_>, now: Instant) {
+fn assert_quiet(client: &mut LockClient<'_>, now: Instant) {
     assert_eq!(client.poll_message(now), None);
     assert_eq!(client.poll_action(), None);
     assert_eq!(client.poll_ready(), None);
@@ -100,31 +100,31 @@ fn revoke_goes_through_its_phases() {
     revoke(&mut client, START, 5, Mode::Null);
     // Grace: while an operation uses it, others join.
     assert!(matches!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Held { .. })));
-    silent(&mut client, START);
+    assert_quiet(&mut client, START);
     // After grace: no operation is admitted, and the users finish.
     let end = at(10_000);
     assert_eq!(client.poll_timeout(), Some(end));
     client.handle_timeout(end);
     assert_eq!(acquire(&mut client, 2, name(), Mode::Read), Ok(Acquired::Waiting));
     client.release_all(end, OpId(0));
-    silent(&mut client, end);
+    assert_quiet(&mut client, end);
     client.release_all(end, OpId(1));
     // Dirty items are committed.
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
     client.on_durable(end, Seq(2));
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
-    silent(&mut client, end);
+    assert_quiet(&mut client, end);
     client.on_durable(end, Seq(3));
     // Cached items are dropped; until then the lock is held.
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
     assert_eq!(client.mode(&name()), Mode::Write);
-    silent(&mut client, end);
+    assert_quiet(&mut client, end);
     client.caches_dropped(end, &name());
     // The lock is released, and only then requested again.
     assert_eq!(client.poll_message(end), Some(released(5, Mode::Null)));
     let request = ToServer::Request { name: name(), mode: Mode::Read };
     assert_eq!(client.poll_message(end), Some(request));
-    silent(&mut client, end);
+    assert_quiet(&mut client, end);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn clean_unused_lock_is_released_without_waiting() {
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
     client.caches_dropped(later, &name());
     assert_eq!(client.poll_message(later), Some(released(5, Mode::Null)));
-    silent(&mut client, later);
+    assert_quiet(&mut client, later);
     assert_eq!(client.locks_used(), 0);
 }
 
@@ -222,20 +222,20 @@ fn a_lock_lingers_for_the_next_operation_of_one_writer() {
     assert!(matches!(next, Ok(Acquired::Held { .. })));
     client.release_all(at(580), OpId(0));
     client.handle_timeout(at(600));
-    silent(&mut client, at(600));
+    assert_quiet(&mut client, at(600));
     client.handle_timeout(at(1080));
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
 }
 
 /// Returns true if a lock is released while the kernel still caches attributes read under it.
 fn is_released_before_ttl_expires() -> bool {
-    let believed = Duration::from_millis(8);
-    let mut client = new_client(&Limits { believed, ..LIMITS });
+    let brief_lifetime = Duration::from_millis(8);
+    let mut client = new_client(&Limits { brief_lifetime, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Read);
     revoke(&mut client, START, 5, Mode::Null);
-    client.believe(at(1_000), &name());
+    client.grant_ttl(at(1_000), &name());
     client.release_all(at(1_000), OpId(0));
     let mut now = at(1_000);
     while client.poll_action().is_none() {
@@ -252,7 +252,7 @@ fn release_waits_for_attribute_ttl() {
 
 #[test]
 fn release_before_attribute_ttl_caught() {
-    activate(Some(Mutant::ReleaseWhileBelieved));
+    activate(Some(Mutant::ReleaseWhileKernelCached));
     let too_early = is_released_before_ttl_expires();
     activate(None);
     assert!(too_early);
@@ -260,12 +260,12 @@ fn release_before_attribute_ttl_caught() {
 
 #[test]
 fn downgrade_to_read_does_not_wait_for_ttl() {
-    let mut client = new_client(&Limits { believed: Duration::from_secs(9), ..LIMITS });
+    let mut client = new_client(&Limits { brief_lifetime: Duration::from_secs(9), ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.release_all(START, OpId(0));
-    client.believe(START, &name());
+    client.grant_ttl(START, &name());
     revoke(&mut client, at(500), 5, Mode::Read);
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
 }
@@ -326,11 +326,11 @@ fn one_operation_holds_a_bounded_number() {
 fn stale_and_repeated_revokes_need_no_extra_release() {
     let mut client = mounted();
     revoke(&mut client, START, 5, Mode::Null);
-    silent(&mut client, START);
+    assert_quiet(&mut client, START);
     hold(&mut client, 0, name(), 6, Mode::Write);
     client.release_all(START, OpId(0));
     revoke(&mut client, START, 5, Mode::Null);
-    silent(&mut client, START);
+    assert_quiet(&mut client, START);
     // A repeated revoke joins the first, and may lower its target mode.
     revoke(&mut client, at(500), 6, Mode::Read);
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
@@ -342,7 +342,7 @@ fn stale_and_repeated_revokes_need_no_extra_release() {
     // A late completion has no effect.
     client.caches_dropped(at(500), &name());
     assert_eq!(client.poll_message(START), Some(released(6, Mode::Null)));
-    silent(&mut client, START);
+    assert_quiet(&mut client, START);
 }
 
 #[test]
@@ -352,21 +352,21 @@ fn invalid_server_messages_are_violations() {
     let grant_of = |mode| ToClient::Grant { name: name(), generation: 5, mode };
     let refusal = Refusal::Full;
     let refuse = ToClient::Refuse { name: name(), mode: Mode::Read, refusal };
-    assert_eq!(violation(grant_of(Mode::Read)), Violation::NotAsked);
-    assert_eq!(violation(refuse), Violation::NotAsked);
+    assert_eq!(violation(grant_of(Mode::Read)), Violation::Unsolicited);
+    assert_eq!(violation(refuse), Violation::Unsolicited);
     let recover = ToClient::Recover { from: Key::MIN };
     let asked_first = client.handle_message(START, TERM, &recover);
     assert_eq!(asked_first, Ok(Reply::Batch(Key::MIN)));
     hold(&mut client, 0, name(), 5, Mode::Read);
     let mut violation = |message| client.handle_message(START, TERM, &message).unwrap_err();
-    assert_eq!(violation(recover), Violation::NotAsked);
-    assert_eq!(violation(grant_of(Mode::Read)), Violation::NotAsked);
+    assert_eq!(violation(recover), Violation::Unsolicited);
+    assert_eq!(violation(grant_of(Mode::Read)), Violation::Unsolicited);
     let early = ToClient::Revoke { name: name(), generation: 6, to: Mode::Null };
     assert_eq!(violation(early), Violation::Generation);
     assert_eq!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Waiting));
     assert!(client.poll_message(START).is_some());
     let mut violation = |message| client.handle_message(START, TERM, &message).unwrap_err();
-    assert_eq!(violation(grant_of(Mode::WriteOnly)), Violation::NotAsked);
+    assert_eq!(violation(grant_of(Mode::WriteOnly)), Violation::Unsolicited);
     assert_eq!(violation(grant_of(Mode::Write)), Violation::Generation);
     revoke(&mut client, START, 5, Mode::Null);
     let during = ToClient::Grant { name: name(), generation: 7, mode: Mode::Write };
@@ -423,7 +423,7 @@ fn expired_lease_blocks_operations_and_keeps_locks() {
     assert!(client.is_suspended(late));
     let waits = client.acquire(late, OpId(1), name(), Mode::Read, Class::Ordinary);
     assert_eq!(waits, Ok(Acquired::Waiting));
-    silent(&mut client, late);
+    assert_quiet(&mut client, late);
     assert_eq!(client.mode(&name()), Mode::Write);
     client.handle_lease(late, at(200));
     assert_eq!(client.poll_ready(), Some((OpId(1), Ok(()))));
@@ -473,7 +473,7 @@ fn new_leader_recovers_held_locks() {
     let answer = ToServer::Release { name, generation: 0, kept: Mode::Read };
     assert!(sent.contains(&answer));
     assert!(sent.contains(&ToServer::Request { name: group(5), mode: Mode::Read }));
-    assert_eq!(client.handle_greeting(Term::new(3, 0), false), Err(Violation::Forgotten));
+    assert_eq!(client.handle_greeting(Term::new(3, 0), false), Err(Violation::UnrecordedLocks));
 }
 
 #[test]
@@ -525,7 +525,7 @@ fn an_interrupted_wait_leaves_nothing_behind() {
     let mut client = mounted();
     assert_eq!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Waiting));
     client.release_all(START, OpId(0));
-    silent(&mut client, START);
+    assert_quiet(&mut client, START);
     assert_eq!(client.locks_used(), 0);
     // The request was already sent. Its grant finds no waiter, and is kept for the next operation.
     assert_eq!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Waiting));
@@ -537,7 +537,7 @@ fn an_interrupted_wait_leaves_nothing_behind() {
 }
 
 /// Two clients whose operations write to the same file continuously.
-struct Duel {
+struct Contention {
     now: Instant,
     server: LockServer<'static>,
     clients: [LockClient<'static>; 2],
@@ -546,8 +546,8 @@ struct Duel {
     owner: usize,
 }
 
-impl Duel {
-    fn new() -> Duel {
+impl Contention {
+    fn new() -> Contention {
         let mut server = new_server(&server::Limits {
             clients: 2,
             entries: 8,
@@ -558,7 +558,7 @@ impl Duel {
         server.start();
         let clients = [mounted(), mounted()];
         (0..2).for_each(|at| server.handle_greeting(ClientId(at)).unwrap());
-        Duel { now: START, server, clients, batches: Vec::new(), owner: 2 }
+        Contention { now: START, server, clients, batches: Vec::new(), owner: 2 }
     }
 
     /// Delivers all messages, and carries out all actions.
@@ -622,7 +622,7 @@ impl Duel {
 #[test]
 fn ownership_comes_in_batches() {
     for (threads, pause) in [(3, 0), (1, 200)] {
-        let mut duel = Duel::new();
+        let mut duel = Contention::new();
         duel.run(threads, pause);
         let (ownerships, operations) =
             (duel.batches.len() as u32, duel.batches.iter().sum::<u32>());

@@ -45,11 +45,11 @@ impl RevokePhase {
     fn of(phase: Phase) -> RevokePhase {
         match phase {
             Phase::Grace { .. } => RevokePhase::Grace,
-            Phase::Unmapping => RevokePhase::InvalidatePages,
-            Phase::Recalling => RevokePhase::InvalidateEntries,
-            Phase::Emptying { notified: false } => RevokePhase::Drain,
-            Phase::Emptying { notified: true } => RevokePhase::Flush,
-            Phase::Dropping => RevokePhase::DropItems,
+            Phase::InvalidatePages => RevokePhase::InvalidatePages,
+            Phase::InvalidateEntries => RevokePhase::InvalidateEntries,
+            Phase::Drain { notified: false } => RevokePhase::Drain,
+            Phase::Drain { notified: true } => RevokePhase::Flush,
+            Phase::DropItems => RevokePhase::DropItems,
         }
     }
 }

@@ -228,7 +228,7 @@ fn status_lists_waiters_and_holders() {
         client: A,
         mode: Mode::Write,
         revoke: Some(Mode::Read),
-        ghost: false,
+        is_evicted: false,
         since: Instant(5),
     };
     assert_eq!(holders, [holder]);
@@ -326,14 +326,14 @@ fn evicted_clients_write_locks_are_retained() {
     granted(&mut server, B, group(1), Mode::Write);
     granted(&mut server, B, LockName::RENAME, Mode::Write);
     assert_no_messages(&mut server);
-    assert_eq!(server.ghosts().collect::<Vec<_>>(), [(A, Some(1))]);
-    assert!(server.holders(&name()).all(|holder| holder.ghost));
-    assert_eq!(server.handle_greeting(A), Err(GreetingError::Gone));
-    server.release_ghost(A);
-    server.release_ghost(A);
+    assert_eq!(server.unfenced().collect::<Vec<_>>(), [(A, Some(1))]);
+    assert!(server.holders(&name()).all(|holder| holder.is_evicted));
+    assert_eq!(server.handle_greeting(A), Err(GreetingError::Departed));
+    server.release_retained(A);
+    server.release_retained(A);
     work(&mut server);
     granted(&mut server, B, name(), Mode::Read);
-    assert_eq!(server.ghosts().count(), 0);
+    assert_eq!(server.unfenced().count(), 0);
 }
 
 fn recovering(clients: &[ClientId]) -> LockServer<'static> {
@@ -415,7 +415,7 @@ fn eviction_before_recovery_retains_all_unreported_groups() {
     server.handle_batch(Instant(0), B, &[]).unwrap();
     server.evict(A);
     work(&mut server);
-    assert_eq!(server.ghosts().collect::<Vec<_>>(), [(A, None)]);
+    assert_eq!(server.unfenced().collect::<Vec<_>>(), [(A, None)]);
     // A cannot have been writing where B holds a read grant, and an index covers no file data.
     request(&mut server, B, group(0), Mode::Write);
     granted(&mut server, B, group(0), Mode::Write);
@@ -425,7 +425,7 @@ fn eviction_before_recovery_retains_all_unreported_groups() {
     request(&mut server, B, group(1), Mode::Read);
     work(&mut server);
     assert_no_messages(&mut server);
-    server.release_ghost(A);
+    server.release_retained(A);
     work(&mut server);
     granted(&mut server, B, group(1), Mode::Read);
 }
@@ -500,7 +500,7 @@ proptest! {
  let _ = server.step(Instant(0), number as u32); }
                 8 if generation == 0 => server.evict(id),
                 8 if generation == 1 => server.farewell(id),
-                _ => server.release_ghost(id),
+                _ => server.release_retained(id),
             }
             prop_assert!(server.entries_used() <= limits.entries);
             for waiting in server.waiting() {
@@ -518,11 +518,11 @@ proptest! {
         // No state remains after all clients have left.
         for id in 0..4 {
             server.evict(ClientId(id));
-            server.release_ghost(ClientId(id));
+            server.release_retained(ClientId(id));
         }
         work(&mut server);
         prop_assert_eq!(server.entries_used(), 0);
-        prop_assert_eq!(server.ghosts().count(), 0);
+        prop_assert_eq!(server.unfenced().count(), 0);
         prop_assert!(!server.is_recovering());
     }
 }
@@ -536,10 +536,10 @@ fn reset_discards_state_of_previous_term() {
     server.handle_batch(Instant(0), A, &held).unwrap();
     server.evict(B);
     while server.step(Instant(0), 10) == More::Yes {}
-    assert_eq!((server.granted(), server.ghosts().count()), (2, 1));
+    assert_eq!((server.granted(), server.unfenced().count()), (2, 1));
 
     server.reset();
-    assert_eq!((server.entries_used(), server.granted(), server.ghosts().count()), (0, 0, 0));
+    assert_eq!((server.entries_used(), server.granted(), server.unfenced().count()), (0, 0, 0));
     server.start();
     server.handle_greeting(B).unwrap();
     let request = ToServer::Request { name: group(0), mode: Mode::Write };

@@ -9,11 +9,12 @@
 //!
 //! # Invariants
 //!
-//! * A pick examines at most [`LOOKS_MAX`] candidates, and selects the one with the fewest
+//! * A pick examines at most [`CANDIDATES_MAX`] candidates, and selects the one with the fewest
 //!   overlapped blocks per block of its own. The first one without overlap is selected immediately,
 //!   because it is a trivial move.
-//! * One in [`TURN`] picks of a level selects the run at the round-robin cursor, whatever it costs.
-//!   Every run that can be merged is therefore selected eventually, and its tombstones move down.
+//! * One in [`ROUND_ROBIN_PERIOD`] picks of a level selects the run at the round-robin cursor,
+//!   whatever it costs. Every run that can be merged is therefore selected eventually, and its
+//!   tombstones move down.
 //! * The cursors advance only when a run is selected, so a restarted pick examines the same runs.
 
 use crate::format::key::{Key, KeyBytes};
@@ -22,33 +23,33 @@ use crate::lsm::manifest::Run;
 use crate::lsm::range::after;
 
 /// Maximum number of candidates per pick.
-pub(super) const LOOKS_MAX: u32 = 32;
+pub(super) const CANDIDATES_MAX: u32 = 32;
 /// One in this many picks of a level uses the round-robin cursor.
-pub(super) const TURN: u8 = 16;
+pub(super) const ROUND_ROBIN_PERIOD: u8 = 16;
 
 /// The cursors of one level.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct LevelCursors {
     /// The next round-robin pick selects the first run at or after this key.
-    turn: KeyBytes,
+    round_robin: KeyBytes,
     /// The next search for candidates starts at this key.
-    look: KeyBytes,
+    search: KeyBytes,
     /// Number of picks since the last round-robin pick.
     since: u8,
 }
 
 /// The cursors of all levels.
 #[derive(Debug)]
-pub(super) struct Turns {
-    levels: [Place; LEVELS],
+pub(super) struct Cursors {
+    levels: [LevelCursors; LEVELS],
 }
 
 /// The candidates examined for one pick.
 #[derive(Debug)]
-pub(super) struct Contest {
+pub(super) struct Candidates {
     level: u8,
-    is_turn: bool,
-    looks: u32,
+    is_round_robin: bool,
+    examined: u32,
     /// The cheapest candidate, and the number of blocks that it overlaps.
     best: Option<(Run, u64)>,
     /// The first key of the last candidate.
@@ -62,45 +63,45 @@ pub(super) enum Verdict {
     Next,
     /// Select this one.
     Take,
-    /// Select an earlier one: [`Contest::best`].
+    /// Select an earlier one: [`Candidates::best`].
     Before,
 }
 
-impl Turns {
+impl Cursors {
     /// Creates cursors at the smallest key.
-    pub(super) fn new() -> Turns {
+    pub(super) fn new() -> Cursors {
         let start = Key::MIN.into();
-        Turns { levels: [Place { turn: start, look: start, since: 0 }; LEVELS] }
+        Cursors { levels: [LevelCursors { round_robin: start, search: start, since: 0 }; LEVELS] }
     }
 
     /// Begins a pick in this level. Returns an empty candidate set and the key to start at.
-    pub(super) fn begin(&self, level: u8) -> (Contest, KeyBytes) {
+    pub(super) fn begin(&self, level: u8) -> (Candidates, KeyBytes) {
         let place = self.levels[usize::from(level)];
-        let is_turn = place.since + 1 >= TURN;
-        let from = if is_turn { place.turn } else { place.look };
-        (Contest { level, is_turn, looks: 0, best: None, last: from }, from)
+        let is_round_robin = place.since + 1 >= ROUND_ROBIN_PERIOD;
+        let from = if is_round_robin { place.round_robin } else { place.search };
+        (Candidates { level, is_round_robin, examined: 0, best: None, last: from }, from)
     }
 
     /// Advances the cursor after one of the candidates was selected.
-    pub(super) fn taken(&mut self, contest: &Contest) {
+    pub(super) fn advance(&mut self, contest: &Candidates) {
         let place = &mut self.levels[usize::from(contest.level)];
         let next = after(&contest.last).unwrap_or(Key::MIN.into());
-        match contest.is_turn {
-            true => (place.turn, place.since) = (next, 0),
-            false => (place.look, place.since) = (next, place.since + 1),
+        match contest.is_round_robin {
+            true => (place.round_robin, place.since) = (next, 0),
+            false => (place.search, place.since) = (next, place.since + 1),
         }
     }
 }
 
-impl Contest {
+impl Candidates {
     /// A placeholder without candidates.
-    pub(super) fn none() -> Contest {
-        Contest { level: 0, is_turn: true, looks: 0, best: None, last: KeyBytes::ZERO }
+    pub(super) fn none() -> Candidates {
+        Candidates { level: 0, is_round_robin: true, examined: 0, best: None, last: KeyBytes::ZERO }
     }
 
     /// Scores a candidate that overlaps `below` blocks of the next level.
-    pub(super) fn weigh(&mut self, run: &Run, below: u64) -> Verdict {
-        self.looks += 1;
+    pub(super) fn score(&mut self, run: &Run, below: u64) -> Verdict {
+        self.examined += 1;
         self.last = run.range().first;
         let costs_less = |&(best, its): &(Run, u64)| {
             u128::from(below) * u128::from(best.entry.blocks())
@@ -110,7 +111,7 @@ impl Contest {
         if is_best {
             self.best = Some((*run, below));
         }
-        match (self.is_turn || below == 0 || self.looks >= LOOKS_MAX, is_best) {
+        match (self.is_round_robin || below == 0 || self.examined >= CANDIDATES_MAX, is_best) {
             (false, _) => Verdict::Next,
             (true, true) => Verdict::Take,
             (true, false) => Verdict::Before,

@@ -34,7 +34,7 @@ use crate::lsm::manifest::Run;
 
 /// Runs of adjacent age: the index of the first among the oldest runs, and their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Join {
+pub(super) struct IntraL0 {
     pub(super) from: usize,
     pub(super) count: usize,
     blocks: u64,
@@ -43,8 +43,8 @@ pub(super) struct Join {
     balanced: bool,
 }
 
-impl Join {
-    fn is_better(&self, other: &Join) -> bool {
+impl IntraL0 {
+    fn is_better(&self, other: &IntraL0) -> bool {
         match (self.balanced, other.balanced) {
             (true, true) => (self.saved, other.blocks) > (other.saved, self.blocks),
             (false, false) => self.blocks * other.saved < other.blocks * self.saved,
@@ -55,9 +55,13 @@ impl Join {
 
 /// The best intra-L0 compaction among the oldest runs of level 0, given in age order and including
 /// unavailable ones. If there are [`UPPERS_MAX`] of them, the level may have more.
-pub(super) fn find(oldest: &[Run], policy: &Policy, idle: impl Fn(&Run) -> bool) -> Option<Join> {
+pub(super) fn find(
+    oldest: &[Run],
+    policy: &Policy,
+    idle: impl Fn(&Run) -> bool,
+) -> Option<IntraL0> {
     let fits = |run: &&Run| run.entry.blocks() < policy.small_blocks && idle(run);
-    let mut best: Option<Join> = None;
+    let mut best: Option<IntraL0> = None;
     for from in 0..oldest.len() {
         let (mut blocks, mut most) = (0, 0);
         for (count, run) in (1..).zip(oldest[from..].iter().take_while(fits)) {
@@ -69,7 +73,7 @@ pub(super) fn find(oldest: &[Run], policy: &Policy, idle: impl Fn(&Run) -> bool)
             let made = blocks.div_ceil(SEGMENT_BLOCKS);
             let saved = (count as u64).saturating_sub(made);
             let balanced = 3 * most <= 2 * blocks;
-            let join = Join { from, count, blocks, saved, balanced };
+            let join = IntraL0 { from, count, blocks, saved, balanced };
             let ages = oldest[from].order != run.order;
             if ages
                 && saved > 0

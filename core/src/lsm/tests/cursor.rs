@@ -18,7 +18,7 @@ fn run(level: u8, number: u64, first: u64, last: u64) -> Run {
 }
 
 /// A tree with these runs, and a picker for which four runs overfill level 1.
-fn story(runs: Vec<Run>) -> (Story, Chooser) {
+fn story(runs: Vec<Run>) -> (Story, Picker) {
     let mut story = Story::new(1, CHANGE_MAX as u32);
     for run in runs {
         story.run(Box::new(move |world, cache, pins| {
@@ -26,14 +26,14 @@ fn story(runs: Vec<Run>) -> (Story, Chooser) {
         }));
     }
     story.settle();
-    (story, Chooser::new(Policy { fanout: 3, ..Policy::STANDARD }))
+    (story, Picker::new(Policy { fanout: 3, ..Policy::STANDARD }))
 }
 
 /// Picks a compaction while `busy` and [`LAST`] are busy. Returns the ID of its first input and the
 /// number of inputs.
-fn choose(story: &mut Story, picker: &mut Chooser, busy: &[u64]) -> Option<(u64, usize)> {
+fn choose(story: &mut Story, picker: &mut Picker, busy: &[u64]) -> Option<(u64, usize)> {
     let busy: Vec<RunId> = busy.iter().chain(&[LAST]).copied().map(RunId).collect();
-    let moved = core::mem::replace(picker, Chooser::new(Policy::STANDARD));
+    let moved = core::mem::replace(picker, Picker::new(Policy::STANDARD));
     let shared = Rc::new(RefCell::new((moved, None)));
     let (of, mut started) = (shared.clone(), false);
     story.run(Box::new(move |world, cache, pins| {
@@ -41,16 +41,16 @@ fn choose(story: &mut Story, picker: &mut Chooser, busy: &[u64]) -> Option<(u64,
         let (level_runs, busy, pending) = (&world.level_runs, &busy[..], &[0; LEVELS]);
         let (corrupt, merges, next_order) = (&[][..], 0, u64::MAX);
         let field =
-            Field { manifest, level_runs, busy, damaged: corrupt, pending, merges, next_order };
+            PickerInput { manifest, level_runs, busy, corrupt, pending, merges, next_order };
         let (picker, chosen) = &mut *of.borrow_mut();
         if !core::mem::replace(&mut started, true) {
             picker.begin(&field);
         }
         loop {
             match picker.step(&field, cache, pins)? {
-                Chosen::Step => {}
-                Chosen::Nothing => return Ok(()),
-                Chosen::Choice => {
+                PickProgress::Step => {}
+                PickProgress::Nothing => return Ok(()),
+                PickProgress::Choice => {
                     let choice = picker.choice();
                     assert_eq!(choice.check(), Ok(()));
                     *chosen = Some((choice.uppers[0].id().0, choice.runs().count()));
@@ -101,7 +101,7 @@ fn level_0_compaction_takes_a_few_extra_runs() {
     let runs = (1..=8).map(|number| Run { order: number, ..run(0, number, 1, 99) }).collect();
     let (mut story, _) = story(runs);
     for (level_0_blocks, count) in [(450, 5), (490, 6), (640, 8), (100, 1)] {
-        let mut picker = Chooser::new(Policy { level_0_blocks, ..Policy::STANDARD });
+        let mut picker = Picker::new(Policy { level_0_blocks, ..Policy::STANDARD });
         assert_eq!(choose(&mut story, &mut picker, &[]), Some((1, count)));
     }
 }

@@ -17,7 +17,7 @@ fn compact_all(story: &mut Story, last: u64) {
 fn grown(seed: u64) -> Story {
     let mut story = Story::new(seed, CHANGE_MAX as u32);
     let mut rng = Rng(!seed);
-    *story.shared.picker.borrow_mut() = Chooser::new(random_policy(&mut rng));
+    *story.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
     story.shared.segment.set([9, 16, SEGMENT_BLOCKS][rng.below(3) as usize]);
     for _ in 0..60 + rng.below(60) {
         story.record(random_items(&mut rng, 60, 300));
@@ -80,7 +80,7 @@ fn idle_compaction_skips_unprofitable_work() {
     story.record(many.clone());
     story.settle();
     let policy = Policy { level_0_runs: 1, level_0_blocks: 1, ..Policy::STANDARD };
-    *story.shared.picker.borrow_mut() = Chooser::new(policy);
+    *story.shared.picker.borrow_mut() = Picker::new(policy);
     merge_all(&mut story);
     // Delete one key in fifty.
     let deleted = KEYS / 50;

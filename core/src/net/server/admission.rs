@@ -9,7 +9,7 @@ use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Admission, Greeting, Role};
 use crate::net::End;
-use crate::net::greeting::Answerer;
+use crate::net::greeting::Responder;
 use outrider_hal::{Instant, StreamId};
 use zerocopy::IntoBytes;
 
@@ -35,19 +35,19 @@ impl ServerSessions<'_> {
 
     /// Returns true if all of `features` were negotiated with a peer that is waiting for admission.
     #[must_use]
-    pub fn has(&self, stream: StreamId, features: u64) -> bool {
+    pub fn has_features(&self, stream: StreamId, features: u64) -> bool {
         let answerer = self.waiting(stream).map(|(_, answerer)| answerer);
         answerer.is_some_and(|answerer| answerer.features() & features == features)
     }
 
     /// Admits an admin connection, which requests reports or a pin.
-    pub fn admit_guest(&mut self, now: Instant, stream: StreamId) -> Result<SessionId, ErrorCode> {
+    pub fn admit_admin(&mut self, now: Instant, stream: StreamId) -> Result<SessionId, ErrorCode> {
         let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
-        let is_admin = |member: &&Member<'_>| member.occupant == Occupant::Guest;
-        let has_room = self.members.iter().filter(is_admin).count() < self.limits.guests_max.into();
+        let is_admin = |member: &&Member<'_>| member.occupant == Occupant::Admin;
+        let has_room = self.members.iter().filter(is_admin).count() < self.limits.admins_max.into();
         match self.vacant_member().filter(|_| has_room) {
             Some(member) => {
-                self.members[member].occupy(now, Occupant::Guest, answerer.greeting());
+                self.members[member].occupy(now, Occupant::Admin, answerer.greeting());
                 Ok(self.open(now, slot, member, &answerer, true))
             }
             None => {
@@ -58,16 +58,16 @@ impl ServerSessions<'_> {
     }
 
     /// Answers a reachability probe and ends the connection.
-    pub fn answer_knock(&mut self, now: Instant, stream: StreamId) {
+    pub fn answer_probe(&mut self, now: Instant, stream: StreamId) {
         let limits = self.limits.session;
         let admission = Admission {
             client: ClientId(0),
             received: 0,
             fresh: true,
-            requests_max: limits.asks_max,
+            requests_max: limits.own_requests_max,
         };
         if let Some((slot, answerer)) = self.waiting(stream) {
-            self.dismiss_with(now, slot, &answerer, Ok(&admission), End::Knocked);
+            self.dismiss_with(now, slot, &answerer, Ok(&admission), End::ProbeAnswered);
         }
     }
 
@@ -79,7 +79,7 @@ impl ServerSessions<'_> {
     }
 
     /// Returns the slot and greeting state of `stream`, if it is waiting for admission.
-    fn waiting(&self, stream: StreamId) -> Option<(usize, Answerer)> {
+    fn waiting(&self, stream: StreamId) -> Option<(usize, Responder)> {
         let index = self.slot(stream)?;
         match self.slots[index].phase {
             Phase::Admission { answerer, .. } => Some((index, answerer)),
@@ -104,7 +104,7 @@ impl ServerSessions<'_> {
         if greeting.role != Role::Mount || greeting.term > self.term {
             return Err(ErrorCode::Stale);
         }
-        if greeting.requests_max > self.limits.session.answers_max {
+        if greeting.requests_max > self.limits.session.peer_requests_max {
             return Err(ErrorCode::Invalid);
         }
         if let Some(index) = self.find_member(client) {
@@ -138,7 +138,7 @@ impl ServerSessions<'_> {
         now: Instant,
         slot: usize,
         index: usize,
-        answerer: &Answerer,
+        answerer: &Responder,
         fresh: bool,
     ) -> SessionId {
         if let Some(old) = self.members[index].slot {
@@ -148,17 +148,17 @@ impl ServerSessions<'_> {
         let admission = Admission {
             client: match member.occupant {
                 Occupant::Client(client) => client,
-                Occupant::Vacant | Occupant::Guest => ClientId(0),
+                Occupant::Vacant | Occupant::Admin => ClientId(0),
             },
             received: member.session.received(),
             fresh,
-            requests_max: self.limits.session.asks_max,
+            requests_max: self.limits.session.own_requests_max,
         };
         let (welcome, seeds) = answerer.welcome(&self.config.cluster, self.term, Ok(&admission));
-        let Slot { phase, line, .. } = &mut self.slots[slot];
-        let fits = line.push(now, welcome.as_bytes(), &[]);
+        let Slot { phase, framed, .. } = &mut self.slots[slot];
+        let fits = framed.push(now, welcome.as_bytes(), &[]);
         assert!(fits, "the buffer holds challenge and welcome");
-        line.rekey(now, seeds.to_server, seeds.to_client);
+        framed.rekey(now, seeds.to_server, seeds.to_client);
         *phase = Phase::Open { member: index as u16 };
         member.slot = Some(slot as u16);
         member.id(index)
@@ -169,7 +169,7 @@ impl ServerSessions<'_> {
         &mut self,
         now: Instant,
         slot: usize,
-        answerer: &Answerer,
+        answerer: &Responder,
         outcome: Result<&Admission, ErrorCode>,
         end: End,
     ) {

@@ -2,16 +2,16 @@
 
 use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::net::End;
-use crate::net::framed_stream::Line;
-use crate::net::greeting::Answerer;
+use crate::net::framed_stream::FramedStream;
+use crate::net::greeting::Responder;
 use outrider_hal::{Instant, StreamId};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Phase {
     Free,
     Hello { random: [u8; RANDOM_BYTES] },
-    Proof(Answerer),
-    Admission { answerer: Answerer, reported: bool },
+    Proof(Responder),
+    Admission { answerer: Responder, reported: bool },
     Refusing(End),
     Open { member: u16 },
     Over(End),
@@ -31,7 +31,7 @@ impl Phase {
 pub(super) struct Slot<'m> {
     pub(super) stream: StreamId,
     pub(super) phase: Phase,
-    pub(super) line: Line<'m>,
+    pub(super) framed: FramedStream<'m>,
     /// Deadline for the greeting, or for lingering after a refusal.
     pub(super) deadline: Instant,
 }
@@ -52,8 +52,8 @@ impl Slot<'_> {
     /// Sends a final record and lingers so that the peer can read it. Closing immediately with
     /// unread input would discard the record.
     pub(super) fn refuse(&mut self, now: Instant, record: &[u8], linger: Instant, end: End) {
-        self.line.discard();
-        let fits = self.line.push(now, record, &[]);
+        self.framed.discard();
+        let fits = self.framed.push(now, record, &[]);
         assert!(fits, "the buffer holds challenge and welcome");
         self.deadline = linger;
         self.phase = Phase::Refusing(end);

@@ -1,6 +1,6 @@
 //! Limits on a server's sessions and connections.
 
-use crate::net::framed_stream::LineLimits;
+use crate::net::framed_stream::BufferLimits;
 use crate::net::session::SessionLimits;
 
 /// Sizes of a server's session table.
@@ -10,14 +10,14 @@ pub struct ServerSessionsLimits {
     pub clients_max: u16,
     /// Maximum number of admin sessions, which request reports or pins. Each lasts as long as its
     /// connection.
-    pub guests_max: u16,
+    pub admins_max: u16,
     /// Number of slots left for connections in the greeting when all sessions are connected.
     pub half_open_max: u16,
-    /// The window sizes of each session: `asks_max` for the server's requests, `answers_max` for
-    /// the client's.
+    /// The window sizes of each session: `own_requests_max` for the server's requests,
+    /// `peer_requests_max` for the client's.
     pub session: SessionLimits,
     /// The buffer sizes of each connection.
-    pub line: LineLimits,
+    pub buffers: BufferLimits,
 }
 
 /// The reason why limits are invalid.
@@ -37,10 +37,10 @@ impl ServerSessionsLimits {
         if self.half_open_max == 0 {
             return Err(LimitsError::NoHalfOpen);
         }
-        if !self.line.is_valid() {
+        if !self.buffers.is_valid() {
             return Err(LimitsError::Buffers);
         }
-        if self.session.asks_max == 0 || self.session.answers_max == 0 {
+        if self.session.own_requests_max == 0 || self.session.peer_requests_max == 0 {
             return Err(LimitsError::Windows);
         }
         Ok(())
@@ -49,10 +49,10 @@ impl ServerSessionsLimits {
     /// Returns the number of connection slots: one per session, plus those for greetings.
     #[must_use]
     pub const fn slots(&self) -> u32 {
-        self.clients_max as u32 + self.guests_max as u32 + self.half_open_max as u32
+        self.clients_max as u32 + self.admins_max as u32 + self.half_open_max as u32
     }
 
     pub(super) fn members(&self) -> u32 {
-        u32::from(self.clients_max) + u32::from(self.guests_max)
+        u32::from(self.clients_max) + u32::from(self.admins_max)
     }
 }

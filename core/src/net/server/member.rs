@@ -4,9 +4,9 @@ use crate::format::ClientId;
 use crate::format::wire::Message;
 use crate::format::wire::greeting::Greeting;
 use crate::format::wire::message::Server;
-use crate::net::framed_stream::Line;
+use crate::net::framed_stream::FramedStream;
 use crate::net::session::Session;
-use crate::net::{Breach, End};
+use crate::net::{End, ProtocolViolation};
 use outrider_hal::Instant;
 
 /// Identifies a session. An id is never reused during the lifetime of the table.
@@ -20,7 +20,7 @@ pub struct SessionId {
 pub(super) enum Occupant {
     Vacant,
     Client(ClientId),
-    Guest,
+    Admin,
 }
 
 /// An entry of the session table.
@@ -84,10 +84,10 @@ impl<'m> Member<'m> {
     }
 
     /// Checks that an admin connection requests only reports, a pin, or a manual fence.
-    pub(super) fn check_guest(&self, line: &Line<'_>) -> Result<(), End> {
-        let is_forbidden = |message: Message<'_>| !message.kind.is_for_guests();
-        match self.occupant == Occupant::Guest && line.message().is_some_and(is_forbidden) {
-            true => Err(Breach::Guest.into()),
+    pub(super) fn check_admin(&self, line: &FramedStream<'_>) -> Result<(), End> {
+        let is_forbidden = |message: Message<'_>| !message.kind.is_for_admin();
+        match self.occupant == Occupant::Admin && line.message().is_some_and(is_forbidden) {
+            true => Err(ProtocolViolation::NotForAdmin.into()),
             false => Ok(()),
         }
     }

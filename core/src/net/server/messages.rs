@@ -15,7 +15,7 @@ impl ServerSessions<'_> {
     pub fn client(&self, id: SessionId) -> Option<ClientId> {
         match self.members[self.member(id)?].occupant {
             Occupant::Client(client) => Some(client),
-            Occupant::Vacant | Occupant::Guest => None,
+            Occupant::Vacant | Occupant::Admin => None,
         }
     }
 
@@ -23,7 +23,7 @@ impl ServerSessions<'_> {
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, ClientId)> {
         self.members.iter().enumerate().filter_map(|(index, member)| match member.occupant {
             Occupant::Client(client) => Some((member.id(index), client)),
-            Occupant::Vacant | Occupant::Guest => None,
+            Occupant::Vacant | Occupant::Admin => None,
         })
     }
 
@@ -36,19 +36,19 @@ impl ServerSessions<'_> {
     /// Returns the last time the session's peer was both responsive and taking the messages sent to
     /// it.
     #[must_use]
-    pub fn heard(&self, id: SessionId) -> Option<Instant> {
+    pub fn last_seen(&self, id: SessionId) -> Option<Instant> {
         let member = &self.members[self.member(id)?];
         Some(
             member
                 .slot
-                .map_or(member.last_seen, |slot| self.slots[usize::from(slot)].line.last_seen()),
+                .map_or(member.last_seen, |slot| self.slots[usize::from(slot)].framed.last_seen()),
         )
     }
 
     /// Returns the number of messages kept for retransmission in a session.
     #[must_use]
-    pub fn kept(&self, id: SessionId) -> usize {
-        self.member(id).map_or(0, |index| self.members[index].session.kept())
+    pub fn resend_queue_len(&self, id: SessionId) -> usize {
+        self.member(id).map_or(0, |index| self.members[index].session.resend_queue_len())
     }
 
     /// Returns the message at the head of a session. It stays there until it is taken or the
@@ -56,14 +56,14 @@ impl ServerSessions<'_> {
     #[must_use]
     pub fn head(&self, id: SessionId) -> Option<Incoming<'_, Client>> {
         let slot = self.members[self.member(id)?].slot?;
-        self.slots[usize::from(slot)].line.head::<Server>()
+        self.slots[usize::from(slot)].framed.head::<Server>()
     }
 
     /// Takes the message at the head of a session.
     pub fn take(&mut self, now: Instant, id: SessionId) -> Option<Ticket> {
         let member = &mut self.members[self.member(id)?];
         let slot = usize::from(member.slot?);
-        let ticket = self.slots[slot].line.take(now, &mut member.session)?;
+        let ticket = self.slots[slot].framed.take(now, &mut member.session)?;
         member.message_reported = false;
         self.advance_or_end(now, slot);
         Some(ticket)

@@ -7,12 +7,16 @@ use core::time::Duration;
 /// Sends requests of several kinds from both sides, pauses, and sends more.
 fn exchange(world: &mut World<'_>) {
     for round in 0..2 {
-        for kind in
-            [Kind::LockAsk, Kind::Transaction, Kind::LockAsk, Kind::LockAsk, Kind::Transaction]
-        {
+        for kind in [
+            Kind::LockRequest,
+            Kind::Transaction,
+            Kind::LockRequest,
+            Kind::LockRequest,
+            Kind::Transaction,
+        ] {
             world.client_requests(kind);
             world.flow();
-            world.server_requests(world.leader, [Kind::LockTell, Kind::Recover][round]);
+            world.server_requests(world.leader, [Kind::LockNotify, Kind::Recover][round]);
         }
         for _ in 0..10 {
             world.flow();
@@ -44,7 +48,7 @@ fn cut_everywhere(fail_over_on_cut: bool, farewell: bool) {
                 if farewell {
                     world.client_requests(Kind::Farewell);
                     world.settle();
-                    assert!(world.client.is_parted());
+                    assert!(world.client.is_farewell_done());
                 }
                 assert_eq!(world.cut_at[direction], None, "cut at {at} of {direction}");
             });

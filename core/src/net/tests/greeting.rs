@@ -16,9 +16,9 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Term};
 use crate::net::{
-    BadRecord, Breach, ClientSession, ClientSessionConfig, ClientSessionEvent, Cluster, ClusterKey,
-    End, Incoming, LimitsError, LineLimits, NotSent, ServerSessions, ServerSessionsEvent,
-    ServerSessionsLimits, SessionLimits, Stale, Timing, TooMany,
+    BadRecord, BufferLimits, ClientSession, ClientSessionConfig, ClientSessionEvent, Cluster,
+    ClusterKey, End, Incoming, LimitsError, NotSent, ProtocolViolation, ServerSessions,
+    ServerSessionsEvent, ServerSessionsLimits, SessionLimits, Stale, Timing, TooMany,
 };
 use core::time::Duration;
 use outrider_hal::{Instant, StreamId};
@@ -210,23 +210,26 @@ fn welcome_must_match_session_state() {
         })
     };
     let first = first_admission();
-    let breach = |breach| Some(End::Breach(breach));
+    let breach = |breach| Some(End::Violation(breach));
     let resumed = Admission { fresh: false, ..first };
     assert_eq!(end(first, resumed, TERM), None);
     assert_eq!(end(first, first, Term::new(5, 0)), None);
     // The same server has lost the session, or claims to have received messages that were never
     // sent.
-    assert_eq!(end(first, first, TERM), breach(Breach::Resume));
-    assert_eq!(end(first, Admission { received: 1, ..resumed }, TERM), breach(Breach::Resume));
+    assert_eq!(end(first, first, TERM), breach(ProtocolViolation::Resume));
+    assert_eq!(
+        end(first, Admission { received: 1, ..resumed }, TERM),
+        breach(ProtocolViolation::Resume)
+    );
     let ahead = Admission { received: 1, ..first };
-    assert_eq!(end(first, ahead, Term::new(5, 0)), breach(Breach::Resume));
+    assert_eq!(end(first, ahead, Term::new(5, 0)), breach(ProtocolViolation::Resume));
     // A different id, no id, or a window larger than the client supports.
     let other = Admission { client: ClientId(8), ..resumed };
-    assert_eq!(end(first, other, TERM), breach(Breach::Identity));
+    assert_eq!(end(first, other, TERM), breach(ProtocolViolation::Identity));
     let none = Admission { client: ClientId(0), ..first };
-    assert_eq!(end(none, first, TERM), breach(Breach::Identity));
-    let wide = Admission { requests_max: WINDOWS.answers_max + 1, ..first };
-    assert_eq!(end(wide, first, TERM), breach(Breach::Window));
+    assert_eq!(end(none, first, TERM), breach(ProtocolViolation::Identity));
+    let wide = Admission { requests_max: WINDOWS.peer_requests_max + 1, ..first };
+    assert_eq!(end(wide, first, TERM), breach(ProtocolViolation::Window));
 }
 
 #[test]
@@ -339,7 +342,7 @@ fn newer_of_two_connections_wins() {
         let refused = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
             let mut raw = Raw::new();
             server.accept(NOW, stream, [2; 16]).unwrap();
-            let ask = crate::net::greeting::Asker::ask;
+            let ask = crate::net::greeting::Initiator::hello;
             let (mut asker, hello) = ask(&cluster(), greeting, [3; 16]);
             use zerocopy::IntoBytes;
             let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
@@ -383,7 +386,7 @@ fn unauthenticated_connections_do_not_block_clients() {
         server.step(NOW.plus(Timing::DEFAULT.greeting + Duration::from_secs(1)));
         let mut late = 0;
         while let Some((_, end)) = server.poll_close() {
-            late += usize::from(end == End::Late);
+            late += usize::from(end == End::GreetingTimeout);
         }
         assert_eq!(late, slots);
     });
@@ -414,26 +417,26 @@ fn authenticated_connection_is_not_displaced() {
 
 #[test]
 fn probe_is_answered_and_opens_no_session() {
-    let probe = ClientSessionConfig { role: Role::Knock, ..client_config(cluster(), 1) };
+    let probe = ClientSessionConfig { role: Role::ReachProbe, ..client_config(cluster(), 1) };
     with_nodes(cluster(), [probe], |server, [client]| {
         let answer_probe = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
-            assert_eq!(greeting.role, Role::Knock);
-            server.answer_knock(NOW, stream);
+            assert_eq!(greeting.role, Role::ReachProbe);
+            server.answer_probe(NOW, stream);
         };
         greet(server, client, StreamId(1), answer_probe);
-        assert_eq!(client.poll_close(), Some((StreamId(1), End::Knocked)));
+        assert_eq!(client.poll_close(), Some((StreamId(1), End::ProbeAnswered)));
         server.closed(StreamId(1));
-        assert_eq!(server.poll_close(), Some((StreamId(1), End::Knocked)));
+        assert_eq!(server.poll_close(), Some((StreamId(1), End::ProbeAnswered)));
         assert_eq!(server.sessions().count(), 0);
     });
 }
 
 #[test]
 fn admin_connection_may_request_status_but_not_root() {
-    let status = ClientSessionConfig { role: Role::Status, ..client_config(cluster(), 1) };
+    let status = ClientSessionConfig { role: Role::Admin, ..client_config(cluster(), 1) };
     let admit = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
-        assert_eq!(greeting.role, Role::Status);
-        let _ = server.admit_guest(NOW, stream);
+        assert_eq!(greeting.role, Role::Admin);
+        let _ = server.admit_admin(NOW, stream);
     };
     with_nodes(cluster(), [status, status], |server, [client, other]| {
         greet(server, client, StreamId(1), admit);
@@ -473,7 +476,7 @@ fn admin_connection_may_request_status_but_not_root() {
         let output = drain_client(client, StreamId(1));
         feed_server(server, StreamId(1), &output);
         server.closed(StreamId(2));
-        assert_eq!(server.poll_close().unwrap().1, End::Breach(Breach::Guest));
+        assert_eq!(server.poll_close().unwrap().1, End::Violation(ProtocolViolation::NotForAdmin));
         assert_eq!(server.head(session), None);
         assert_eq!(server.client(session), None);
     });
@@ -488,7 +491,7 @@ fn last_answer_is_acknowledged_on_idle_connection() {
         client.request(&ClientRequest::Farewell).unwrap();
         assert_eq!(client.request(&ClientRequest::Statfs), Err(NotSent::Leaving));
         client.step(NOW);
-        assert!(client.kept() == 1 && server.kept(session) == 0);
+        assert!(client.resend_queue_len() == 1 && server.resend_queue_len(session) == 0);
 
         let output = drain_client(client, stream);
         feed_server(server, stream, &output);
@@ -501,14 +504,14 @@ fn last_answer_is_acknowledged_on_idle_connection() {
         assert!(drain_client(client, stream).is_empty(), "nothing is recorded yet");
         client.recorded(ticket);
         assert!(drain_client(client, stream).is_empty(), "the acknowledgement is delayed");
-        assert_eq!(server.kept(session), 1);
+        assert_eq!(server.resend_queue_len(session), 1);
         let due = client.poll_timeout().unwrap();
         assert_eq!(due, NOW.plus(Timing::DEFAULT.ack_delay));
         client.step(due);
         let output = drain_client(client, stream);
         feed_server(server, stream, &output);
-        assert_eq!(server.kept(session), 0);
-        assert!(!client.is_parted(), "the farewell failed");
+        assert_eq!(server.resend_queue_len(session), 0);
+        assert!(!client.is_farewell_done(), "the farewell failed");
     });
 }
 
@@ -546,7 +549,7 @@ fn evicted_client_reconnects_with_new_id() {
         client.poll_close().unwrap();
 
         client.restart([2; 16]);
-        assert_eq!((client.kept(), client.client(), client.term()), (0, None, TERM));
+        assert_eq!((client.resend_queue_len(), client.client(), client.term()), (0, None, TERM));
         greet(server, client, StreamId(2), |server, stream, greeting| {
             assert_eq!((greeting.client, greeting.nonce), (None, [2; 16]));
             server.admit(NOW, stream, ClientId(10)).unwrap();
@@ -587,7 +590,7 @@ fn term_change_with_requests_in_flight_in_both_directions() {
         assert_eq!(client.head(), None);
         let failed = Outcome::Failed(ErrorCode::Stopping, None);
         assert_eq!(client.answer(at_client, &failed), Err(Stale));
-        assert_eq!(server.kept(again), 0);
+        assert_eq!(server.resend_queue_len(again), 0);
     });
 }
 
@@ -596,38 +599,41 @@ fn invalid_limits_are_rejected_with_reason() {
     assert_eq!(LINKS.validate(), Ok(()));
     let limits = ServerSessionsLimits { half_open_max: 0, ..LINKS };
     assert_eq!(limits.validate(), Err(LimitsError::NoHalfOpen));
-    let short = LineLimits { recv_bytes: 8000, ..LineLimits::MIN };
-    assert_eq!(ServerSessionsLimits { line: short, ..LINKS }.validate(), Err(LimitsError::Buffers));
-    let narrow = SessionLimits { asks_max: 0, ..WINDOWS };
+    let short = BufferLimits { recv_bytes: 8000, ..BufferLimits::MIN };
+    assert_eq!(
+        ServerSessionsLimits { buffers: short, ..LINKS }.validate(),
+        Err(LimitsError::Buffers)
+    );
+    let narrow = SessionLimits { own_requests_max: 0, ..WINDOWS };
     assert_eq!(
         ServerSessionsLimits { session: narrow, ..LINKS }.validate(),
         Err(LimitsError::Windows)
     );
     assert!(Timing::DEFAULT.is_valid());
-    assert!(!Timing { keepalive: Timing::DEFAULT.silence, ..Timing::DEFAULT }.is_valid());
+    assert!(!Timing { keepalive: Timing::DEFAULT.idle_timeout, ..Timing::DEFAULT }.is_valid());
 }
 
 #[test]
 fn single_term_requests_are_not_resent_to_next_term() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
-        let ask = ClientRequest::LockAsk(LockRecord::new_zeroed());
+        let ask = ClientRequest::LockRequest(LockRecord::new_zeroed());
         for request in [ask, ClientRequest::Statfs, ask] {
             client.request(&request).unwrap();
         }
-        assert_eq!(client.can_request(Kind::LockAsk), Err(NotSent::Full));
+        assert_eq!(client.can_request(Kind::LockRequest), Err(NotSent::Full));
         // A reconnect within the term drops no request.
         client.disconnect();
         client.poll_close().unwrap();
         greet(server, client, StreamId(2), admit_nine);
-        assert_eq!(client.kept(), 3);
+        assert_eq!(client.resend_queue_len(), 3);
 
         server.begin(Term::new(5, 2));
         client.disconnect();
         client.poll_close().unwrap();
         while server.poll_close().is_some() {}
         greet(server, client, StreamId(3), admit_nine);
-        assert_eq!(client.kept(), 1);
+        assert_eq!(client.resend_queue_len(), 1);
         let session = server.find(ClientId(9)).unwrap();
         feed_server(server, StreamId(3), &drain_client(client, StreamId(3)));
         assert_eq!(server.head(session), Some(Incoming::Request(ClientRequest::Statfs)));

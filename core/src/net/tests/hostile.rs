@@ -8,14 +8,14 @@ use crate::arena::Arena;
 use crate::format::key::KeyBytes;
 use crate::format::wire::greeting::GREETING_BYTES_MAX;
 use crate::format::wire::message::{
-    ClientRequest, LockRecord, LockTell, Outcome, ServerAnswer, ServerRequest,
+    ClientRequest, LockNotify, LockRecord, Outcome, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{
     BODY_BYTES_MAX, ErrorCode, Frame, Kind, Malformed, Message, Part, RECORD_MAGIC,
 };
 use crate::format::{ClientId, Term};
 use crate::net::{
-    BadRecord, Breach, ClientSession, ClientSessionEvent, End, Incoming, ServerSessions,
+    BadRecord, ClientSession, ClientSessionEvent, End, Incoming, ProtocolViolation, ServerSessions,
     ServerSessionsEvent, SessionId, Timing,
 };
 use outrider_hal::StreamId;
@@ -58,7 +58,7 @@ const LOCK: [u8; 38] = [0; 38];
 
 fn revoke() -> ServerRequest<'static> {
     let lock = LockRecord { kind: LockRecord::REVOKE, ..LockRecord::new_zeroed() };
-    ServerRequest::LockTell(LockTell { lock, root: None })
+    ServerRequest::LockNotify(LockNotify { lock, root: None })
 }
 
 /// Sends `frames` from an admitted client, and returns the reason why the connection ended, if it
@@ -78,15 +78,18 @@ fn end_of(frames: &[Frame<'_>]) -> Option<End> {
 
 #[test]
 fn protocol_violations_end_the_connection() {
-    let lock = |seq, name| request(seq, name, Kind::LockAsk, &LOCK);
-    let breach = |breach| Some(End::Breach(breach));
+    let lock = |seq, name| request(seq, name, Kind::LockRequest, &LOCK);
+    let breach = |breach| Some(End::Violation(breach));
     assert_eq!(end_of(&[lock(1, 1), lock(2, 2)]), None);
     assert_eq!(end_of(&[lock(1, 1), lock(1, 1), lock(2, 2)]), None, "duplicates are dropped");
-    assert_eq!(end_of(&[lock(2, 1)]), breach(Breach::Gap));
-    assert_eq!(end_of(&[lock(1, 1), lock(3, 2)]), breach(Breach::Gap));
-    assert_eq!(end_of(&[lock(1, 2), lock(2, 2)]), breach(Breach::RequestOrder));
-    assert_eq!(end_of(&[Frame { ack: 1, message: None }]), breach(Breach::Ack));
-    assert_eq!(end_of(&[request(1, 1, Kind::Recover, &LOCK)]), breach(Breach::Asker));
+    assert_eq!(end_of(&[lock(2, 1)]), breach(ProtocolViolation::Gap));
+    assert_eq!(end_of(&[lock(1, 1), lock(3, 2)]), breach(ProtocolViolation::Gap));
+    assert_eq!(end_of(&[lock(1, 2), lock(2, 2)]), breach(ProtocolViolation::RequestOrder));
+    assert_eq!(end_of(&[Frame { ack: 1, message: None }]), breach(ProtocolViolation::Ack));
+    assert_eq!(
+        end_of(&[request(1, 1, Kind::Recover, &LOCK)]),
+        breach(ProtocolViolation::WrongSender)
+    );
     let lent = request(1, 1, Kind::Loan, &[0; 31]);
     assert_eq!(end_of(&[lent]), Some(End::Malformed(Malformed::Length)));
     let answer = |kind| {
@@ -94,18 +97,18 @@ fn protocol_violations_end_the_connection() {
         let message = Message { seq: 1, request: 1, kind, part, payload: &[] };
         end_of(&[Frame { ack: 0, message: Some(message) }])
     };
-    assert_eq!(answer(Kind::LockTell), breach(Breach::Unasked));
-    assert_eq!(answer(Kind::LockAsk), breach(Breach::Unasked));
+    assert_eq!(answer(Kind::LockNotify), breach(ProtocolViolation::UnexpectedAnswer));
+    assert_eq!(answer(Kind::LockRequest), breach(ProtocolViolation::UnexpectedAnswer));
 }
 
 #[test]
 fn exceeding_the_window_ends_the_connection() {
-    let most = u64::from(WINDOWS.answers_max);
-    let frames: Vec<_> = (1..=most).map(|n| request(n, n, Kind::LockAsk, &LOCK)).collect();
+    let most = u64::from(WINDOWS.peer_requests_max);
+    let frames: Vec<_> = (1..=most).map(|n| request(n, n, Kind::LockRequest, &LOCK)).collect();
     assert_eq!(end_of(&frames), None);
     let mut more = frames.clone();
     more.push(request(most + 1, most + 1, Kind::Statfs, &[]));
-    assert_eq!(end_of(&more), Some(End::Breach(Breach::Window)));
+    assert_eq!(end_of(&more), Some(End::Violation(ProtocolViolation::Window)));
     // A kind with its own window is still accepted, but only once.
     let mut loan = [0; 32];
     loan[0] = 1;
@@ -113,10 +116,10 @@ fn exceeding_the_window_ends_the_connection() {
     others.push(request(most + 1, most + 1, Kind::Loan, &loan));
     assert_eq!(end_of(&others), None);
     others.push(request(most + 2, most + 2, Kind::Loan, &loan));
-    assert_eq!(end_of(&others), Some(End::Breach(Breach::Window)));
+    assert_eq!(end_of(&others), Some(End::Violation(ProtocolViolation::Window)));
     // A farewell requires an empty window.
     let farewell = request(2, 2, Kind::Farewell, &[]);
-    assert_eq!(end_of(&[frames[0], farewell]), Some(End::Breach(Breach::Window)));
+    assert_eq!(end_of(&[frames[0], farewell]), Some(End::Violation(ProtocolViolation::Window)));
 }
 
 #[test]
@@ -137,7 +140,10 @@ fn duplicate_answer_ends_the_connection() {
         server.recorded(session, ticket);
         feed_server(server, STREAM, &raw.frame(&answer(2)));
         assert_eq!(server.head(session), None);
-        assert_eq!(server.poll_close().unwrap().1, End::Breach(Breach::Unasked));
+        assert_eq!(
+            server.poll_close().unwrap().1,
+            End::Violation(ProtocolViolation::UnexpectedAnswer)
+        );
     });
 }
 
@@ -146,14 +152,17 @@ fn client_rejects_answer_to_unsent_request() {
     with_client(|client| {
         let mut raw = Raw::server(client, &cluster(), STREAM, TERM, &first_admission());
         // The request is queued but not yet sent on this connection.
-        client.request(&ClientRequest::LockAsk(LockRecord::new_zeroed())).unwrap();
+        client.request(&ClientRequest::LockRequest(LockRecord::new_zeroed())).unwrap();
         let part = Part::Answer(Some(ErrorCode::Busy));
-        let message = Message { seq: 1, request: 1, kind: Kind::LockAsk, part, payload: &[] };
+        let message = Message { seq: 1, request: 1, kind: Kind::LockRequest, part, payload: &[] };
         let frame = raw.frame(&Frame { ack: 0, message: Some(message) });
         let space = client.recv_space(STREAM);
         space[..frame.len()].copy_from_slice(&frame);
         client.received(NOW, STREAM, frame.len());
-        assert_eq!(client.poll_close(), Some((STREAM, End::Breach(Breach::Unasked))));
+        assert_eq!(
+            client.poll_close(),
+            Some((STREAM, End::Violation(ProtocolViolation::UnexpectedAnswer)))
+        );
     });
 }
 
@@ -236,14 +245,14 @@ fn keepalives_without_progress_do_not_advance_last_seen() {
             now
         };
         let asked = live(server, 60, 0);
-        assert_eq!(server.heard(session), Some(asked));
+        assert_eq!(server.last_seen(session), Some(asked));
         server.request(session, &ServerRequest::Recover(KeyBytes::ZERO)).unwrap();
         server.step(asked);
         live(server, 60, 0);
         assert!(server.is_up(session));
-        assert_eq!(server.heard(session), Some(asked));
+        assert_eq!(server.last_seen(session), Some(asked));
         let taken = live(server, 1, 1);
-        assert_eq!(server.heard(session), Some(taken));
+        assert_eq!(server.last_seen(session), Some(taken));
     });
 }
 
@@ -264,9 +273,9 @@ fn corrupt_length_ends_connection_after_one_idle_timeout() {
             server.received(now, STREAM, idle.len());
             server.step(now);
         }
-        assert_eq!(server.poll_close(), Some((STREAM, End::Silent)));
-        assert_eq!(now, NOW.plus(Timing::DEFAULT.silence));
-        assert_eq!(server.heard(session), Some(NOW));
+        assert_eq!(server.poll_close(), Some((STREAM, End::IdleTimeout)));
+        assert_eq!(now, NOW.plus(Timing::DEFAULT.idle_timeout));
+        assert_eq!(server.last_seen(session), Some(NOW));
     });
 }
 
@@ -343,7 +352,7 @@ proptest! {
                 while let Some(ticket) = server.take(NOW, session) {
                     taken += 1;
                     let failed = Outcome::Failed(ErrorCode::Busy, None);
-                    match answer && ticket.kind().asker() == crate::format::wire::Party::Client {
+                    match answer && ticket.kind().sender() == crate::format::wire::Party::Client {
                         true => server.answer(session, ticket, &failed).unwrap(),
                         false => server.recorded(session, ticket),
                     }

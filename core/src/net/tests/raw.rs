@@ -6,7 +6,7 @@ use super::world::{KEY, WINDOWS};
 use crate::format::wire::greeting::{Admission, Greeting, Machine, Role};
 use crate::format::wire::{BODY_BYTES_MAX, Frame};
 use crate::format::{ClientId, Term};
-use crate::net::greeting::{Answerer, Asker};
+use crate::net::greeting::{Initiator, Responder};
 use crate::net::record::{Channel, OVERHEAD_BYTES};
 use crate::net::{ClientSession, Cluster, ServerSessions, ServerSessionsEvent};
 use outrider_hal::{Instant, StreamId};
@@ -80,7 +80,7 @@ pub(super) fn first_greeting() -> Greeting {
         received: 0,
         attempt: 1,
         machine: Machine::default(),
-        requests_max: WINDOWS.asks_max,
+        requests_max: WINDOWS.own_requests_max,
     }
 }
 
@@ -125,7 +125,7 @@ impl Raw {
     ) -> Raw {
         let mut raw = Raw::new();
         assert_eq!(server.accept(NOW, stream, [2; 16]), Ok(None));
-        let (mut asker, hello) = Asker::ask(cluster, greeting, [3; 16]);
+        let (mut asker, hello) = Initiator::hello(cluster, greeting, [3; 16]);
         let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
         let proof = asker.on_challenge(cluster, &raw.open(&challenge)).unwrap();
         feed_server(server, stream, &raw.seal(proof.as_bytes()));
@@ -150,7 +150,7 @@ impl Raw {
         client.connect(NOW, stream, [4; 16]);
         let hello = drain_client(client, stream);
         let (challenge, answerer) =
-            Answerer::on_hello(cluster, [5; 16], &raw.open(&hello)).unwrap();
+            Responder::on_hello(cluster, [5; 16], &raw.open(&hello)).unwrap();
         let proof = feed_client(client, stream, &raw.seal(challenge.as_bytes()));
         let mut answerer = answerer.unwrap();
         let proven = answerer.on_proof(cluster, &raw.open(&proof)).unwrap();
@@ -167,5 +167,10 @@ impl Raw {
 
 /// Returns the admission of a new client.
 pub(super) fn first_admission() -> Admission {
-    Admission { client: ClientId(9), received: 0, fresh: true, requests_max: WINDOWS.asks_max }
+    Admission {
+        client: ClientId(9),
+        received: 0,
+        fresh: true,
+        requests_max: WINDOWS.own_requests_max,
+    }
 }

@@ -8,14 +8,15 @@ use crate::format::Term;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Greeting, Machine, Role};
 use crate::net::{
-    Cluster, ClusterKey, End, Knock, KnockConfig, ServerSessions, ServerSessionsEvent, Timing,
+    Cluster, ClusterKey, End, ReachProbe, ReachProbeConfig, ServerSessions, ServerSessionsEvent,
+    Timing,
 };
 use outrider_hal::{Instant, StreamId};
 
 const STREAM: StreamId = StreamId(1);
 
-fn config() -> KnockConfig {
-    KnockConfig {
+fn config() -> ReachProbeConfig {
+    ReachProbeConfig {
         cluster: cluster(),
         timing: Timing::DEFAULT,
         nonce: [6; 16],
@@ -24,19 +25,19 @@ fn config() -> KnockConfig {
 }
 
 /// Runs `run` with a prober and a server that is not the leader.
-fn with_both(server: Cluster, run: impl FnOnce(&mut Knock<'_>, &mut ServerSessions<'_>)) {
+fn with_both(server: Cluster, run: impl FnOnce(&mut ReachProbe<'_>, &mut ServerSessions<'_>)) {
     let mut measure = Arena::measuring();
     carve_server(&mut measure, server);
-    Knock::carve(&mut measure, config()).unwrap();
+    ReachProbe::carve(&mut measure, config()).unwrap();
     with_arena(measure.bytes_used(), |arena| {
         let mut server = carve_server(arena, server);
         server.begin(Term::NONE);
-        run(&mut Knock::carve(arena, config()).unwrap(), &mut server);
+        run(&mut ReachProbe::carve(arena, config()).unwrap(), &mut server);
     });
 }
 
 /// Feeds `bytes` to the prober and returns its output.
-fn feed(probe: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
+fn feed(probe: &mut ReachProbe<'_>, bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let space = probe.recv_space(STREAM);
@@ -54,15 +55,15 @@ fn feed(probe: &mut Knock<'_>, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Runs a probe until both sides are idle. Returns the greeting that the server received.
-fn run_probe(probe: &mut Knock<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
+fn run_probe(probe: &mut ReachProbe<'_>, server: &mut ServerSessions<'_>) -> Option<Greeting> {
     server.accept(NOW, STREAM, [2; 16]).unwrap();
-    probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+    probe.start(NOW, STREAM, Term::NONE, [3; 16]);
     let mut output = feed(probe, &[]);
     let mut received = None;
     while !output.is_empty() {
         let mut answered = feed_server(server, STREAM, &output);
         if let Some(ServerSessionsEvent::Greeted(stream, greeting)) = server.poll_event() {
-            server.answer_knock(NOW, stream);
+            server.answer_probe(NOW, stream);
             answered.extend(drain_server(server, STREAM));
             received = Some(greeting);
         }
@@ -76,11 +77,11 @@ fn probe_is_answered_by_server_that_does_not_lead() {
     with_both(cluster(), |probe, server| {
         for _ in 0..3 {
             let received = run_probe(probe, server).unwrap();
-            assert_eq!((received.role, received.nonce), (Role::Knock, [6; 16]));
-            assert_eq!(probe.poll_close(), Some((STREAM, End::Knocked)));
+            assert_eq!((received.role, received.nonce), (Role::ReachProbe, [6; 16]));
+            assert_eq!(probe.poll_close(), Some((STREAM, End::ProbeAnswered)));
             assert!(probe.is_idle());
             server.closed(STREAM);
-            assert_eq!(server.poll_close(), Some((STREAM, End::Knocked)));
+            assert_eq!(server.poll_close(), Some((STREAM, End::ProbeAnswered)));
         }
     });
 }
@@ -97,17 +98,17 @@ fn probe_with_wrong_key_is_refused() {
 #[test]
 fn probe_ends_on_close_or_timeout() {
     with_both(cluster(), |probe, _| {
-        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        probe.start(NOW, STREAM, Term::NONE, [3; 16]);
         probe.closed(StreamId(2));
         assert!(probe.has(STREAM));
         probe.closed(STREAM);
         assert_eq!(probe.poll_close(), Some((STREAM, End::Closed)));
-        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        probe.start(NOW, STREAM, Term::NONE, [3; 16]);
         let deadline = probe.poll_timeout().unwrap();
         probe.step(Instant(deadline.0 - 1));
         assert_eq!(probe.poll_close(), None);
         probe.step(deadline);
-        assert_eq!(probe.poll_close(), Some((STREAM, End::Late)));
+        assert_eq!(probe.poll_close(), Some((STREAM, End::GreetingTimeout)));
     });
 }
 
@@ -115,19 +116,19 @@ fn probe_ends_on_close_or_timeout() {
 fn corrupt_challenge_never_completes_probe() {
     with_both(cluster(), |probe, server| {
         server.accept(NOW, STREAM, [2; 16]).unwrap();
-        probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+        probe.start(NOW, STREAM, Term::NONE, [3; 16]);
         let hello = feed(probe, &[]);
         let challenge = feed_server(server, STREAM, &hello);
         for at in 0..challenge.len() {
             probe.disconnect();
             probe.poll_close();
-            probe.knock(NOW, STREAM, Term::NONE, [3; 16]);
+            probe.start(NOW, STREAM, Term::NONE, [3; 16]);
             let mut broken = challenge.clone();
             broken[at] ^= 1 << (at % 8);
             // Also send more bytes than the buffer holds.
             broken.extend(challenge.iter().cycle().take(1000));
             feed(probe, &broken);
-            assert!(probe.poll_close().is_none_or(|(_, end)| end != End::Knocked));
+            assert!(probe.poll_close().is_none_or(|(_, end)| end != End::ProbeAnswered));
         }
     });
 }

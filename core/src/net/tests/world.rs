@@ -6,14 +6,14 @@ use crate::arena::Arena;
 use crate::format::key::Key;
 use crate::format::wire::greeting::{Greeting, Machine, Role};
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, HeldLocks, LockRecord, LockTell, ManifestRoot, Outcome, Pool,
+    ClientAnswer, ClientRequest, HeldLocks, LockNotify, LockRecord, ManifestRoot, Outcome, Pool,
     PoolPart, PoolPartRecord, PoolParts, ServerAnswer, ServerRequest, Transaction, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Seq, Term};
 use crate::net::{
-    ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits, Cluster,
-    ClusterKey, End, Incoming, LineLimits, NotSent, ServerSessions, ServerSessionsConfig,
+    BufferLimits, ClientSession, ClientSessionConfig, ClientSessionEvent, ClientSessionLimits,
+    Cluster, ClusterKey, End, Incoming, NotSent, ServerSessions, ServerSessionsConfig,
     ServerSessionsEvent, ServerSessionsLimits, SessionId, SessionLimits, Stale, Ticket, Timing,
 };
 use core::mem::MaybeUninit;
@@ -27,14 +27,15 @@ use super::std::vec::Vec;
 pub(super) const SERVERS: usize = 3;
 pub(super) const FSID: u64 = 0x00f5_1d00;
 pub(super) const KEY: ClusterKey = ClusterKey([7; 32]);
-pub(super) const WINDOWS: SessionLimits = SessionLimits { asks_max: 3, answers_max: 3 };
+pub(super) const WINDOWS: SessionLimits =
+    SessionLimits { own_requests_max: 3, peer_requests_max: 3 };
 
 pub(super) const LINKS: ServerSessionsLimits = ServerSessionsLimits {
     clients_max: 2,
-    guests_max: 1,
+    admins_max: 1,
     half_open_max: 2,
     session: WINDOWS,
-    line: LineLimits::MIN,
+    buffers: BufferLimits::MIN,
 };
 
 pub(super) fn cluster() -> Cluster {
@@ -69,7 +70,7 @@ pub(super) fn carve_client<'m>(
     arena: &mut Arena<'m>,
     config: ClientSessionConfig,
 ) -> ClientSession<'m> {
-    let limits = ClientSessionLimits { session: WINDOWS, line: LineLimits::MIN };
+    let limits = ClientSessionLimits { session: WINDOWS, buffers: BufferLimits::MIN };
     ClientSession::carve(arena, &limits, config).unwrap()
 }
 
@@ -155,7 +156,7 @@ fn lock(server: usize, serial: u64) -> LockRecord {
 
 /// Two correct nodes never report a protocol violation, whatever happens to the bytes in transit.
 fn assert_no_violation(end: End) {
-    assert!(!matches!(end, End::Breach(_) | End::Malformed(_)), "{end:?}");
+    assert!(!matches!(end, End::Violation(_) | End::Malformed(_)), "{end:?}");
 }
 
 impl<'m> World<'m> {
@@ -201,7 +202,7 @@ impl<'m> World<'m> {
     /// Connects the client, if it has no connection.
     pub(super) fn connect(&mut self, server: usize) {
         self.step();
-        if !self.client.is_idle() || self.client.is_parted() {
+        if !self.client.is_idle() || self.client.is_farewell_done() {
             return;
         }
         self.streams += 1;
@@ -336,14 +337,14 @@ impl<'m> World<'m> {
                 .unwrap(),
             )),
             Kind::Farewell => self.client.request(&ClientRequest::Farewell),
-            _ => self.client.request(&ClientRequest::LockAsk(lock(0, serial))),
+            _ => self.client.request(&ClientRequest::LockRequest(lock(0, serial))),
         };
         match sent {
             Ok(name) => {
                 self.transactions += u64::from(kind == Kind::Transaction);
                 self.names.insert(name.0, serial);
                 self.asked.push(false);
-                if kind.is_of_one_term() {
+                if kind.is_term_scoped() {
                     self.of_one_term.push(serial);
                 }
             }
@@ -365,7 +366,7 @@ impl<'m> World<'m> {
                 let from = Key { second: lock.generation.get(), ..lock.name.into() };
                 ServerRequest::Recover(from.into())
             }
-            _ => ServerRequest::LockTell(LockTell { lock, root: None }),
+            _ => ServerRequest::LockNotify(LockNotify { lock, root: None }),
         };
         if let Ok(name) = self.servers[server].request(session, &request) {
             model.names.insert(name.0, model.asked.len() as u64);
@@ -384,7 +385,7 @@ impl<'m> World<'m> {
             None => return,
             Some(Incoming::Request(request)) => {
                 let (name, serial) = match request {
-                    ServerRequest::LockTell(tell) => (tell.lock.name, tell.lock.generation.get()),
+                    ServerRequest::LockNotify(tell) => (tell.lock.name, tell.lock.generation.get()),
                     ServerRequest::Recover(from) => (from, from.second.get()),
                     other => panic!("unexpected request: {other:?}"),
                 };
@@ -400,7 +401,7 @@ impl<'m> World<'m> {
             Some(Incoming::Answer(name, outcome)) => {
                 let serial = self.names[&name.0];
                 let answered = match outcome {
-                    Outcome::Done(ServerAnswer::LockAsk) => serial,
+                    Outcome::Done(ServerAnswer::LockRequest) => serial,
                     Outcome::Done(ServerAnswer::Transaction(done)) => done.seq_next.0 - 1,
                     Outcome::Done(ServerAnswer::Farewell) => serial,
                     other => panic!("{other:?}"),
@@ -427,7 +428,7 @@ impl<'m> World<'m> {
             None => return,
             Some(Incoming::Request(request)) => {
                 let serial = match request {
-                    ClientRequest::LockAsk(lock) => {
+                    ClientRequest::LockRequest(lock) => {
                         let serial = lock.generation.get();
                         let dropped = self.dropped.get(&serial).is_some_and(|at| *at <= server);
                         assert!(!dropped, "a request of an older term was resent");
@@ -453,7 +454,7 @@ impl<'m> World<'m> {
             Some(Incoming::Answer(name, outcome)) => {
                 let serial = model.names[&name.0];
                 match outcome {
-                    Outcome::Done(ClientAnswer::LockTell) => {}
+                    Outcome::Done(ClientAnswer::LockNotify) => {}
                     Outcome::Failed(ErrorCode::Busy, Some(ClientAnswer::Recover(held))) => {
                         assert!(held.records().is_empty());
                     }
@@ -485,7 +486,7 @@ impl<'m> World<'m> {
                 ErrorCode::Busy,
                 Some(ClientAnswer::Recover(HeldLocks::new(&[]).unwrap())),
             ),
-            _ => Outcome::Done(ClientAnswer::LockTell),
+            _ => Outcome::Done(ClientAnswer::LockNotify),
         };
         let answered = self.client.answer(pending.ticket, &outcome);
         let of_newest = self.client.term() == self.servers_term(pending.server);
@@ -518,7 +519,7 @@ impl<'m> World<'m> {
                     root,
                 }),
                 Kind::Farewell => ServerAnswer::Farewell,
-                _ => ServerAnswer::LockAsk,
+                _ => ServerAnswer::LockRequest,
             };
             server.answer(session, ticket, &Outcome::Done(answer)).unwrap();
         }
@@ -532,10 +533,12 @@ impl<'m> World<'m> {
     /// Steps all nodes and closes the connections that have ended.
     pub(super) fn step(&mut self) {
         // The carved capacity: both shared windows, plus one for each kind with its own window.
-        let kept_max = usize::from(WINDOWS.asks_max + WINDOWS.answers_max) + 5;
-        assert!(self.client.kept() <= kept_max);
+        let kept_max = usize::from(WINDOWS.own_requests_max + WINDOWS.peer_requests_max) + 5;
+        assert!(self.client.resend_queue_len() <= kept_max);
         for (server, model) in self.servers.iter().zip(&self.models) {
-            assert!(model.session.is_none_or(|session| server.kept(session) <= kept_max));
+            assert!(
+                model.session.is_none_or(|session| server.resend_queue_len(session) <= kept_max)
+            );
         }
         self.client.step(self.now);
         while let Some(event) = self.client.poll_event() {
@@ -658,7 +661,7 @@ impl<'m> World<'m> {
     fn is_settled(&self) -> bool {
         let leader = &self.models[self.leader];
         let answered = self.asked.iter().chain(&leader.asked).all(|answered| *answered);
-        let away = self.client.is_parted() && self.client.is_idle();
+        let away = self.client.is_farewell_done() && self.client.is_idle();
         let here = self.client.is_up() && self.client.term() == self.servers_term(self.leader);
         answered && (away || here) && self.client_pending.is_empty()
     }

@@ -3,8 +3,8 @@
 extern crate std;
 
 use super::sim::{BASE, MS, Memory, SECOND, Sim, VOLUME};
-use crate::format::quorum::{Ballot, LEASE_MS_MAX, SEQ_MAX, Slot, State, parse};
-use crate::quorum::{Exclusion, Refusal, Role, Vouched};
+use crate::format::quorum::{LEASE_MS_MAX, SEQ_MAX, Slot, SlotRecord, State, parse};
+use crate::quorum::{Exclusion, ManualFence, Refusal, Role};
 use outrider_hal::Block;
 
 /// The longest lease that a block can specify.
@@ -66,11 +66,11 @@ fn corrupt_block_with_host_lock_needs_manual_fence() {
     sim.start(0);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
-    assert_eq!(role(&sim, 0), Role::Refused(Refusal::Damaged));
+    assert_eq!(role(&sim, 0), Role::Refused(Refusal::Corrupt));
     assert!(sim.blocks[0].0 == [0xa5; 4096], "nothing was written");
     sim.crash(0);
     let started = sim.now;
-    sim.start_in(0, Slot::ALL[0], Vouched::Anyone);
+    sim.start_in(0, Slot::ALL[0], ManualFence::All);
     assert_eq!(run_until_leader(&mut sim), Some(0));
     assert!(sim.now - started >= LONGEST);
 }
@@ -85,7 +85,7 @@ fn block_repaired_by_another_voter_counts_as_in_use() {
         sim.run_until_leader();
         corrupt_slot(&mut sim, 0);
         // The lock's scope is smaller than configured, or the operator's confirmation is wrong.
-        sim.start_in(1, Slot::ALL[0], Vouched::Anyone);
+        sim.start_in(1, Slot::ALL[0], ManualFence::All);
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
         assert_eq!(role(&sim, 1), Role::Refused(Refusal::SlotInUse));
@@ -142,10 +142,10 @@ fn stop_with_seq(sim: &mut Sim<'_>, seq: u64) {
     sim.stop(0);
     let now = sim.now + 2 * SECOND;
     sim.run_until(now);
-    let last = sim.ballot(0).unwrap();
+    let last = sim.slot_record(0).unwrap();
     assert_eq!(last.state, State::Stopped);
     sim.crash(0);
-    Ballot { seq, ..last }.emit(&mut sim.blocks[0], &VOLUME, BASE);
+    SlotRecord { seq, ..last }.emit(&mut sim.blocks[0], &VOLUME, BASE);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn maximum_seq_wraps_to_one_and_voter_leads() {
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!((sim.leader(), sim.terms_elected()), (Some(0), 2));
-    assert!((3..100).contains(&sim.ballot(0).unwrap().seq));
+    assert!((3..100).contains(&sim.slot_record(0).unwrap().seq));
     assert!(sim.violations.is_empty(), "{:?}", sim.violations);
 }
 
@@ -174,10 +174,10 @@ fn out_of_range_seq_counts_as_corruption() {
         sim.start(0);
         let now = sim.now + 3 * SECOND;
         sim.run_until(now);
-        assert_eq!(role(&sim, 0), Role::Refused(Refusal::Damaged));
+        assert_eq!(role(&sim, 0), Role::Refused(Refusal::Corrupt));
         sim.crash(0);
-        sim.start_in(0, Slot::ALL[0], Vouched::Anyone);
+        sim.start_in(0, Slot::ALL[0], ManualFence::All);
         assert_eq!(run_until_leader(&mut sim), Some(0));
-        assert!(sim.ballot(0).unwrap().seq < 100);
+        assert!(sim.slot_record(0).unwrap().seq < 100);
     }
 }

@@ -168,7 +168,7 @@ fn each_mutant_is_caught_by_some_seed() {
         (Mutant::AnswerBeforeReread, 220),
         (Mutant::EvictByOwnClock, 0),
         (Mutant::LeaseFromCompletion, 3700),
-        (Mutant::ClaimWithoutLook, 110),
+        (Mutant::ClaimWithoutScan, 110),
         (Mutant::ClaimWithoutLease, 1000),
     ] {
         let caught = first_violation(mutant, from);

@@ -6,7 +6,7 @@ use super::super::*;
 use super::sim::{BASE, MS, Memory, PauseAfter, Reads, SECOND, Sim, VOLUME};
 use crate::format::block::{Magic, Volume, seal};
 use crate::format::layout::SUPER_BLKNO;
-use crate::format::quorum::{Ballot, ROUND_MAX, Slot, State, parse};
+use crate::format::quorum::{ROUND_MAX, Slot, SlotRecord, State, parse};
 use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, activate};
 use outrider_hal::{BLOCK_BYTES, Block};
@@ -18,7 +18,7 @@ fn role(sim: &Sim<'_>, node: usize) -> Role {
 }
 
 fn state(sim: &Sim<'_>, slot: usize) -> State {
-    sim.ballot(slot).unwrap().state
+    sim.slot_record(slot).unwrap().state
 }
 
 #[test]
@@ -29,11 +29,11 @@ fn single_voter_writes_elected_then_listening() {
     assert!(!sim.run_while(5 * SECOND, |sim| sim.term(0).is_none()));
     // `Elected` is on the disk before the owner is notified. `Listening` is written only once the
     // owner accepts connections.
-    let elected = sim.ballot(0).unwrap();
+    let elected = sim.slot_record(0).unwrap();
     assert_eq!(elected.state, State::Elected);
     assert_eq!(elected.endpoint, None);
     assert_eq!(sim.run_until_leader(), 0);
-    let listening = sim.ballot(0).unwrap();
+    let listening = sim.slot_record(0).unwrap();
     assert_eq!((listening.state, listening.term), (State::Listening, elected.term));
     assert_eq!(listening.seq, elected.seq + 1);
     assert_eq!(listening.endpoint, Some(super::sim::endpoint(0)));
@@ -131,11 +131,11 @@ fn the_same_slot_on_two_hosts_is_refused_and_nothing_is_written() {
     let mut sim = Sim::new(&mut memory, 2, 6);
     sim.start(0);
     assert_eq!(sim.run_until_leader(), 0);
-    sim.start_in(1, Slot::ALL[0], Vouched::Anyone);
-    let incarnation = sim.ballot(0).unwrap().incarnation;
+    sim.start_in(1, Slot::ALL[0], ManualFence::All);
+    let incarnation = sim.slot_record(0).unwrap().incarnation;
     let end = sim.now + 3 * SECOND;
     while sim.now < end {
-        assert_eq!(sim.ballot(0).unwrap().incarnation, incarnation);
+        assert_eq!(sim.slot_record(0).unwrap().incarnation, incarnation);
         let next = sim.now + 20 * MS;
         sim.run_until(next);
     }
@@ -149,19 +149,19 @@ fn slot_moves_to_another_host_only_after_last_user_is_fenced() {
     let mut sim = Sim::new(&mut memory, 2, 7);
     sim.start(0);
     sim.run_until_leader();
-    let last = sim.ballot(0).unwrap();
+    let last = sim.slot_record(0).unwrap();
     // The host is paused with writes in flight that will reach the slot's block a minute later.
     sim.pause(0, 60 * SECOND, false, true);
-    sim.start_in(1, Slot::ALL[0], Vouched::Nothing);
+    sim.start_in(1, Slot::ALL[0], ManualFence::None);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    let Ballot { incarnation, host, .. } = last;
-    assert_eq!(role(&sim, 1), Role::Refused(Refusal::Unproven { incarnation, host }));
-    assert_eq!(sim.ballot(0).unwrap().incarnation, incarnation, "nothing was written");
+    let SlotRecord { incarnation, host, .. } = last;
+    assert_eq!(role(&sim, 1), Role::Refused(Refusal::Unfenced { incarnation, host }));
+    assert_eq!(sim.slot_record(0).unwrap().incarnation, incarnation, "nothing was written");
     // The operator powers the host off and confirms that.
     sim.crash(0);
     sim.crash(1);
-    sim.start_in(1, Slot::ALL[0], Vouched::Gone(incarnation));
+    sim.start_in(1, Slot::ALL[0], ManualFence::Incarnation(incarnation));
     assert_eq!(sim.run_until_leader(), 1);
     assert!(sim.term(1).unwrap() > last.term);
 }
@@ -241,7 +241,7 @@ fn two_hosts_in_one_slot(later: u64, seed: u64, exclusion: Exclusion) -> (usize,
     sim.start(0);
     let now = sim.now + later;
     sim.run_until(now);
-    sim.start_in(1, Slot::ALL[0], Vouched::Nothing);
+    sim.start_in(1, Slot::ALL[0], ManualFence::None);
     let now = sim.now + 6 * SECOND;
     sim.run_until(now);
     let refused = |node: &&usize| matches!(role(&sim, **node), Role::Refused(_));
@@ -268,7 +268,7 @@ fn cloned_host_is_refused_while_original_runs() {
     sim.run_until_leader();
     sim.nodes[1].host = sim.nodes[0].host;
     sim.nodes[1].boots = 7;
-    sim.start_in(1, Slot::ALL[0], Vouched::Nothing);
+    sim.start_in(1, Slot::ALL[0], ManualFence::None);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
     assert_eq!(role(&sim, 1), Role::Refused(Refusal::SlotInUse));
@@ -323,16 +323,16 @@ fn renewal_a_minute_late(seed: u64) -> bool {
     let now = sim.now + 10 * SECOND;
     sim.run_until(now);
     assert_eq!(sim.leader(), Some(1));
-    let (new, before) = (sim.term(1), sim.ballot(0).unwrap());
+    let (new, before) = (sim.term(1), sim.slot_record(0).unwrap());
     let end = sim.now + 60 * SECOND;
     let missing = sim.run_while(end, |sim| {
         assert_ne!(sim.leader(), Some(0));
-        sim.ballot(0).unwrap().seq == before.seq
+        sim.slot_record(0).unwrap().seq == before.seq
     });
     assert!(!missing);
-    let landed = sim.ballot(0).unwrap();
+    let landed = sim.slot_record(0).unwrap();
     sim.run_until(end);
-    assert!(sim.has_notice(0, Notice::Deposed(old, Loss::LeaseOver)));
+    assert!(sim.has_notice(0, Notice::Deposed(old, Loss::LeaseExpired)));
     assert_eq!((sim.leader(), sim.term(1)), (Some(1), new), "the successor was not disturbed");
     assert_eq!(state(&sim, 0), State::Resigned);
     (landed.term, landed.state) == (old, State::Listening)
@@ -368,7 +368,7 @@ fn two_candidates_claim_at_once_and_one_leads() {
         let mut sim = Sim::new(&mut memory, 2, seed);
         sim.start(0);
         sim.start(1);
-        let standing = |sim: &Sim<'_>, node| matches!(role(sim, node), Role::Standing(_));
+        let standing = |sim: &Sim<'_>, node| matches!(role(sim, node), Role::Candidate(_));
         let end = sim.now + 4 * SECOND;
         let go_on =
             |sim: &Sim<'_>| sim.listening().is_none() && !(standing(sim, 0) && standing(sim, 1));
@@ -393,7 +393,7 @@ fn candidate_paused_in_its_claim(mutant: Option<Mutant>) -> usize {
         let mut memory = Memory::new(2);
         let mut sim = Sim::new(&mut memory, 2, 3);
         sim.start(0);
-        let claims = |sim: &Sim<'_>| sim.ballot(0).is_some_and(|b| b.state == State::Claiming);
+        let claims = |sim: &Sim<'_>| sim.slot_record(0).is_some_and(|b| b.state == State::Claiming);
         assert!(
             !sim.run_while(5 * SECOND, |sim| { !claims(sim) && sim.nodes[0].notices.is_empty() })
         );
@@ -443,13 +443,13 @@ fn a_disk_error_on_a_renewal_is_survived_and_a_dead_disk_ends_the_term() {
     let end = sim.now + 2 * SECOND;
     assert!(!sim.run_while(end, |sim| sim.leader().is_some()));
     assert!(sim.now - failed <= LEASE * 11 / 10);
-    assert!(sim.has_notice(0, Notice::Deposed(term, Loss::LeaseOver)));
+    assert!(sim.has_notice(0, Notice::Deposed(term, Loss::LeaseExpired)));
     assert_eq!(sim.run_until_leader(), 1);
     let now = sim.now + 20 * SECOND;
     sim.run_until(now);
     let spent = sim.nodes[0].requests - requests;
     assert!(spent < 300, "{spent} requests to a dead disk");
-    let trouble = sim.nodes[0].voter.as_ref().unwrap().trouble();
+    let trouble = sim.nodes[0].voter.as_ref().unwrap().device_problem();
     assert!(trouble.is_some());
 }
 
@@ -473,7 +473,7 @@ fn leader_steps_down_when_its_scans_keep_failing() {
         sim.fail_reads(0, 100 * SECOND, how);
         let end = sim.now + 10 * SECOND;
         assert!(!sim.run_while(end, |sim| sim.listening() != Some(1)), "{how:?}");
-        assert!(sim.has_notice(0, Notice::Deposed(term, Loss::Blind)));
+        assert!(sim.has_notice(0, Notice::Deposed(term, Loss::ScansFailing)));
         let later = sim.term(1).unwrap();
         let answers = sim.answers_of(later);
         let now = sim.now + 3 * SECOND;
@@ -544,7 +544,7 @@ fn rejoining_never_deposes_a_leader_that_renews() {
     sim.run_until(now);
     assert_eq!(sim.term(0), Some(term));
     assert_eq!(sim.terms_elected(), 1);
-    let highest = (0..3).map(|slot| sim.ballot(slot).unwrap().highest_round).max();
+    let highest = (0..3).map(|slot| sim.slot_record(slot).unwrap().highest_round).max();
     assert_eq!(highest, Some(term.round()));
 }
 
@@ -614,14 +614,14 @@ fn check_election_with_corrupt_block(corrupt: &Block) {
     sim.run_until(now);
     assert_eq!(sim.terms_elected(), 0);
     let voter = sim.nodes[0].voter.as_ref().unwrap();
-    assert_eq!(voter.trouble(), Some(Trouble::Blind(Slot::ALL[1])));
+    assert_eq!(voter.device_problem(), Some(DeviceProblem::UnreadableSlot(Slot::ALL[1])));
     // The slot's own voter cannot identify the last user, and requires a manual fence.
     sim.start(1);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
-    assert_eq!(role(&sim, 1), Role::Refused(Refusal::Damaged));
+    assert_eq!(role(&sim, 1), Role::Refused(Refusal::Corrupt));
     sim.crash(1);
-    sim.start_in(1, Slot::ALL[1], Vouched::Anyone);
+    sim.start_in(1, Slot::ALL[1], ManualFence::All);
     // The lease in the corrupt block is unknown, so the voter waits for the maximum.
     let now = sim.now + 80 * SECOND;
     sim.run_until(now);
@@ -630,7 +630,7 @@ fn check_election_with_corrupt_block(corrupt: &Block) {
     // The other voter's scans have backed off after many failures.
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    assert_eq!(sim.nodes[0].voter.as_ref().unwrap().trouble(), None);
+    assert_eq!(sim.nodes[0].voter.as_ref().unwrap().device_problem(), None);
 }
 
 #[test]
@@ -653,14 +653,14 @@ fn newer_configuration_deposes_leader() {
     sim.start(0);
     sim.run_until_leader();
     let term = sim.term(0).unwrap();
-    let newer = Ballot {
+    let newer = SlotRecord {
         slot: Slot::ALL[4],
         state: State::Idle,
         term: Term::NONE,
         held: Term::NONE,
         config_gen: 2,
         endpoint: None,
-        ..sim.ballot(0).unwrap()
+        ..sim.slot_record(0).unwrap()
     };
     newer.emit(&mut sim.blocks[4], &VOLUME, BASE);
     let now = sim.now + 3 * SECOND;
@@ -668,10 +668,10 @@ fn newer_configuration_deposes_leader() {
     let refusal = Refusal::OutdatedConfig(2);
     assert!(sim.has_notice(0, Notice::Deposed(term, Loss::Refused(refusal))));
     assert_eq!(role(&sim, 0), Role::Refused(refusal));
-    let left = sim.ballot(0).unwrap();
+    let left = sim.slot_record(0).unwrap();
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
-    assert_eq!(sim.ballot(0), Some(left), "it writes nothing more");
+    assert_eq!(sim.slot_record(0), Some(left), "it writes nothing more");
 }
 
 #[test]
@@ -685,7 +685,7 @@ fn voter_stopped_during_observation_writes_nothing() {
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert!(sim.has_notice(0, Notice::Stopped(Ok(()))));
-    assert_eq!(sim.ballot(0), None);
+    assert_eq!(sim.slot_record(0), None);
 }
 
 #[test]
@@ -734,17 +734,17 @@ fn successor_is_refused_if_newest_root_predates_confirmed_commit() {
         let now = sim.now + 2 * SECOND;
         sim.run_until(now);
         assert_eq!(sim.term(0), Some(first));
-        assert_eq!(sim.ballot(0).unwrap().confirmed, (first, CommitNo(7)));
-        assert_eq!(sim.ballot(1).unwrap().confirmed, (first, CommitNo(7)));
+        assert_eq!(sim.slot_record(0).unwrap().confirmed, (first, CommitNo(7)));
+        assert_eq!(sim.slot_record(1).unwrap().confirmed, (first, CommitNo(7)));
         // The leader's own record of the commit is lost too.
         sim.crash(0);
-        let last = sim.ballot(0).unwrap();
+        let last = sim.slot_record(0).unwrap();
         let confirmed = (Term::NONE, CommitNo(0));
-        let stopped = Ballot { state: State::Stopped, confirmed, endpoint: None, ..last };
+        let stopped = SlotRecord { state: State::Stopped, confirmed, endpoint: None, ..last };
         stopped.emit(&mut sim.blocks[0], &VOLUME, BASE);
         assert_eq!(sim.run_until_leader(), 1);
         let now = sim.nodes[1].local(sim.now);
-        assert_eq!(sim.nodes[1].voter.as_mut().unwrap().has_lost(now, newest), lost);
+        assert_eq!(sim.nodes[1].voter.as_mut().unwrap().check_root_lost(now, newest), lost);
         let now = sim.now + 5 * SECOND;
         sim.run_until(now);
         let refused = Refusal::RootLost { confirmed: (first, CommitNo(7)), newest };
@@ -763,7 +763,7 @@ fn hand_over_after(sim: &mut Sim<'_>, commit: CommitNo) {
     sim.nodes[0].voter.as_mut().unwrap().commit_confirmed(commit);
     sim.stop(0);
     assert_eq!(sim.run_until_leader(), 1);
-    assert_eq!(sim.ballot(0).unwrap().confirmed, (FIRST, commit));
+    assert_eq!(sim.slot_record(0).unwrap().confirmed, (FIRST, commit));
 }
 
 /// The term of the first leader in slot 0.
@@ -774,16 +774,16 @@ const FIRST: Term = Term::new(1, 0);
 fn has_lost(sim: &mut Sim<'_>, node: usize, newest: CommitNo) -> bool {
     let now = sim.nodes[node].local(sim.now);
     let newest = (FIRST, newest);
-    sim.nodes[node].voter.as_mut().unwrap().has_lost(now, newest)
+    sim.nodes[node].voter.as_mut().unwrap().check_root_lost(now, newest)
 }
 
 /// Writes a `Stopped` record with the given confirmed commit into `slot`.
 fn stopped(sim: &mut Sim<'_>, slot: u8, confirmed: (Term, CommitNo)) {
     let blkno = usize::from(slot);
-    let record = sim.ballot(1).unwrap();
+    let record = sim.slot_record(1).unwrap();
     let slot = Slot::new(slot).unwrap();
     let (term, held, state) = (Term::NONE, Term::NONE, State::Stopped);
-    let record = Ballot { slot, term, held, state, confirmed, endpoint: None, ..record };
+    let record = SlotRecord { slot, term, held, state, confirmed, endpoint: None, ..record };
     record.emit(&mut sim.blocks[blkno], &VOLUME, BASE);
 }
 
@@ -816,12 +816,12 @@ fn commit_published_after_election_is_propagated_but_not_reported_lost() {
     let mut memory = Memory::new(2);
     let mut sim = Sim::new(&mut memory, 2, 23);
     hand_over_after(&mut sim, CommitNo(7));
-    let late = Ballot { confirmed: (FIRST, CommitNo(9)), ..sim.ballot(0).unwrap() };
-    let late = Ballot { seq: late.seq + 1, ..late };
+    let late = SlotRecord { confirmed: (FIRST, CommitNo(9)), ..sim.slot_record(0).unwrap() };
+    let late = SlotRecord { seq: late.seq + 1, ..late };
     late.emit(&mut sim.blocks[0], &VOLUME, BASE);
     let now = sim.now + 3 * SECOND;
     sim.run_until(now);
-    assert_eq!(sim.ballot(1).unwrap().confirmed, (FIRST, CommitNo(9)));
+    assert_eq!(sim.slot_record(1).unwrap().confirmed, (FIRST, CommitNo(9)));
     assert!(!has_lost(&mut sim, 1, CommitNo(7)));
 }
 
@@ -862,12 +862,12 @@ fn voter_that_finds_root_lost_releases_slot_cleanly() {
     assert_eq!(role(&sim, 1), Role::Refused(root_lost(7, 6)));
     assert!(sim.has_notice(1, Notice::Refused(root_lost(7, 6))));
     assert!(!sim.has_notice(1, Notice::Stopped(Ok(()))));
-    let left = sim.ballot(1).unwrap();
+    let left = sim.slot_record(1).unwrap();
     assert_eq!((left.state, left.term, left.held), (State::Stopped, term, term));
     assert_eq!(left.confirmed, (FIRST, CommitNo(7)));
     sim.crash(0);
     sim.crash(1);
-    sim.start_in(0, Slot::ALL[1], Vouched::Nothing);
+    sim.start_in(0, Slot::ALL[1], ManualFence::None);
     assert_eq!(sim.run_until_leader(), 0);
     assert!(has_lost(&mut sim, 0, CommitNo(6)));
 }
@@ -883,10 +883,10 @@ fn voter_killed_while_releasing_slot_counts_as_crashed() {
     sim.crash(1);
     assert!(state(&sim, 1).is_active());
     sim.crash(0);
-    sim.start_in(0, Slot::ALL[1], Vouched::Nothing);
+    sim.start_in(0, Slot::ALL[1], ManualFence::None);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    assert!(matches!(role(&sim, 0), Role::Refused(Refusal::Unproven { .. })));
+    assert!(matches!(role(&sim, 0), Role::Refused(Refusal::Unfenced { .. })));
     sim.start(1);
     assert_eq!(sim.run_until_leader(), 1);
     assert!(has_lost(&mut sim, 1, CommitNo(6)));
@@ -925,7 +925,7 @@ fn refusals_for_more_rounds_than_ring_size_each_end_cleanly() {
         let now = sim.now + 2 * SECOND;
         sim.run_until(now);
         assert_eq!(role(&sim, 1), Role::Refused(root_lost(7, 6)));
-        let left = sim.ballot(1).unwrap();
+        let left = sim.slot_record(1).unwrap();
         assert_eq!((left.state, left.held.round()), (State::Stopped, before + 1));
         assert_eq!(left.highest_round, before + 1);
         before = left.highest_round;
@@ -951,14 +951,14 @@ fn voter_releases_slot_cleanly_when_rounds_are_exhausted() {
     sim.stop(0);
     let now = sim.now + SECOND;
     sim.run_until(now);
-    let forged = Ballot { highest_round: ROUND_MAX, ..sim.ballot(0).unwrap() };
+    let forged = SlotRecord { highest_round: ROUND_MAX, ..sim.slot_record(0).unwrap() };
     sim.crash(0);
     forged.emit(&mut sim.blocks[0], &VOLUME, BASE);
     sim.start(0);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
     assert_eq!(role(&sim, 0), Role::Refused(Refusal::RoundsExhausted));
-    let left = sim.ballot(0).unwrap();
+    let left = sim.slot_record(0).unwrap();
     assert_eq!((left.state, left.highest_round), (State::Stopped, ROUND_MAX));
     assert!(left.seq > forged.seq);
 }
@@ -1035,7 +1035,8 @@ fn voters_do_not_write_to_reformatted_device() {
 fn mutant_without_device_check_writes_to_reformatted_device() {
     let by = Block([0x5a; BLOCK_BYTES]);
     assert!(
-        volume_replaced(1, |sim| sim.replace_volume(&by), Some(Mutant::WriteWithoutLook)).0 > 0
+        volume_replaced(1, |sim| sim.replace_volume(&by), Some(Mutant::WriteWithoutDeviceCheck)).0
+            > 0
     );
 }
 

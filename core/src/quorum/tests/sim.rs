@@ -17,7 +17,9 @@ use super::super::*;
 use crate::arena::Arena;
 use crate::format::block::{Magic, Volume, seal};
 use crate::format::layout::SUPER_BLKNO;
-use crate::format::quorum::{Ballot, BootId, HostId, Incarnation, SLOTS, Slot, emit_blank, parse};
+use crate::format::quorum::{
+    BootId, HostId, Incarnation, SLOTS, Slot, SlotRecord, emit_blank, parse,
+};
 use crate::format::{CommitNo, Term};
 use core::mem::MaybeUninit;
 use outrider_hal::{
@@ -404,11 +406,11 @@ impl<'m> Sim<'m> {
 
     /// Starts the node in its own slot.
     pub(super) fn start(&mut self, node: usize) -> bool {
-        self.start_in(node, Slot::ALL[node], Vouched::Nothing)
+        self.start_in(node, Slot::ALL[node], ManualFence::None)
     }
 
     /// Starts the node in `slot`. Returns false if no memory region is left.
-    pub(super) fn start_in(&mut self, node: usize, slot: Slot, vouched: Vouched) -> bool {
+    pub(super) fn start_in(&mut self, node: usize, slot: Slot, manual_fence: ManualFence) -> bool {
         let Some(region) = self.memory.next() else { return false };
         let config = Config {
             volume: VOLUME,
@@ -431,7 +433,7 @@ impl<'m> Sim<'m> {
             host: HostId([it.host; 16]),
             boot: BootId(boot),
             exclusion: self.exclusion,
-            vouched,
+            manual_fence,
             seed,
         };
         let mut arena = Arena::new(&mut region.0).unwrap();
@@ -592,7 +594,7 @@ impl<'m> Sim<'m> {
     }
 
     /// Returns the record in the slot's block on the disk.
-    pub(super) fn ballot(&self, slot: usize) -> Option<Ballot> {
+    pub(super) fn slot_record(&self, slot: usize) -> Option<SlotRecord> {
         parse(&self.blocks[slot], &VOLUME, BASE, Slot::ALL[slot]).unwrap()
     }
 
@@ -940,10 +942,10 @@ impl<'m> Sim<'m> {
             Notice::ClaimsClear(token) => self.on_clear(node, token),
             Notice::Deposed(_, loss) => {
                 match loss {
-                    Loss::LeaseOver => self.counts.leases_over += 1,
+                    Loss::LeaseExpired => self.counts.leases_over += 1,
                     Loss::LaterClaim(_) => self.counts.later_claims += 1,
                     Loss::Outranked(_) => self.counts.outranked += 1,
-                    Loss::Outnumbered(_) | Loss::Refused(_) | Loss::Blind => {}
+                    Loss::Outnumbered(_) | Loss::Refused(_) | Loss::ScansFailing => {}
                 }
                 self.nodes[node].listening = None;
                 let owner = self.nodes[node].owner.as_mut().unwrap();
@@ -1052,7 +1054,7 @@ impl<'m> Sim<'m> {
             self.violation(&format!("{term} read roots without answered commit {id} of {by}"));
         }
         let voter = self.nodes[node].voter.as_mut().unwrap();
-        if self.confirms && voter.has_lost(now, (best.term, CommitNo(best.commit))) {
+        if self.confirms && voter.check_root_lost(now, (best.term, CommitNo(best.commit))) {
             self.violation(&format!("{term} misses a commit later than {}", best.commit));
             return;
         }

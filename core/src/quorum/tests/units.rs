@@ -5,7 +5,9 @@ extern crate std;
 use super::super::*;
 use super::sim::{BASE, MS, VOLUME};
 use crate::arena::{Arena, REGION_ALIGN};
-use crate::format::quorum::{Ballot, BootId, HostId, Incarnation, SLOTS, Slot, State, emit_blank};
+use crate::format::quorum::{
+    BootId, HostId, Incarnation, SLOTS, Slot, SlotRecord, State, emit_blank,
+};
 use crate::format::{CommitNo, Term};
 use core::mem::MaybeUninit;
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Endpoint, Instant, IoError};
@@ -50,9 +52,9 @@ fn backoff_grows_and_saturates_at_maximum() {
 #[repr(align(4096))]
 struct Region([MaybeUninit<u8>; (SLOTS + 1) * REGION_ALIGN]);
 
-fn ballot(slot: usize, state: State, round: u64) -> Ballot {
+fn slot_record(slot: usize, state: State, round: u64) -> SlotRecord {
     let term = if round == 0 { Term::NONE } else { Term::new(round, slot as u8) };
-    Ballot {
+    SlotRecord {
         slot: Slot::ALL[slot],
         seq: 10 + round,
         state,
@@ -106,7 +108,7 @@ fn answer<'m>(
     watcher.handle_completion(now, Completion { tag: request.tag, op: request.op, result });
 }
 
-fn disk(records: &[Ballot]) -> Vec<Option<Block>> {
+fn disk(records: &[SlotRecord]) -> Vec<Option<Block>> {
     let mut blocks = Vec::new();
     for slot in Slot::ALL {
         let mut block = Block::ZERO;
@@ -129,7 +131,7 @@ fn with_watcher(test: impl FnOnce(&mut Watcher<'_>)) {
 
 #[test]
 fn only_the_newest_leader_that_listens_is_reported() {
-    let old = ballot(0, State::Listening, 4);
+    let old = slot_record(0, State::Listening, 4);
     let leader = |slot, round| Leader {
         term: Term::new(round, slot as u8),
         endpoint: endpoint(slot),
@@ -139,12 +141,12 @@ fn only_the_newest_leader_that_listens_is_reported() {
     for (records, expected) in [
         (&[][..], None),
         (&[old], Some(leader(0, 4))),
-        (&[old, ballot(1, State::Elected, 5)], None),
-        (&[old, ballot(1, State::Listening, 5)], Some(leader(1, 5))),
-        (&[old, ballot(1, State::Resigned, 5)], None),
+        (&[old, slot_record(1, State::Elected, 5)], None),
+        (&[old, slot_record(1, State::Listening, 5)], Some(leader(1, 5))),
+        (&[old, slot_record(1, State::Resigned, 5)], None),
         // A claim may yet be withdrawn.
-        (&[old, ballot(1, State::Claiming, 5)], Some(leader(0, 4))),
-        (&[ballot(0, State::Stopped, 4), ballot(1, State::Idle, 0)], None),
+        (&[old, slot_record(1, State::Claiming, 5)], Some(leader(0, 4))),
+        (&[slot_record(0, State::Stopped, 4), slot_record(1, State::Idle, 0)], None),
     ] {
         with_watcher(|watcher| {
             assert_eq!(serve(watcher, Instant(MS), &disk(records)), SLOTS);
@@ -156,14 +158,14 @@ fn only_the_newest_leader_that_listens_is_reported() {
 #[test]
 fn corrupt_block_is_no_leader_and_differs_from_blank() {
     with_watcher(|watcher| {
-        let mut blocks = disk(&[ballot(2, State::Listening, 3)]);
+        let mut blocks = disk(&[slot_record(2, State::Listening, 3)]);
         blocks[0] = Some(Block::ZERO);
         blocks[1] = None;
         serve(watcher, Instant(MS), &blocks);
         assert_eq!(watcher.leader().map(|leader| leader.term), Some(Term::new(3, 2)));
-        assert!(matches!(watcher.sight(Slot::ALL[0]), Sight::Invalid(_)));
-        assert_eq!(watcher.sight(Slot::ALL[1]), &Sight::Unreadable(IoError::Device));
-        assert_eq!(watcher.sight(Slot::ALL[3]), &Sight::Blank);
+        assert!(matches!(watcher.view(Slot::ALL[0]), SlotView::Invalid(_)));
+        assert_eq!(watcher.view(Slot::ALL[1]), &SlotView::Unreadable(IoError::Device));
+        assert_eq!(watcher.view(Slot::ALL[3]), &SlotView::Blank);
     });
 }
 
@@ -183,10 +185,10 @@ fn watcher_scans_once_per_interval_backs_off_on_errors_and_can_stop() {
             reads += serve(watcher, Instant(ms * MS), &dead);
         }
         assert!(reads <= 20 * SLOTS, "{reads}");
-        watcher.rest();
+        watcher.stop_polling();
         assert_eq!(serve(watcher, Instant(100_000 * MS), &blocks), 0);
         assert_eq!(watcher.poll_timeout(), None);
-        watcher.look();
+        watcher.start_polling();
         assert_eq!(serve(watcher, Instant(100_000 * MS), &blocks), SLOTS);
     });
 }
@@ -197,7 +199,7 @@ fn scan_waits_for_unconfigured_slot_with_running_voter() {
         [(State::Idle, 0, true), (State::Listening, 3, true), (State::Stopped, 3, false)]
     {
         with_watcher(|watcher| {
-            let (blocks, slot) = (disk(&[ballot(5, state, round)]), Slot::ALL[5]);
+            let (blocks, slot) = (disk(&[slot_record(5, state, round)]), Slot::ALL[5]);
             assert_eq!(serve(watcher, Instant(MS), &blocks), SLOTS);
             let began = Instant(1000 * MS);
             let mut slow = None;
@@ -212,10 +214,10 @@ fn scan_waits_for_unconfigured_slot_with_running_voter() {
             // The slot is not read again while its read is in flight.
             let reads = if is_awaited { 0 } else { SLOTS - 1 };
             assert_eq!(serve(watcher, end, &blocks), reads);
-            let is_left_out = matches!(watcher.sight(slot), Sight::Unreadable(_));
+            let is_left_out = matches!(watcher.view(slot), SlotView::Unreadable(_));
             assert_eq!(is_left_out, !is_awaited);
             answer(watcher, Instant(1300 * MS), &blocks, slow.unwrap());
-            assert!(watcher.sight(slot).ballot().is_some(), "a late read still counts");
+            assert!(watcher.view(slot).record().is_some(), "a late read still counts");
             assert_eq!(serve(watcher, Instant(2000 * MS), &blocks), SLOTS);
         });
     }

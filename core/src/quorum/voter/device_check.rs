@@ -65,7 +65,7 @@ impl<'m> DeviceCheck<'m> {
         self.is_gone |= match done.result {
             Err(_) => false,
             Ok(()) if blkno == SUPER_BLKNO => !is_super_of(block, fsid),
-            Ok(()) => self.head.shows_taken(blkno, block),
+            Ok(()) => self.head.shows_reuse(blkno, block),
         };
         self.blocks[nth as usize] = Some(block);
         (!self.has_reads() && self.blocks.iter().all(Option::is_some)).then_some(self.is_gone)

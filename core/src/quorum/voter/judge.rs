@@ -1,12 +1,13 @@
 //! Evaluation of scan results: when to scan again, when to claim, and when a term ends.
 
 use super::{
-    Check, Exclusion, Identity, Loss, Notice, Office, Phase, Refusal, Trouble, Voter, Vouched,
+    Check, DeviceProblem, Exclusion, Identity, LeaderState, Loss, ManualFence, Notice, Phase,
+    Refusal, Voter,
 };
 use crate::format::Term;
-use crate::format::quorum::{Ballot, ROUND_MAX, Slot, State};
+use crate::format::quorum::{ROUND_MAX, Slot, SlotRecord, State};
 use crate::mutant::{Mutant, is_active};
-use crate::quorum::scan::Sight;
+use crate::quorum::scan::SlotView;
 use crate::quorum::timing::{Timing, earlier, ms};
 use core::time::Duration;
 use outrider_hal::{BlockResult, Instant};
@@ -70,29 +71,28 @@ impl Voter<'_> {
     }
 
     /// Returns the valid records of the other slots.
-    pub(super) fn others(&self) -> impl Iterator<Item = &Ballot> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &SlotRecord> {
         let own = self.config.slot;
         let others = Slot::ALL.into_iter().filter(move |slot| *slot != own);
-        others.filter_map(|slot| self.scan.sight(slot).ballot())
+        others.filter_map(|slot| self.scan.view(slot).record())
     }
 
-    fn wrote(&self, record: &Ballot) -> bool {
+    fn wrote(&self, record: &SlotRecord) -> bool {
         record.incarnation == self.identity.incarnation
     }
 
     /// Returns a configured slot, possibly the own one, whose state is unknown.
     fn unknown_slot(&self) -> Option<Slot> {
-        let unknown = |slot: &Slot| {
-            self.config.voters.contains(*slot) && !self.scan.sight(*slot).is_certain()
-        };
+        let unknown =
+            |slot: &Slot| self.config.voters.contains(*slot) && !self.scan.view(*slot).is_known();
         Slot::ALL.into_iter().find(unknown)
     }
 
     /// Returns true if the read of a configured voter's block failed.
     fn has_read_error(&self) -> bool {
         let configured = Slot::ALL.into_iter().filter(|slot| self.config.voters.contains(*slot));
-        let mut views = configured.map(|slot| self.scan.sight(slot));
-        views.any(|view| matches!(view, Sight::Unreadable(_)))
+        let mut views = configured.map(|slot| self.scan.view(slot));
+        views.any(|view| matches!(view, SlotView::Unreadable(_)))
     }
 
     pub(super) fn on_scan(&mut self, now: Instant) {
@@ -122,7 +122,7 @@ impl Voter<'_> {
     /// Updates `highest_round`, `confirmed` and the read failure state from the last scan.
     fn record_scan(&mut self) {
         for slot in Slot::ALL {
-            if let Some(record) = self.scan.sight(slot).ballot() {
+            if let Some(record) = self.scan.view(slot).record() {
                 self.highest_round = self.highest_round.max(record.highest_round);
                 self.confirmed = self.confirmed.max(record.confirmed);
             }
@@ -130,12 +130,12 @@ impl Voter<'_> {
         match self.unknown_slot() {
             Some(slot) => {
                 self.reads_failed = self.reads_failed.saturating_add(1);
-                self.trouble = Some(Trouble::Blind(slot));
+                self.device_problem = Some(DeviceProblem::UnreadableSlot(slot));
             }
             None => {
                 self.reads_failed = 0;
-                if matches!(self.trouble, Some(Trouble::Blind(_))) {
-                    self.trouble = None;
+                if matches!(self.device_problem, Some(DeviceProblem::UnreadableSlot(_))) {
+                    self.device_problem = None;
                 }
             }
         }
@@ -147,16 +147,16 @@ impl Voter<'_> {
         if let Some(config_gen) = newest.filter(|newest| *newest > self.config.config_gen) {
             return Some(Refusal::OutdatedConfig(config_gen));
         }
-        let own = self.scan.sight(self.config.slot);
+        let own = self.scan.view(self.config.slot);
         match self.phase {
             Phase::Watching { since } => {
                 // A corrupt block does not identify its writer, and may be a bad read.
-                if let Sight::Invalid(_) = own {
+                if let SlotView::Invalid(_) = own {
                     return None;
                 }
                 let changed = since? != self.scan.unchanged_since(self.config.slot)?;
                 // A failed first write may still have reached the device.
-                let ours = own.ballot().is_some_and(|record| self.wrote(record));
+                let ours = own.record().is_some_and(|record| self.wrote(record));
                 (changed && !ours).then_some(Refusal::SlotInUse)
             }
             Phase::Joining { .. } | Phase::Stopping { .. } | Phase::Ended(_) => None,
@@ -167,11 +167,11 @@ impl Voter<'_> {
             | Phase::Leading(_)
             | Phase::Draining { .. }
             | Phase::Resigning { .. } => match own {
-                Sight::Valid(record) if self.wrote(record) => None,
+                SlotView::Valid(record) if self.wrote(record) => None,
                 // The first write became durable while this scan was in progress.
                 _ if self.scan.began() < self.joined_at => None,
-                Sight::Valid(_) | Sight::Blank => Some(Refusal::SlotInUse),
-                Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => None,
+                SlotView::Valid(_) | SlotView::Blank => Some(Refusal::SlotInUse),
+                SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => None,
             },
         }
     }
@@ -180,13 +180,13 @@ impl Voter<'_> {
     /// observation period can be skipped.
     fn is_alone(&self) -> bool {
         let Identity { host, boot, exclusion, .. } = self.identity;
-        match (self.scan.sight(self.config.slot), exclusion) {
-            (Sight::Valid(last), _) if last.state != State::Stopped => {
+        match (self.scan.view(self.config.slot), exclusion) {
+            (SlotView::Valid(last), _) if last.state != State::Stopped => {
                 (last.host, last.boot) == (host, boot)
             }
-            (Sight::Blank | Sight::Valid(_), Exclusion::Volume) => true,
-            (Sight::Blank | Sight::Valid(_), Exclusion::Host) => false,
-            (Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_), _) => false,
+            (SlotView::Blank | SlotView::Valid(_), Exclusion::Volume) => true,
+            (SlotView::Blank | SlotView::Valid(_), Exclusion::Host) => false,
+            (SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_), _) => false,
         }
     }
 
@@ -195,33 +195,33 @@ impl Voter<'_> {
     fn on_scan_watching(&mut self) {
         let slot = self.config.slot;
         let since = self.scan.unchanged_since(slot);
-        let is_corrupt = matches!(self.scan.sight(slot), Sight::Invalid(_));
+        let is_corrupt = matches!(self.scan.view(slot), SlotView::Invalid(_));
         // The next read that is not corrupt restarts the observation.
         self.phase = Phase::Watching { since: since.filter(|_| !is_corrupt) };
-        let Identity { vouched, exclusion, .. } = self.identity;
-        let is_last_user_dead = vouched == Vouched::Anyone || exclusion == Exclusion::Volume;
+        let Identity { manual_fence, exclusion, .. } = self.identity;
+        let is_last_user_dead = manual_fence == ManualFence::All || exclusion == Exclusion::Volume;
         if is_corrupt && !is_last_user_dead {
             // A voter running in the slot would repair the block soon, and the next read may find
             // it valid.
             let timeout = self.config.timing.observe();
             if since.is_some_and(|since| since.plus(timeout) <= self.scan.began()) {
-                self.end(Some(Refusal::Damaged));
+                self.end(Some(Refusal::Corrupt));
             }
             return;
         }
         if !self.is_alone() && !self.scan.is_quiet(slot, &self.config.timing) {
             return;
         }
-        match *self.scan.sight(slot) {
-            Sight::Blank => {}
-            Sight::Valid(last) => {
+        match *self.scan.view(slot) {
+            SlotView::Blank => {}
+            SlotView::Valid(last) => {
                 let proven = last.state == State::Stopped
                     || last.host == self.identity.host
-                    || vouched == Vouched::Gone(last.incarnation)
-                    || vouched == Vouched::Anyone;
+                    || manual_fence == ManualFence::Incarnation(last.incarnation)
+                    || manual_fence == ManualFence::All;
                 if !proven {
-                    let Ballot { incarnation, host, .. } = last;
-                    self.end(Some(Refusal::Unproven { incarnation, host }));
+                    let SlotRecord { incarnation, host, .. } = last;
+                    self.end(Some(Refusal::Unfenced { incarnation, host }));
                     return;
                 }
                 self.seq = last.seq;
@@ -231,14 +231,16 @@ impl Voter<'_> {
                 }
             }
             // The unknown last writer is known to be dead.
-            Sight::Invalid(_) => {}
-            Sight::Unread | Sight::Unreadable(_) => unreachable!("the slot was read successfully"),
+            SlotView::Invalid(_) => {}
+            SlotView::Unread | SlotView::Unreadable(_) => {
+                unreachable!("the slot was read successfully")
+            }
         }
         self.phase = Phase::Joining { watched: self.scan.began() };
     }
 
     /// Returns true if the last scan proves that an active voter's lease has expired.
-    fn is_lease_expired(&self, record: &Ballot) -> bool {
+    fn is_lease_expired(&self, record: &SlotRecord) -> bool {
         if is_active(Mutant::EvictByOwnClock) {
             return self.scan.began().since(self.joined_at) >= self.config.timing.observe();
         }
@@ -252,7 +254,7 @@ impl Voter<'_> {
 
     /// Returns another live voter that more mounts can reach than this one.
     fn better_reached(&self) -> Option<Slot> {
-        let better = |record: &&Ballot| {
+        let better = |record: &&SlotRecord| {
             record.mounts > self.mounts
                 && record.state != State::Stopped
                 && !self.scan.is_quiet(record.slot, &self.config.timing)
@@ -298,17 +300,17 @@ impl Voter<'_> {
     fn has_peers(&self) -> bool {
         Slot::ALL.into_iter().any(|slot| {
             let other = slot != self.config.slot && self.config.voters.contains(slot);
-            let gone = match self.scan.sight(slot) {
-                Sight::Blank => true,
-                Sight::Valid(record) => record.state == State::Stopped,
-                Sight::Unread | Sight::Invalid(_) | Sight::Unreadable(_) => false,
+            let gone = match self.scan.view(slot) {
+                SlotView::Blank => true,
+                SlotView::Valid(record) => record.state == State::Stopped,
+                SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => false,
             };
             other && !gone
         })
     }
 
     /// Returns true if the record belongs to a configured voter that is still writing.
-    pub(super) fn is_live(&self, record: &Ballot) -> bool {
+    pub(super) fn is_live(&self, record: &SlotRecord) -> bool {
         self.config.voters.contains(record.slot)
             && record.state != State::Stopped
             && !self.scan.is_quiet(record.slot, &self.config.timing)
@@ -350,7 +352,7 @@ impl Voter<'_> {
 
     /// Evaluates a scan that started after the claim became durable.
     fn on_scan_verifying(&mut self, now: Instant, term: Term, lease_end: Instant) {
-        let own = self.scan.sight(self.config.slot).ballot();
+        let own = self.scan.view(self.config.slot).record();
         let is_claim_intact = own.is_some_and(|record| record.seq == self.seq);
         let rivalled = self.others().any(|record| record.term.round() >= term.round());
         if !is_claim_intact || rivalled || self.has_live_leader() || self.unknown_slot().is_some() {
@@ -378,10 +380,10 @@ impl Voter<'_> {
         {
             leader.read_at = leader.read_at.max(began);
         }
-        let Phase::Leading(Office { term, check, outnumbered_since, .. }) = self.phase else {
+        let Phase::Leading(LeaderState { term, check, outnumbered_since, .. }) = self.phase else {
             return;
         };
-        let later = |record: &&Ballot| {
+        let later = |record: &&SlotRecord| {
             record.term.round() > term.round() || record.held.round() == term.round()
         };
         let by = self.others().find(later).map(|record| record.term);
@@ -418,12 +420,12 @@ impl Voter<'_> {
     pub(super) fn expire(&mut self, now: Instant) {
         match &self.phase {
             Phase::Leading(leader) if now >= leader.lease_end => {
-                self.depose(now, Loss::LeaseOver);
+                self.depose(now, Loss::LeaseExpired);
             }
             Phase::Leading(leader)
                 if now.since(leader.read_at) >= self.config.timing.scan_failure_timeout() =>
             {
-                self.depose(now, Loss::Blind);
+                self.depose(now, Loss::ScansFailing);
             }
             Phase::Verifying { lease_end, .. } | Phase::Taking { lease_end, .. }
                 if now >= *lease_end && !is_active(Mutant::ClaimWithoutLease) =>
@@ -445,16 +447,16 @@ impl Voter<'_> {
     }
 
     pub(super) fn depose(&mut self, now: Instant, loss: Loss) {
-        let Phase::Leading(Office { term, .. }) = self.phase else {
+        let Phase::Leading(LeaderState { term, .. }) = self.phase else {
             return;
         };
         let refusal = match loss {
             Loss::Refused(refusal) => Some(refusal),
-            Loss::LeaseOver
+            Loss::LeaseExpired
             | Loss::LaterClaim(_)
             | Loss::Outnumbered(_)
             | Loss::Outranked(_)
-            | Loss::Blind => None,
+            | Loss::ScansFailing => None,
         };
         self.withdraw(now);
         self.phase = Phase::Draining { term, refusal };

@@ -1,8 +1,8 @@
 //! Writes of the own block: device check, write, flush, and the resulting phase change.
 
-use super::{Notice, Office, Phase, Refusal, Trouble, Voter};
+use super::{DeviceProblem, LeaderState, Notice, Phase, Refusal, Voter};
 use crate::format::Term;
-use crate::format::quorum::{Ballot, SLOTS, State, seq_after};
+use crate::format::quorum::{SLOTS, SlotRecord, State, seq_after};
 use crate::mutant::{Mutant, is_active};
 use crate::quorum::timing::ms;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
@@ -50,7 +50,7 @@ impl<'m> Voter<'m> {
                 (State::Claiming, *term, None)
             }
             Phase::Taking { term, .. } => (State::Elected, *term, None),
-            Phase::Leading(Office { term, endpoint, .. }) => match endpoint {
+            Phase::Leading(LeaderState { term, endpoint, .. }) => match endpoint {
                 None => (State::Elected, *term, Some(timing.renew_ms)),
                 Some(_) => (State::Listening, *term, Some(timing.renew_ms)),
             },
@@ -114,18 +114,18 @@ impl<'m> Voter<'m> {
         // Repeat the device check if the voter has stalled since the last one.
         let is_fresh = |at: &Instant| now.since(*at) < self.config.timing.lease();
         let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
-        if !is_checked && !is_active(Mutant::WriteWithoutLook) {
+        if !is_checked && !is_active(Mutant::WriteWithoutDeviceCheck) {
             self.writing = Writing::DeviceCheck(now);
             self.device_check.begin();
             return self.poll_device_check();
         }
-        let record = self.ballot(desired);
+        let record = self.record_for(desired);
         let block = self.own.take().expect("the buffer is free while no write is in flight");
         record.emit(block, &self.config.volume, self.config.base);
         self.seq = record.seq;
         self.writes += 1;
         self.written_at = now;
-        let Ballot { state, term, leaving, .. } = record;
+        let SlotRecord { state, term, leaving, .. } = record;
         self.writing = Writing::Write(Sent { state, term, leaving, at: now });
         let blkno = self.config.slot.blkno(self.config.base);
         Some(self.request(WRITE, BlockOp::Write(blkno, block)))
@@ -139,12 +139,12 @@ impl<'m> Voter<'m> {
         BlockRequest { tag: Tag(self.config.tag_base + tag), op }
     }
 
-    fn ballot(&self, desired: Desired) -> Ballot {
+    fn record_for(&self, desired: Desired) -> SlotRecord {
         let held = match desired.state {
             State::Idle | State::Claiming => self.held,
             State::Elected | State::Listening | State::Resigned | State::Stopped => desired.term,
         };
-        Ballot {
+        SlotRecord {
             slot: self.config.slot,
             seq: seq_after(self.seq),
             state: desired.state,
@@ -158,7 +158,7 @@ impl<'m> Voter<'m> {
             incarnation: self.identity.incarnation,
             host: self.identity.host,
             boot: self.identity.boot,
-            endpoint: self.office().and_then(|leader| leader.endpoint),
+            endpoint: self.leader_state().and_then(|leader| leader.endpoint),
             leaving: self.leaving,
             vacant: desired.state == State::Stopped && held != Term::NONE && held == self.vacated,
         }
@@ -188,8 +188,8 @@ impl<'m> Voter<'m> {
                 self.durable = self.writes;
                 self.durable_state = Some((sent.state, sent.term));
                 self.on_leaving_durable(sent.leaving);
-                if matches!(self.trouble, Some(Trouble::OwnWrite(_))) {
-                    self.trouble = None;
+                if matches!(self.device_problem, Some(DeviceProblem::OwnWrite(_))) {
+                    self.device_problem = None;
                 }
                 self.on_write_durable(now, sent);
             }
@@ -241,7 +241,7 @@ impl<'m> Voter<'m> {
                 if (sent.state, sent.term) == (State::Claiming, term) {
                     let scan = self.scan.number() + 1;
                     self.phase = Phase::Verifying { term, scan, lease_end };
-                    if is_active(Mutant::ClaimWithoutLook) {
+                    if is_active(Mutant::ClaimWithoutScan) {
                         self.phase = Phase::Taking { term, lease_end };
                     }
                 }
@@ -290,7 +290,7 @@ impl<'m> Voter<'m> {
             return;
         }
         self.claims_failed = 0;
-        self.phase = Phase::Leading(Office {
+        self.phase = Phase::Leading(LeaderState {
             term,
             lease_end,
             endpoint: None,
@@ -306,7 +306,7 @@ impl<'m> Voter<'m> {
         self.writes_failed = self.writes_failed.saturating_add(1);
         self.retry_at = now.plus(self.config.timing.backoff(self.writes_failed));
         self.durable_state = None;
-        self.trouble = Some(Trouble::OwnWrite(error));
+        self.device_problem = Some(DeviceProblem::OwnWrite(error));
         match &self.phase {
             Phase::Claiming { .. } | Phase::Verifying { .. } | Phase::Taking { .. } => {
                 self.withdraw(now);

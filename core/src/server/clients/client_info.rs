@@ -11,7 +11,9 @@ use super::Clients;
 use super::members::Members;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
-use crate::format::wire::message::{CARDS_MAX, Card, CardList, Outcome, ServerAnswer};
+use crate::format::wire::message::{
+    CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Outcome, ServerAnswer,
+};
 use crate::net::{SessionId, Ticket};
 use crate::server::Server;
 use heapless::Vec;
@@ -21,17 +23,20 @@ use zerocopy::FromZeros;
 /// A client's information and its time of arrival. Unused if the client id is 0.
 #[derive(Clone, Copy)]
 struct Entry {
-    card: Card,
+    card: ClientInfo,
     received_at: Instant,
 }
 
 /// The client information received in this term.
-pub(super) struct Cards<'m>(&'m mut [Entry]);
+pub(super) struct ClientInfoTable<'m>(&'m mut [Entry]);
 
-impl<'m> Cards<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Cards<'m>, ArenaFull> {
-        let none = Entry { card: Card::new_zeroed(), received_at: Instant(0) };
-        Ok(Cards(arena.slice(clients, |_| none)?))
+impl<'m> ClientInfoTable<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        clients: u32,
+    ) -> Result<ClientInfoTable<'m>, ArenaFull> {
+        let none = Entry { card: ClientInfo::new_zeroed(), received_at: Instant(0) };
+        Ok(ClientInfoTable(arena.slice(clients, |_| none)?))
     }
 
     /// Clears the table at the end of a term.
@@ -41,7 +46,7 @@ impl<'m> Cards<'m> {
 
     /// Stores a client's information. Replaces its previous entry, or else that of a departed
     /// client.
-    fn keep(&mut self, now: Instant, client: ClientId, card: &Card, members: &Members<'_>) {
+    fn insert(&mut self, now: Instant, client: ClientId, card: &ClientInfo, members: &Members<'_>) {
         let is_in_use = |entry: &Entry| {
             members.all().iter().any(|member| member.client.0 == entry.card.client.get())
         };
@@ -49,12 +54,12 @@ impl<'m> Cards<'m> {
         let place = own.or_else(|| self.0.iter().position(|entry| !is_in_use(entry)));
         if let Some(place) = place {
             self.0[place] =
-                Entry { card: Card { client: client.into(), ..*card }, received_at: now };
+                Entry { card: ClientInfo { client: client.into(), ..*card }, received_at: now };
         }
     }
 
     /// A client's information, with its clock advanced to `now`.
-    fn find(&self, now: Instant, client: ClientId) -> Option<Card> {
+    fn find(&self, now: Instant, client: ClientId) -> Option<ClientInfo> {
         let entry = self.0.iter().find(|entry| entry.card.client.get() == client.0)?;
         Some(entry.card.after(now.since(entry.received_at)))
     }
@@ -62,34 +67,43 @@ impl<'m> Cards<'m> {
 
 impl Clients<'_> {
     /// Stores the information that a client has sent.
-    pub(in crate::server) fn set_info(&mut self, now: Instant, client: ClientId, info: &Card) {
-        self.info.keep(now, client, info, &self.members);
+    pub(in crate::server) fn set_info(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        info: &ClientInfo,
+    ) {
+        self.info.insert(now, client, info, &self.members);
     }
 }
 
 impl Server<'_> {
     /// Answers with the information of the clients whose id is at least `from`.
-    pub(in crate::server) fn report_cards(
+    pub(in crate::server) fn report_client_info(
         &mut self,
         now: Instant,
         session: SessionId,
         ticket: Ticket,
         from: ClientId,
     ) {
-        let (mut list, mut from) = (Vec::<_, CARDS_MAX>::new(), from);
+        let (mut list, mut from) = (Vec::<_, CLIENT_INFOS_MAX>::new(), from);
         if from.0 == 0 {
             // The leader's own entry, which carries its version.
-            list.extend([Card::new(b"", b"", 0)]);
+            list.extend([ClientInfo::new(b"", b"", 0)]);
         }
-        while let Some(member) = self.office.clients.members.first_from(from) {
-            if let Some(card) = self.office.clients.info.find(now, member.client)
+        while let Some(member) = self.leader.clients.members.first_from(from) {
+            if let Some(card) = self.leader.clients.info.find(now, member.client)
                 && list.push(card).is_err()
             {
                 break;
             }
             from = member.client.next();
         }
-        let list = CardList::new(&list).expect("the server built this list");
-        let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Cards(list)));
+        let list = ClientInfoList::new(&list).expect("the server built this list");
+        let _ = self.sessions.answer(
+            session,
+            ticket,
+            &Outcome::Done(ServerAnswer::ListClientInfo(list)),
+        );
     }
 }

@@ -8,7 +8,7 @@
 //!   later leader takes a reboot as fence confirmation for that client.
 
 use super::Clients;
-use super::members::{Member, Standing};
+use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
@@ -22,7 +22,7 @@ impl Clients<'_> {
     pub(in crate::server) fn on_booted(&mut self, now: Instant, client: ClientId) {
         let Some(later) = self.members.find(client).map(|later| *later) else { return };
         for member in self.members.all_mut() {
-            if later.proves_gone(member) {
+            if later.proves_fenced(member) {
                 member.rebooted_at = Some(now);
             }
         }
@@ -31,25 +31,25 @@ impl Clients<'_> {
 
 impl Server<'_> {
     /// Whether a client still responds although its machine has apparently rebooted.
-    pub(super) fn has_namesake(&self, member: &Member) -> bool {
+    pub(super) fn has_duplicate_machine_id(&self, member: &Member) -> bool {
         let Some(rebooted_at) = member.rebooted_at else { return false };
         let session = self.sessions.find(member.client);
-        let heard = session.and_then(|session| self.sessions.heard(session));
-        let late = self.timers.after(rebooted_at, Timer::Silence);
-        member.standing == Standing::Mounted
+        let heard = session.and_then(|session| self.sessions.last_seen(session));
+        let late = self.timers.after(rebooted_at, Timer::RecoveryWindow);
+        member.state == MemberState::Mounted
             && heard.is_some_and(|heard| heard > late)
-            && !is_active(Mutant::NamesakeProvesGone)
+            && !is_active(Mutant::DuplicateMachineIdFences)
     }
 
     /// Called when the clearing of a client's machine-id is durable.
-    pub(in crate::server) fn on_unnamed(&mut self, client: ClientId) {
-        let Some(member) = self.office.clients.members.find(client) else { return };
+    pub(in crate::server) fn on_machine_id_cleared(&mut self, client: ClientId) {
+        let Some(member) = self.leader.clients.members.find(client) else { return };
         let machine = core::mem::take(&mut member.machine);
         member.rebooted_at = None;
-        let mut others = self.office.clients.members.all().iter();
+        let mut others = self.leader.clients.members.all().iter();
         let other = others.rfind(|other| other.machine.has_rebooted(&machine));
         if let Some(other) = other {
-            self.events.push(ServerEvent::Namesakes(client, other.client));
+            self.events.push(ServerEvent::DuplicateMachineId(client, other.client));
         }
     }
 }

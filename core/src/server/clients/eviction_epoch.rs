@@ -11,11 +11,11 @@
 //! * No two epoch blocks have the same contents, so a late write cannot restore the value that a
 //!   client compares against.
 
-use super::members::{Member, Standing};
+use super::members::{Member, MemberState};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::{Magic, seal};
-use crate::format::journal::Bulletin;
-use crate::format::layout::BULLETIN_BLKNO;
+use crate::format::journal::EvictionEpoch;
+use crate::format::layout::EVICTION_EPOCH_BLKNO;
 use crate::format::{Block, ClientId};
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
@@ -39,9 +39,10 @@ impl<'m> EpochWriter<'m> {
 
 impl Member {
     /// Whether the client's eviction waits for a write of the eviction epoch block.
-    pub(super) fn awaits_bulletin(&self) -> bool {
-        let awaits = self.standing == Standing::Evicting && self.has_journal && !self.is_announced;
-        awaits && !is_active(Mutant::ReplayWithoutBulletin)
+    pub(super) fn awaits_epoch_write(&self) -> bool {
+        let awaits =
+            self.state == MemberState::Evicting && self.has_journal && !self.is_epoch_written;
+        awaits && !is_active(Mutant::ReplayWithoutEpochWrite)
     }
 }
 
@@ -49,27 +50,34 @@ impl<'m> Server<'m> {
     /// Returns the next write of the eviction epoch block, if an eviction needs one.
     pub(in crate::server) fn poll_bulletin(&mut self, now: Instant) -> Option<BlockOp<'m>> {
         let term = self.serving()?;
-        let mut members = self.office.clients.members.all_mut().iter_mut();
-        let member = members.find(|member| member.awaits_bulletin() && member.retry_at <= now)?;
+        let mut members = self.leader.clients.members.all_mut().iter_mut();
+        let member =
+            members.find(|member| member.awaits_epoch_write() && member.retry_at <= now)?;
         member.retry_at = Instant(0);
-        let writer = &mut self.office.clients.epoch_writer;
+        let writer = &mut self.leader.clients.epoch_writer;
         let block = writer.block.take()?;
         (writer.count, writer.client) = (writer.count + 1, member.client);
-        let (epoch, _) = Bulletin::mut_from_prefix(&mut block.0).expect("fits in a block");
+        let (epoch, _) = EvictionEpoch::mut_from_prefix(&mut block.0).expect("fits in a block");
         (epoch.term, epoch.client) = (term.into(), member.client.into());
-        seal(block, &self.config.volume.volume(), Magic::Bulletin, BULLETIN_BLKNO, writer.count);
-        Some(BlockOp::Write(BULLETIN_BLKNO, block))
+        seal(
+            block,
+            &self.config.volume.volume(),
+            Magic::EvictionEpoch,
+            EVICTION_EPOCH_BLKNO,
+            writer.count,
+        );
+        Some(BlockOp::Write(EVICTION_EPOCH_BLKNO, block))
     }
 
     /// Handles the completion of that write. No other term can have begun meanwhile.
     pub(in crate::server) fn on_bulletin(&mut self, now: Instant, done: Completion<'m>) {
         let BlockOp::Write(_, block) = done.op else { unreachable!("the block is only written") };
-        self.office.clients.epoch_writer.block = Some(block);
-        let client = self.office.clients.epoch_writer.client;
+        self.leader.clients.epoch_writer.block = Some(block);
+        let client = self.leader.clients.epoch_writer.client;
         if done.result.is_err() {
             self.on_eviction_failed(now, client);
-        } else if let Some(member) = self.office.clients.members.find(client) {
-            member.is_announced = true;
+        } else if let Some(member) = self.leader.clients.members.find(client) {
+            member.is_epoch_written = true;
         }
     }
 }

@@ -28,13 +28,13 @@
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
 use super::Clients;
-use super::members::{Member, Standing};
+use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::format::wire::message::{Outcome, ServerAnswer};
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::events::ServerEvent;
-use crate::server::request::eviction::{EvictState, Note};
+use crate::server::request::eviction::{EvictState, RecordUpdate};
 use crate::server::request::table::Work;
 use crate::server::timers::Timer;
 use outrider_hal::Instant;
@@ -47,67 +47,74 @@ impl Server<'_> {
             // Drops the refusals that were queued for it.
             self.send_refusals();
         }
-        if let Some(member) = self.office.clients.members.find(client)
-            && member.standing == Standing::Mounted
+        if let Some(member) = self.leader.clients.members.find(client)
+            && member.state == MemberState::Mounted
         {
-            member.standing = Standing::Evicting;
+            member.state = MemberState::Evicting;
             self.counters.evictions += 1;
         }
         let dropped = self.forget_compactions(client);
-        self.office.compactions.planner.on_evicted(dropped);
+        self.leader.compactions.planner.on_evicted(dropped);
     }
 
     /// The time at which the client is evicted, unless a message from it arrives first.
-    pub(in crate::server) fn lost_at(&self, member: &Member) -> Option<Instant> {
-        let listening = self.office.course.listening_since?;
+    pub(in crate::server) fn eviction_deadline(&self, member: &Member) -> Option<Instant> {
+        let listening = self.leader.progress.listening_since?;
         let session = self.sessions.find(member.client);
-        let heard = session.and_then(|session| self.sessions.heard(session));
+        let heard = session.and_then(|session| self.sessions.last_seen(session));
         // A newly recorded client may have lost its connection before it was welcomed.
         let since = match is_active(Mutant::EvictionWithoutWindow) {
             true => member.recorded_at,
             false => listening.max(member.recorded_at),
         };
         let heard = heard.map_or(since, |heard| heard.max(since));
-        Some(self.timers.after(heard, Timer::Silence))
+        Some(self.timers.after(heard, Timer::RecoveryWindow))
     }
 
     /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
     /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
-        for at in 0..self.office.clients.members.all().len() {
-            let member = self.office.clients.members.all()[at];
-            let lost = self.lost_at(&member).is_some_and(|lost| lost <= now);
-            if member.standing == Standing::Mounted && lost {
+        for at in 0..self.leader.clients.members.all().len() {
+            let member = self.leader.clients.members.all()[at];
+            let lost = self.eviction_deadline(&member).is_some_and(|lost| lost <= now);
+            if member.state == MemberState::Mounted && lost {
                 self.begin_eviction(member.client);
             }
-            if member.ghost_until.is_some_and(|until| until <= now) {
-                self.office.locks.release_retained(member.client);
-                self.office.clients.members.all_mut()[at].ghost_until = None;
+            if member.retain_locks_until.is_some_and(|until| until <= now) {
+                self.leader.locks.release_retained(member.client);
+                self.leader.clients.members.all_mut()[at].retain_locks_until = None;
             }
-            let member = self.office.clients.members.all()[at];
+            let member = self.leader.clients.members.all()[at];
             let is_fenced = || {
-                let mut later = self.office.clients.members.all().iter();
-                member.is_gone || later.any(|later| later.proves_gone(&member))
+                let mut later = self.leader.clients.members.all().iter();
+                member.is_fenced || later.any(|later| later.proves_fenced(&member))
             };
-            let work = match member.standing {
-                Standing::Mounted if self.has_namesake(&member) => Work::Note(Note::Namesake),
-                Standing::Evicting if member.awaits_bulletin() => continue,
-                Standing::Evicting => Work::Evict(EvictState::default()),
-                Standing::Evicted if is_fenced() => Work::Farewell,
-                Standing::Evicted if member.ghost_until.is_none() && !member.is_ghost_over => {
-                    Work::Note(Note::GhostOver)
+            let work = match member.state {
+                MemberState::Mounted if self.has_duplicate_machine_id(&member) => {
+                    Work::UpdateRecord(RecordUpdate::DuplicateMachineId)
                 }
-                Standing::Evicted | Standing::Mounted | Standing::Greeting | Standing::Leaving => {
+                MemberState::Evicting if member.awaits_epoch_write() => continue,
+                MemberState::Evicting => Work::Evict(EvictState::default()),
+                MemberState::Evicted if is_fenced() => Work::Farewell,
+                MemberState::Evicted
+                    if member.retain_locks_until.is_none() && !member.is_retention_over =>
+                {
+                    Work::UpdateRecord(RecordUpdate::RetentionOver)
+                }
+                MemberState::Evicted
+                | MemberState::Mounted
+                | MemberState::Greeting
+                | MemberState::Leaving => {
                     continue;
                 }
             };
-            let busy = self.office.requests.table.active().any(|slot| slot.client == member.client);
+            let busy = self.leader.requests.table.active().any(|slot| slot.client == member.client);
             if !busy && member.retry_at <= now {
-                self.office.clients.members.all_mut()[at].retry_at = Instant(0);
+                self.leader.clients.members.all_mut()[at].retry_at = Instant(0);
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
-                if self.office.requests.table.begin(work, member.client).is_ok() && leaves {
-                    self.office.clients.members.all_mut()[at].standing = Standing::Leaving;
+                if self.leader.requests.table.begin(work, member.client).is_ok() && leaves {
+                    self.leader.clients.members.all_mut()[at].state = MemberState::Leaving;
                 }
             }
         }
@@ -115,11 +122,11 @@ impl Server<'_> {
 
     /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
     /// or disconnected.
-    pub(in crate::server) fn is_place_coming(&self) -> bool {
-        self.office.clients.members.all().iter().any(|member| match member.standing {
-            Standing::Leaving | Standing::Evicting | Standing::Evicted => true,
-            Standing::Greeting => false,
-            Standing::Mounted => {
+    pub(in crate::server) fn may_free_record(&self) -> bool {
+        self.leader.clients.members.all().iter().any(|member| match member.state {
+            MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => true,
+            MemberState::Greeting => false,
+            MemberState::Mounted => {
                 let session = self.sessions.find(member.client);
                 session.is_none_or(|session| !self.sessions.is_up(session))
             }
@@ -129,25 +136,25 @@ impl Server<'_> {
     /// Called when an eviction is durable. Releases the client's locks, except those under which it
     /// may still write. `blocks` is the amount of its quarantined space.
     pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
-        self.office.locks.on_evicted(client);
+        self.leader.locks.on_evicted(client);
         self.events.push(ServerEvent::Evicted(client));
-        let until = self.timers.after(now, Timer::Ghost);
-        if let Some(member) = self.office.clients.members.find(client) {
-            (member.standing, member.evicted) = (Standing::Evicted, true);
+        let until = self.timers.after(now, Timer::LockRetention);
+        if let Some(member) = self.leader.clients.members.find(client) {
+            (member.state, member.evicted) = (MemberState::Evicted, true);
             (member.quarantined, member.owes_file_locks) = (blocks, false);
-            if !member.is_ghost_over {
-                member.ghost_until = member.ghost_until.or(Some(until));
+            if !member.is_retention_over {
+                member.retain_locks_until = member.retain_locks_until.or(Some(until));
             }
         }
     }
 
     /// Schedules the retry of a failed eviction or farewell.
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
-        let retry_at = self.timers.after(now, Timer::Eviction);
-        if let Some(member) = self.office.clients.members.find(client) {
-            if member.standing == Standing::Leaving {
+        let retry_at = self.timers.after(now, Timer::EvictionRetry);
+        if let Some(member) = self.leader.clients.members.find(client) {
+            if member.state == MemberState::Leaving {
                 let evicted = member.evicted;
-                member.standing = if evicted { Standing::Evicted } else { Standing::Mounted };
+                member.state = if evicted { MemberState::Evicted } else { MemberState::Mounted };
             }
             member.retry_at = retry_at;
         }
@@ -155,8 +162,9 @@ impl Server<'_> {
 
     /// Called when a farewell is durable. Removes all state of the client.
     pub(in crate::server) fn on_left(&mut self, client: ClientId) {
-        let waiter = self.office.clients.members.remove(client).and_then(|member| member.word);
-        self.office.locks.on_left(client);
+        let waiter =
+            self.leader.clients.members.remove(client).and_then(|member| member.fence_waiter);
+        self.leader.locks.on_left(client);
         self.events.push(ServerEvent::Left(client));
         if let Some((session, ticket)) = waiter {
             // The operator may have disconnected.
@@ -167,9 +175,9 @@ impl Server<'_> {
 
 impl Clients<'_> {
     /// Called when the expiry of an evicted client's retained locks is durable.
-    pub(in crate::server) fn on_ghost_over(&mut self, client: ClientId) {
+    pub(in crate::server) fn on_retention_over(&mut self, client: ClientId) {
         if let Some(member) = self.members.find(client) {
-            member.is_ghost_over = true;
+            member.is_retention_over = true;
         }
     }
 }

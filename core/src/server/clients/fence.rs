@@ -25,11 +25,11 @@
 //!   client was still connected or no answer came. The request is idempotent.
 
 use super::Clients;
-use super::members::{Member, Standing};
+use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
-use crate::format::wire::message::{Gone, Outcome};
+use crate::format::wire::message::{FenceConfirmation, Outcome};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::server::Server;
@@ -55,7 +55,9 @@ impl Clients<'_> {
     /// The time of the next fence retry. `None` while a fence is in progress.
     pub(in crate::server) fn next_fence_at(&self) -> Option<Instant> {
         let waits = |member: &&Member| {
-            member.standing == Standing::Evicted && !member.is_gone && member.fence_at > Instant(0)
+            member.state == MemberState::Evicted
+                && !member.is_fenced
+                && member.fence_at > Instant(0)
         };
         let waiting = self.members.all().iter().filter(|_| self.fencing.is_none()).filter(waits);
         waiting.map(|member| member.fence_at).min()
@@ -68,31 +70,31 @@ impl Server<'_> {
     /// platform that cannot fence never calls it.
     pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
         self.serving()?;
-        if self.office.clients.fencing.is_some() || !self.voter.may_act(now) {
+        if self.leader.clients.fencing.is_some() || !self.voter.may_act(now) {
             return None;
         }
         let wants = |member: &&mut Member| {
-            member.standing == Standing::Evicted && !member.is_gone && member.fence_at <= now
+            member.state == MemberState::Evicted && !member.is_fenced && member.fence_at <= now
         };
-        let member = self.office.clients.members.all_mut().iter_mut().find(wants)?;
+        let member = self.leader.clients.members.all_mut().iter_mut().find(wants)?;
         member.fence_at = Instant(0);
         let (client, machine, failures) = (member.client, member.machine, member.fence_failures);
-        self.office.clients.fencing = Some(client);
+        self.leader.clients.fencing = Some(client);
         Some(Fence { client, machine, failures })
     }
 
     /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,
     /// and that none of its submitted I/O can still reach the device.
     pub fn fenced(&mut self, now: Instant, client: ClientId, is_fenced: bool) {
-        if self.office.clients.fencing == Some(client) {
-            self.office.clients.fencing = None;
+        if self.leader.clients.fencing == Some(client) {
+            self.leader.clients.fencing = None;
         }
-        let is_fenced = is_fenced || is_active(Mutant::FenceFailureIsProof);
+        let is_fenced = is_fenced || is_active(Mutant::FailedFenceAccepted);
         self.counters.fences += u64::from(is_fenced);
-        let first_pause = self.timers.lasts(Timer::Fence);
-        let Some(member) = self.office.clients.members.find(client) else { return };
+        let first_pause = self.timers.duration(Timer::Fence);
+        let Some(member) = self.leader.clients.members.find(client) else { return };
         if is_fenced {
-            member.is_gone = true;
+            member.is_fenced = true;
         } else {
             let pause = first_pause * (1 << u32::from(member.fence_failures.min(6)));
             member.fence_failures = member.fence_failures.saturating_add(1);
@@ -102,37 +104,41 @@ impl Server<'_> {
 
     /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
     /// is answered when the release of all the client's resources is durable.
-    pub(in crate::server) fn on_fence_word(
+    pub(in crate::server) fn on_fence_request(
         &mut self,
         session: SessionId,
         ticket: Ticket,
-        request: &Gone,
+        request: &FenceConfirmation,
     ) {
         let client = request.client;
         let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
-        let member = self.office.clients.members.find(client);
+        let member = self.leader.clients.members.find(client);
         if let Err(error) = validate(member.as_deref(), up, request) {
             let _ = self.sessions.answer(session, ticket, &Outcome::Failed(error, None));
             return;
         }
         let Some(member) = member else { return };
-        member.is_gone = true;
-        member.word = Some((session, ticket));
-        member.gives_up_journal |= member.is_journal_unread && request.nonce.is_none();
-        if member.standing == Standing::Mounted {
+        member.is_fenced = true;
+        member.fence_waiter = Some((session, ticket));
+        member.discards_journal |= member.is_journal_unreadable && request.nonce.is_none();
+        if member.state == MemberState::Mounted {
             self.begin_eviction(client);
         }
     }
 }
 
 /// Validates a fence request against the record with that client id. `is_up` means connected.
-fn validate(recorded: Option<&Member>, is_up: bool, request: &Gone) -> Result<(), ErrorCode> {
+fn validate(
+    recorded: Option<&Member>,
+    is_up: bool,
+    request: &FenceConfirmation,
+) -> Result<(), ErrorCode> {
     match recorded {
         None => Err(ErrorCode::NotFound),
         Some(member) if request.nonce.is_some_and(|nonce| nonce != member.nonce) => {
             Err(ErrorCode::NotFound)
         }
-        Some(member) if is_up || member.standing == Standing::Greeting => Err(ErrorCode::Busy),
+        Some(member) if is_up || member.state == MemberState::Greeting => Err(ErrorCode::Busy),
         Some(_) => Ok(()),
     }
 }
@@ -143,21 +149,21 @@ mod tests {
     use crate::format::ClientId;
     use crate::format::wire::ErrorCode;
     use crate::format::wire::greeting::Machine;
-    use crate::format::wire::message::Gone;
-    use crate::server::clients::members::{Member, Standing};
+    use crate::format::wire::message::FenceConfirmation;
+    use crate::server::clients::members::{Member, MemberState};
 
     #[test]
     fn fence_request_needs_matching_nonce_and_disconnected_client() {
         let client = ClientId(7);
         let member = |standing| Member::new(client, [3; 16], Machine::default(), standing);
-        let mounted = member(Standing::Mounted);
-        let by = |nonce| Gone { client, nonce };
+        let mounted = member(MemberState::Mounted);
+        let by = |nonce| FenceConfirmation { client, nonce };
         let (operator, watchdog) = (by(None), by(Some([3; 16])));
         for request in [operator, watchdog] {
             assert_eq!(validate(Some(&mounted), false, &request), Ok(()));
-            assert_eq!(validate(Some(&member(Standing::Evicted)), false, &request), Ok(()));
+            assert_eq!(validate(Some(&member(MemberState::Evicted)), false, &request), Ok(()));
             assert_eq!(validate(Some(&mounted), true, &request), Err(ErrorCode::Busy));
-            let greeting = member(Standing::Greeting);
+            let greeting = member(MemberState::Greeting);
             assert_eq!(validate(Some(&greeting), false, &request), Err(ErrorCode::Busy));
             // A repeated request, after the first one was completed.
             assert_eq!(validate(None, false, &request), Err(ErrorCode::NotFound));

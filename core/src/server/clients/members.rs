@@ -6,12 +6,12 @@ use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
-use crate::server::compaction::remote::Helper;
+use crate::server::compaction::remote::RemoteCompactions;
 use outrider_hal::Instant;
 
 /// The membership state of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Standing {
+pub(in crate::server) enum MemberState {
     /// Its record is not durable yet.
     Greeting,
     /// It is mounted.
@@ -31,7 +31,7 @@ pub(in crate::server) struct Member {
     pub(in crate::server) nonce: [u8; 16],
     /// The machine that it runs on.
     pub(in crate::server) machine: Machine,
-    pub(in crate::server) standing: Standing,
+    pub(in crate::server) state: MemberState,
     /// Its open transaction as of the open commit; 0 if none.
     pub(in crate::server) seq: Seq,
     /// When its record was created, if in this term. Counts as a message from the client.
@@ -41,23 +41,23 @@ pub(in crate::server) struct Member {
     /// Its record was created in this term, and it has not yet reported that it holds no locks.
     pub(in crate::server) is_new: bool,
     /// That report has been requested.
-    pub(in crate::server) asked_held: bool,
+    pub(in crate::server) is_recovery_requested: bool,
     /// It has not yet reported the flock(2) and fcntl(2) locks of its programs.
     pub(in crate::server) owes_file_locks: bool,
     /// It has a journal that is not yet replayed, as of the open commit.
     pub(in crate::server) has_journal: bool,
     /// The eviction epoch block was written after the leader stopped serving it.
-    pub(in crate::server) is_announced: bool,
+    pub(in crate::server) is_epoch_written: bool,
     /// Its journal could not be read.
-    pub(in crate::server) is_journal_unread: bool,
+    pub(in crate::server) is_journal_unreadable: bool,
     /// An operator fenced it after that failure, so unreadable entries are discarded.
-    pub(in crate::server) gives_up_journal: bool,
+    pub(in crate::server) discards_journal: bool,
     /// Its eviction is complete and durable.
     pub(in crate::server) evicted: bool,
     /// After eviction: the locks under which it may overwrite data are retained until this time.
-    pub(in crate::server) ghost_until: Option<Instant>,
+    pub(in crate::server) retain_locks_until: Option<Instant>,
     /// Its record shows that the retained locks have expired.
-    pub(in crate::server) is_ghost_over: bool,
+    pub(in crate::server) is_retention_over: bool,
     /// The time at which a failed eviction is retried.
     pub(in crate::server) retry_at: Instant,
     /// Its quarantined blocks.
@@ -65,24 +65,24 @@ pub(in crate::server) struct Member {
     /// When a client from another boot of its machine was recorded.
     pub(in crate::server) rebooted_at: Option<Instant>,
     /// It is confirmed as fenced, including the I/O that it had submitted.
-    pub(in crate::server) is_gone: bool,
+    pub(in crate::server) is_fenced: bool,
     /// The earliest time of the next fence attempt; 0 means at once.
     pub(in crate::server) fence_at: Instant,
     /// Failed fence attempts in this term.
     pub(in crate::server) fence_failures: u16,
     /// The fence request to answer when the client is removed.
-    pub(in crate::server) word: Option<(SessionId, Ticket)>,
+    pub(in crate::server) fence_waiter: Option<(SessionId, Ticket)>,
     /// Its remote compactions.
-    pub(in crate::server) helper: Helper,
+    pub(in crate::server) compactions: RemoteCompactions,
     /// Unused data blocks in its loans, as of the open commit.
     pub(in crate::server) lent: u64,
     /// The state of the recall of its unused blocks.
-    pub(in crate::server) spare: Spare,
+    pub(in crate::server) recall: RecallState,
 }
 
 /// The state of the recall of a client's unused blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Spare {
+pub(in crate::server) enum RecallState {
     /// It may have unused blocks.
     Unknown,
     /// A recall was sent. Loans wait for the answer until this time.
@@ -93,29 +93,29 @@ pub(in crate::server) enum Spare {
     None(Instant),
 }
 
-impl Spare {
+impl RecallState {
     /// Whether a recall is worth sending. A client that has not answered gets no second one.
     pub(in crate::server) fn is_unknown(self, now: Instant) -> bool {
         match self {
-            Spare::Unknown => true,
-            Spare::Asked(_) => false,
-            Spare::Coming(until) | Spare::None(until) => until <= now,
+            RecallState::Unknown => true,
+            RecallState::Asked(_) => false,
+            RecallState::Coming(until) | RecallState::None(until) => until <= now,
         }
     }
 }
 
 impl Member {
     /// Whether it is evicted or being evicted.
-    pub(in crate::server) fn is_out(&self) -> bool {
-        matches!(self.standing, Standing::Evicting | Standing::Evicted)
+    pub(in crate::server) fn is_evicting_or_evicted(&self) -> bool {
+        matches!(self.state, MemberState::Evicting | MemberState::Evicted)
     }
 
     /// Whether this later client proves that `other` is fenced, because their machine rebooted in
     /// between.
-    pub(in crate::server) fn proves_gone(&self, other: &Member) -> bool {
-        let recorded = self.standing != Standing::Greeting;
+    pub(in crate::server) fn proves_fenced(&self, other: &Member) -> bool {
+        let recorded = self.state != MemberState::Greeting;
         let rebooted = self.machine.has_rebooted(&other.machine);
-        let proven = rebooted || is_active(Mutant::GoneWithoutProof);
+        let proven = rebooted || is_active(Mutant::FencedWithoutConfirmation);
         recorded && self.client > other.client && proven
     }
 
@@ -124,36 +124,36 @@ impl Member {
         client: ClientId,
         nonce: [u8; 16],
         machine: Machine,
-        standing: Standing,
+        state: MemberState,
     ) -> Member {
         Member {
             client,
             nonce,
             machine,
-            standing,
+            state,
             seq: Seq(0),
             recorded_at: Instant(0),
             floor: Seq(0),
             is_new: false,
-            asked_held: false,
+            is_recovery_requested: false,
             owes_file_locks: false,
             has_journal: false,
-            is_announced: false,
-            is_journal_unread: false,
-            gives_up_journal: false,
+            is_epoch_written: false,
+            is_journal_unreadable: false,
+            discards_journal: false,
             evicted: false,
-            ghost_until: None,
-            is_ghost_over: false,
+            retain_locks_until: None,
+            is_retention_over: false,
             retry_at: Instant(0),
             quarantined: 0,
             rebooted_at: None,
-            is_gone: false,
+            is_fenced: false,
             fence_at: Instant(0),
             fence_failures: 0,
-            word: None,
-            helper: Helper::default(),
+            fence_waiter: None,
+            compactions: RemoteCompactions::default(),
             lent: 0,
-            spare: Spare::Unknown,
+            recall: RecallState::Unknown,
         }
     }
 }
@@ -169,7 +169,7 @@ impl<'m> Members<'m> {
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<Members<'m>, ArenaFull> {
-        let unused = Member::new(ClientId(0), [0; 16], Machine::default(), Standing::Greeting);
+        let unused = Member::new(ClientId(0), [0; 16], Machine::default(), MemberState::Greeting);
         Ok(Members { members: arena.slice(clients, |_| unused)?, len: 0 })
     }
 

@@ -22,32 +22,34 @@ impl Server<'_> {
         now: Instant,
         index: usize,
     ) -> Option<Result<Progress, Halt>> {
-        let (slot, scratch) = self.office.requests.slot_and_scratch(index);
+        let (slot, scratch) = self.leader.requests.slot_and_scratch(index);
         let Slot { work, replay, pins, payload, client, .. } = slot;
         let is_due = match work {
             Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
             _ => matches!(work, Work::Farewell),
         };
-        let members = is_due.then_some(&mut self.office.clients.members)?;
+        let members = is_due.then_some(&mut self.leader.clients.members)?;
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;
         let mut cx = Context { store, pins, scratch, volume_blocks: self.config.volume.blocks() };
         let stepped = replay.step(&mut cx, member, payload);
         match stepped {
             Ok(Replayed::Entries(count)) => {
-                self.office.compactions.planner.on_recorded(now);
+                self.leader.compactions.planner.on_recorded(now);
                 self.counters.replayed += 1;
                 self.events.push(ServerEvent::Replayed(*client, count));
             }
-            Ok(Replayed::All { is_complete: false }) => {
-                self.counters.journals_damaged += 1;
-                self.events.push(ServerEvent::JournalDamaged(*client));
+            Ok(Replayed::Finished { is_complete: false }) => {
+                self.counters.journals_corrupt += 1;
+                self.events.push(ServerEvent::JournalCorrupt(*client));
             }
-            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. }))) if !member.is_journal_unread => {
-                member.is_journal_unread = true;
-                self.events.push(ServerEvent::JournalUnread(*client, blkno));
+            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. })))
+                if !member.is_journal_unreadable =>
+            {
+                member.is_journal_unreadable = true;
+                self.events.push(ServerEvent::JournalUnreadable(*client, blkno));
             }
-            Ok(Replayed::Nothing | Replayed::All { is_complete: true }) | Err(_) => {}
+            Ok(Replayed::Nothing | Replayed::Finished { is_complete: true }) | Err(_) => {}
         }
         Some(stepped.map(|_| Progress::More))
     }

@@ -34,7 +34,7 @@ impl Default for Placement {
 
 /// The free space, as measured before a compaction is chosen.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct SpaceBudget {
     volume_blocks: u64,
     free: u64,
     /// Free blocks in long extents, counted up to the amount that affects the budget.
@@ -42,12 +42,12 @@ pub(super) struct Room {
     longest: u64,
 }
 
-impl Room {
-    pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<Room, Stop> {
+impl SpaceBudget {
+    pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<SpaceBudget, Stop> {
         let (space, cache) = (&cx.store.trees.free, &mut cx.store.cache);
         let enough = data_floor(cx.volume_blocks) + 2 * MERGE_BLOCKS_MAX;
         let longest = space.find(cx.volume_blocks, cache, cx.pins)?;
-        Ok(Room {
+        Ok(SpaceBudget {
             volume_blocks: cx.volume_blocks,
             free: space.free_blocks(),
             long: space.count_long(LONG_BLOCKS, enough, cache, cx.pins)?,

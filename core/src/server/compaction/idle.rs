@@ -18,7 +18,7 @@
 //!   not run until runs are recorded again.
 //! * At most one idle compaction runs at a time, and it starts only while no other compaction runs.
 
-use crate::server::timers::MERGE_LOOK;
+use crate::server::timers::PICKER_POLL_INTERVAL;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -29,7 +29,7 @@ const LAST: u64 = 64;
 
 /// The schedule of idle compactions. See the module.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::server) struct Sweeps {
+pub(in crate::server) struct IdleSchedule {
     /// When runs were last recorded, or else when this term began.
     quiet_since: Option<Instant>,
     effort: u64,
@@ -37,9 +37,10 @@ pub(in crate::server) struct Sweeps {
     at: Option<Instant>,
 }
 
-impl Sweeps {
+impl IdleSchedule {
     /// At the beginning of a term.
-    pub(in crate::server) const NEW: Sweeps = Sweeps { quiet_since: None, effort: FIRST, at: None };
+    pub(in crate::server) const NEW: IdleSchedule =
+        IdleSchedule { quiet_since: None, effort: FIRST, at: None };
 
     /// Called when a transaction has added runs.
     pub(in crate::server) fn on_recorded(&mut self, now: Instant) {
@@ -61,8 +62,8 @@ impl Sweeps {
     }
 
     /// Postpones the picker because no executor is available.
-    pub(in crate::server) fn put_off(&mut self, now: Instant) {
-        self.at = self.at.map(|at| at.max(now.plus(MERGE_LOOK)));
+    pub(in crate::server) fn postpone(&mut self, now: Instant) {
+        self.at = self.at.map(|at| at.max(now.plus(PICKER_POLL_INTERVAL)));
     }
 
     /// Called when the picker found nothing at this effort, or the compaction failed.
@@ -89,7 +90,7 @@ mod tests {
 
     #[test]
     fn idle_compaction_backs_off_then_stops() {
-        let mut idle = Sweeps::NEW;
+        let mut idle = IdleSchedule::NEW;
         assert_eq!(idle.due(second(10)), None);
         for (quiet, effort) in [(4, 4), (8, 8), (16, 16), (32, 32), (64, 64)] {
             assert_eq!(idle.poll_timeout(), Some(second(10 + quiet)));
@@ -107,7 +108,7 @@ mod tests {
 
     #[test]
     fn continuous_writes_prevent_idle_compaction() {
-        let mut idle = Sweeps::NEW;
+        let mut idle = IdleSchedule::NEW;
         for at in (0..1000).step_by(3) {
             assert_eq!(idle.due(second(at)), None);
             idle.on_recorded(second(at));
@@ -116,9 +117,9 @@ mod tests {
 
     #[test]
     fn postponed_idle_compaction_is_retried() {
-        let mut idle = Sweeps::NEW;
+        let mut idle = IdleSchedule::NEW;
         idle.on_recorded(second(0));
-        idle.put_off(second(4));
+        idle.postpone(second(4));
         assert_eq!((idle.due(second(4)), idle.due(second(5))), (None, Some(4)));
     }
 }

@@ -5,9 +5,9 @@
 //! * Results are validated. Each output has a granted run id and starts at the granted extent.
 //!   Outputs are in key order, within the key range of the inputs and in the right levels, and have
 //!   no more items than the inputs. Their contents cannot be validated.
-//! * Every wait for a client is bounded. A job is abandoned after [`HELPER_DOWN`] without a
-//!   connection, or [`HELPER_LATE`] in any case. Transactions do not wait for a job that takes
-//!   longer than [`MERGE_HOLD`].
+//! * Every wait for a client is bounded. A job is abandoned after [`REMOTE_DISCONNECT_TIMEOUT`]
+//!   without a connection, or [`REMOTE_RESULT_TIMEOUT`] in any case. Transactions do not wait for a
+//!   job that takes longer than [`THROTTLE_TIMEOUT`].
 
 use crate::error::Corruption;
 use crate::format::extent::Extent;
@@ -16,7 +16,7 @@ use crate::format::wire::message::{Compacted, OUTPUTS_MAX};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::Choice;
-use crate::server::timers::{HELPER_DOWN, HELPER_LATE, MERGE_HOLD};
+use crate::server::timers::{REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
 use heapless::Vec;
 use outrider_hal::Instant;
 
@@ -33,7 +33,7 @@ pub(in crate::server) struct Job {
     /// The job has taken too long for transactions to wait for it.
     pub(in crate::server) is_slow: bool,
     /// The client failed to read or write a block, so the server retries the job locally.
-    pub(in crate::server) is_doubted: bool,
+    pub(in crate::server) needs_local_retry: bool,
 }
 
 impl Job {
@@ -45,25 +45,25 @@ impl Job {
         asked_at: Instant(0),
         down_since: None,
         is_slow: false,
-        is_doubted: false,
+        needs_local_retry: false,
     };
 
     /// When the job is abandoned.
-    pub(in crate::server) fn lost_at(&self) -> Option<Instant> {
+    pub(in crate::server) fn abandon_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
-        let down = self.down_since.map(|since| since.plus(HELPER_DOWN));
-        let late = self.asked_at.plus(HELPER_LATE);
+        let down = self.down_since.map(|since| since.plus(REMOTE_DISCONNECT_TIMEOUT));
+        let late = self.asked_at.plus(REMOTE_RESULT_TIMEOUT);
         Some(down.map_or(late, |down| down.min(late)))
     }
 
     /// When transactions stop waiting for the job.
     pub(in crate::server) fn slow_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
-        (!self.is_slow).then_some(self.asked_at.plus(MERGE_HOLD))
+        (!self.is_slow).then_some(self.asked_at.plus(THROTTLE_TIMEOUT))
     }
 
     /// Validates a client's result, and returns the output runs for the manifest.
-    pub(in crate::server) fn judge(
+    pub(in crate::server) fn validate(
         &self,
         result: &Compacted<'_>,
         volume_blocks: u64,

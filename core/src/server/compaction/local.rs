@@ -30,7 +30,7 @@
 //! space, the retry uses as few runs as possible.
 
 use super::budget::Placement;
-use super::space::{Holder, Taken, end_merge};
+use super::space::{Holder, OutputSpace, end_compaction};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
@@ -82,15 +82,15 @@ enum Pause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Outcome {
     /// It continues.
-    GoesOn,
+    Continues,
     /// It has succeeded.
-    Made,
+    Succeeded,
     /// It has failed with this error.
-    GivenUp(Error),
+    Failed(Error),
 }
 
 /// The local compaction. See the module.
-pub(in crate::server) struct Merger<'m> {
+pub(in crate::server) struct LocalCompaction<'m> {
     run_blocks: u64,
     merge: Option<&'m mut Merge<'m>>,
     stage: Stage,
@@ -99,7 +99,7 @@ pub(in crate::server) struct Merger<'m> {
     place: Option<usize>,
     runs_left: u32,
     /// Its quarantined output space.
-    taken: Taken,
+    taken: OutputSpace,
     /// Blocks to be written.
     writes: Deque<Sealed<'m>, POOL_MAX>,
     /// Bit mask of the tags in flight.
@@ -111,7 +111,7 @@ pub(in crate::server) struct Merger<'m> {
     blocks: u64,
 }
 
-impl<'m> Merger<'m> {
+impl<'m> LocalCompaction<'m> {
     /// The number of I/O tags that it uses, above a base that the server assigns.
     pub(in crate::server) const TAGS: u64 = POOL_MAX as u64;
 
@@ -119,7 +119,7 @@ impl<'m> Merger<'m> {
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
         volume: &Super,
-    ) -> Result<Merger<'m>, ArenaFull> {
+    ) -> Result<LocalCompaction<'m>, ArenaFull> {
         let mut space = Some(BuildSpace::carve(arena)?);
         let (of, key) = (volume.volume(), volume.fields().name_key);
         let made = arena.slice(1, |_| Merge::new(space.take().expect("one merge"), &of, &key))?;
@@ -127,14 +127,14 @@ impl<'m> Merger<'m> {
         for block in arena.slice(POOL_MAX as u32, |_| Block::ZERO)? {
             merge.as_deref_mut().expect("not measuring").give_block(block);
         }
-        Ok(Merger {
+        Ok(LocalCompaction {
             run_blocks: limits.run_blocks,
             merge,
             stage: Stage::Idle,
             pause: Pause::Not,
             place: None,
             runs_left: 0,
-            taken: Taken::default(),
+            taken: OutputSpace::default(),
             writes: Deque::new(),
             tags: 0,
             write_failed: None,
@@ -149,7 +149,7 @@ impl<'m> Merger<'m> {
     }
 
     /// Whether a compaction can begin.
-    pub(in crate::server) fn is_resting(&self) -> bool {
+    pub(in crate::server) fn is_idle(&self) -> bool {
         self.stage == Stage::Idle && self.place.is_none()
     }
 
@@ -221,7 +221,7 @@ impl<'m> Merger<'m> {
     }
 
     /// The input run that could not be read, if that is what `error` reports.
-    pub(in crate::server) fn unread(&self, error: Error) -> Option<RunId> {
+    pub(in crate::server) fn unreadable_input(&self, error: Error) -> Option<RunId> {
         let (Error::Corrupt { blkno, .. } | Error::Io { blkno, .. }) = error else { return None };
         let holds =
             |run: &&Run| (run.entry.extent().start()..run.entry.extent().end()).contains(&blkno);
@@ -229,7 +229,7 @@ impl<'m> Merger<'m> {
     }
 
     /// Whether it has just installed its outputs in the manifest.
-    pub(in crate::server) fn has_changed(&self) -> bool {
+    pub(in crate::server) fn has_installed(&self) -> bool {
         self.stage == Stage::Ending && self.failed.is_none()
     }
 
@@ -243,19 +243,19 @@ impl<'m> Merger<'m> {
                 }
                 self.taken.grants.clear();
                 self.stage = Stage::Merging;
-                return Outcome::GoesOn;
+                return Outcome::Continues;
             }
             Stage::Ending | Stage::Freeing => self.stage = Stage::Idle,
             Stage::Merging | Stage::Installing | Stage::Idle | Stage::Stuck => {}
         }
         self.place = None;
-        self.failed.take().map_or(Outcome::Made, Outcome::GivenUp)
+        self.failed.take().map_or(Outcome::Succeeded, Outcome::Failed)
     }
 
-    /// Runs the next step. The request ends with [`Progress::Known`].
+    /// Runs the next step. The request ends with [`Progress::AlreadyDone`].
     pub(in crate::server) fn run(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
         let advanced = match self.stage {
-            Stage::Idle | Stage::Ending | Stage::Stuck => Ok(Progress::Known),
+            Stage::Idle | Stage::Ending | Stage::Stuck => Ok(Progress::AlreadyDone),
             Stage::Allocating => self.take(cx),
             Stage::Merging => self.merge(cx),
             Stage::Installing => self.change(cx),
@@ -271,7 +271,7 @@ impl<'m> Merger<'m> {
     fn abort(&mut self, error: Error) -> Progress {
         if self.stage == Stage::Freeing {
             self.stage = Stage::Stuck;
-            return Progress::Known;
+            return Progress::AlreadyDone;
         }
         (self.stage, self.failed) = (Stage::Freeing, Some(error));
         self.abandon();
@@ -294,7 +294,7 @@ impl<'m> Merger<'m> {
 
     fn wait_for_write(&mut self) -> Progress {
         self.pause = Pause::Write;
-        Progress::Waits
+        Progress::Parked
     }
 
     fn take(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
@@ -316,7 +316,7 @@ impl<'m> Merger<'m> {
                     return Ok(Progress::More);
                 }
                 self.pause = Pause::Step;
-                Ok(Progress::Waits)
+                Ok(Progress::Parked)
             }
             Merged::Write => {
                 let sealed = merge.poll_write().expect("the merge reported a write");
@@ -351,7 +351,7 @@ impl<'m> Merger<'m> {
         if is_active(Mutant::InputsFreedEarly) {
             change = Change { remove: &[], add: &[] };
         }
-        end_merge(&change, Holder::Leader(cx.store.term().round()), &left, cx)?;
+        end_compaction(&change, Holder::Leader(cx.store.term().round()), &left, cx)?;
         self.taken.clear();
         self.stage = Stage::Ending;
         Ok(Progress::Done)
@@ -364,10 +364,10 @@ impl<'m> Merger<'m> {
         }
         if self.taken.extents.is_empty() {
             self.stage = Stage::Idle;
-            return Ok(Progress::Known);
+            return Ok(Progress::AlreadyDone);
         }
         let nothing = Change { remove: &[], add: &[] };
-        end_merge(&nothing, Holder::Leader(cx.store.term().round()), &self.taken.extents, cx)?;
+        end_compaction(&nothing, Holder::Leader(cx.store.term().round()), &self.taken.extents, cx)?;
         self.taken.clear();
         self.stage = Stage::Ending;
         Ok(Progress::Done)

@@ -25,14 +25,14 @@
 //!   or a run is at fault. A run that the server fails to read [`TRIES`] times counts as *corrupt*
 //!   for the rest of the term: it is never an input again, and the [picker](crate::lsm::picker)
 //!   works around it.
-//! * Only the transactions throttled by [`Planner::is_pressed`] wait for a compaction.
+//! * Only the transactions throttled by [`Planner::throttles_writes`] wait for a compaction.
 
-use super::budget::{Placement, Room};
-use super::idle::Sweeps;
+use super::budget::{Placement, SpaceBudget};
+use super::idle::IdleSchedule;
 use super::job::Job;
 use super::reclaim::Reclaim;
 use super::remote::Space;
-use super::space::{Holder, Taken};
+use super::space::{Holder, OutputSpace};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Error, Stop};
 use crate::format::root::LEVELS;
@@ -40,14 +40,14 @@ use crate::format::wire::message::RUNS_MAX;
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{Manifest, Run};
 use crate::lsm::picker::{
-    Bounds, Choice, Chooser, Chosen, Field, LOWERS_MAX, Policy, UPPERS_MAX, move_down,
+    Bounds, Choice, LOWERS_MAX, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
 };
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Members;
-use crate::server::counters::MergeCounters;
+use crate::server::counters::CompactionCounters;
 use crate::server::limits::ServerLimits;
 use crate::server::request::{Context, Halt, Progress};
-use crate::server::timers::{MERGE_LOOK, MERGE_RETRY};
+use crate::server::timers::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
 use crate::store::Store;
 use core::time::Duration;
 use heapless::Vec;
@@ -58,14 +58,14 @@ const JOBS_MAX: usize = 8;
 /// Maximum number of input runs of all compactions, remote and local.
 const BUSY_MAX: usize = (JOBS_MAX + 1) * (UPPERS_MAX + LOWERS_MAX);
 /// Manifest entries examined in one attempt.
-const CHOOSER_STEPS: u32 = 16;
+const PICKER_STEPS: u32 = 16;
 /// The delay of a pick that waits only for the server's next steps.
 const PICK_DELAY: Duration = Duration::from_millis(1);
 /// Failed local reads after which a run counts as corrupt.
 const TRIES: u8 = 3;
 /// Capacity of the list of unreadable runs. On overflow the oldest is dropped, until it fails
 /// again.
-const UNREAD_MAX: usize = 32;
+const UNREADABLE_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -88,11 +88,11 @@ enum Stage {
 
 /// The reason for a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Aim {
+pub(in crate::server) enum Trigger {
     /// Some level has too many runs.
     Levels,
     /// The volume is idle: drop deleted items, with this effort.
-    Sweep(u64),
+    Idle(u64),
     /// Space is needed: drop deleted items at once, with this effort.
     Reclaim(u64),
 }
@@ -116,7 +116,7 @@ pub(in crate::server) enum Next {
 
 /// A run that a local compaction failed to read, and the number of failures.
 #[derive(Debug, Clone, Copy)]
-struct Unread {
+struct UnreadableRun {
     run: RunId,
     tries: u8,
 }
@@ -126,19 +126,19 @@ pub(in crate::server) struct Planner<'m> {
     policy: Policy,
     level_0_max: u64,
     run_blocks: u64,
-    chooser: Option<&'m mut Chooser>,
+    picker: Option<&'m mut Picker>,
     stage: Stage,
     /// Its index in the request table.
     place: Option<usize>,
-    aim: Aim,
+    trigger: Trigger,
     executor: Executor,
     /// The client that it lends to was removed, or has reset its compaction state.
     is_cancelled: bool,
     /// The id of the job for which space is being lent.
     pub(in crate::server) id: u64,
-    pub(in crate::server) taken: Taken,
+    pub(in crate::server) taken: OutputSpace,
     pub(in crate::server) jobs: &'m mut [Job],
-    unread: Vec<Unread, UNREAD_MAX>,
+    unreadable: Vec<UnreadableRun, UNREADABLE_MAX>,
     not_before: Option<Instant>,
     /// `not_before` was set because of a failure.
     is_failing: bool,
@@ -152,10 +152,10 @@ pub(in crate::server) struct Planner<'m> {
     pub(in crate::server) placement: Placement,
     pub(in crate::server) reclaim: Reclaim,
     /// An executor is available.
-    pub(in crate::server) is_manned: bool,
+    pub(in crate::server) has_executor: bool,
     pub(in crate::server) last_asked: ClientId,
-    pub(in crate::server) sweeps: Sweeps,
-    pub(in crate::server) counters: MergeCounters,
+    pub(in crate::server) idle: IdleSchedule,
+    pub(in crate::server) counters: CompactionCounters,
 }
 
 impl<'m> Planner<'m> {
@@ -164,19 +164,19 @@ impl<'m> Planner<'m> {
         limits: &ServerLimits,
     ) -> Result<Planner<'m>, ArenaFull> {
         Ok(Planner {
-            policy: limits.merging,
+            policy: limits.compaction,
             level_0_max: limits.level_0_max,
             run_blocks: limits.run_blocks,
-            chooser: arena.slice(1, |_| Chooser::new(limits.merging))?.first_mut(),
+            picker: arena.slice(1, |_| Picker::new(limits.compaction))?.first_mut(),
             stage: Stage::Resting,
             place: None,
-            aim: Aim::Levels,
+            trigger: Trigger::Levels,
             executor: Executor::Server,
             is_cancelled: false,
             id: 0,
-            taken: Taken::default(),
+            taken: OutputSpace::default(),
             jobs: arena.slice(JOBS_MAX as u32, |_| Job::NONE)?,
-            unread: Vec::new(),
+            unreadable: Vec::new(),
             not_before: None,
             is_failing: false,
             lacked_space: false,
@@ -184,14 +184,14 @@ impl<'m> Planner<'m> {
             is_tight: false,
             placement: Placement::default(),
             reclaim: Reclaim::default(),
-            is_manned: true,
+            has_executor: true,
             last_asked: ClientId(0),
-            sweeps: Sweeps::NEW,
-            counters: MergeCounters::default(),
+            idle: IdleSchedule::NEW,
+            counters: CompactionCounters::default(),
         })
     }
 
-    pub(in crate::server) fn counters(&self) -> MergeCounters {
+    pub(in crate::server) fn counters(&self) -> CompactionCounters {
         self.counters
     }
 
@@ -201,9 +201,9 @@ impl<'m> Planner<'m> {
         self.jobs.iter_mut().for_each(|job| job.choice = None);
         (self.stage, self.place, self.is_cancelled) = (Stage::Resting, None, false);
         (self.not_before, self.is_failing, self.lacked_space) = (None, false, false);
-        (self.is_manned, self.sweeps) = (true, Sweeps::NEW);
+        (self.has_executor, self.idle) = (true, IdleSchedule::NEW);
         (self.is_tight, self.reclaim) = (false, Reclaim::default());
-        self.unread.clear();
+        self.unreadable.clear();
     }
 
     /// The inputs of all compactions, with `own` those of the local one; and the number of upper
@@ -229,7 +229,7 @@ impl<'m> Planner<'m> {
         now: Instant,
         store: &Store<'_>,
         own: &[Run],
-    ) -> Option<Aim> {
+    ) -> Option<Trigger> {
         // Waiting deletes end the pause after a lack of space, if a merge has more room now.
         let has_more_room = self.is_failing
             && self.lacked_space
@@ -245,21 +245,21 @@ impl<'m> Planner<'m> {
         let durable = store.root().map_or(0, |root| root.fields().level_runs[0].get());
         level_runs[0] = level_runs[0].min(durable);
         if self.is_wanted(&level_runs, own) {
-            return Some(Aim::Levels);
+            return Some(Trigger::Levels);
         }
-        let idle = self.sweeps.due(now).map(Aim::Sweep);
-        let aim = self.reclaim.effort().map(Aim::Reclaim).or(idle)?;
-        if self.is_at_work() || !own.is_empty() {
-            self.put_off(now);
+        let idle = self.idle.due(now).map(Trigger::Idle);
+        let aim = self.reclaim.effort().map(Trigger::Reclaim).or(idle)?;
+        if self.is_active() || !own.is_empty() {
+            self.postpone(now);
             return None;
         }
         Some(aim)
     }
 
     /// Postpones a due compaction that cannot begin now.
-    pub(in crate::server) fn put_off(&mut self, now: Instant) {
-        self.sweeps.put_off(now);
-        self.reclaim.put_off(now);
+    pub(in crate::server) fn postpone(&mut self, now: Instant) {
+        self.idle.postpone(now);
+        self.reclaim.postpone(now);
     }
 
     /// Delays the next pick by a moment.
@@ -269,7 +269,7 @@ impl<'m> Planner<'m> {
 
     /// Called when a transaction has added runs.
     pub(in crate::server) fn on_recorded(&mut self, now: Instant) {
-        self.sweeps.on_recorded(now);
+        self.idle.on_recorded(now);
     }
 
     /// Whether a level has too many runs, not counting the upper inputs of running compactions.
@@ -283,51 +283,55 @@ impl<'m> Planner<'m> {
     /// When to check again whether a compaction is due or overdue.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
         let due =
-            [self.sweeps.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();
+            [self.idle.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();
         let due = self.not_before.or(due);
         let due = due.filter(|_| self.place.is_none());
-        let jobs = self.jobs.iter().flat_map(|job| [job.lost_at(), job.slow_at()]);
+        let jobs = self.jobs.iter().flat_map(|job| [job.abandon_at(), job.slow_at()]);
         jobs.flatten().chain(due).min()
     }
 
     /// Whether the picker or a remote compaction is running.
-    pub(in crate::server) fn is_at_work(&self) -> bool {
+    pub(in crate::server) fn is_active(&self) -> bool {
         self.place.is_some() || self.jobs.iter().any(|job| job.choice.is_some())
     }
 
     /// Whether transactions are throttled: level 0 is at its limit, and a compaction is running or
     /// about to start. `own` is true if a local compaction is running.
-    pub(in crate::server) fn is_pressed(&self, level_runs: &[u64; LEVELS], own: bool) -> bool {
+    pub(in crate::server) fn throttles_writes(
+        &self,
+        level_runs: &[u64; LEVELS],
+        own: bool,
+    ) -> bool {
         let is_quick = |job: &Job| job.choice.is_some() && !job.is_slow;
         let begins =
-            || self.not_before.is_none() && self.is_manned && self.is_wanted(level_runs, &[]);
+            || self.not_before.is_none() && self.has_executor && self.is_wanted(level_runs, &[]);
         let goes_on = || self.place.is_some() || self.jobs.iter().any(is_quick) || begins();
-        self.is_crowded(level_runs) && (own || goes_on())
+        self.is_level_0_full(level_runs) && (own || goes_on())
     }
 
-    pub(in crate::server) fn is_crowded(&self, level_runs: &[u64; LEVELS]) -> bool {
+    pub(in crate::server) fn is_level_0_full(&self, level_runs: &[u64; LEVELS]) -> bool {
         level_runs[0] >= self.level_0_max
     }
 
-    pub(in crate::server) fn begin(&mut self, place: usize, aim: Aim, executor: Executor) {
+    pub(in crate::server) fn begin(&mut self, place: usize, aim: Trigger, executor: Executor) {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
-        (self.aim, self.executor, self.is_cancelled) = (aim, executor, false);
+        (self.trigger, self.executor, self.is_cancelled) = (aim, executor, false);
         let effort = match aim {
-            Aim::Levels => None,
-            Aim::Sweep(effort) | Aim::Reclaim(effort) => Some(effort),
+            Trigger::Levels => None,
+            Trigger::Idle(effort) | Trigger::Reclaim(effort) => Some(effort),
         };
-        self.chooser.as_deref_mut().expect("carved").aim(effort);
+        self.picker.as_deref_mut().expect("carved").set_idle_ratio(effort);
     }
 
     /// Begins to pick for a local compaction.
     #[cfg(test)]
-    pub(in crate::server) fn begin_own(&mut self, place: usize, aim: Aim) {
+    pub(in crate::server) fn begin_local(&mut self, place: usize, aim: Trigger) {
         self.begin(place, aim, Executor::Server);
     }
 
     /// The picked runs.
     pub(in crate::server) fn choice(&self) -> &Choice {
-        self.chooser.as_deref().expect("carved").choice()
+        self.picker.as_deref().expect("carved").choice()
     }
 
     /// Called when a compaction has changed the manifest.
@@ -335,11 +339,11 @@ impl<'m> Planner<'m> {
         self.counters.merges += 1;
         // A compaction that failed for lack of space may fit now.
         self.is_failing &= !core::mem::take(&mut self.lacked_space);
-        self.look_again();
+        self.recheck();
     }
 
     /// Called when busy runs have become available.
-    pub(in crate::server) fn look_again(&mut self) {
+    pub(in crate::server) fn recheck(&mut self) {
         self.reclaim.wake();
         if !self.is_failing {
             self.not_before = None;
@@ -358,38 +362,42 @@ impl<'m> Planner<'m> {
             // The smallest compaction is tried at once.
             return self.defer(now);
         }
-        self.sweeps.on_nothing();
+        self.idle.on_nothing();
         self.reclaim.abandon();
         (self.not_before, self.is_failing) = (Some(now.plus(pause)), true);
     }
 
     /// Called when the local compaction has ended.
-    pub(in crate::server) fn on_own(&mut self, now: Instant, failed: Option<Error>) {
+    pub(in crate::server) fn on_local_done(&mut self, now: Instant, failed: Option<Error>) {
         match failed {
-            Some(error) => self.on_failed(now, MERGE_RETRY, error == Error::NoSpace),
-            None => self.look_again(),
+            Some(error) => self.on_failed(now, COMPACTION_RETRY_DELAY, error == Error::NoSpace),
+            None => self.recheck(),
         }
     }
 
     /// Called when the local compaction failed because it could not read `run`.
-    pub(in crate::server) fn on_unread(&mut self, run: RunId) {
-        if let Some(known) = self.unread.iter_mut().find(|unread| unread.run == run) {
+    pub(in crate::server) fn on_unreadable(&mut self, run: RunId) {
+        if let Some(known) = self.unreadable.iter_mut().find(|unread| unread.run == run) {
             known.tries = known.tries.saturating_add(1);
             return;
         }
-        if self.unread.is_full() {
-            self.unread.remove(0);
+        if self.unreadable.is_full() {
+            self.unreadable.remove(0);
         }
-        self.unread.push(Unread { run, tries: 1 }).expect("an entry was removed");
+        self.unreadable.push(UnreadableRun { run, tries: 1 }).expect("an entry was removed");
     }
 
     /// Takes a job that a client failed, for a local retry. `None` while the planner is picking
     /// another local compaction.
-    pub(in crate::server) fn take_doubted(&mut self) -> Option<Choice> {
+    pub(in crate::server) fn take_local_retry(&mut self) -> Option<Choice> {
         if self.place.is_some() && self.executor == Executor::Server {
             return None;
         }
-        self.jobs.iter_mut().find(|job| job.is_doubted && job.choice.is_some())?.choice.take()
+        self.jobs
+            .iter_mut()
+            .find(|job| job.needs_local_retry && job.choice.is_some())?
+            .choice
+            .take()
     }
 
     /// Drops this client's jobs.
@@ -400,7 +408,7 @@ impl<'m> Planner<'m> {
         for job in self.jobs.iter_mut().filter(|job| job.client == client) {
             job.choice = None;
         }
-        self.look_again();
+        self.recheck();
     }
 
     /// Counts jobs that an eviction ended.
@@ -421,13 +429,15 @@ impl<'m> Planner<'m> {
             (Stage::Lent, Executor::Client(client, place)) if !self.is_cancelled => {
                 return Next::Ask(client, place);
             }
-            (Stage::Idle, _) => match self.aim {
-                Aim::Levels => self.not_before = Some(now.plus(MERGE_LOOK)),
-                Aim::Sweep(_) => self.sweeps.on_nothing(),
-                Aim::Reclaim(effort) => self.reclaim.on_nothing(effort),
+            (Stage::Idle, _) => match self.trigger {
+                Trigger::Levels => self.not_before = Some(now.plus(PICKER_POLL_INTERVAL)),
+                Trigger::Idle(_) => self.idle.on_nothing(),
+                Trigger::Reclaim(effort) => self.reclaim.on_nothing(effort),
             },
             (Stage::Declined, _) => self.defer(now),
-            (Stage::Failed(error), _) => self.on_failed(now, MERGE_RETRY, error == Error::NoSpace),
+            (Stage::Failed(error), _) => {
+                self.on_failed(now, COMPACTION_RETRY_DELAY, error == Error::NoSpace)
+            }
             (
                 Stage::Resting
                 | Stage::Starting
@@ -442,7 +452,7 @@ impl<'m> Planner<'m> {
         Next::Nothing
     }
 
-    /// Runs the next step. The request ends with [`Progress::Known`], or when its commit is
+    /// Runs the next step. The request ends with [`Progress::AlreadyDone`], or when its commit is
     /// durable.
     pub(in crate::server) fn run(
         &mut self,
@@ -452,7 +462,7 @@ impl<'m> Planner<'m> {
     ) -> Result<Progress, Halt> {
         if self.is_cancelled {
             self.stage = Stage::Ending;
-            return Ok(Progress::Known);
+            return Ok(Progress::AlreadyDone);
         }
         let advanced = match self.stage {
             Stage::Starting | Stage::Choosing => self.choose(cx, own),
@@ -464,7 +474,7 @@ impl<'m> Planner<'m> {
             | Stage::Ending
             | Stage::Declined
             | Stage::Idle
-            | Stage::Failed(_) => Ok(Progress::Known),
+            | Stage::Failed(_) => Ok(Progress::AlreadyDone),
         };
         match advanced {
             Ok(progress) => Ok(progress),
@@ -476,7 +486,7 @@ impl<'m> Planner<'m> {
                     *space = Space::Back(Instant(0));
                 }
                 self.stage = Stage::Failed(error);
-                Ok(Progress::Known)
+                Ok(Progress::AlreadyDone)
             }
         }
     }
@@ -485,12 +495,12 @@ impl<'m> Planner<'m> {
     fn space<'a>(&self, members: &'a mut Members<'_>) -> Option<&'a mut Space> {
         let Executor::Client(client, place) = self.executor else { return None };
         let member = members.find(client)?;
-        Some(&mut member.helper.spaces[usize::from(place)])
+        Some(&mut member.compactions.spaces[usize::from(place)])
     }
 
     /// Limits the pick to the free space. Returns whether the executor can compact within it.
     fn fit(&mut self, cx: &mut Context<'_, '_>) -> Result<bool, Stop> {
-        let room = Room::measure(cx)?;
+        let room = SpaceBudget::measure(cx)?;
         let is_remote = self.executor != Executor::Server;
         self.is_tight = room.is_tight();
         let free = cx.store.trees.free.free_blocks();
@@ -500,14 +510,14 @@ impl<'m> Planner<'m> {
             true => Bounds::SMALLEST,
             false => room.bounds(self.placement, if is_remote { self.run_blocks } else { 0 }),
         };
-        self.chooser.as_deref_mut().expect("carved").bound(bounds);
+        self.picker.as_deref_mut().expect("carved").set_bounds(bounds);
         Ok(!(is_remote && self.is_tight))
     }
 
     fn choose(&mut self, cx: &mut Context<'_, '_>, own: &[Run]) -> Result<Progress, Stop> {
         if self.stage == Stage::Starting && !self.fit(cx)? {
             self.stage = Stage::Declined;
-            return Ok(Progress::Known);
+            return Ok(Progress::AlreadyDone);
         }
         let (mut busy, mut pending) = self.busy(own);
         if is_active(Mutant::CompactionBusyIgnored) {
@@ -515,16 +525,16 @@ impl<'m> Planner<'m> {
             pending = [0; LEVELS];
         }
         let merges = self.counters.merges;
-        let corrupt = self.unread.iter().filter(|unread| unread.tries >= TRIES);
-        let corrupt: Vec<RunId, UNREAD_MAX> = corrupt.map(|unread| unread.run).collect();
-        let chooser = self.chooser.as_deref_mut().expect("carved");
+        let corrupt = self.unreadable.iter().filter(|unread| unread.tries >= TRIES);
+        let corrupt: Vec<RunId, UNREADABLE_MAX> = corrupt.map(|unread| unread.run).collect();
+        let chooser = self.picker.as_deref_mut().expect("carved");
         let durable = cx.store.root().map_or(0, |root| root.fields().next_seq.get());
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
-        let field = Field {
+        let field = PickerInput {
             manifest: &Manifest::new(trees.manifest, cx.volume_blocks),
             level_runs: &trees.level_runs,
             busy: &busy,
-            damaged: &corrupt,
+            corrupt: &corrupt,
             pending: &pending,
             merges,
             next_order: durable.saturating_mul(RUNS_MAX as u64),
@@ -533,22 +543,22 @@ impl<'m> Planner<'m> {
             chooser.begin(&field);
             self.stage = Stage::Choosing;
         }
-        for _ in 0..CHOOSER_STEPS {
+        for _ in 0..PICKER_STEPS {
             match chooser.step(&field, cache, cx.pins)? {
-                Chosen::Step => {}
-                Chosen::Nothing => {
+                PickProgress::Step => {}
+                PickProgress::Nothing => {
                     self.stage = Stage::Idle;
-                    return Ok(Progress::Known);
+                    return Ok(Progress::AlreadyDone);
                 }
-                Chosen::Choice => {
-                    self.stage = match (chooser.choice().moved(), self.executor) {
+                PickProgress::Choice => {
+                    self.stage = match (chooser.choice().trivial_move(), self.executor) {
                         (Some(_), _) => Stage::Moving,
                         (None, Executor::Server) => Stage::Chosen,
                         (None, Executor::Client(..)) => Stage::Lending,
                     };
                     self.taken.begin(chooser.choice(), self.placement, self.run_blocks);
                     return Ok(match self.stage {
-                        Stage::Chosen => Progress::Known,
+                        Stage::Chosen => Progress::AlreadyDone,
                         _ => Progress::More,
                     });
                 }
@@ -560,11 +570,11 @@ impl<'m> Planner<'m> {
     /// Moves a run down one level without rewriting it.
     fn move_down(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
         let choice = self.choice();
-        let (from, to) = (choice.uppers[0], choice.moved().expect("the pick is a move"));
+        let (from, to) = (choice.uppers[0], choice.trivial_move().expect("the pick is a move"));
         let (from, to) = ([from], [to]);
         let mut edits = cx.store.edits();
         edits.change(&move_down(&from, &to));
-        cx.store.make(&edits, cx.pins)?;
+        cx.store.apply(&edits, cx.pins)?;
         self.stage = Stage::Ending;
         self.on_changed();
         self.counters.moves += 1;

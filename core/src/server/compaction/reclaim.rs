@@ -15,7 +15,7 @@
 
 use crate::lsm::picker::EXHAUSTIVE;
 use crate::mutant::{Mutant, is_active};
-use crate::server::timers::MERGE_LOOK;
+use crate::server::timers::PICKER_POLL_INTERVAL;
 use outrider_hal::Instant;
 
 /// The effort of each stage of a round.
@@ -95,8 +95,8 @@ impl Reclaim {
     }
 
     /// Postpones the round because no compaction can start now.
-    pub(super) fn put_off(&mut self, now: Instant) {
-        self.wake_at = now.plus(MERGE_LOOK);
+    pub(super) fn postpone(&mut self, now: Instant) {
+        self.wake_at = now.plus(PICKER_POLL_INTERVAL);
     }
 
     /// Called when a compaction may be able to start.

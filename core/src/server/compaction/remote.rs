@@ -12,7 +12,7 @@
 
 use crate::format::wire::message::AT_ONCE_MAX;
 use crate::net::RequestId;
-use crate::server::timers::MERGE_RETRY;
+use crate::server::timers::COMPACTION_RETRY_DELAY;
 use outrider_hal::Instant;
 
 /// The maximum number of times that consecutive failures double the retry delay.
@@ -43,7 +43,7 @@ impl Space {
 
 /// A client's remote compactions and its capacity for them.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::server) struct Helper {
+pub(in crate::server) struct RemoteCompactions {
     /// The maximum number of concurrent jobs; 0 until the client announces it in this term.
     at_once: u8,
     pub(in crate::server) spaces: [Space; AT_ONCE_MAX as usize],
@@ -53,10 +53,10 @@ pub(in crate::server) struct Helper {
     pub(in crate::server) failures: u8,
 }
 
-impl Helper {
+impl RemoteCompactions {
     /// The state of a client that accepts `at_once` concurrent jobs.
-    pub(in crate::server) fn ready(at_once: u8) -> Helper {
-        Helper { at_once, ..Helper::default() }
+    pub(in crate::server) fn ready(at_once: u8) -> RemoteCompactions {
+        RemoteCompactions { at_once, ..RemoteCompactions::default() }
     }
 
     /// A free job slot, if the client accepts another job.
@@ -82,7 +82,7 @@ impl Helper {
 
     pub(in crate::server) fn on_failure(&mut self, now: Instant) {
         self.ask_after =
-            now.plus(MERGE_RETRY.saturating_mul(1 << self.failures.min(DOUBLINGS_MAX)));
+            now.plus(COMPACTION_RETRY_DELAY.saturating_mul(1 << self.failures.min(DOUBLINGS_MAX)));
         self.failures = self.failures.saturating_add(1);
     }
 }

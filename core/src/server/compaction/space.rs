@@ -21,7 +21,7 @@ use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Choice;
 use crate::mutant::{Mutant, is_active};
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
-use crate::store::edits::Place;
+use crate::store::edits::TreeKey;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor};
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -46,7 +46,7 @@ pub(in crate::server) enum Holder {
 
 impl Holder {
     /// The key of the list of its space.
-    fn list(self) -> Place {
+    fn list(self) -> TreeKey {
         match self {
             Holder::Leader(round) => {
                 let (kind, part) = (OwnerKind::Round as u8, PART.into());
@@ -72,7 +72,7 @@ fn loan_key(client: ClientId, place: u8) -> LoanKey {
 
 /// The space allocated for a compaction so far.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Taken {
+pub(in crate::server) struct OutputSpace {
     /// All extents, in ascending order.
     pub(in crate::server) extents: Vec<Extent, CHANGE_MAX>,
     /// The extents, each with its run id, that the compaction receives once they are durable.
@@ -84,7 +84,7 @@ pub(in crate::server) struct Taken {
     input_blocks: u64,
 }
 
-impl Taken {
+impl OutputSpace {
     /// Forgets the allocated space.
     pub(in crate::server) fn clear(&mut self) {
         self.extents.clear();
@@ -174,7 +174,7 @@ impl Taken {
             if !holder.is_forgotten() {
                 edits.put(holder.list(), taken.as_bytes());
             }
-            cx.store.make(&edits, cx.pins)?;
+            cx.store.apply(&edits, cx.pins)?;
         }
         let trees = &mut cx.store.trees;
         trees.cursor = part.end();
@@ -200,7 +200,7 @@ pub(in crate::server) fn unused(
 }
 
 /// Ends a compaction in one plan: applies `change`, frees `left`, and deletes the holder's list.
-pub(in crate::server) fn end_merge(
+pub(in crate::server) fn end_compaction(
     change: &Change<'_>,
     holder: Holder,
     left: &[Extent],
@@ -218,15 +218,15 @@ pub(in crate::server) fn end_merge(
         edits.delete(holder.list());
     }
     let freed = edits.free(left);
-    cx.store.make(&edits, cx.pins)?;
-    if cx.store.kept.has_any(commit, change.remove.iter().map(Run::id)) {
-        cx.store.kept.note(&freed, left);
+    cx.store.apply(&edits, cx.pins)?;
+    if cx.store.deferred.is_any_pinned(commit, change.remove.iter().map(Run::id)) {
+        cx.store.deferred.defer(&freed, left);
     }
     Ok(())
 }
 
 /// Frees the space of a client's job that produced no result. Returns whether there was any.
-pub(in crate::server) fn give_back(
+pub(in crate::server) fn free_job_space(
     client: ClientId,
     place: u8,
     cx: &mut Context<'_, '_>,
@@ -238,7 +238,7 @@ pub(in crate::server) fn give_back(
     let lent = copy_list(value, trees)?;
     cx.pins.drop_to(mark);
     let nothing = Change { remove: &[], add: &[] };
-    end_merge(&nothing, Holder::Client(client, place), &lent, cx)?;
+    end_compaction(&nothing, Holder::Client(client, place), &lent, cx)?;
     Ok(true)
 }
 

@@ -22,7 +22,7 @@ use crate::format::ClientId;
 use crate::format::key::KeyBytes;
 use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
 use crate::format::wire::message::{
-    ClientAnswer, HELD_LOCKS_MAX, HeldLocks, LockRecord, LockTell, Outcome, ServerAnswer,
+    ClientAnswer, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome, ServerAnswer,
     ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
@@ -32,7 +32,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::node::More;
 use crate::server::Server;
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use crate::server::timers::Timer;
 use crate::trace::TraceEvent;
 use heapless::Vec;
@@ -43,7 +43,7 @@ const LOCK_STEPS: u32 = 256;
 
 /// A protocol violation by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) struct Breach;
+pub(in crate::server) struct ProtocolViolation;
 
 /// A refusal that waits for the window, and the request it answers.
 #[derive(Debug, Clone, Copy)]
@@ -91,56 +91,56 @@ impl Server<'_> {
     /// Begins lock recovery, after all client records have been loaded.
     pub(in crate::server) fn start_locks(&mut self, now: Instant) {
         for member in
-            self.office.clients.members.all().iter().filter(|member| !member.is_ghost_over)
+            self.leader.clients.members.all().iter().filter(|member| !member.is_retention_over)
         {
-            let recorded = self.office.locks.cluster.server.record(member.client);
+            let recorded = self.leader.locks.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
         }
-        self.office.locks.cluster.server.start();
-        for at in 0..self.office.clients.members.all().len() {
-            let Member { client, standing, is_ghost_over, has_journal, .. } =
-                self.office.clients.members.all()[at];
+        self.leader.locks.cluster.server.start();
+        for at in 0..self.leader.clients.members.all().len() {
+            let Member { client, state, is_retention_over, has_journal, .. } =
+                self.leader.clients.members.all()[at];
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
             let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
-            if standing == Standing::Evicting && !is_ghost_over && is_replayed {
+            if state == MemberState::Evicting && !is_retention_over && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
-                self.office.locks.cluster.server.evict(client);
-                let until = self.timers.after(now, Timer::Ghost);
-                self.office.clients.members.all_mut()[at].ghost_until = Some(until);
+                self.leader.locks.cluster.server.evict(client);
+                let until = self.timers.after(now, Timer::LockRetention);
+                self.leader.clients.members.all_mut()[at].retain_locks_until = Some(until);
             }
         }
     }
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(in crate::server) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
-        if !self.sessions.has(stream, FEATURE_FILE_LOCKS) {
+        if !self.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
         }
-        let greeted = self.office.locks.cluster.server.handle_greeting(client);
+        let greeted = self.leader.locks.cluster.server.handle_greeting(client);
         match greeted {
             Ok(()) => drop(self.sessions.admit(now, stream, client)),
             // The locks of departed clients are still being released.
             Err(GreetingError::Full) => self.sessions.refuse(now, stream, ErrorCode::Busy),
-            Err(GreetingError::Gone) => self.sessions.refuse(now, stream, ErrorCode::Evicted),
+            Err(GreetingError::Departed) => self.sessions.refuse(now, stream, ErrorCode::Evicted),
         }
     }
 
     /// Handles a client's lock request or release.
-    pub(in crate::server) fn on_lock_ask(
+    pub(in crate::server) fn on_lock_request(
         &mut self,
         now: Instant,
         session: SessionId,
         ticket: Ticket,
         client: ClientId,
         record: &LockRecord,
-    ) -> Result<(), Breach> {
-        let message = ToServer::parse(record).map_err(|_| Breach)?;
+    ) -> Result<(), ProtocolViolation> {
+        let message = ToServer::parse(record).map_err(|_| ProtocolViolation)?;
         self.trace_lock_received(now, client, &message);
-        let refusal = self.office.locks.cluster.server.handle_message(now, client, &message);
-        if let Some(message) = refusal.map_err(|_| Breach)? {
-            self.office.locks.cluster.refuse_later(Refused { session, ticket, message });
+        let refusal = self.leader.locks.cluster.server.handle_message(now, client, &message);
+        if let Some(message) = refusal.map_err(|_| ProtocolViolation)? {
+            self.leader.locks.cluster.refuse_later(Refused { session, ticket, message });
         } else {
-            let done = Outcome::Done(ServerAnswer::LockAsk);
+            let done = Outcome::Done(ServerAnswer::LockRequest);
             // The session exists: its message was just received.
             let _ = self.sessions.answer(session, ticket, &done);
         }
@@ -153,28 +153,34 @@ impl Server<'_> {
         now: Instant,
         client: ClientId,
         held: &Vec<Held, HELD_LOCKS_MAX>,
-    ) -> Result<(), Breach> {
+    ) -> Result<(), ProtocolViolation> {
         self.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
-        let member = self.office.clients.members.find(client).ok_or(Breach)?;
+        let member = self.leader.clients.members.find(client).ok_or(ProtocolViolation)?;
         if core::mem::take(&mut member.is_new) {
-            return if held.is_empty() { Ok(()) } else { Err(Breach) };
+            return if held.is_empty() { Ok(()) } else { Err(ProtocolViolation) };
         }
-        self.office.locks.cluster.server.handle_batch(now, client, held).map_err(|_| Breach)
+        self.leader
+            .locks
+            .cluster
+            .server
+            .handle_batch(now, client, held)
+            .map_err(|_| ProtocolViolation)
     }
 
     /// Steps the lock server and sends its messages.
     pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
-        let more = self.office.locks.cluster.server.step(now, LOCK_STEPS);
+        let more = self.leader.locks.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals();
-        for at in 0..self.office.clients.members.all().len() {
-            let Member { client, asked_held, is_new, .. } = self.office.clients.members.all()[at];
+        for at in 0..self.leader.clients.members.all().len() {
+            let Member { client, is_recovery_requested, is_new, .. } =
+                self.leader.clients.members.all()[at];
             let Some(session) = self.sessions.find(client) else { continue };
-            if is_new && !asked_held {
+            if is_new && !is_recovery_requested {
                 let from = ServerRequest::Recover(KeyBytes::ZERO);
                 let asked = self.sessions.request(session, &from).is_ok();
-                self.office.clients.members.all_mut()[at].asked_held = asked;
+                self.leader.clients.members.all_mut()[at].is_recovery_requested = asked;
             }
-            if !is_new || self.office.clients.members.all()[at].asked_held {
+            if !is_new || self.leader.clients.members.all()[at].is_recovery_requested {
                 self.notify(session, client);
             }
         }
@@ -184,8 +190,8 @@ impl Server<'_> {
     /// Sends a client its pending lock messages, as far as the windows allow.
     fn notify(&mut self, session: SessionId, client: ClientId) {
         let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
-        while can(self, Kind::LockTell) && can(self, Kind::Recover) {
-            let Some(message) = self.office.locks.cluster.server.poll_message(client) else {
+        while can(self, Kind::LockNotify) && can(self, Kind::Recover) {
+            let Some(message) = self.leader.locks.cluster.server.poll_message(client) else {
                 return;
             };
             let sent = self.send(session, &message);
@@ -196,11 +202,12 @@ impl Server<'_> {
     fn send(&mut self, session: SessionId, message: &ToClient) -> bool {
         let request = match (message, message.emit()) {
             (ToClient::Recover { from }, _) => ServerRequest::Recover((*from).into()),
-            (ToClient::Grant { .. }, Some(lock)) => {
-                ServerRequest::LockTell(LockTell { lock, root: Some(self.office.course.root) })
-            }
+            (ToClient::Grant { .. }, Some(lock)) => ServerRequest::LockNotify(LockNotify {
+                lock,
+                root: Some(self.leader.progress.root),
+            }),
             (ToClient::Revoke { .. } | ToClient::Refuse { .. }, Some(lock)) => {
-                ServerRequest::LockTell(LockTell { lock, root: None })
+                ServerRequest::LockNotify(LockNotify { lock, root: None })
             }
             (ToClient::Grant { .. } | ToClient::Revoke { .. } | ToClient::Refuse { .. }, None) => {
                 unreachable!("these messages have a lock record")
@@ -215,29 +222,29 @@ impl Server<'_> {
 
     pub(in crate::server) fn send_refusals(&mut self) {
         let mut kept = 0;
-        for at in 0..self.office.locks.cluster.refused_len {
-            let Some(refused) = self.office.locks.cluster.refused[at] else { continue };
+        for at in 0..self.leader.locks.cluster.refused_len {
+            let Some(refused) = self.leader.locks.cluster.refused[at] else { continue };
             let Refused { session, ticket, message } = refused;
             let is_closed = self.sessions.client(session).is_none();
             if is_closed || self.send(session, &message) {
-                let done = Outcome::Done(ServerAnswer::LockAsk);
+                let done = Outcome::Done(ServerAnswer::LockRequest);
                 let _ = self.sessions.answer(session, ticket, &done);
             } else {
-                self.office.locks.cluster.refused[kept] = Some(refused);
+                self.leader.locks.cluster.refused[kept] = Some(refused);
                 kept += 1;
             }
         }
-        self.office.locks.cluster.refused_len = kept;
+        self.leader.locks.cluster.refused_len = kept;
     }
 }
 
 /// Parses the locks that a client reports during recovery.
 pub(in crate::server) fn parse_held(
     answer: &Outcome<ClientAnswer<'_>>,
-) -> Result<Vec<Held, HELD_LOCKS_MAX>, Breach> {
+) -> Result<Vec<Held, HELD_LOCKS_MAX>, ProtocolViolation> {
     let records = match answer {
         Outcome::Done(ClientAnswer::Recover(held)) => HeldLocks::records(held),
-        Outcome::Done(_) | Outcome::Failed(..) => return Err(Breach),
+        Outcome::Done(_) | Outcome::Failed(..) => return Err(ProtocolViolation),
     };
-    records.iter().map(|record| Held::parse(record).map_err(|_| Breach)).collect()
+    records.iter().map(|record| Held::parse(record).map_err(|_| ProtocolViolation)).collect()
 }

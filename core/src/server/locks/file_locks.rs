@@ -8,9 +8,9 @@
 //! * An evicted client's file locks are released when the eviction is durable, like its cluster
 //!   locks. Its retained cluster locks protect the ranges that it may still overwrite.
 
-use super::cluster_locks::Breach;
+use super::cluster_locks::ProtocolViolation;
 use crate::file_locks::server::Violation;
-use crate::file_locks::{Ask, Message};
+use crate::file_locks::{ClientOp, Message};
 use crate::format::wire::message::{
     FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome, ServerAnswer,
     ServerRequest,
@@ -19,7 +19,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino};
 use crate::net::{SessionId, Ticket};
 use crate::node::More;
-use crate::server::clients::members::Standing;
+use crate::server::clients::members::MemberState;
 use crate::server::{Server, ServerEvent};
 use heapless::Vec;
 
@@ -30,8 +30,8 @@ impl Server<'_> {
     /// Begins recovery after all client records have been loaded: any mounted client may hold
     /// locks.
     pub(in crate::server) fn start_file_locks(&mut self) {
-        for member in self.office.clients.members.all_mut() {
-            member.owes_file_locks = member.standing == Standing::Mounted;
+        for member in self.leader.clients.members.all_mut() {
+            member.owes_file_locks = member.state == MemberState::Mounted;
         }
     }
 
@@ -42,21 +42,21 @@ impl Server<'_> {
         ticket: Ticket,
         client: ClientId,
         asked: &Records,
-    ) -> Result<(), Breach> {
+    ) -> Result<(), ProtocolViolation> {
         let mut outgoing = Records::new();
         for record in asked {
-            let message = Message::parse(record).map_err(|_| Breach)?;
-            let answer = self.office.locks.files.handle(client, &message);
+            let message = Message::parse(record).map_err(|_| ProtocolViolation)?;
+            let answer = self.leader.locks.files.handle(client, &message);
             if answer == Err(Violation::NoRoom) {
                 self.events.push(ServerEvent::FileLocksOverflow(client));
             }
-            let answer = answer.map_err(|_| Breach)?;
-            if message.what == Ask::Reported {
+            let answer = answer.map_err(|_| ProtocolViolation)?;
+            if message.what == ClientOp::Reported {
                 self.owes_no_file_locks(client);
             }
-            outgoing.push(answer.emit()).map_err(|_| Breach)?;
+            outgoing.push(answer.emit()).map_err(|_| ProtocolViolation)?;
         }
-        let outgoing = FileLockList::new(&outgoing).map_err(|_| Breach)?;
+        let outgoing = FileLockList::new(&outgoing).map_err(|_| ProtocolViolation)?;
         // The session exists: its message was just received.
         let _ = self.sessions.answer(
             session,
@@ -73,12 +73,12 @@ impl Server<'_> {
         ticket: Ticket,
         asked: &HoldersRecord,
     ) {
-        let (locks, ino) = (&mut self.office.locks.files, Ino(asked.ino.get()));
+        let (locks, ino) = (&mut self.leader.locks.files, Ino(asked.ino.get()));
         if locks.is_recovering() {
             let _ = self.sessions.answer(session, ticket, &Outcome::Failed(ErrorCode::Busy, None));
             return;
         }
-        locks.inquire(ino);
+        locks.recall_inode(ino);
         let skip = usize::try_from(asked.skip.get()).unwrap_or(usize::MAX);
         let holders = locks.holders(ino, skip).take(FILE_LOCKS_MAX);
         let records: Records = holders.map(|holder| holder.emit()).collect();
@@ -88,15 +88,15 @@ impl Server<'_> {
 
     /// Marks a client's file locks as recovered.
     pub(super) fn owes_no_file_locks(&mut self, client: ClientId) {
-        if let Some(member) = self.office.clients.members.find(client) {
+        if let Some(member) = self.leader.clients.members.find(client) {
             member.owes_file_locks = false;
         }
     }
 
     /// Decides pending requests and notifies their clients.
     pub(in crate::server) fn step_file_locks(&mut self) -> More {
-        let locks = &mut self.office.locks.files;
-        let owes = self.office.clients.members.all().iter().any(|member| member.owes_file_locks);
+        let locks = &mut self.leader.locks.files;
+        let owes = self.leader.clients.members.all().iter().any(|member| member.owes_file_locks);
         if locks.is_recovering() && !owes {
             locks.recovered();
         }
@@ -108,20 +108,20 @@ impl Server<'_> {
     }
 
     fn send_file_locks(&mut self) {
-        for at in 0..self.office.clients.members.all().len() {
-            let client = self.office.clients.members.all()[at].client;
+        for at in 0..self.leader.clients.members.all().len() {
+            let client = self.leader.clients.members.all()[at].client;
             let Some(session) = self.sessions.find(client) else { continue };
-            if self.sessions.can_request(session, Kind::FileLockTell).is_err() {
+            if self.sessions.can_request(session, Kind::FileLockNotify).is_err() {
                 continue;
             }
             let mut outgoing = Records::new();
             while !outgoing.is_full()
-                && let Some(message) = self.office.locks.files.poll_message(client)
+                && let Some(message) = self.leader.locks.files.poll_message(client)
             {
                 let _ = outgoing.push(message.emit());
             }
             if let Ok(outgoing) = FileLockList::new(&outgoing) {
-                let sent = self.sessions.request(session, &ServerRequest::FileLockTell(outgoing));
+                let sent = self.sessions.request(session, &ServerRequest::FileLockNotify(outgoing));
                 assert!(sent.is_ok(), "the window was checked");
             }
         }

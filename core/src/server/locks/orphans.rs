@@ -29,7 +29,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{RequestId, SessionId, Ticket};
 use crate::server::Server;
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use heapless::Vec;
 use zerocopy::little_endian::U64;
 
@@ -91,29 +91,29 @@ impl Server<'_> {
     ) {
         let inos = Inos::new(inos).expect("it was parsed");
         let is_early =
-            self.office.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
-        if self.office.locks.orphans.query.is_some()
+            self.leader.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
+        if self.leader.locks.orphans.query.is_some()
             || is_early && !is_active(Mutant::OrphansBeforeRecovery)
         {
             let busy = Outcome::Failed(ErrorCode::Busy, None);
             let _ = self.sessions.answer(session, ticket, &busy);
             return;
         }
-        for at in 0..self.office.clients.members.all().len() {
+        for at in 0..self.leader.clients.members.all().len() {
             let other = self.other(at, session);
-            self.office.locks.orphans.asked[at] = other.map(|other| {
+            self.leader.locks.orphans.asked[at] = other.map(|other| {
                 let name = self.sessions.request(other, &ServerRequest::InUse(inos));
                 (other, name.expect("the window was checked"))
             });
         }
         let (all, used) = (inos.all(), InoSet::default());
-        self.office.locks.orphans.query = Some(Query { session, ticket, all, used });
+        self.leader.locks.orphans.query = Some(Query { session, ticket, all, used });
     }
 
     /// The session of the member at index `at`, if it is mounted and not the requester.
     fn other(&self, at: usize, requester: SessionId) -> Option<SessionId> {
-        let member = self.office.clients.members.all().get(at)?;
-        let asked = member.standing == Standing::Mounted;
+        let member = self.leader.clients.members.all().get(at)?;
+        let asked = member.state == MemberState::Mounted;
         self.sessions.find(member.client).filter(|session| {
             let here = !is_active(Mutant::OrphansBeforeRecovery) || self.sessions.is_up(*session);
             asked && here && *session != requester
@@ -121,24 +121,24 @@ impl Server<'_> {
     }
 
     fn can_ask_all(&self, requester: SessionId) -> bool {
-        let can_ask = |member: &Member| match member.standing {
+        let can_ask = |member: &Member| match member.state {
             // The client is not mounted yet, or no longer.
-            Standing::Greeting | Standing::Leaving | Standing::Evicted => true,
-            Standing::Evicting => false,
-            Standing::Mounted => self.sessions.find(member.client).is_some_and(|session| {
+            MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
+            MemberState::Evicting => false,
+            MemberState::Mounted => self.sessions.find(member.client).is_some_and(|session| {
                 let asks = self.sessions.can_request(session, Kind::InUse).is_ok();
                 session == requester || self.sessions.is_up(session) && asks
             }),
         };
-        self.office.clients.members.all().iter().all(can_ask)
+        self.leader.clients.members.all().iter().all(can_ask)
     }
 
     /// Answers the query once it is complete or has failed.
     pub(in crate::server) fn step_orphans(&mut self) {
-        let Some(Query { session, ticket, all, used }) = &self.office.locks.orphans.query else {
+        let Some(Query { session, ticket, all, used }) = &self.leader.locks.orphans.query else {
             return;
         };
-        let waiting = self.office.locks.orphans.asked.iter().flatten();
+        let waiting = self.leader.locks.orphans.asked.iter().flatten();
         let (mut waits, mut fails) = (false, false);
         for (other, _) in waiting {
             waits = true;
@@ -151,6 +151,6 @@ impl Server<'_> {
         };
         // The requester may have disconnected.
         let _ = self.sessions.answer(*session, *ticket, &outcome);
-        self.office.locks.orphans.reset();
+        self.leader.locks.orphans.reset();
     }
 }

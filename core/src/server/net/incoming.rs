@@ -18,9 +18,9 @@ use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{Incoming, ServerSessionsEvent, SessionId, Ticket};
 use crate::server::Server;
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use crate::server::events::ServerEvent;
-use crate::server::locks::cluster_locks::{Breach, parse_held};
+use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
 use crate::server::request::table::{Stage, Work};
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
@@ -55,15 +55,15 @@ impl Server<'_> {
         while let Some(stream) =
             self.net.probes.poll_answer(|writes| self.voter.has_written(writes))
         {
-            self.sessions.answer_knock(now, stream);
+            self.sessions.answer_probe(now, stream);
         }
-        let mounts = self.connected() + self.knocking(now);
+        let mounts = self.connected() + self.probing_clients(now);
         self.voter.mounts_reaching(u32::try_from(mounts).unwrap_or(u32::MAX));
     }
 
     fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
         match greeting.role {
-            Role::Mount | Role::Status if self.serving().is_none() => {
+            Role::Mount | Role::Admin if self.serving().is_none() => {
                 self.sessions.refuse(now, stream, ErrorCode::NotLeader);
             }
             Role::Mount => {
@@ -72,13 +72,13 @@ impl Server<'_> {
                     self.sessions.refuse(now, stream, error);
                 }
             }
-            Role::Knock => {
-                self.counters.knocks += 1;
-                if self.net.probes.hear(now, greeting.nonce, greeting.term) {
-                    self.voter.watch_closely(now);
+            Role::ReachProbe => {
+                self.counters.reach_probes += 1;
+                if self.net.probes.record(now, greeting.nonce, greeting.term) {
+                    self.voter.start_fast_polling(now);
                 }
                 match self.serving() {
-                    None => self.sessions.answer_knock(now, stream),
+                    None => self.sessions.answer_probe(now, stream),
                     Some(_) => {
                         if !self.net.probes.wait(stream, self.voter.write_again()) {
                             self.sessions.refuse(now, stream, ErrorCode::Busy);
@@ -86,9 +86,9 @@ impl Server<'_> {
                     }
                 }
             }
-            Role::Status => {
+            Role::Admin => {
                 // If the limit is reached, the connection has been refused with a reason.
-                let _ = self.sessions.admit_guest(now, stream);
+                let _ = self.sessions.admit_admin(now, stream);
             }
         }
     }
@@ -108,8 +108,8 @@ impl Server<'_> {
             Some(client) => known.client == client,
             None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
         };
-        let known = self.office.clients.members.all().iter().find(is_it).copied();
-        let Some(Member { client, nonce, standing, .. }) = known else {
+        let known = self.leader.clients.members.all().iter().find(is_it).copied();
+        let Some(Member { client, nonce, state, .. }) = known else {
             return match greeting.client {
                 // Its farewell was executed, but the answer was lost.
                 Some(client) if greeting.farewell => {
@@ -123,15 +123,17 @@ impl Server<'_> {
         if nonce != greeting.nonce {
             return Err(ErrorCode::Invalid);
         }
-        match standing {
-            Standing::Greeting | Standing::Leaving | Standing::Evicting => Err(ErrorCode::Busy),
-            Standing::Evicted if greeting.farewell => {
+        match state {
+            MemberState::Greeting | MemberState::Leaving | MemberState::Evicting => {
+                Err(ErrorCode::Busy)
+            }
+            MemberState::Evicted if greeting.farewell => {
                 // The client reports that it has stopped, which ends its quarantine.
                 let _ = self.sessions.admit(now, stream, client);
                 Ok(())
             }
-            Standing::Evicted => Err(ErrorCode::Evicted),
-            Standing::Mounted => {
+            MemberState::Evicted => Err(ErrorCode::Evicted),
+            MemberState::Mounted => {
                 self.admit(now, stream, client);
                 Ok(())
             }
@@ -140,7 +142,7 @@ impl Server<'_> {
 
     /// Begins to create the record of a new client, unless that is already in progress.
     fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
-        let is_pending = self.office.requests.table.slots.iter().any(|slot| {
+        let is_pending = self.leader.requests.table.slots.iter().any(|slot| {
             slot.stage != Stage::Free
                 && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
         });
@@ -149,14 +151,14 @@ impl Server<'_> {
         }
         let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
         let work = Work::Greet { stream, nonce, machine, client };
-        self.office.requests.table.begin(work, client).map(drop)
+        self.leader.requests.table.begin(work, client).map(drop)
     }
 
     /// Dispatches the message at the head of a session.
     fn on_message(&mut self, now: Instant, session: SessionId) {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
-        let known = self.office.clients.members.find(client).copied();
-        let is_mounted = known.is_some_and(|known| known.standing == Standing::Mounted);
+        let known = self.leader.clients.members.find(client).copied();
+        let is_mounted = known.is_some_and(|known| known.state == MemberState::Mounted);
         let Some(incoming) = self.sessions.head(session) else { return };
         let Incoming::Request(request) = incoming else {
             return self.on_answer(now, session, client);
@@ -166,7 +168,7 @@ impl Server<'_> {
         let answer = match request {
             ClientRequest::Transaction(_)
             | ClientRequest::Loan(_)
-            | ClientRequest::LockAsk(_)
+            | ClientRequest::LockRequest(_)
             | ClientRequest::Orphans(_)
             | ClientRequest::FileLocks(_)
             | ClientRequest::CompactReady(_)
@@ -195,9 +197,11 @@ impl Server<'_> {
                 return self.begin_request(now, session, Work::Farewell, 0);
             }
             // These are answered by their handlers, possibly later.
-            ClientRequest::LockAsk(record) => {
+            ClientRequest::LockRequest(record) => {
                 let Some(ticket) = self.take(now, session) else { return };
-                if self.on_lock_ask(now, session, ticket, client, &record) == Err(Breach) {
+                if self.on_lock_request(now, session, ticket, client, &record)
+                    == Err(ProtocolViolation)
+                {
                     self.begin_eviction(client);
                 }
                 return;
@@ -205,7 +209,7 @@ impl Server<'_> {
             ClientRequest::FileLocks(asked) => {
                 let asked = Vec::from_slice(asked.records()).expect("bounded by the message");
                 let Some(ticket) = self.take(now, session) else { return };
-                if self.on_file_locks(session, ticket, client, &asked) == Err(Breach) {
+                if self.on_file_locks(session, ticket, client, &asked) == Err(ProtocolViolation) {
                     self.begin_eviction(client);
                 }
                 return;
@@ -221,15 +225,15 @@ impl Server<'_> {
             }
             ClientRequest::Fence(request) => {
                 let Some(ticket) = self.take(now, session) else { return };
-                return self.on_fence_word(session, ticket, &request);
+                return self.on_fence_request(session, ticket, &request);
             }
             ClientRequest::Clients(from) => {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.report_clients(now, session, ticket, from);
             }
-            ClientRequest::Cards(from) => {
+            ClientRequest::ListClientInfo(from) => {
                 let Some(ticket) = self.take(now, session) else { return };
-                return self.report_cards(now, session, ticket, from);
+                return self.report_client_info(now, session, ticket, from);
             }
             ClientRequest::Waits(skip) => {
                 let Some(ticket) = self.take(now, session) else { return };
@@ -240,9 +244,9 @@ impl Server<'_> {
                 return self.report_holders(session, ticket, &asked);
             }
             // These are answered at once.
-            ClientRequest::Introduce(card) => {
-                self.office.clients.set_info(now, client, &card);
-                Outcome::Done(ServerAnswer::Introduce)
+            ClientRequest::SetClientInfo(card) => {
+                self.leader.clients.set_info(now, client, &card);
+                Outcome::Done(ServerAnswer::SetClientInfo)
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
@@ -277,13 +281,13 @@ impl Server<'_> {
         let client = self.sessions.client(session).unwrap_or(ClientId(0));
         let leaves = matches!(work, Work::Farewell);
         let compacts_nothing = leaves || matches!(work, Work::CompactReady { .. });
-        let index = match self.office.requests.table.begin(work, client) {
+        let index = match self.leader.requests.table.begin(work, client) {
             Ok(index) => index,
             Err(error) => {
                 return self.answer_head(now, session, &Outcome::Failed(error, None));
             }
         };
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         if let Some(Incoming::Request(request)) = self.sessions.head(session) {
             let mut emitter = Emitter::new(slot.payload);
             request.emit(&mut emitter);
@@ -297,15 +301,15 @@ impl Server<'_> {
         if compacts_nothing {
             self.forget_compactions(client);
         }
-        if let Some(member) = self.office.clients.members.find(client).filter(|_| leaves) {
-            member.standing = Standing::Leaving;
+        if let Some(member) = self.leader.clients.members.find(client).filter(|_| leaves) {
+            member.state = MemberState::Leaving;
         }
     }
 
     fn root_now(&self, asking: Option<Member>) -> ServerAnswer<'static> {
         ServerAnswer::Root(RootNow {
-            root: self.office.course.root,
-            seq_stable: self.office.course.stable,
+            root: self.leader.progress.root,
+            seq_stable: self.leader.progress.stable,
             seq_open: asking.map_or(Seq(0), |member| member.seq),
         })
     }
@@ -323,9 +327,9 @@ impl Server<'_> {
         let Some(ticket) = self.take(now, session) else { return };
         let result = match ticket.kind() {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
-            Kind::LockTell | Kind::FileLockTell if error.is_some() => Err(Breach),
+            Kind::LockNotify | Kind::FileLockNotify if error.is_some() => Err(ProtocolViolation),
             Kind::InUse => {
-                self.office.locks.on_in_use(session, name, used);
+                self.leader.locks.on_in_use(session, name, used);
                 Ok(())
             }
             Kind::Compact => {
@@ -336,11 +340,11 @@ impl Server<'_> {
                 self.on_recalled(now, client, returned);
                 Ok(())
             }
-            Kind::LockTell | Kind::FileLockTell => Ok(()),
+            Kind::LockNotify | Kind::FileLockNotify => Ok(()),
             // The server sends no other requests.
-            _ => Err(Breach),
+            _ => Err(ProtocolViolation),
         };
-        if result == Err(Breach) {
+        if result == Err(ProtocolViolation) {
             self.begin_eviction(client);
         }
     }

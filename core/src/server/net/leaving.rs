@@ -53,7 +53,7 @@ impl Server<'_> {
 
     /// Whether any client is still a member, or still connected.
     fn has_mounts(&self) -> bool {
-        self.office.clients.members.all().iter().any(|member| !member.is_out())
+        self.leader.clients.members.all().iter().any(|member| !member.is_evicting_or_evicted())
             || self.connected() > 0
     }
 
@@ -72,7 +72,7 @@ impl Server<'_> {
         }
         // A server that stays withdraws its announcement, so that others can stop.
         self.voter.announce_leaving(!self.is_needed());
-        let replaced = self.voter.has_looked_around() && self.voter.has_successor();
+        let replaced = self.voter.has_scanned_since_leaving() && self.voter.has_successor();
         if has_no_clients || useless || replaced {
             self.stop();
         }

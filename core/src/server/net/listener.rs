@@ -15,9 +15,9 @@ use outrider_hal::{Instant, StreamId};
 
 impl<'m> Server<'m> {
     /// The number of clients that have recently sent a probe and are not connected.
-    pub(super) fn knocking(&self, now: Instant) -> usize {
+    pub(super) fn probing_clients(&self, now: Instant) -> usize {
         let is_connected = |nonce: &[u8; 16]| {
-            let members = self.office.clients.members.all().iter();
+            let members = self.leader.clients.members.all().iter();
             let mut clients = members.filter(|member| member.nonce == *nonce);
             let session = clients.find_map(|member| self.sessions.find(member.client));
             session.is_some_and(|session| self.sessions.is_up(session))
@@ -34,7 +34,7 @@ impl<'m> Server<'m> {
     /// Whether the server should listen: its voter takes part in elections.
     fn wants_to_listen(&self) -> bool {
         match self.voter.role() {
-            Role::Following | Role::Standing(_) | Role::Leading(_) | Role::Draining(_) => {
+            Role::Following | Role::Candidate(_) | Role::Leading(_) | Role::Draining(_) => {
                 !self.is_stopping
             }
             Role::Starting | Role::Stopping | Role::Stopped | Role::Refused(_) => false,
@@ -52,13 +52,13 @@ impl<'m> Server<'m> {
         }
         self.timers.stop(Timer::Listen);
         self.net.is_listening = true;
-        self.office.course.listening_since = self.serving().map(|_| now);
+        self.leader.progress.listening_since = self.serving().map(|_| now);
         Some(Action::Listen(self.net.listen_address))
     }
 
     pub(in crate::server) fn on_listen_failed(&mut self, now: Instant) {
         self.counters.listen_failures += 1;
-        self.office.course.listening_since = None;
+        self.leader.progress.listening_since = None;
         if core::mem::take(&mut self.net.is_listening) {
             self.timers.set(now, Timer::Listen);
         }

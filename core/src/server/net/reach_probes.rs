@@ -31,26 +31,26 @@ struct Prober {
 }
 
 /// The clients that have recently sent a probe.
-pub(super) struct Knocks<'m> {
+pub(super) struct ReachProbes<'m> {
     probers: &'m mut [Option<Prober>],
     lifetime: Duration,
     /// Unanswered probes in order of arrival, each with the write that it waits for.
     waiting: Deque<(StreamId, Writes), WAITING>,
 }
 
-impl<'m> Knocks<'m> {
+impl<'m> ReachProbes<'m> {
     /// Carves a table for `count` clients, each of which counts for `lifetime`.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
         lifetime: Duration,
-    ) -> Result<Knocks<'m>, ArenaFull> {
-        Ok(Knocks { probers: arena.slice(count, |_| None)?, lifetime, waiting: Deque::new() })
+    ) -> Result<ReachProbes<'m>, ArenaFull> {
+        Ok(ReachProbes { probers: arena.slice(count, |_| None)?, lifetime, waiting: Deque::new() })
     }
 
     /// Records a probe from the client with this nonce, which has lost the leader of term `lost`.
     /// Returns true if the client has just started probing, or has since lost a later leader.
-    pub(super) fn hear(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
+    pub(super) fn record(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
         let lifetime = self.lifetime;
         // Its own entry, or else a free one, or else the least recently seen.
         let place = self.probers.iter_mut().min_by_key(|place| match place {
@@ -97,7 +97,7 @@ impl Prober {
 
 #[cfg(test)]
 mod tests {
-    use super::Knocks;
+    use super::ReachProbes;
     use crate::btree::rig::carve;
     use crate::format::Term;
     use core::time::Duration;
@@ -106,8 +106,8 @@ mod tests {
     const LIFETIME: Duration = Duration::from_secs(3);
     const FIRST: Term = Term::new(1, 0);
 
-    fn with_room_for_two() -> Knocks<'static> {
-        carve(|arena| Knocks::carve(arena, 2, LIFETIME))
+    fn with_room_for_two() -> ReachProbes<'static> {
+        carve(|arena| ReachProbes::carve(arena, 2, LIFETIME))
     }
 
     fn at(seconds: u64) -> Instant {
@@ -118,31 +118,31 @@ mod tests {
     fn client_counts_once_until_its_probe_expires() {
         let mut probes = with_room_for_two();
         assert_eq!(probes.recent(at(0)).count(), 0);
-        assert!(probes.hear(at(0), [1; 16], FIRST));
-        assert!(!probes.hear(at(1), [1; 16], FIRST));
-        assert!(probes.hear(at(2), [2; 16], FIRST));
+        assert!(probes.record(at(0), [1; 16], FIRST));
+        assert!(!probes.record(at(1), [1; 16], FIRST));
+        assert!(probes.record(at(2), [2; 16], FIRST));
         assert_eq!(probes.recent(at(2)).count(), 2);
         assert!(probes.recent(at(4)).eq([[2; 16]]));
         assert_eq!(probes.recent(at(5)).count(), 0);
-        assert!(probes.hear(at(5), [1; 16], FIRST));
+        assert!(probes.record(at(5), [1; 16], FIRST));
     }
 
     #[test]
     fn probe_for_later_term_counts_as_new() {
         let mut probes = with_room_for_two();
-        assert!(probes.hear(at(0), [1; 16], FIRST));
-        assert!(probes.hear(at(1), [1; 16], Term::new(2, 1)));
-        assert!(!probes.hear(at(2), [1; 16], Term::new(2, 1)));
+        assert!(probes.record(at(0), [1; 16], FIRST));
+        assert!(probes.record(at(1), [1; 16], Term::new(2, 1)));
+        assert!(!probes.record(at(2), [1; 16], Term::new(2, 1)));
         assert_eq!(probes.recent(at(2)).count(), 1);
     }
 
     #[test]
     fn least_recently_seen_client_is_replaced() {
         let mut probes = with_room_for_two();
-        probes.hear(at(0), [1; 16], FIRST);
-        probes.hear(at(1), [2; 16], FIRST);
-        probes.hear(at(2), [1; 16], FIRST);
-        probes.hear(at(2), [3; 16], FIRST);
+        probes.record(at(0), [1; 16], FIRST);
+        probes.record(at(1), [2; 16], FIRST);
+        probes.record(at(2), [1; 16], FIRST);
+        probes.record(at(2), [3; 16], FIRST);
         assert!(probes.recent(at(2)).eq([[1; 16], [3; 16]]));
     }
 }

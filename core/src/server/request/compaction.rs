@@ -11,7 +11,7 @@
 //!   frees all the space.
 //! * The outputs are on this device: see [`verify_runs`](super::verify_runs).
 
-use super::verify_runs::have_arrived;
+use super::verify_runs::are_on_device;
 use super::{Context, Halt, Progress};
 use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
@@ -22,11 +22,11 @@ use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Choice;
 use crate::mutant::{Mutant, is_active};
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::job::Job;
 use crate::server::compaction::planner::Planner;
 use crate::server::compaction::remote::Space;
-use crate::server::compaction::space::{Holder, end_merge, give_back, unused};
+use crate::server::compaction::space::{Holder, end_compaction, free_job_space, unused};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -42,30 +42,32 @@ pub(in crate::server) fn compacted(
     member: Option<&mut Member>,
     result: &Compacted<'_>,
 ) -> Result<(Progress, Option<ErrorCode>), Halt> {
-    let member = member.filter(|member| member.standing == Standing::Mounted);
+    let member = member.filter(|member| member.state == MemberState::Mounted);
     let place = member.as_ref().and_then(|member| {
-        member.helper.spaces.iter().position(|space| space.out() == Some(result.id))
+        member.compactions.spaces.iter().position(|space| space.out() == Some(result.id))
     });
     let (Some(member), Some(place)) = (member, place) else {
         // A job of an earlier term, or a duplicate.
         planner.counters.unknown += 1;
-        return Ok((Progress::Known, None));
+        return Ok((Progress::AlreadyDone, None));
     };
     let holder = Holder::Client(member.client, place as u8);
     let job = planner.find(result.id);
     let validated = job.map(|job| match result.error {
         Some(error) => Err(error),
-        None => planner.jobs[job].judge(result, cx.volume_blocks).map_err(|_| ErrorCode::Invalid),
+        None => {
+            planner.jobs[job].validate(result, cx.volume_blocks).map_err(|_| ErrorCode::Invalid)
+        }
     });
     let validated = match validated {
         Some(Ok(outputs)) => {
             let entries = outputs.iter().map(|run| &run.entry);
-            let is_here = have_arrived(entries, &mut cx.store.cache, cx.pins)?;
+            let is_here = are_on_device(entries, &mut cx.store.cache, cx.pins)?;
             Some(if is_here { Ok(outputs) } else { Err(ErrorCode::NotArrived) })
         }
         validated => validated,
     };
-    let helper = &mut member.helper;
+    let helper = &mut member.compactions;
     let failed = match (validated, job) {
         (Some(Ok(outputs)), Some(job)) => {
             let Job { choice, grants, .. } = &mut planner.jobs[job];
@@ -83,7 +85,7 @@ pub(in crate::server) fn compacted(
             None
         }
         (validated, _) => {
-            give_back(member.client, place as u8, cx)?;
+            free_job_space(member.client, place as u8, cx)?;
             planner.counters.late += u64::from(job.is_none());
             let error = validated.and_then(Result::err);
             if let Some(error) = error {
@@ -98,7 +100,7 @@ pub(in crate::server) fn compacted(
     if let Some(job) = job {
         let job = &mut planner.jobs[job];
         if matches!(failed, Some(ErrorCode::Corrupt | ErrorCode::Io | ErrorCode::NotArrived)) {
-            (job.is_doubted, job.is_slow, job.asked_at) = (true, true, now);
+            (job.needs_local_retry, job.is_slow, job.asked_at) = (true, true, now);
         } else {
             job.choice = None;
         }
@@ -122,21 +124,21 @@ fn record(
         true => Change { remove: &[], add: &[] },
         false => Change { remove: &inputs, add: outputs },
     };
-    end_merge(&change, holder, &left, cx)
+    end_compaction(&change, holder, &left, cx)
 }
 
-/// Frees the space of one job slot of a client, or of all. Returns [`Progress::Known`] when none is
-/// left.
-pub(in crate::server) fn give_back_all(
+/// Frees the space of one job slot of a client, or of all. Returns [`Progress::AlreadyDone`] when
+/// none is left.
+pub(in crate::server) fn free_unused_space(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     place: Option<u8>,
 ) -> Result<Progress, Halt> {
     let places = place.map_or(0..AT_ONCE_MAX, |place| place..place + 1);
     for place in places {
-        if give_back(client, place, cx)? {
+        if free_job_space(client, place, cx)? {
             return Ok(Progress::More);
         }
     }
-    Ok(Progress::Known)
+    Ok(Progress::AlreadyDone)
 }

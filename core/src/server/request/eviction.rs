@@ -53,7 +53,7 @@ pub(in crate::server) fn evict(
         Some(lent) => edits.insert(quarantine_key(client, state.parts), lent.as_bytes()),
         None => {}
     }
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     state.commit = commit;
     Ok(Progress::More)
 }
@@ -69,7 +69,7 @@ fn mark(
     let mut record = client_record(cx, client)?;
     if record.state == ClientState::Evicted as u8 {
         // Marked by an earlier leader, or by a failed attempt whose commit may not be durable.
-        (state.marked, state.commit) = (true, cx.store.changed());
+        (state.marked, state.commit) = (true, cx.store.last_changed_commit());
         return Ok(());
     }
     record.state = ClientState::Evicted as u8;
@@ -79,34 +79,34 @@ fn mark(
     if closes && seq != Seq(0) {
         edits.delete(open_seq(client, seq));
     }
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     (state.marked, state.is_closed, state.commit) = (true, closes, commit);
     Ok(())
 }
 
 /// An update of a client's record, for the benefit of later leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Note {
+pub(in crate::server) enum RecordUpdate {
     /// The retained locks of the evicted client have expired.
-    GhostOver,
+    RetentionOver,
     /// Another host has the same machine-id.
-    Namesake,
+    DuplicateMachineId,
 }
 
 /// Applies the update to the client's record.
-pub(in crate::server) fn note(
+pub(in crate::server) fn update_record(
     cx: &mut Context<'_, '_>,
     client: ClientId,
-    what: Note,
+    what: RecordUpdate,
 ) -> Result<Progress, Halt> {
     let mut record = client_record(cx, client)?;
     match what {
-        Note::GhostOver => record.flags |= ClientRecord::GHOST_OVER,
-        Note::Namesake => (record.host_id, record.boot_id) = ([0; 16], [0; 16]),
+        RecordUpdate::RetentionOver => record.flags |= ClientRecord::RETENTION_OVER,
+        RecordUpdate::DuplicateMachineId => (record.host_id, record.boot_id) = ([0; 16], [0; 16]),
     }
     let mut edits = cx.store.edits();
     edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     Ok(Progress::Done)
 }
 
@@ -144,7 +144,7 @@ pub(super) fn free_quarantined(cx: &mut Context<'_, '_>, client: ClientId) -> Re
     let mut edits = cx.store.edits();
     edits.delete(key);
     edits.free(&waits);
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     Ok(true)
 }
 

@@ -36,8 +36,8 @@
 //!   check that a commit waits for.
 
 use super::claims::Claims;
-use super::compaction::{compacted, give_back_all};
-use super::eviction::{Note, evict, note};
+use super::compaction::{compacted, free_unused_space};
+use super::eviction::{RecordUpdate, evict, update_record};
 use super::farewell::farewell;
 use super::freed::free_quarantined;
 use super::greeting::greet;
@@ -55,17 +55,17 @@ use crate::format::{ClientId, CommitNo};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use crate::quorum::CheckToken;
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::Compactions;
-use crate::server::compaction::remote::Helper;
+use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::events::ServerEvent;
-use crate::server::term::Office;
+use crate::server::term::LeaderState;
 use crate::server::timers::Timer;
 use crate::server::trace::WorkStep;
 use crate::server::transfers::RETRIES_MAX;
 use crate::server::{Phase, Server};
 use crate::store::StoreEvent;
-use crate::store::fenced::Gone;
+use crate::store::fenced::FencedLeaders;
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 
@@ -78,16 +78,16 @@ impl Server<'_> {
     /// Runs the requests that are ready.
     pub(in crate::server) fn step_requests(&mut self, now: Instant) -> More {
         self.begin_jobs(now);
-        self.wake_held(now);
+        self.wake_throttled(now);
         for _ in 0..RUNS_PER_STEP {
             while let Some(woken) = self.store.poll_wake() {
-                self.office.requests.table.wake(woken);
+                self.leader.requests.table.wake(woken);
             }
-            if !self.is_in_office() {
+            if !self.is_in_term() {
                 return More::No;
             }
-            let Some(index) = self.office.requests.table.next() else {
-                return if self.office.compactions.local.wants_step() {
+            let Some(index) = self.leader.requests.table.next() else {
+                return if self.leader.compactions.local.wants_step() {
                     More::Yes
                 } else {
                     More::No
@@ -100,39 +100,39 @@ impl Server<'_> {
 
     /// Runs one attempt of a request.
     pub(in crate::server) fn run(&mut self, now: Instant, index: usize) {
-        if self.is_to_wait(now, index) {
-            let slot = &mut self.office.requests.table.slots[index];
+        if self.should_throttle(now, index) {
+            let slot = &mut self.leader.requests.table.slots[index];
             // The pinned blocks may have changed by the time it resumes.
             self.store.cache.release(&mut slot.pins);
             slot.pins.begin(slot.id);
-            self.office.requests.table.hold(index);
-            self.counters.held += 1;
+            self.leader.requests.table.throttle(index);
+            self.counters.throttled += 1;
             self.trace_work(now, index, WorkStep::Throttled);
             return;
         }
         let lists = self.store.freed_lists();
-        let result = match self.office.requests.is_made_short(index) {
-            true => Ok(Progress::Short),
+        let result = match self.leader.requests.is_made_short(index) {
+            true => Ok(Progress::OutOfSpace),
             false => self.replay(now, index).unwrap_or_else(|| self.run_handler(now, index)),
         };
         if self.store.freed_lists() != lists {
-            self.office.requests.last_freeing_commit = self.store.commit_now();
+            self.leader.requests.last_freeing_commit = self.store.current_commit();
         }
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         match result {
             Ok(progress) => {
                 self.store.cache.release(&mut slot.pins);
                 slot.pins.begin(slot.id);
                 match progress {
-                    Progress::More => self.office.requests.table.ready(index),
+                    Progress::More => self.leader.requests.table.ready(index),
                     Progress::Done => self.on_done(now, index),
-                    Progress::Known => self.on_known(now, index),
-                    Progress::Waits => slot.stage = Stage::Parked,
-                    Progress::Short => self.on_short(now, index),
+                    Progress::AlreadyDone => self.on_known(now, index),
+                    Progress::Parked => slot.stage = Stage::Parked,
+                    Progress::OutOfSpace => self.on_out_of_space(now, index),
                 }
                 // Background changes become durable after a delay.
                 if self.store.open_commit().is_some() && !self.store.cache.is_unchanged() {
-                    self.timers.start(now, Timer::Tidy);
+                    self.timers.start(now, Timer::BackgroundCommit);
                 }
             }
             Err(Halt::Refuse(error)) => self.refuse(now, index, error),
@@ -141,7 +141,7 @@ impl Server<'_> {
                 self.on_corrupt_block(now, index);
             }
             Err(Halt::Stop(Stop::Fail(error))) => self.refuse(now, index, error.into()),
-            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.office.requests.table.ready(index),
+            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.leader.requests.table.ready(index),
             Err(Halt::Stop(Stop::Wait(Wait::Block(_) | Wait::Frame | Wait::Commit))) => {
                 slot.stage = Stage::Parked;
             }
@@ -150,16 +150,16 @@ impl Server<'_> {
 
     /// Called when a request is complete. Its answer waits for the commit.
     fn on_done(&mut self, now: Instant, index: usize) {
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         let commit = match &slot.work {
             Work::Load(_) => {
                 slot.stage = Stage::Free;
                 return self.serve(now);
             }
-            Work::EnterFreed | Work::FreeQuarantined { .. } | Work::GiveBack { .. } => {
+            Work::DrainFreed | Work::FreeQuarantined { .. } | Work::CancelCompaction { .. } => {
                 slot.stage = Stage::Free;
-                if self.is_behind() || self.office.requests.drain.is_cut {
-                    self.timers.start(now, Timer::Gather);
+                if self.is_drain_behind() || self.leader.requests.drain.is_truncated {
+                    self.timers.start(now, Timer::GroupCommit);
                 }
                 return;
             }
@@ -172,11 +172,11 @@ impl Server<'_> {
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Farewell
-            | Work::Note(_)
-            | Work::Compact
+            | Work::UpdateRecord(_)
+            | Work::PickCompaction
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
-            | Work::Merge => {
+            | Work::LocalCompaction => {
                 self.store.open_commit().expect("the request has just changed the commit")
             }
         };
@@ -186,14 +186,14 @@ impl Server<'_> {
     /// Called for a request that was executed before. The state that it read may be as new as the
     /// last change.
     fn on_known(&mut self, now: Instant, index: usize) {
-        match &self.office.requests.table.slots[index].work {
+        match &self.leader.requests.table.slots[index].work {
             // These have no client to answer.
             Work::Load(_)
-            | Work::EnterFreed
+            | Work::DrainFreed
             | Work::FreeQuarantined { .. }
-            | Work::GiveBack { .. }
-            | Work::Compact
-            | Work::Merge => self.answer(now, index),
+            | Work::CancelCompaction { .. }
+            | Work::PickCompaction
+            | Work::LocalCompaction => self.answer(now, index),
             Work::Greet { .. }
             | Work::Loan
             | Work::Transaction { .. }
@@ -201,40 +201,40 @@ impl Server<'_> {
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
             | Work::Evict(_)
-            | Work::Note(_) => self.join(now, index, self.store.changed()),
+            | Work::UpdateRecord(_) => self.join(now, index, self.store.last_changed_commit()),
         }
     }
 
     /// Makes a request wait until `commit` is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
         self.trace_work(now, index, WorkStep::Joined(commit));
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         slot.stage = Stage::Joined(commit);
         let early = is_active(Mutant::AnswerBeforeDurable)
             && matches!(slot.work, Work::Loan | Work::Transaction { .. });
-        if commit <= self.office.course.confirmed || early {
+        if commit <= self.leader.progress.confirmed || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
             // Another client waits for a lock, so the group commit delay is skipped.
             let hands_over = matches!(slot.work, Work::Transaction { .. })
-                && self.office.locks.cluster().is_contended(slot.client);
+                && self.leader.locks.cluster().is_contended(slot.client);
             match hands_over {
-                true => self.timers.set_at(Timer::Gather, now),
-                false => self.timers.start(now, Timer::Gather),
+                true => self.timers.set_at(Timer::GroupCommit, now),
+                false => self.timers.start(now, Timer::GroupCommit),
             }
         }
     }
 
     /// Runs the next step of a request's handler.
     fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
-        let fenced = match &self.office.requests.table.slots[index].work {
-            Work::FreeQuarantined { .. } => self.gone(),
-            _ => Gone::NOBODY,
+        let fenced = match &self.leader.requests.table.slots[index].work {
+            Work::FreeQuarantined { .. } => self.fenced_leaders(),
+            _ => FencedLeaders::NONE,
         };
         let error_if_full =
-            if self.is_place_coming() { ErrorCode::Busy } else { ErrorCode::TooMany };
-        let Server { office, store, config, counters, .. } = self;
-        let Office { requests, clients, compactions, .. } = office;
+            if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
+        let Server { leader, store, config, counters, .. } = self;
+        let LeaderState { requests, clients, compactions, .. } = leader;
         let Requests { table, drain, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
@@ -247,12 +247,12 @@ impl Server<'_> {
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
-            Work::EnterFreed => drain.step(&mut cx, counters),
+            Work::DrainFreed => drain.step(&mut cx, counters),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
-            Work::Compact => planner.run(&mut cx, members, local.inputs()),
-            Work::Merge => {
+            Work::PickCompaction => planner.run(&mut cx, members, local.inputs()),
+            Work::LocalCompaction => {
                 let progress = local.run(&mut cx)?;
-                if progress == Progress::Done && local.has_changed() {
+                if progress == Progress::Done && local.has_installed() {
                     planner.on_changed();
                 }
                 Ok(progress)
@@ -270,15 +270,16 @@ impl Server<'_> {
                 *failed = error;
                 Ok(progress)
             }
-            Work::CompactReady { .. } => give_back_all(&mut cx, client, None),
-            Work::GiveBack { place } => {
+            Work::CompactReady { .. } => free_unused_space(&mut cx, client, None),
+            Work::CancelCompaction { place } => {
                 let member = members.find(client);
-                let member = member.filter(|member| member.standing == Standing::Mounted);
-                let Some(member) = member.filter(|member| member.helper.is_back(*place)) else {
-                    return Ok(Progress::Known);
+                let member = member.filter(|member| member.state == MemberState::Mounted);
+                let Some(member) = member.filter(|member| member.compactions.is_back(*place))
+                else {
+                    return Ok(Progress::AlreadyDone);
                 };
-                let progress = give_back_all(&mut cx, client, Some(*place))?;
-                member.helper.release(*place);
+                let progress = free_unused_space(&mut cx, client, Some(*place))?;
+                member.compactions.release(*place);
                 Ok(if progress == Progress::More { Progress::Done } else { progress })
             }
             Work::Greet { nonce, machine, client, .. } => {
@@ -286,7 +287,7 @@ impl Server<'_> {
                     return Err(Halt::Refuse(error_if_full));
                 }
                 let (new, seq) = greet(&mut cx, *nonce, *machine)?;
-                let fresh = Member::new(new, *nonce, *machine, Standing::Greeting);
+                let fresh = Member::new(new, *nonce, *machine, MemberState::Greeting);
                 let member = Member { seq, floor: seq, ..fresh };
                 members.add(member).expect("capacity was checked");
                 *client = new;
@@ -299,7 +300,7 @@ impl Server<'_> {
                 }
                 let lent = loan(&mut cx, client, &request, state);
                 if let Some(member) = members.find(client) {
-                    member.lent = state.has.take().unwrap_or(member.lent);
+                    member.lent = state.data_blocks.take().unwrap_or(member.lent);
                     member.has_journal |= state.has_journal();
                 }
                 lent
@@ -309,7 +310,7 @@ impl Server<'_> {
                     return Err(Halt::Refuse(ErrorCode::Invalid));
                 };
                 let (opened, progress) = match transaction(&mut cx, client, &request)? {
-                    Opened::Before { seq_next } => (seq_next, Progress::Known),
+                    Opened::Before { seq_next } => (seq_next, Progress::AlreadyDone),
                     Opened::Now { seq_next, floor, has } => {
                         if request.runs().len() > 0 {
                             planner.on_recorded(now);
@@ -337,14 +338,14 @@ impl Server<'_> {
                 }
                 Ok(progress)
             }
-            Work::Note(what) => note(&mut cx, client, *what),
+            Work::UpdateRecord(what) => update_record(&mut cx, client, *what),
         }
     }
 
     /// Answers an executed request whose commit is confirmed.
     pub(super) fn answer(&mut self, now: Instant, index: usize) {
         self.trace_work(now, index, WorkStep::Done);
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
@@ -352,8 +353,8 @@ impl Server<'_> {
             Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,
-                seq_stable: self.office.course.stable,
-                root: self.office.course.root,
+                seq_stable: self.leader.progress.stable,
+                root: self.leader.progress.root,
             }),
             Work::Farewell => {
                 self.on_left(client);
@@ -361,11 +362,11 @@ impl Server<'_> {
             }
             Work::Greet { stream, client, .. } => {
                 let (stream, client) = (*stream, *client);
-                if let Some(member) = self.office.clients.members.find(client) {
-                    (member.standing, member.is_new) = (Standing::Mounted, true);
+                if let Some(member) = self.leader.clients.members.find(client) {
+                    (member.state, member.is_new) = (MemberState::Mounted, true);
                     member.recorded_at = now;
                 }
-                self.office.clients.on_booted(now, client);
+                self.leader.clients.on_booted(now, client);
                 // A client that has disconnected meanwhile returns with the same nonce.
                 return self.admit(now, stream, client);
             }
@@ -373,10 +374,14 @@ impl Server<'_> {
                 let blocks = state.blocks;
                 return self.on_evicted(now, client, blocks);
             }
-            Work::Note(Note::GhostOver) => return self.office.clients.on_ghost_over(client),
-            Work::Note(Note::Namesake) => return self.on_unnamed(client),
-            Work::Merge => return self.on_merged(now, index),
-            Work::Compact => return self.on_planned(now),
+            Work::UpdateRecord(RecordUpdate::RetentionOver) => {
+                return self.leader.clients.on_retention_over(client);
+            }
+            Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
+                return self.on_machine_id_cleared(client);
+            }
+            Work::LocalCompaction => return self.on_merged(now, index),
+            Work::PickCompaction => return self.on_planned(now),
             Work::Compacted { failed } => {
                 if let Some(error) = *failed {
                     self.events.push(ServerEvent::CompactionFailed(client, error));
@@ -384,15 +389,15 @@ impl Server<'_> {
                 ServerAnswer::Compacted
             }
             Work::CompactReady { at_once } => {
-                if let Some(member) = self.office.clients.members.find(client) {
-                    member.helper = Helper::ready(*at_once);
+                if let Some(member) = self.leader.clients.members.find(client) {
+                    member.compactions = RemoteCompactions::ready(*at_once);
                 }
                 ServerAnswer::CompactReady
             }
             Work::Load(_)
-            | Work::EnterFreed
+            | Work::DrainFreed
             | Work::FreeQuarantined { .. }
-            | Work::GiveBack { .. } => return,
+            | Work::CancelCompaction { .. } => return,
         };
         self.counters.requests += 1;
         if let Some((session, ticket)) = asked {
@@ -404,7 +409,7 @@ impl Server<'_> {
     /// Refuses a request, which has changed nothing.
     pub(super) fn refuse(&mut self, now: Instant, index: usize, error: ErrorCode) {
         self.trace_work(now, index, WorkStep::Refused(error));
-        let slot = &mut self.office.requests.table.slots[index];
+        let slot = &mut self.leader.requests.table.slots[index];
         self.store.cache.release(&mut slot.pins);
         slot.stage = Stage::Free;
         self.counters.refused += 1;
@@ -412,19 +417,22 @@ impl Server<'_> {
             let _ = self.sessions.answer(session, ticket, &Outcome::Failed(error, None));
         }
         if error == ErrorCode::NoSpace {
-            self.give_up_readers(now);
+            self.revoke_pins(now);
         }
-        let slot = &self.office.requests.table.slots[index];
+        let slot = &self.leader.requests.table.slots[index];
         match slot.work {
             Work::Greet { stream, .. } => self.sessions.refuse(now, stream, error),
-            Work::Farewell | Work::Evict(_) | Work::Note(_) => {
+            Work::Farewell | Work::Evict(_) | Work::UpdateRecord(_) => {
                 self.on_eviction_failed(now, slot.client);
             }
             // The leader cannot serve without the client records.
             Work::Load(_) => self.end_term(),
-            Work::EnterFreed => self.office.requests.drain.on_refused(),
+            Work::DrainFreed => self.leader.requests.drain.on_refused(),
             // These are retried, or end by themselves.
-            Work::FreeQuarantined { .. } | Work::Compact | Work::Merge | Work::GiveBack { .. } => {}
+            Work::FreeQuarantined { .. }
+            | Work::PickCompaction
+            | Work::LocalCompaction
+            | Work::CancelCompaction { .. } => {}
             Work::Loan
             | Work::Transaction { .. }
             | Work::Compacted { .. }
@@ -438,12 +446,13 @@ impl Server<'_> {
     pub(in crate::server) fn step_store(&mut self, now: Instant) -> More {
         let mut more = More::Yes;
         for _ in 0..STORE_STEPS {
-            if !self.is_in_office() {
+            if !self.is_in_term() {
                 return More::No;
             }
-            let due =
-                [Timer::Gather, Timer::Tidy].iter().any(|timer| self.timers.is_due(now, *timer));
-            let may = matches!(self.phase, Phase::Reading(_) | Phase::Serving(_));
+            let due = [Timer::GroupCommit, Timer::BackgroundCommit]
+                .iter()
+                .any(|timer| self.timers.is_due(now, *timer));
+            let may = matches!(self.phase, Phase::LoadingClients(_) | Phase::Serving(_));
             if may && self.store.open_commit().is_some() && (due || self.store.is_commit_wanted()) {
                 self.stop_commit_timers();
                 self.store.commit();
@@ -452,8 +461,8 @@ impl Server<'_> {
             more = self.store.step();
             if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
                 self.emit(now, TraceEvent::CommitStarted { commit });
-                let stable = self.office.clients.members.stable(self.store.trees.next_seq);
-                self.office.course.stable_closed = stable;
+                let stable = self.leader.clients.members.stable(self.store.trees.next_seq);
+                self.leader.progress.stable_closed = stable;
                 self.stop_commit_timers();
             }
             match self.store.poll_event() {
@@ -461,8 +470,8 @@ impl Server<'_> {
                 Some(StoreEvent::Durable(commit)) => {
                     self.emit(now, TraceEvent::CommitDurable { commit });
                     self.begin_claim_check(now);
-                    self.office.requests.claims.commit =
-                        Some((commit, self.office.requests.claims.begun));
+                    self.leader.requests.claims.commit =
+                        Some((commit, self.leader.requests.claims.begun));
                 }
                 Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => {
                     self.emit(now, TraceEvent::StoreFailed {});
@@ -476,19 +485,19 @@ impl Server<'_> {
     }
 
     fn stop_commit_timers(&mut self) {
-        self.timers.stop(Timer::Gather);
-        self.timers.stop(Timer::Tidy);
+        self.timers.stop(Timer::GroupCommit);
+        self.timers.stop(Timer::BackgroundCommit);
     }
 
     fn begin_claim_check(&mut self, now: Instant) {
-        self.office.requests.claims.begun += 1;
-        self.voter.check_claims(now, CheckToken(self.office.requests.claims.begun));
+        self.leader.requests.claims.begun += 1;
+        self.voter.check_claims(now, CheckToken(self.leader.requests.claims.begun));
     }
 
     /// Called when a request has read a corrupt block. It is refused after a claim check.
     pub(super) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
-        let Claims { begun, clear, .. } = self.office.requests.claims;
-        self.office.requests.table.slots[index].stage = Stage::Doubted(begun + 1);
+        let Claims { begun, clear, .. } = self.leader.requests.claims;
+        self.leader.requests.table.slots[index].stage = Stage::CorruptBlock(begun + 1);
         if begun == clear {
             self.begin_claim_check(now);
         }
@@ -503,22 +512,22 @@ impl Server<'_> {
         if !self.voter.may_act(now) {
             return;
         }
-        let claims = &mut self.office.requests.claims;
+        let claims = &mut self.leader.requests.claims;
         claims.clear = check;
         if let Some((commit, _)) = claims.commit.filter(|(_, began)| *began <= check) {
             claims.commit = None;
             self.confirm(now, commit);
         }
         let mut waiting = false;
-        for index in 0..self.office.requests.table.slots.len() {
-            if let Stage::Doubted(wanted) = self.office.requests.table.slots[index].stage {
+        for index in 0..self.leader.requests.table.slots.len() {
+            if let Stage::CorruptBlock(wanted) = self.leader.requests.table.slots[index].stage {
                 match wanted <= check {
                     true => self.refuse(now, index, ErrorCode::Corrupt),
                     false => waiting = true,
                 }
             }
         }
-        if waiting && self.office.requests.claims.begun == check && self.is_in_office() {
+        if waiting && self.leader.requests.claims.begun == check && self.is_in_term() {
             self.begin_claim_check(now);
         }
     }
@@ -531,18 +540,18 @@ impl Server<'_> {
         self.transfers.retries_left = RETRIES_MAX;
         self.counters.commits += 1;
         let root = self.manifest_root();
-        let course = &mut self.office.course;
+        let course = &mut self.leader.progress;
         (course.confirmed, course.root) = (commit, root);
         course.stable = course.stable_closed;
-        self.office.requests.drain.on_confirmed();
+        self.leader.requests.drain.on_confirmed();
         self.answer_readers(commit);
         if let Phase::TakingOver(term) = self.phase {
-            self.phase = Phase::Reading(term);
+            self.phase = Phase::LoadingClients(term);
             let load = Work::Load(Loading::FIRST);
-            self.office.requests.table.begin(load, ClientId(0)).expect("no other request");
+            self.leader.requests.table.begin(load, ClientId(0)).expect("no other request");
         }
-        for index in 0..self.office.requests.table.slots.len() {
-            if self.office.requests.table.slots[index].stage == Stage::Joined(commit) {
+        for index in 0..self.leader.requests.table.slots.len() {
+            if self.leader.requests.table.slots[index].stage == Stage::Joined(commit) {
                 self.answer(now, index);
             }
         }

@@ -29,7 +29,7 @@ pub(in crate::server) fn farewell(
     if let Some(lent) = &lent {
         edits.free(lent);
     }
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     Ok(Progress::More)
 }
 
@@ -46,5 +46,5 @@ fn forget(cx: &mut Context<'_, '_>, client: ClientId, seq: Seq) -> Result<(), Ha
     if seq != Seq(0) {
         edits.delete(open_seq(client, seq));
     }
-    Ok(cx.store.make(&edits, cx.pins)?)
+    Ok(cx.store.apply(&edits, cx.pins)?)
 }

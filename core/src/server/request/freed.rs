@@ -19,7 +19,7 @@ use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
 use crate::mutant::{Mutant, is_active};
 use crate::server::counters::Counters;
-use crate::store::fenced::Gone;
+use crate::store::fenced::FencedLeaders;
 use crate::store::finalize::RESERVE_MIN;
 use heapless::Vec;
 use zerocopy::big_endian::{U16 as BigU16, U32 as BigU32, U64 as BigU64};
@@ -43,13 +43,13 @@ pub(in crate::server) const FIRST_OF_LEADERS: QuarantineKey =
 
 /// The progress of draining the freed lists.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::server) struct Entering {
+pub(in crate::server) struct FreedDrain {
     /// Lists before this key are drained or unreadable.
     from: FreedKey,
     /// Draining has finished for this commit.
     pub(in crate::server) is_over: bool,
     /// This commit had no room for the remainder, so the next one continues.
-    pub(in crate::server) is_cut: bool,
+    pub(in crate::server) is_truncated: bool,
     /// Extents drained in this commit.
     drained: u32,
     /// The last list examined was too old.
@@ -58,12 +58,12 @@ pub(in crate::server) struct Entering {
     released: CommitNo,
 }
 
-impl Entering {
+impl FreedDrain {
     /// The state at the start of a term.
-    pub(in crate::server) const NEW: Entering = Entering {
+    pub(in crate::server) const NEW: FreedDrain = FreedDrain {
         from: FIRST_FREED,
         is_over: true,
-        is_cut: false,
+        is_truncated: false,
         drained: 0,
         is_behind: false,
         released: CommitNo(0),
@@ -71,7 +71,7 @@ impl Entering {
 
     /// Called when a commit is confirmed, so that the next one can be joined.
     pub(in crate::server) fn on_confirmed(&mut self) {
-        (self.is_over, self.is_cut, self.drained) = (false, false, 0);
+        (self.is_over, self.is_truncated, self.drained) = (false, false, 0);
     }
 
     /// Called when draining has failed. No request is throttled for it.
@@ -85,7 +85,7 @@ impl Entering {
         if self.from.commit.get() >= self.released.0 {
             self.released = commit;
         }
-        self.is_over = self.is_cut;
+        self.is_over = self.is_truncated;
         let place = |key: &FreedKey| (key.commit.get(), key.part.get());
         if place(&first) < place(&self.from) {
             self.from = first;
@@ -106,17 +106,17 @@ impl Entering {
     ) -> Result<Progress, Halt> {
         let has_room = cx.store.cache.space().available() >= SPACE_MIN;
         if self.drained >= DRAIN_MAX || (self.drained >= DRAIN_MIN && !has_room) {
-            (self.is_over, self.is_cut) = (true, true);
+            (self.is_over, self.is_truncated) = (true, true);
             return Ok(Progress::Done);
         }
         let commit = cx.commit();
-        match enter_freed(cx, &mut self.from)? {
-            Entered::Free => {}
-            Entered::Skipped => counters.freed_twice += 1,
-            Entered::Unreadable => counters.freed_unreadable += 1,
+        match drain_freed(cx, &mut self.from)? {
+            Drained::Free => {}
+            Drained::Skipped => counters.freed_twice += 1,
+            Drained::Unreadable => counters.freed_unreadable += 1,
             // Only its key was read.
-            Entered::Kept => return Ok(Progress::More),
-            Entered::Nothing => {
+            Drained::Deferred => return Ok(Progress::More),
+            Drained::Nothing => {
                 (self.is_over, self.is_behind) = (true, false);
                 return Ok(Progress::Done);
             }
@@ -130,7 +130,7 @@ impl Entering {
 
 /// The result of draining one extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Entered {
+pub(in crate::server) enum Drained {
     /// The extent is in the free trees.
     Free,
     /// The extent was dropped: part of it was already free, or outside the volume.
@@ -138,7 +138,7 @@ pub(in crate::server) enum Entered {
     /// Its list is unreadable, and was skipped.
     Unreadable,
     /// Its list is deferred for a reader, and was skipped.
-    Kept,
+    Deferred,
     /// No list is left.
     Nothing,
 }
@@ -150,26 +150,26 @@ pub(in crate::server) enum Entered {
 /// malicious client, and its owner is unknown. It is dropped from its list, so that draining
 /// continues; at worst some blocks leak until `check` reports them. An unreadable list stays in the
 /// tree.
-pub(in crate::server) fn enter_freed(
+pub(in crate::server) fn drain_freed(
     cx: &mut Context<'_, '_>,
     from: &mut FreedKey,
-) -> Result<Entered, Halt> {
+) -> Result<Drained, Halt> {
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     let Some(item) = trees.freed.next(from.as_bytes(), cache, cx.pins)? else {
-        return Ok(Entered::Nothing);
+        return Ok(Drained::Nothing);
     };
     let node = trees.freed.root().node.blkno();
     let unaligned = Error::Corrupt { blkno: node, what: Corruption::Bounds };
     let key = FreedKey::read_from_bytes(item.key).map_err(|_| unaligned)?;
     *from = key;
     let after = FreedKey { part: key.part.get().saturating_add(1).into(), ..key };
-    if cx.store.kept.has(&key) {
+    if cx.store.deferred.is_deferred(&key) {
         *from = after;
-        return Ok(Entered::Kept);
+        return Ok(Drained::Deferred);
     }
     let Ok(extents) = list(item.value) else {
         *from = after;
-        return Ok(Entered::Unreadable);
+        return Ok(Drained::Unreadable);
     };
     let extents: Vec<Extent, LIST_MAX> = Vec::from_slice(extents).expect("a list is bounded");
     let (last, rest) = extents.split_last().expect("a list is not empty");
@@ -179,35 +179,35 @@ pub(in crate::server) fn enter_freed(
         true => edits.delete(key),
         false => edits.replace(key, rest.as_bytes()),
     }
-    match cx.store.make(&edits, cx.pins) {
+    match cx.store.apply(&edits, cx.pins) {
         Err(Stop::Fail(Error::Exists)) => {
-            edits.give_nothing();
-            cx.store.make(&edits, cx.pins)?;
-            Ok(Entered::Skipped)
+            edits.cancel_give();
+            cx.store.apply(&edits, cx.pins)?;
+            Ok(Drained::Skipped)
         }
-        made => Ok(made.map(|()| Entered::Free)?),
+        made => Ok(made.map(|()| Drained::Free)?),
     }
 }
 
 /// Frees the next quarantined list, at or after `from`, of a fenced leader of an earlier round.
 pub(in crate::server) fn free_quarantined(
     cx: &mut Context<'_, '_>,
-    fenced: &Gone,
+    fenced: &FencedLeaders,
     from: &mut QuarantineKey,
 ) -> Result<Progress, Halt> {
     let own = cx.store.term().round();
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     let Some(item) = trees.quarantine.next(from.as_bytes(), cache, cx.pins)? else {
-        return Ok(Progress::Known);
+        return Ok(Progress::AlreadyDone);
     };
     let key = QuarantineKey::read_from_bytes(item.key);
     let key = key.map_err(|_| corrupt(trees, Corruption::Bounds))?;
     if key.kind != OwnerKind::Round as u8 {
-        return Ok(Progress::Known);
+        return Ok(Progress::AlreadyDone);
     }
     let extents = list(item.value).ok().filter(|_| {
         let round = key.owner.get();
-        round < own && (fenced.has(round) || is_active(Mutant::QuarantineEndsByTime))
+        round < own && (fenced.contains(round) || is_active(Mutant::QuarantineEndsByTime))
     });
     let Some(extents) = extents else {
         *from = match key.part.get().checked_add(1) {
@@ -224,6 +224,6 @@ pub(in crate::server) fn free_quarantined(
     let mut edits = cx.store.edits();
     edits.delete(key);
     edits.free(&extents);
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     Ok(Progress::More)
 }

@@ -20,7 +20,7 @@ pub(in crate::server) fn greet(
     let mut edits = cx.store.edits();
     edits.insert(ClientKey::new(client, ClientPart::Client), record.as_bytes());
     edits.insert(open_seq(client, seq), floor.as_bytes());
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     let trees = &mut cx.store.trees;
     (trees.next_client, trees.next_seq) = (client.next(), seq.next());
     Ok((client, seq))

@@ -18,25 +18,25 @@ impl Server<'_> {
         if !matches!(self.phase, Phase::Serving(_)) {
             return;
         }
-        self.enter_released();
+        self.drain_released();
         let is_space_job = |slot: &Slot<'_>| {
-            let is_it = matches!(slot.work, Work::EnterFreed | Work::FreeQuarantined { .. });
+            let is_it = matches!(slot.work, Work::DrainFreed | Work::FreeQuarantined { .. });
             is_it && slot.stage != Stage::Free
         };
         // The space jobs run one at a time. If the table is full, a later step retries.
-        let is_running = self.office.requests.table.slots.iter().any(is_space_job);
-        let needs_drain = self.office.requests.needs_drain(&self.store.trees);
+        let is_running = self.leader.requests.table.slots.iter().any(is_space_job);
+        let needs_drain = self.leader.requests.needs_drain(&self.store.trees);
         let checks = [Timer::Quarantine, Timer::QuarantineRetry];
         if checks.iter().any(|timer| self.timers.is_due(now, *timer)) {
             checks.iter().for_each(|timer| self.timers.stop(*timer));
-            self.store.earlier_gone(self.gone());
+            self.store.set_fenced_leaders(self.fenced_leaders());
             let work = Work::FreeQuarantined { from: FIRST_OF_LEADERS };
             let has_begun =
-                !is_running && self.office.requests.table.begin(work, ClientId(0)).is_ok();
+                !is_running && self.leader.requests.table.begin(work, ClientId(0)).is_ok();
             let next = if has_begun { Timer::Quarantine } else { Timer::QuarantineRetry };
             self.timers.set(now, next);
         } else if needs_drain && !is_running {
-            let _ = self.office.requests.table.begin(Work::EnterFreed, ClientId(0));
+            let _ = self.leader.requests.table.begin(Work::DrainFreed, ClientId(0));
         }
         self.begin_compactions(now);
     }

@@ -9,7 +9,7 @@ use crate::format::records::{
 };
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
-use crate::server::clients::members::{Member, Members, Standing};
+use crate::server::clients::members::{Member, MemberState, Members};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The progress of loading.
@@ -66,13 +66,13 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let client = ClientId(key.client.get());
     let machine = Machine { host: HostId(record.host_id), boot: BootId(record.boot_id) };
     let evicted = record.state == ClientState::Evicted as u8;
-    let standing = if evicted { Standing::Evicting } else { Standing::Mounted };
-    let is_ghost_over = evicted && record.flags & ClientRecord::GHOST_OVER != 0;
+    let standing = if evicted { MemberState::Evicting } else { MemberState::Mounted };
+    let is_retention_over = evicted && record.flags & ClientRecord::RETENTION_OVER != 0;
     let lent = &mut cx.scratch.loans[Pool::Data as usize - 1];
     lent.read(client, Pool::Data, trees, cache, cx.pins)?;
     let member = Member::new(client, record.nonce, machine, standing);
     Ok(Some(Member {
-        is_ghost_over,
+        is_retention_over,
         has_journal: record.has_journal(),
         lent: lent.count(),
         ..member

@@ -10,8 +10,8 @@
 
 use super::placement::{place_data, place_run};
 use super::{
-    Answer, Context, Halt, POOLS, Progress, Scratch, corrupt, emit, is_new, keep_answer,
-    mounted_record,
+    Answer, Context, Halt, POOLS, Progress, Scratch, corrupt, emit, is_new, mounted_record,
+    store_answer,
 };
 use crate::error::{Corruption, Stop};
 use crate::format::extent::Extent;
@@ -45,7 +45,7 @@ pub(in crate::server) struct LoanState {
     /// The request's number is recorded, so it can no longer be refused.
     recorded: bool,
     /// The client's new total of lent data blocks, if it has changed.
-    pub(in crate::server) has: Option<u64>,
+    pub(in crate::server) data_blocks: Option<u64>,
     /// Blocks still to be lent, for data and for runs.
     left: Option<[u64; 2]>,
     takes: u32,
@@ -56,7 +56,7 @@ pub(in crate::server) struct LoanState {
     /// The pool for which the volume has no space.
     pub(in crate::server) lacks: Option<Pool>,
     /// Set once the request has found no space.
-    pub(in crate::server) short: Option<Short>,
+    pub(in crate::server) space_wait: Option<SpaceWait>,
     /// The request waits no longer, and ends with what it has.
     pub(in crate::server) is_last: bool,
     /// The last commit that the request changed.
@@ -72,7 +72,7 @@ impl LoanState {
 
 /// The wait of a loan that has found no space.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::server) struct Short {
+pub(in crate::server) struct SpaceWait {
     /// The deadline of the wait.
     pub(in crate::server) until: Instant,
     /// The number of free blocks at that time, none of which the loan could use.
@@ -110,7 +110,7 @@ fn lend(
         };
         state.lent.clear();
         state.lent.extend(lent.iter().map(PoolPartRecord::new));
-        return Ok(Progress::Known);
+        return Ok(Progress::AlreadyDone);
     }
     state.purpose = request.purpose;
     let wanted = [request.data_blocks, request.run_blocks].map(u64::from);
@@ -123,7 +123,7 @@ fn lend(
         take_journal(cx, client, request, stored, state)?;
         state.has_sought_journal = true;
     } else if !take(cx, client, request.number, stored, state, left)? {
-        return Ok(Progress::Short);
+        return Ok(Progress::OutOfSpace);
     }
     let left = state.left.unwrap_or_default();
     let over = left == [0, 0] || state.takes >= 2 * TAKES_MAX || state.lent.is_full();
@@ -182,13 +182,13 @@ fn exchange(
     for list in freed.chunks(LIST_MAX) {
         edits.free(list);
     }
-    keep_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
-    cx.store.make(&edits, cx.pins)?;
+    store_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
+    cx.store.apply(&edits, cx.pins)?;
     let trees = &mut cx.store.trees;
     trees.next_ino = Ino(first_ino + u64::from(request.inodes));
     trees.next_run = RunId(first_run + u64::from(request.run_ids));
     (state.lent, state.recorded, state.commit) = (lent, true, commit);
-    state.has = Some(loans[Pool::Data as usize - 1].count());
+    state.data_blocks = Some(loans[Pool::Data as usize - 1].count());
     Ok(())
 }
 
@@ -243,13 +243,13 @@ fn take(
     let mut edits = cx.store.edits();
     edits.take(whole, part);
     loans.write(client, pool, &mut edits);
-    keep_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
-    cx.store.make(&edits, cx.pins)?;
+    store_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
+    cx.store.apply(&edits, cx.pins)?;
     if at == 1 {
         cx.store.trees.cursor = part.end();
     }
     if at == 0 {
-        state.has = Some(loans.count());
+        state.data_blocks = Some(loans.count());
     }
     left[at] -= part.len();
     (state.lent, state.recorded, state.left) = (lent, true, Some(left));
@@ -299,8 +299,8 @@ fn take_journal(
     for (loans, (pool, _)) in loans.iter().zip(parts) {
         loans.write(client, pool, &mut edits);
     }
-    keep_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
-    cx.store.make(&edits, cx.pins)?;
+    store_answer(client, &stored, (ClientPart::LoanAnswer, answer), &mut edits);
+    cx.store.apply(&edits, cx.pins)?;
     cx.store.trees.next_run = RunId(ids.end().0);
     (state.lent, state.commit) = (lent, commit);
     Ok(())

@@ -24,14 +24,14 @@
 //!   harmless.
 
 use super::Requests;
-use super::loan::{LoanState, Short};
+use super::loan::{LoanState, SpaceWait};
 use super::table::{Stage, Work};
 use crate::block::Chaos;
 use crate::format::ClientId;
 use crate::format::records::Pool;
 use crate::format::wire::message::{LoanPurpose, ServerRequest};
 use crate::server::Server;
-use crate::server::clients::members::{Spare, Standing};
+use crate::server::clients::members::{MemberState, RecallState};
 use crate::server::compaction::reclaim::Pressure;
 use crate::server::timers::Timer;
 use crate::store::reserves::data_floor;
@@ -59,47 +59,47 @@ impl Requests<'_> {
     /// Whether fault injection makes this loan's first attempt find no space.
     pub(super) fn is_made_short(&mut self, index: usize) -> bool {
         let slot = &self.table.slots[index];
-        let is_new = matches!(slot.work, Work::Loan) && slot.loan.short.is_none();
-        is_new && self.chaos.as_mut().is_some_and(Chaos::strikes)
+        let is_new = matches!(slot.work, Work::Loan) && slot.loan.space_wait.is_none();
+        is_new && self.chaos.as_mut().is_some_and(Chaos::triggers)
     }
 
     /// The earliest deadline of the loans that wait for space.
-    pub(in crate::server) fn recalls_until(&self) -> Option<Instant> {
+    pub(in crate::server) fn recall_deadline(&self) -> Option<Instant> {
         if self.table.throttled() == 0 {
             return None;
         }
-        let throttled = self.table.slots.iter().filter(|slot| slot.stage == Stage::Held);
-        throttled.filter_map(|slot| slot.loan.short.map(|short| short.until)).min()
+        let throttled = self.table.slots.iter().filter(|slot| slot.stage == Stage::Throttled);
+        throttled.filter_map(|slot| slot.loan.space_wait.map(|short| short.until)).min()
     }
 }
 
 impl Server<'_> {
     /// Called when a loan has found no space. It resumes when more is free, or when there is
     /// nothing to wait for.
-    pub(super) fn on_short(&mut self, now: Instant, index: usize) {
-        let slot = &self.office.requests.table.slots[index];
-        let (client, short) = (slot.client, slot.loan.short);
+    pub(super) fn on_out_of_space(&mut self, now: Instant, index: usize) {
+        let slot = &self.leader.requests.table.slots[index];
+        let (client, short) = (slot.client, slot.loan.space_wait);
         let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
         self.recall(now, client);
-        self.give_up_readers(now);
+        self.revoke_pins(now);
         if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
             self.press(pressure);
         }
-        if self.office.requests.last_freeing_commit > self.office.course.confirmed {
-            self.timers.start(now, Timer::Gather);
+        if self.leader.requests.last_freeing_commit > self.leader.progress.confirmed {
+            self.timers.start(now, Timer::GroupCommit);
         }
-        let wait = if is_awaited { RECLAIM_MAX } else { self.timers.lasts(Timer::Recall) };
+        let wait = if is_awaited { RECLAIM_MAX } else { self.timers.duration(Timer::Recall) };
         let until = short.map_or(now.plus(wait), |short| short.until);
         let free = self.store.trees.free.free_blocks();
         let is_last = now >= until || !self.is_space_coming(now, is_awaited);
-        let loan = &mut self.office.requests.table.slots[index].loan;
-        (loan.short, loan.is_last) = (Some(Short { until, free }), is_last);
-        self.office.requests.table.ready(index);
+        let loan = &mut self.leader.requests.table.slots[index].loan;
+        (loan.space_wait, loan.is_last) = (Some(SpaceWait { until, free }), is_last);
+        self.leader.requests.table.ready(index);
     }
 
     /// Whether a loan waits for blocks.
-    pub(super) fn is_short(&self, now: Instant, loan: &LoanState) -> bool {
-        let Some(short) = loan.short.filter(|_| !loan.is_last) else { return false };
+    pub(super) fn waits_for_space(&self, now: Instant, loan: &LoanState) -> bool {
+        let Some(short) = loan.space_wait.filter(|_| !loan.is_last) else { return false };
         let has_more = self.store.trees.free.free_blocks() > short.free;
         !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
     }
@@ -107,20 +107,20 @@ impl Server<'_> {
     /// Starts on-demand compaction.
     fn press(&mut self, pressure: Pressure) {
         let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
-        self.office.compactions.planner.reclaim.press(pressure, seq);
+        self.leader.compactions.planner.reclaim.press(pressure, seq);
     }
 
     /// Sends a recall to all clients except `but`.
     fn recall(&mut self, now: Instant, but: ClientId) {
         let until = self.timers.after(now, Timer::Recall);
-        for member in self.office.clients.members.all_mut() {
+        for member in self.leader.clients.members.all_mut() {
             if member.client != but
-                && member.standing == Standing::Mounted
-                && member.spare.is_unknown(now)
+                && member.state == MemberState::Mounted
+                && member.recall.is_unknown(now)
                 && let Some(session) = self.sessions.find(member.client)
                 && self.sessions.request(session, &ServerRequest::Recall).is_ok()
             {
-                member.spare = Spare::Asked(until);
+                member.recall = RecallState::Asked(until);
                 self.counters.recalls += 1;
             }
         }
@@ -129,54 +129,55 @@ impl Server<'_> {
     /// Handles a client's answer that it is returning this many blocks.
     pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
         let until = self.timers.after(now, Timer::Recall);
-        if let Some(member) = self.office.clients.members.find(client) {
-            member.spare = match blocks {
-                0 => Spare::None(until),
-                _ => Spare::Coming(until),
+        if let Some(member) = self.leader.clients.members.find(client) {
+            member.recall = match blocks {
+                0 => RecallState::None(until),
+                _ => RecallState::Coming(until),
             };
         }
     }
 
     /// Called after a loan. The client may have unused blocks again, and may have returned some.
     pub(super) fn on_lent(&mut self, index: usize) {
-        let slot = &self.office.requests.table.slots[index];
+        let slot = &self.leader.requests.table.slots[index];
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
-            self.office.compactions.planner.reclaim.relieve();
+            self.leader.compactions.planner.reclaim.relieve();
             if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
                 // Compaction refills the reserve while deletes use it.
                 self.press(Pressure::Mild);
             }
         }
-        let Some(member) = self.office.clients.members.find(client) else { return };
-        if matches!(member.spare, Spare::Coming(_)) {
-            self.office.requests.last_freeing_commit = commit;
-            member.spare = Spare::Unknown;
-        } else if has_more && matches!(member.spare, Spare::None(_)) {
-            member.spare = Spare::Unknown;
+        let Some(member) = self.leader.clients.members.find(client) else { return };
+        if matches!(member.recall, RecallState::Coming(_)) {
+            self.leader.requests.last_freeing_commit = commit;
+            member.recall = RecallState::Unknown;
+        } else if has_more && matches!(member.recall, RecallState::None(_)) {
+            member.recall = RecallState::Unknown;
         }
     }
 
     /// Whether more space may soon be free.
     fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
-        let is_compacting = self.office.compactions.is_compacting();
-        let drain = &self.office.requests.drain;
-        let is_draining = (!drain.is_over || drain.is_cut) && !self.store.trees.freed.is_empty();
+        let is_compacting = self.leader.compactions.is_compacting();
+        let drain = &self.leader.requests.drain;
+        let is_draining =
+            (!drain.is_over || drain.is_truncated) && !self.store.trees.freed.is_empty();
         let waits = |client| {
-            self.office.requests.table.slots.iter().any(|slot| {
-                slot.client == client && slot.stage != Stage::Free && slot.loan.short.is_some()
+            self.leader.requests.table.slots.iter().any(|slot| {
+                slot.client == client && slot.stage != Stage::Free && slot.loan.space_wait.is_some()
             })
         };
         is_draining
             || (awaits_compaction && is_compacting)
-            || self.office.requests.last_freeing_commit > self.office.course.confirmed
-            || self.office.clients.members.all().iter().any(|member| match member.spare {
-                Spare::Asked(until) => now < until,
+            || self.leader.requests.last_freeing_commit > self.leader.progress.confirmed
+            || self.leader.clients.members.all().iter().any(|member| match member.recall {
+                RecallState::Asked(until) => now < until,
                 // A client that waits for blocks returns none meanwhile.
-                Spare::Coming(until) => now < until && !waits(member.client),
-                Spare::Unknown | Spare::None(_) => false,
+                RecallState::Coming(until) => now < until && !waits(member.client),
+                RecallState::Unknown | RecallState::None(_) => false,
             })
     }
 }

@@ -22,7 +22,7 @@
 //! * One plan ends the journal and the client's open transaction. Until then none of the client's
 //!   resources are released, and no feed advances past the sequence numbers of its entries.
 
-use super::transaction::{Written, describe, take_over};
+use super::transaction::{Written, add_edits, validate_changes};
 use super::{Context, Halt, client_record, open_seq};
 use crate::error::{Error, Stop};
 use crate::format::block::Magic;
@@ -62,7 +62,7 @@ pub(in crate::server) enum Replayed {
     /// This many entries were recorded, by recording the newest of them.
     Entries(u64),
     /// The journal is finished. `is_complete` is false if there is evidence of a lost entry.
-    All { is_complete: bool },
+    Finished { is_complete: bool },
 }
 
 impl Replay {
@@ -83,13 +83,13 @@ impl Replay {
             end(cx, member, record)?;
             let has_gap = self.base_max > record.entries_void.get();
             let is_complete = !has_gap && !self.has_skipped && self.refused.is_none();
-            return Ok(Replayed::All { is_complete });
+            return Ok(Replayed::Finished { is_complete });
         }
         let entry = JournalEntry::parse(buffer, &record.nonce).expect("it was parsed before");
         let replayed = match record_entry(cx, member.client, record, &entry) {
             Ok(()) => Replayed::Entries(entry.number - entry.base),
             Err(Halt::Refuse(_)) if self.tries_again() => return Ok(Replayed::Nothing),
-            Err(Halt::Stop(Stop::Fail(error @ Error::Io { .. }))) if !member.gives_up_journal => {
+            Err(Halt::Stop(Stop::Fail(error @ Error::Io { .. }))) if !member.discards_journal => {
                 return Err(error.into());
             }
             Err(Halt::Refuse(_) | Halt::Stop(Stop::Fail(Error::Io { .. }))) => {
@@ -123,7 +123,7 @@ impl Replay {
             return Ok(());
         };
         let at = BlockRef::new(journal.start().plus(self.at), member.client.0);
-        let skips_errors = member.gives_up_journal || is_active(Mutant::ReadErrorEndsJournal);
+        let skips_errors = member.discards_journal || is_active(Mutant::ReadErrorEndsJournal);
         match cache.get(at, Magic::JournalEntry, cx.pins) {
             Ok(frame) => self.consider(&cache.block(frame).0, record, buffer),
             Err(Stop::Fail(Error::Corrupt { .. })) if self.tries_again() => return Ok(()),
@@ -157,13 +157,13 @@ fn record_entry(
 ) -> Result<(), Halt> {
     let JournalEntry { runs, used, freed, .. } = *entry;
     let written = Written { runs, pool: Pool::Journal, used, freed };
-    take_over(cx, client, &written)?;
+    validate_changes(cx, client, &written)?;
     record.entries_void = entry.number.into();
     let order = cx.store.trees.next_seq;
     let mut edits = cx.store.edits();
-    describe(client, &written, order, cx.scratch, &mut edits);
+    add_edits(client, &written, order, cx.scratch, &mut edits);
     edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     cx.store.trees.next_seq = order.next();
     Ok(())
 }
@@ -182,7 +182,7 @@ fn end(
     if closes {
         edits.delete(open_seq(member.client, member.seq));
     }
-    cx.store.make(&edits, cx.pins)?;
+    cx.store.apply(&edits, cx.pins)?;
     member.has_journal = false;
     if closes {
         member.seq = Seq(0);

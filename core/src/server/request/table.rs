@@ -5,7 +5,7 @@
 //! * A request in `Stage::Ready` is in `queue` exactly once. Requests run in FIFO order.
 //! * A request's pins are released when it joins a commit, ends, or is dropped with its term.
 
-use super::eviction::{EvictState, Note};
+use super::eviction::{EvictState, RecordUpdate};
 use super::load::Loading;
 use super::loan::LoanState;
 use super::replay::Replay;
@@ -26,19 +26,19 @@ pub(in crate::server) enum Work {
     /// Loads the client records.
     Load(Loading),
     /// Drains freed extents into the free trees.
-    EnterFreed,
+    DrainFreed,
     /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
     /// Picks the next compaction.
-    Compact,
+    PickCompaction,
     /// Runs the local compaction.
-    Merge,
+    LocalCompaction,
     /// Records a client's compaction result. `failed` is set once a failure is recorded.
     Compacted { failed: Option<ErrorCode> },
     /// A client has no compaction in progress, and accepts this many concurrent jobs.
     CompactReady { at_once: u8 },
     /// Frees the space of a compaction that the client did not start.
-    GiveBack { place: u8 },
+    CancelCompaction { place: u8 },
     /// Records a new client.
     Greet { stream: StreamId, nonce: [u8; 16], machine: Machine, client: ClientId },
     /// A loan.
@@ -50,7 +50,7 @@ pub(in crate::server) enum Work {
     /// An eviction.
     Evict(EvictState),
     /// Updates a client's record.
-    Note(Note),
+    UpdateRecord(RecordUpdate),
 }
 
 /// The state of a request.
@@ -63,11 +63,11 @@ pub(in crate::server) enum Stage {
     /// It waits for the cache, or for its owner to wake it.
     Parked,
     /// It is throttled until level 0 shrinks, the freed lists are drained, or more space is free.
-    Held,
+    Throttled,
     /// It was executed, and is answered when this commit is confirmed.
     Joined(CommitNo),
     /// It read a corrupt block, and is refused after the claim check with this number.
-    Doubted(u64),
+    CorruptBlock(u64),
 }
 
 /// A request.
@@ -94,7 +94,7 @@ pub(in crate::server) struct Table<'m> {
     queue: &'m mut [u32],
     queue_at: usize,
     queue_len: usize,
-    /// The number of requests in [`Stage::Held`].
+    /// The number of requests in [`Stage::Throttled`].
     throttled: u32,
 }
 
@@ -119,7 +119,7 @@ impl<'m> Table<'m> {
             id: RequestId { index: index + 1, generation: 0 },
             pins: pins[index as usize].take().expect("as many as slots"),
             stage: Stage::Free,
-            work: Work::Merge,
+            work: Work::LocalCompaction,
             loan: LoanState::default(),
             replay: Replay::default(),
             client: ClientId(0),
@@ -168,13 +168,13 @@ impl<'m> Table<'m> {
     }
 
     /// Throttles the request.
-    pub(in crate::server) fn hold(&mut self, index: usize) {
-        self.slots[index].stage = Stage::Held;
+    pub(in crate::server) fn throttle(&mut self, index: usize) {
+        self.slots[index].stage = Stage::Throttled;
         self.throttled += 1;
     }
 
     /// Queues a throttled request again.
-    pub(in crate::server) fn let_go(&mut self, index: usize) {
+    pub(in crate::server) fn unthrottle(&mut self, index: usize) {
         self.throttled -= 1;
         self.ready(index);
     }

@@ -15,47 +15,49 @@ use outrider_hal::Instant;
 impl Server<'_> {
     /// Whether this request must wait for level 0 to shrink, for the freed lists to drain, or for
     /// recalled space.
-    pub(super) fn is_to_wait(&self, now: Instant, index: usize) -> bool {
-        let slot = &self.office.requests.table.slots[index];
+    pub(super) fn should_throttle(&self, now: Instant, index: usize) -> bool {
+        let slot = &self.leader.requests.table.slots[index];
         match slot.work {
             Work::Transaction { .. } => {
-                self.office.compactions.throttles_writes(&self.store.trees) || self.is_behind()
+                self.leader.compactions.throttles_writes(&self.store.trees)
+                    || self.is_drain_behind()
             }
             // A loan that has already changed the trees ends with what it has.
             Work::Loan => {
-                (slot.loan.commit == CommitNo(0) && self.is_behind())
-                    || self.is_short(now, &slot.loan)
+                (slot.loan.commit == CommitNo(0) && self.is_drain_behind())
+                    || self.waits_for_space(now, &slot.loan)
             }
             Work::Load(_)
-            | Work::EnterFreed
+            | Work::DrainFreed
             | Work::FreeQuarantined { .. }
-            | Work::Merge
-            | Work::Compact
+            | Work::LocalCompaction
+            | Work::PickCompaction
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
-            | Work::GiveBack { .. }
+            | Work::CancelCompaction { .. }
             | Work::Greet { .. }
             | Work::Farewell
             | Work::Evict(_)
-            | Work::Note(_) => false,
+            | Work::UpdateRecord(_) => false,
         }
     }
 
     /// Whether requests that free space must wait for the freed lists to drain.
-    pub(super) fn is_behind(&self) -> bool {
-        self.office.requests.drain.is_behind(&self.store.trees.freed)
+    pub(super) fn is_drain_behind(&self) -> bool {
+        self.leader.requests.drain.is_behind(&self.store.trees.freed)
     }
 
     /// Wakes the local compaction, and the throttled requests that can resume.
-    pub(super) fn wake_held(&mut self, now: Instant) {
-        if let Some(index) = self.office.compactions.local.wake() {
-            self.office.requests.table.ready(index);
+    pub(super) fn wake_throttled(&mut self, now: Instant) {
+        if let Some(index) = self.leader.compactions.local.wake() {
+            self.leader.requests.table.ready(index);
         }
-        if self.office.requests.table.throttled() > 0 {
-            for index in 0..self.office.requests.table.slots.len() {
-                let is_throttled = self.office.requests.table.slots[index].stage == Stage::Held;
-                if is_throttled && !self.is_to_wait(now, index) {
-                    self.office.requests.table.let_go(index);
+        if self.leader.requests.table.throttled() > 0 {
+            for index in 0..self.leader.requests.table.slots.len() {
+                let is_throttled =
+                    self.leader.requests.table.slots[index].stage == Stage::Throttled;
+                if is_throttled && !self.should_throttle(now, index) {
+                    self.leader.requests.table.unthrottle(index);
                 }
             }
         }

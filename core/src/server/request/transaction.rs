@@ -8,9 +8,9 @@
 //! * The transaction is validated against the client's loans, never the other way round.
 //! * Its runs are on this device: see [`verify_runs`](super::verify_runs).
 
-use super::verify_runs::have_arrived;
+use super::verify_runs::are_on_device;
 use super::{
-    Context, Halt, POOLS, Scratch, corrupt, emit, is_new, keep_answer, mounted_record, open_seq,
+    Context, Halt, POOLS, Scratch, corrupt, emit, is_new, mounted_record, open_seq, store_answer,
 };
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
@@ -73,7 +73,7 @@ pub(in crate::server) fn transaction(
     }
     let Transaction { runs, used, freed, .. } = *request;
     let written = Written { runs, pool: Pool::Runs, used, freed };
-    take_over(cx, client, &written)?;
+    validate_changes(cx, client, &written)?;
     let seq_next = cx.store.trees.next_seq;
     let order = if is_active(Mutant::RunsInClientsOrder) { request.seq } else { seq_next };
     // The client's changes since it built this transaction have higher numbers than this one. They
@@ -94,11 +94,11 @@ pub(in crate::server) fn transaction(
     }
     stored.transaction = request.number.into();
     let mut edits = cx.store.edits();
-    describe(client, &written, order, cx.scratch, &mut edits);
+    add_edits(client, &written, order, cx.scratch, &mut edits);
     edits.delete(open_seq(client, request.seq));
     edits.insert(open_seq(client, seq_next), value.as_bytes());
-    keep_answer(client, &stored, (ClientPart::TransactionAnswer, &cx.scratch.answer), &mut edits);
-    match cx.store.make(&edits, cx.pins) {
+    store_answer(client, &stored, (ClientPart::TransactionAnswer, &cx.scratch.answer), &mut edits);
+    match cx.store.apply(&edits, cx.pins) {
         // Only the open transaction can be missing: all other keys were read before.
         Err(Stop::Fail(Error::NotFound)) => return Err(Halt::Refuse(ErrorCode::Stale)),
         made => made?,
@@ -109,7 +109,7 @@ pub(in crate::server) fn transaction(
 
 /// Validates a client's changes. Leaves its remaining loans and its freed extents in the scratch
 /// memory.
-pub(super) fn take_over(
+pub(super) fn validate_changes(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     written: &Written<'_>,
@@ -121,14 +121,14 @@ pub(super) fn take_over(
         loans.read(client, pool, trees, cache, pins)?;
     }
     use_loans(written, cx.volume_blocks, loans)?;
-    match have_arrived(written.runs.iter().map(|run| &run.entry), cache, pins)? {
+    match are_on_device(written.runs.iter().map(|run| &run.entry), cache, pins)? {
         true => Ok(()),
         false => Err(Halt::Refuse(ErrorCode::NotArrived)),
     }
 }
 
 /// Adds the edits for a client's changes. `order` is the sequence number allocated for them.
-pub(super) fn describe<'a>(
+pub(super) fn add_edits<'a>(
     client: ClientId,
     written: &Written<'a>,
     order: Seq,

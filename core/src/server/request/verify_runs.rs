@@ -16,12 +16,12 @@ use crate::lsm::manifest::Run;
 use crate::mutant::{Mutant, is_active};
 
 /// Whether all these runs are on the device. The caller has checked them against the volume's size.
-pub(super) fn have_arrived<'e>(
+pub(super) fn are_on_device<'e>(
     entries: impl Iterator<Item = &'e ManifestEntry> + Clone,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<bool, Stop> {
-    if is_active(Mutant::ArrivalNotSeen) {
+    if is_active(Mutant::RunsNotVerified) {
         return Ok(true);
     }
     let blocks = entries.map(|entry| Run::new(0, 0, *entry).place().last_block());

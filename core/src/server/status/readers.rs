@@ -21,7 +21,7 @@
 //!   renewals succeed. It is granted when that commit is confirmed.
 //! * A pin expires one lease after the reader's last message. The number of readers is bounded, and
 //!   so is the number of lists deferred for them.
-//! * No request is refused space because of readers: no pins exist below [`keep_floor`], and all
+//! * No request is refused space because of readers: no pins exist below [`pin_floor`], and all
 //!   are revoked when a request finds too little space.
 //! * A reader cannot change the root that it has chosen.
 //! * Pins belong to one term, and pin numbers are never reused. Another leader answers that the pin
@@ -40,8 +40,8 @@ use crate::net::{SessionId, Ticket};
 use crate::server::Server;
 use crate::server::limits::ServerLimits;
 use crate::server::timers::Timer;
-use crate::store::deferred_frees::Keeping;
-use crate::store::reserves::keep_floor;
+use crate::store::deferred_frees::PinnedRange;
+use crate::store::reserves::pin_floor;
 use outrider_hal::Instant;
 
 /// A reader.
@@ -136,10 +136,10 @@ impl<'m> Readers<'m> {
     }
 
     /// The roots and runs that any reader may reach.
-    pub(in crate::server) fn keeping(&self) -> Option<Keeping> {
+    pub(in crate::server) fn pinned_range(&self) -> Option<PinnedRange> {
         let any = (CommitNo(u64::MAX), RunId(u64::MAX));
         let chosen = || self.all().map(|reader| reader.chosen.unwrap_or(any));
-        Some(Keeping {
+        Some(PinnedRange {
             since: self.all().map(|reader| reader.since).min()?,
             upto: chosen().map(|(commit, _)| commit).max()?,
             runs: chosen().map(|(_, run)| run).max()?,
@@ -187,10 +187,10 @@ impl Server<'_> {
             return Err(ErrorCode::NoSpace);
         }
         let until = self.timers.after(now, Timer::Pin);
-        self.office.admin.readers.begin(self.store.commit_now(), until, Some(asked))?;
+        self.leader.admin.readers.begin(self.store.current_commit(), until, Some(asked))?;
         self.update_pinned_range();
         if self.store.open_commit().is_some() {
-            self.timers.start(now, Timer::Gather);
+            self.timers.start(now, Timer::GroupCommit);
         }
         Ok(())
     }
@@ -207,27 +207,27 @@ impl Server<'_> {
         }
         // A reader may choose a root that is durable but not yet confirmed. The ids of all its runs
         // have been assigned by now.
-        let newest = self.office.course.confirmed.next();
+        let newest = self.leader.progress.confirmed.next();
         let chosen = commit.map(|commit| (commit, self.store.trees.next_run));
         let until = self.timers.after(now, Timer::Pin);
-        let reader = self.office.admin.readers.renew(number, chosen, newest, until)?;
+        let reader = self.leader.admin.readers.renew(number, chosen, newest, until)?;
         self.update_pinned_range();
-        Ok(reader.pin(term, self.timers.lasts(Timer::Pin).as_millis()))
+        Ok(reader.pin(term, self.timers.duration(Timer::Pin).as_millis()))
     }
 
     fn end_reader(&mut self, term: Term, number: u64) -> Result<Pin, ErrorCode> {
         if term != self.store.term() {
             return Err(ErrorCode::NotFound);
         }
-        let reader = self.office.admin.readers.end(number)?;
+        let reader = self.leader.admin.readers.end(number)?;
         self.update_pinned_range();
         Ok(reader.pin(term, 0))
     }
 
     /// Answers the readers that waited for this commit.
     pub(in crate::server) fn answer_readers(&mut self, commit: CommitNo) {
-        let (term, lease) = (self.store.term(), self.timers.lasts(Timer::Pin).as_millis());
-        for reader in self.office.admin.readers.places.iter_mut().flatten() {
+        let (term, lease) = (self.store.term(), self.timers.duration(Timer::Pin).as_millis());
+        for reader in self.leader.admin.readers.places.iter_mut().flatten() {
             if reader.since <= commit
                 && let Some((session, ticket)) = reader.asked.take()
             {
@@ -241,10 +241,10 @@ impl Server<'_> {
     /// Removes the readers whose lease has expired. Removes all readers if the deferred frees were
     /// dropped, or if their space is needed.
     pub(in crate::server) fn step_readers(&mut self, now: Instant) {
-        let is_wanted = self.store.kept.blocks() > 0 && self.is_short_of_space();
-        let is_lost = self.store.kept.take_lost() || is_wanted;
+        let is_wanted = self.store.deferred.blocks() > 0 && self.is_short_of_space();
+        let is_lost = self.store.deferred.take_lost() || is_wanted;
         let mut has_changed = false;
-        while let Some(reader) = self.office.admin.readers.expire(now, is_lost) {
+        while let Some(reader) = self.leader.admin.readers.expire(now, is_lost) {
             has_changed = true;
             self.counters.pins_lost += u64::from(is_lost);
             if let Some((session, ticket)) = reader.asked {
@@ -258,27 +258,27 @@ impl Server<'_> {
     }
 
     /// Called when a request has found too little space. Revokes all pins if that frees any.
-    pub(in crate::server) fn give_up_readers(&mut self, now: Instant) {
-        if self.store.kept.blocks() > 0 {
-            self.store.kept.give_up();
+    pub(in crate::server) fn revoke_pins(&mut self, now: Instant) {
+        if self.store.deferred.blocks() > 0 {
+            self.store.deferred.drop_pins();
             self.step_readers(now);
-            self.enter_released();
+            self.drain_released();
         }
     }
 
     /// Passes the lists that are no longer deferred to the drain.
-    pub(in crate::server) fn enter_released(&mut self) {
-        if let Some(first) = self.store.kept.take_released() {
-            self.office.requests.drain.on_released(first, self.store.commit_now());
+    pub(in crate::server) fn drain_released(&mut self) {
+        if let Some(first) = self.store.deferred.take_released() {
+            self.leader.requests.drain.on_released(first, self.store.current_commit());
         }
     }
 
     fn is_short_of_space(&self) -> bool {
-        self.store.trees.free.free_blocks() < keep_floor(self.config.volume.blocks())
+        self.store.trees.free.free_blocks() < pin_floor(self.config.volume.blocks())
     }
 
     fn update_pinned_range(&mut self) {
-        self.store.keep(self.office.admin.readers.keeping());
+        self.store.set_pinned(self.leader.admin.readers.pinned_range());
     }
 }
 

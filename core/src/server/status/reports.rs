@@ -7,13 +7,13 @@
 
 use crate::format::ClientId;
 use crate::format::wire::message::{
-    ClientList, ClientStanding, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Outcome,
+    ClientLifecycle, ClientList, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Outcome,
     ServerAnswer, Statfs, Status, WaitList,
 };
 use crate::lock::Mode;
 use crate::net::{SessionId, Ticket};
 use crate::server::Server;
-use crate::server::clients::members::{Member, Standing};
+use crate::server::clients::members::{Member, MemberState};
 use crate::store::reserves::data_floor;
 use core::time::Duration;
 use heapless::Vec;
@@ -27,9 +27,9 @@ impl Server<'_> {
     pub(in crate::server) fn statfs(&self) -> ServerAnswer<'static> {
         let (trees, blocks) = (&self.store.trees, self.config.volume.blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
-        let mounted = |member: &&Member| member.standing == Standing::Mounted;
+        let mounted = |member: &&Member| member.state == MemberState::Mounted;
         let lent: u64 = self
-            .office
+            .leader
             .clients
             .members
             .all()
@@ -47,21 +47,27 @@ impl Server<'_> {
 
     pub(in crate::server) fn status(&self, now: Instant) -> ServerAnswer<'static> {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let leading = now.since(self.office.admin.serving_since).as_millis();
+        let leading = now.since(self.leader.admin.serving_since).as_millis();
         ServerAnswer::Status(Status {
             term: self.store.term(),
-            commit: self.office.course.confirmed,
+            commit: self.leader.progress.confirmed,
             leading_ms: u64::try_from(leading).unwrap_or(u64::MAX),
-            clients: count(self.office.clients.members.all().len()),
+            clients: count(self.leader.clients.members.all().len()),
             clients_connected: count(self.connected()),
-            clients_recovering: count(self.office.locks.cluster().unrecovered().count()),
+            clients_recovering: count(self.leader.locks.cluster().unrecovered().count()),
             clients_quarantined: count(
-                self.office.clients.members.all().iter().filter(|m| m.is_out()).count(),
+                self.leader
+                    .clients
+                    .members
+                    .all()
+                    .iter()
+                    .filter(|m| m.is_evicting_or_evicted())
+                    .count(),
             ),
-            locks: self.office.locks.cluster().granted(),
-            lock_waiters: count(self.office.locks.cluster().waiting().count()),
+            locks: self.leader.locks.cluster().granted(),
+            lock_waiters: count(self.leader.locks.cluster().waiting().count()),
             blocks_quarantined: self
-                .office
+                .leader
                 .clients
                 .members
                 .all()
@@ -84,7 +90,7 @@ impl Server<'_> {
         from: ClientId,
     ) {
         let (mut list, mut from) = (Vec::<_, LIST_RECORDS_MAX>::new(), from);
-        while let Some(member) = self.office.clients.members.first_from(from) {
+        while let Some(member) = self.leader.clients.members.first_from(from) {
             if list.push(self.client_status(now, &member)).is_err() {
                 break;
             }
@@ -97,18 +103,18 @@ impl Server<'_> {
     fn client_status(&self, now: Instant, member: &Member) -> ClientStatusRecord {
         let client = member.client;
         let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
-        let mounted = member.standing == Standing::Mounted;
-        let lost_at = self.lost_at(member).filter(|_| mounted && !up);
+        let mounted = member.state == MemberState::Mounted;
+        let lost_at = self.eviction_deadline(member).filter(|_| mounted && !up);
         let left = |until: Option<Instant>| until.map_or(0, |until| ms(until.since(now)));
-        let recovering = self.office.locks.cluster().unrecovered().any(|other| other == client);
+        let recovering = self.leader.locks.cluster().unrecovered().any(|other| other == client);
         let connected = if up { ClientStatusRecord::CONNECTED } else { 0 };
         let recovering = if recovering { ClientStatusRecord::RECOVERING } else { 0 };
-        let standing = match member.standing {
-            Standing::Greeting => ClientStanding::Greeting,
-            Standing::Mounted => ClientStanding::Mounted,
-            Standing::Leaving => ClientStanding::Leaving,
-            Standing::Evicting => ClientStanding::Evicting,
-            Standing::Evicted => ClientStanding::Evicted,
+        let standing = match member.state {
+            MemberState::Greeting => ClientLifecycle::Greeting,
+            MemberState::Mounted => ClientLifecycle::Mounted,
+            MemberState::Leaving => ClientLifecycle::Leaving,
+            MemberState::Evicting => ClientLifecycle::Evicting,
+            MemberState::Evicted => ClientLifecycle::Evicted,
         };
         ClientStatusRecord {
             client: client.into(),
@@ -116,7 +122,7 @@ impl Server<'_> {
             boot_id: member.machine.boot.0,
             blocks_quarantined: member.quarantined.into(),
             awaited_ms: left(lost_at).into(),
-            locked_ms: left(member.ghost_until).into(),
+            locked_ms: left(member.retain_locks_until).into(),
             fences_failed: member.fence_failures.into(),
             standing: standing as u8,
             flags: connected | recovering,
@@ -132,12 +138,12 @@ impl Server<'_> {
         ticket: Ticket,
         skip: u64,
     ) {
-        let locks = &self.office.locks.cluster();
+        let locks = &self.leader.locks.cluster();
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let waits = locks.waiting().skip(skip).take(LIST_RECORDS_MAX).map(|wait| {
             let mut others = locks.holders(&wait.name).filter(|held| held.client != wait.client);
             let holder = others.next();
-            let is_retained = holder.is_some_and(|holder| holder.ghost);
+            let is_retained = holder.is_some_and(|holder| holder.is_evicted);
             LockWaitRecord {
                 waiter: wait.client.into(),
                 holder: holder.map_or(ClientId(0), |holder| holder.client).into(),
@@ -145,7 +151,7 @@ impl Server<'_> {
                 name: wait.name.start().into(),
                 wanted: wait.wanted as u8,
                 held: holder.map_or(Mode::Null, |holder| holder.mode) as u8,
-                flags: if is_retained { LockWaitRecord::GHOST } else { 0 },
+                flags: if is_retained { LockWaitRecord::HOLDER_EVICTED } else { 0 },
                 reserved: [0; 14],
             }
         });

@@ -1,7 +1,7 @@
 //! Tests of when a request is answered, with a serving leader over a manually driven store.
 
 use super::super::request::eviction::{EvictState, evict};
-use super::super::request::freed::{COMMITS_MAX, Entering};
+use super::super::request::freed::{COMMITS_MAX, FreedDrain};
 use super::super::timers::Timer;
 use super::super::{Phase, Server, ServerConfig, ServerTiming};
 use super::full::loan_request;
@@ -24,7 +24,7 @@ fn serving(store: Store<'static>) -> Server<'static> {
             host: HostId([1; 16]),
             boot: BootId([1; 16]),
             exclusion: quorum::Exclusion::Host,
-            vouched: quorum::Vouched::Nothing,
+            manual_fence: quorum::ManualFence::None,
             seed: 1,
         },
         quorum: quorum::Timing::NORMAL,
@@ -42,15 +42,15 @@ fn serving(store: Store<'static>) -> Server<'static> {
 
 /// Runs a loan request until it waits or ends.
 fn ask(server: &mut Server<'_>, client: ClientId, request: &LoanRequest<'_>) -> Stage {
-    let index = server.office.requests.table.begin(Work::Loan, client).unwrap();
-    let slot = &mut server.office.requests.table.slots[index];
+    let index = server.leader.requests.table.begin(Work::Loan, client).unwrap();
+    let slot = &mut server.leader.requests.table.slots[index];
     let mut emitter = Emitter::new(slot.payload);
     ClientRequest::Loan(*request).emit(&mut emitter);
     slot.payload_len = emitter.used();
-    while let Some(next) = server.office.requests.table.next() {
+    while let Some(next) = server.leader.requests.table.next() {
         server.run(Instant(1), next);
     }
-    server.office.requests.table.slots[index].stage
+    server.leader.requests.table.slots[index].stage
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn duplicate_request_is_answered_once_durable() {
     let again = loan_request(1, [10, 0], 0);
     assert_eq!(ask(&mut server, client, &again), Stage::Joined(commit));
     assert!(
-        server.timers.is_running(Instant(1), Timer::Gather),
+        server.timers.is_running(Instant(1), Timer::GroupCommit),
         "the duplicate must start the commit timer"
     );
 }
@@ -77,7 +77,7 @@ fn loan_that_fails_halfway_returns_partial_result() {
     let twice: Vec<Extent> =
         lent.iter().map(|lent| Extent::new(BlockNo(lent.start), lent.count.into())).collect();
     rig.put_freed(&twice);
-    rig.enter_freed();
+    rig.drain_freed();
     let request = loan_request(2, [10, 0], 64);
     let lent = rig.ask_loan(client, &request).unwrap();
     assert!(matches!(lent[..], [lent] if lent.pool == Pool::Inodes), "{lent:?}");
@@ -103,18 +103,18 @@ fn drained_lists_do_not_throttle_requests() {
     let every_other: Vec<Extent> =
         (0..2048).map(|at| Extent::new(whole.start().plus(2 * at), 1)).collect();
     every_other.chunks(LIST_MAX).for_each(|list| rig.put_freed(list));
-    let old = rig.store.commit_now().0 + COMMITS_MAX + 1;
+    let old = rig.store.current_commit().0 + COMMITS_MAX + 1;
     while rig.store.open_commit().is_none_or(|commit| commit.0 < old) {
         rig.store.commit();
         rig.turn();
     }
-    let mut entering = Entering::NEW;
-    assert!(!rig.enter(&mut entering), "one commit drains all lists");
+    let mut entering = FreedDrain::NEW;
+    assert!(!rig.drain_one_commit(&mut entering), "one commit drains all lists");
     while rig.store.open_commit().is_none() {
         rig.turn();
     }
     let mut server = serving(rig.store);
-    server.office.requests.drain = entering;
+    server.leader.requests.drain = entering;
     let request = loan_request(1, [10, 0], 0);
     assert!(matches!(ask(&mut server, client, &request), Stage::Joined(_)));
 }

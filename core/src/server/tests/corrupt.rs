@@ -35,7 +35,7 @@ fn corrupt_run_does_not_block_compaction() {
         let victim = loop {
             rig.record();
             if rig.rng.one_in(3) {
-                rig.merge_all();
+                rig.compact_all();
             }
             let runs = rig.runs();
             if let Some(run) = runs.iter().find(|run| run.level == level && runs.len() > 5) {
@@ -47,7 +47,7 @@ fn corrupt_run_does_not_block_compaction() {
             rig.record();
             (0..rig.rng.below(300)).for_each(|_| rig.turn());
         }
-        rig.merge_all();
+        rig.compact_all();
         let level_0 = rig.store.trees.level_runs[0];
         assert!(level_0 < 4, "seed {seed}: {level_0} runs of level 0 are left");
         rig.disk.insert(blkno, block);

@@ -1,6 +1,6 @@
 //! Tests of loans and of draining freed extents on a full volume.
 
-use super::super::request::freed::{COMMITS_MAX, Entering};
+use super::super::request::freed::{COMMITS_MAX, FreedDrain};
 use super::super::request::greeting::greet;
 use super::super::request::loan::{LoanState, loan};
 use super::super::request::transaction::{Opened, transaction};
@@ -76,7 +76,7 @@ impl Rig {
             });
             match ran.unwrap()? {
                 Progress::More => {}
-                Progress::Short => state.is_last = true,
+                Progress::OutOfSpace => state.is_last = true,
                 Progress::Done => break,
                 other => panic!("{other:?}"),
             }
@@ -126,7 +126,7 @@ impl Rig {
     }
 
     /// Drains as much as one commit allows, and begins the next. Returns whether a list is left.
-    pub(super) fn enter(&mut self, entering: &mut Entering) -> bool {
+    pub(super) fn drain_one_commit(&mut self, entering: &mut FreedDrain) -> bool {
         let mut counters = Counters::default();
         entering.on_confirmed();
         loop {
@@ -192,7 +192,7 @@ fn reserve_of_full_volume_stays_unfragmented() {
         }
         transactions += 1;
         seq = rig.record_transaction(client, transactions, seq, &[], &freed);
-        rig.enter_freed();
+        rig.drain_freed();
     }
     // The whole reserve, except what commits have used meanwhile.
     let long: u64 = rig.free().iter().map(Extent::len).filter(|len| *len >= 64).sum();
@@ -203,7 +203,7 @@ fn reserve_of_full_volume_stays_unfragmented() {
     for _ in 0..12 {
         rig.record();
     }
-    rig.merge_all();
+    rig.compact_all();
     assert!(rig.store.trees.level_runs[0] < 4 && rig.read() == rig.model);
     assert!(rig.store.trees.free.free_blocks() + 200 > lend_floor(BLOCKS));
 }
@@ -218,7 +218,7 @@ fn draining_keeps_up_with_freed_extents() {
     let mut singles: Vec<Extent> =
         (0..whole.len()).map(|at| Extent::new(whole.start().plus(at), 1)).collect();
     singles.sort_by_key(|extent| (extent.start().0 % 2, extent.start().0.wrapping_mul(0x9e3779b9)));
-    let mut entering = Entering::NEW;
+    let mut entering = FreedDrain::NEW;
     let (mut left, mut oldest) = (&singles[..], 0);
     while !left.is_empty() {
         if !entering.is_behind(&rig.store.trees.freed) {
@@ -233,11 +233,11 @@ fn draining_keeps_up_with_freed_extents() {
                 }
             }
         }
-        rig.enter(&mut entering);
+        rig.drain_one_commit(&mut entering);
         oldest = oldest.max(rig.age());
     }
     assert!(oldest <= COMMITS_MAX + 4, "{oldest}");
-    let commits = (0..200).take_while(|_| rig.enter(&mut entering)).count();
+    let commits = (0..200).take_while(|_| rig.drain_one_commit(&mut entering)).count();
     assert!(commits < 40, "{commits}");
     assert!(rig.store.trees.free.free_blocks() + 1500 > free + whole.len());
 }

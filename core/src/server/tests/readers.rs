@@ -4,7 +4,7 @@ use super::*;
 use crate::format::wire::ErrorCode;
 use crate::server::status::readers::Readers;
 
-use crate::store::deferred_frees::Keeping;
+use crate::store::deferred_frees::PinnedRange;
 use std::collections::BTreeSet;
 use zerocopy::FromBytes;
 
@@ -14,7 +14,7 @@ impl Rig {
         while self.store.open_commit().is_none() {
             self.turn();
         }
-        let commit = self.store.commit_now();
+        let commit = self.store.current_commit();
         self.store.commit();
         while self.store.root().is_none_or(|root| root.commit() < commit) {
             self.turn();
@@ -58,29 +58,29 @@ fn pinned_runs_are_not_freed_until_reader_ends() {
     for seed in 20..26 {
         let mut rig = Rig::new(seed);
         (0..12).for_each(|_| rig.record());
-        rig.merge_all();
+        rig.compact_all();
         let since = rig.commit();
-        let later = rig.store.commit_now();
-        let keeping = Keeping { since: later, upto: later, runs: rig.store.trees.next_run };
-        rig.store.keep(Some(keeping));
+        let later = rig.store.current_commit();
+        let keeping = PinnedRange { since: later, upto: later, runs: rig.store.trees.next_run };
+        rig.store.set_pinned(Some(keeping));
         assert_eq!(rig.commit(), since.next());
         let read = rig.run_blocks();
         for _ in 0..12 {
             rig.record();
             (0..200).for_each(|_| rig.turn());
-            rig.enter_freed();
+            rig.drain_freed();
             assert!(rig.free_blocks_now().is_disjoint(&read), "seed {seed}");
         }
-        rig.merge_all();
+        rig.compact_all();
         let removed: BTreeSet<u64> = read.difference(&rig.run_blocks()).copied().collect();
         kept += removed.len() as u64;
-        assert!(rig.store.kept.blocks() >= removed.len() as u64);
+        assert!(rig.store.deferred.blocks() >= removed.len() as u64);
         // Runs that were written after the pin and then compacted are free.
-        rig.enter_freed();
-        rig.store.keep(None);
-        let first = rig.store.kept.take_released();
+        rig.drain_freed();
+        rig.store.set_pinned(None);
+        let first = rig.store.deferred.take_released();
         assert!(first.is_some_and(|first| first.commit.get() > later.0) || removed.is_empty());
-        rig.enter_freed();
+        rig.drain_freed();
         assert!(removed.is_subset(&rig.free_blocks_now()), "seed {seed}");
         assert!(rig.read() == rig.model, "seed {seed}");
     }
@@ -113,7 +113,7 @@ fn readers_are_bounded_and_expire_with_their_lease() {
     }
     assert!(readers.expire(at(100), true).is_some() && readers.timeout().is_some());
     readers.reset();
-    assert_eq!((readers.keeping(), readers.timeout()), (None, None));
+    assert_eq!((readers.pinned_range(), readers.timeout()), (None, None));
 }
 
 #[test]
@@ -134,12 +134,12 @@ fn pin_lasts_while_it_is_renewed() {
 fn pinned_range_covers_all_readers() {
     let mut readers = readers();
     let (any, run) = (CommitNo(u64::MAX), RunId(u64::MAX));
-    let keeping = |since, upto, runs| Some(Keeping { since: CommitNo(since), upto, runs });
+    let keeping = |since, upto, runs| Some(PinnedRange { since: CommitNo(since), upto, runs });
     readers.begin(CommitNo(7), at(15), None).unwrap();
-    assert_eq!(readers.keeping(), keeping(7, any, run));
+    assert_eq!(readers.pinned_range(), keeping(7, any, run));
     let mut choose = |number, commit, runs| {
         let chosen = Some((CommitNo(commit), RunId(runs)));
-        readers.renew(number, chosen, CommitNo(9), at(15)).map(|_| readers.keeping())
+        readers.renew(number, chosen, CommitNo(9), at(15)).map(|_| readers.pinned_range())
     };
     assert_eq!(choose(1, 6, 50).err(), Some(ErrorCode::Invalid), "older than the pin");
     assert_eq!(choose(1, 10, 50).err(), Some(ErrorCode::Invalid), "newer than any root");
@@ -147,10 +147,10 @@ fn pinned_range_covers_all_readers() {
     assert_eq!(choose(1, 8, 60), Ok(keeping(7, CommitNo(8), RunId(50))), "repeated");
     assert_eq!(choose(1, 9, 60).err(), Some(ErrorCode::Invalid), "another root");
     readers.begin(CommitNo(12), at(15), None).unwrap();
-    assert_eq!(readers.keeping(), keeping(7, any, run));
+    assert_eq!(readers.pinned_range(), keeping(7, any, run));
     let chosen = Some((CommitNo(12), RunId(70)));
     readers.renew(2, chosen, CommitNo(12), at(15)).unwrap();
-    assert_eq!(readers.keeping(), keeping(7, CommitNo(12), RunId(70)));
+    assert_eq!(readers.pinned_range(), keeping(7, CommitNo(12), RunId(70)));
     readers.end(1).unwrap();
-    assert_eq!(readers.keeping(), keeping(12, CommitNo(12), RunId(70)));
+    assert_eq!(readers.pinned_range(), keeping(12, CommitNo(12), RunId(70)));
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::format::RunId;
-use crate::store::deferred_frees::Keeping;
+use crate::store::deferred_frees::PinnedRange;
 
 /// A reader of an older root.
 struct Reader {
@@ -49,7 +49,7 @@ impl Rig {
     fn new(seed: u64) -> Rig {
         let World { mut disk, mut rng, .. } = World::new(seed);
         let mut leader = loaded(1, &mut disk, &mut rng);
-        leader.store.take_over(Term::new(1, 0), &Gone::all_but([])).unwrap();
+        leader.store.take_over(Term::new(1, 0), &FencedLeaders::all_but([])).unwrap();
         let commit = first_commit(&mut leader, &mut disk, &mut rng);
         leader.store.confirm(commit);
         let (readers, roots) = (Vec::new(), BTreeMap::new());
@@ -59,12 +59,13 @@ impl Rig {
     /// Passes the pinned range to the store, and the pinned blocks to the disk.
     fn keep(&mut self) {
         let any = CommitNo(u64::MAX);
-        let pinned = self.readers.iter().map(|reader| reader.since).min().map(|since| Keeping {
-            since,
-            upto: self.readers.iter().map(|reader| reader.chosen.unwrap_or(any)).max().unwrap(),
-            runs: RunId(u64::MAX),
-        });
-        self.leader.store.keep(pinned);
+        let pinned =
+            self.readers.iter().map(|reader| reader.since).min().map(|since| PinnedRange {
+                since,
+                upto: self.readers.iter().map(|reader| reader.chosen.unwrap_or(any)).max().unwrap(),
+                runs: RunId(u64::MAX),
+            });
+        self.leader.store.set_pinned(pinned);
         self.note_read();
     }
 
@@ -81,7 +82,7 @@ impl Rig {
 
     fn turn(&mut self) {
         self.leader.turn(&mut self.disk, &mut self.rng);
-        if self.leader.store.kept.take_lost() {
+        if self.leader.store.deferred.take_lost() {
             self.tally.lost += self.readers.len() as u64;
             self.readers.clear();
             self.keep();
@@ -90,7 +91,7 @@ impl Rig {
             Some(StoreEvent::Durable(commit)) => {
                 let root = newest_root(&self.disk);
                 assert_eq!(root.commit(), commit);
-                census(&self.disk, root.fields());
+                check_block_owners(&self.disk, root.fields());
                 let RootBlock {
                     free_by_block,
                     free_by_length,
@@ -112,7 +113,7 @@ impl Rig {
             Some(event) => panic!("{event:?} {:?}", self.leader.store),
             None => {}
         }
-        self.tally.kept = self.tally.kept.max(self.leader.store.kept.blocks());
+        self.tally.kept = self.tally.kept.max(self.leader.store.deferred.blocks());
     }
 
     /// Moves one extent of a list that is not deferred into the free trees.
@@ -129,8 +130,9 @@ impl Rig {
             }
             Ok(keys)
         });
-        let kept = &self.leader.store.kept;
-        let Some(key) = keys.unwrap_or_default().into_iter().find(|key| !kept.has(key)) else {
+        let kept = &self.leader.store.deferred;
+        let Some(key) = keys.unwrap_or_default().into_iter().find(|key| !kept.is_deferred(key))
+        else {
             return;
         };
         let entered = self.leader.run(disk, rng, |trees, cache, pins| {
@@ -173,7 +175,7 @@ impl Rig {
     fn read(&mut self) {
         match self.rng.below(300) {
             0 if self.readers.len() < 4 => {
-                let since = self.leader.store.commit_now();
+                let since = self.leader.store.current_commit();
                 self.readers.push(Reader { since, chosen: None });
                 self.tally.readers += 1;
             }
@@ -213,7 +215,7 @@ fn pinned_blocks_are_not_overwritten() {
         // Without readers, all deferred blocks are released.
         rig.readers.clear();
         rig.keep();
-        assert_eq!(rig.leader.store.kept.blocks(), 0);
+        assert_eq!(rig.leader.store.deferred.blocks(), 0);
         let Tally { commits, readers, lost, kept, entered } = rig.tally;
         total.commits += commits;
         total.readers += readers;
@@ -249,7 +251,7 @@ fn deferred_space_is_bounded_by_pinned_root() {
     let mut rig = Rig::new(40);
     rig.run(3000);
     rig.readers.clear();
-    let since = rig.leader.store.commit_now();
+    let since = rig.leader.store.current_commit();
     rig.readers.push(Reader { since, chosen: None });
     rig.keep();
     while !rig.roots.contains_key(&since) {
@@ -264,9 +266,9 @@ fn deferred_space_is_bounded_by_pinned_root() {
         rig.work();
     }
     assert_eq!(rig.readers.len(), 1, "the pin was lost");
-    let kept = rig.leader.store.kept.blocks();
+    let kept = rig.leader.store.deferred.blocks();
     assert!(kept > nodes / 2 && kept <= nodes, "{kept} of {nodes}");
-    census(&rig.disk, newest_root(&rig.disk).fields());
+    check_block_owners(&rig.disk, newest_root(&rig.disk).fields());
 }
 
 /// On a full volume, readers lose their pins and commits continue.
@@ -297,7 +299,7 @@ fn commit_keeps_its_reserve_despite_readers() {
         for _ in 0..4000 {
             rig.turn();
             if rig.readers.is_empty() {
-                let since = rig.leader.store.commit_now();
+                let since = rig.leader.store.current_commit();
                 rig.readers.push(Reader { since, chosen: None });
                 rig.keep();
             }

@@ -6,10 +6,10 @@
 
 use super::float;
 use super::page::Page;
-use crate::admin::virtual_xattr::{asked, text};
+use crate::admin::virtual_xattr::{text, try_value};
 use crate::failure::Failure;
-use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, RANGES};
-use outrider_hosted::sys::mountinfo::telling_xattr;
+use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, LATENCY_BUCKETS};
+use outrider_hosted::sys::mountinfo::status_xattr_name;
 use rustix::io::Errno;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,40 +26,43 @@ const DEAD: &str = "dead";
 
 /// The contents of a mount's counter and latency attributes.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct MountMetrics {
     pub(crate) counters: String,
     pub(crate) latencies: String,
 }
 
-impl Told {
+impl MountMetrics {
     /// Queries the mount at `at`.
-    pub(crate) fn ask(at: &Path) -> Result<Told, Failure> {
+    pub(crate) fn query(at: &Path) -> Result<MountMetrics, Failure> {
         /// Set while a query is in flight, so that a hung mount blocks at most one thread.
         static IN_FLIGHT: AtomicBool = AtomicBool::new(false);
         if IN_FLIGHT.swap(true, Ordering::SeqCst) {
-            return Ok(Told::only(HANGS));
+            return Ok(MountMetrics::state_only(HANGS));
         }
         let (sender, answer) = channel();
         let at = at.to_owned();
         thread::spawn(move || {
-            let answer = Told::wait(&at);
+            let answer = MountMetrics::read(&at);
             IN_FLIGHT.store(false, Ordering::SeqCst);
             // The receiver may have timed out.
             let _ = sender.send(answer);
         });
-        answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or_else(|_| Ok(Told::only(HANGS)))
+        answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or_else(|_| Ok(MountMetrics::state_only(HANGS)))
     }
 
-    fn wait(at: &Path) -> Result<Told, Failure> {
-        if asked(at, &telling_xattr(at, COUNTERS_XATTR)) == Err(Errno::NOTCONN) {
-            return Ok(Told::only(DEAD));
+    fn read(at: &Path) -> Result<MountMetrics, Failure> {
+        if try_value(at, &status_xattr_name(at, COUNTERS_XATTR)) == Err(Errno::NOTCONN) {
+            return Ok(MountMetrics::state_only(DEAD));
         }
-        Ok(Told { counters: text(at, COUNTERS_XATTR)?, latencies: text(at, LATENCIES_XATTR)? })
+        Ok(MountMetrics {
+            counters: text(at, COUNTERS_XATTR)?,
+            latencies: text(at, LATENCIES_XATTR)?,
+        })
     }
 
     /// Metrics with only a state, for a mount that cannot reply.
-    fn only(state: &str) -> Told {
-        Told { counters: format!("state.{state} 1\n"), latencies: String::new() }
+    fn state_only(state: &str) -> MountMetrics {
+        MountMetrics { counters: format!("state.{state} 1\n"), latencies: String::new() }
     }
 
     pub(super) fn show(&self, page: &mut Page) {
@@ -118,7 +121,7 @@ impl Told {
             let numbers: Option<Vec<u64>> = words.map(|word| word.parse().ok()).collect();
             let (sum_ns, counts) =
                 numbers?.split_first().map(|(sum, counts)| (*sum, counts.to_vec()))?;
-            (counts.len() == RANGES).then_some((operation, sum_ns, counts))
+            (counts.len() == LATENCY_BUCKETS).then_some((operation, sum_ns, counts))
         });
         page.operations(took);
     }

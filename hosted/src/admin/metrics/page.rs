@@ -2,7 +2,7 @@
 
 use crate::volume::device::uuid;
 use outrider_core::format::super_block::Super;
-use outrider_hosted::mount::range_end;
+use outrider_hosted::mount::bucket_bound;
 use outrider_hosted::sys::escape::plain;
 use prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
@@ -85,7 +85,7 @@ impl Page {
             for (range, here) in counts.into_iter().enumerate() {
                 count += here;
                 // The encoder adds the last bucket, `+Inf`, from the sample count.
-                let Some(end) = range_end(range) else { continue };
+                let Some(end) = bucket_bound(range) else { continue };
                 let mut bucket = Bucket::default();
                 bucket.set_cumulative_count(count);
                 bucket.set_upper_bound(end.as_secs_f64());

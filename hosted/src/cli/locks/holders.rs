@@ -6,9 +6,9 @@ use crate::cli::output;
 use crate::cli::output::{heading, table};
 use crate::cli::status::names::plain;
 use crate::failure::Failure;
-use crate::volume::device::{Image, system};
-use outrider_core::file_locks::{Ask, Family, Kind};
-use outrider_core::format::wire::message::Card;
+use crate::volume::device::{DeviceReader, system_error};
+use outrider_core::file_locks::{ClientOp, Family, Kind};
+use outrider_core::format::wire::message::ClientInfo;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::path::Path;
 /// Shows the lock holders of the file `path`, which is in the mount at `at`.
 pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     let name = path.display();
-    let file = path.metadata().map_err(|error| system(path, "access", &error))?;
+    let file = path.metadata().map_err(|error| system_error(path, "access", &error))?;
     if !file.is_file() {
         return Err(Failure::new(format!(
             "{name} is not a regular file; only regular files have cluster-wide locks"
@@ -24,7 +24,7 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     }
     let target = Target::find(at)?;
     target.check_served()?;
-    let image = Image::open(&target.device)?;
+    let image = DeviceReader::open(&target.device)?;
     let volume = image.volume()?;
     let leader = connection::leader(&image, &volume)?
         .ok_or_else(|| "no server is running; start one with outrider server".to_owned());
@@ -39,12 +39,12 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     }
 }
 
-fn show(holder: &Holder, cards: &[Card]) -> Value {
+fn show(holder: &Holder, cards: &[ClientInfo]) -> Value {
     let client = holder.lock.owner.client.0;
     let info = cards.iter().find(|info| info.client.get() == client);
     let (state, lock) = match holder.what {
-        Ask::Held => ("holds", Some(holder.lock)),
-        Ask::Wait => ("waits", Some(holder.lock)),
+        ClientOp::Held => ("holds", Some(holder.lock)),
+        ClientOp::Wait => ("waits", Some(holder.lock)),
         _ => ("unknown", None),
     };
     json!({
@@ -52,8 +52,8 @@ fn show(holder: &Holder, cards: &[Card]) -> Value {
         "host_name": info.map(|info| plain(info.host())),
         "pid": lock.map(|lock| lock.pid),
         "call": match holder.lock.file.family {
-            Family::Whole => "flock",
-            Family::Ranges => "fcntl",
+            Family::Flock => "flock",
+            Family::Fcntl => "fcntl",
         },
         "kind": lock.map(|lock| match lock.kind {
             Kind::Shared => "shared",

@@ -7,7 +7,7 @@
 
 use crate::cli::output;
 use crate::failure::Failure;
-use crate::volume::device::corruption;
+use crate::volume::device::corruption_name;
 use crate::volume::journals;
 use crate::volume::reader::Volume;
 use crate::volume::run_cursor::RunCursor;
@@ -72,7 +72,7 @@ pub(in crate::cli) fn print(
 pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Failure> {
     let mut runs = volume.runs()?;
     // The manifest's runs can be shown even if the journals are unreadable.
-    for journal in journals::read(volume, &volume.newest()?).unwrap_or_default() {
+    for journal in journals::read(volume, &volume.newest_root()?).unwrap_or_default() {
         runs.extend(journal.runs().enumerate().map(|(order, run)| journals::as_run(order, &run)));
     }
     let found = number
@@ -80,7 +80,7 @@ pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Fa
         .ok()
         .and_then(|number: u64| runs.iter().find(|run| run.entry.run().0 == number));
     let Some(run) = found else {
-        let name = volume.image.name();
+        let name = volume.device.name();
         let what =
             format!("{name} has no run {number}; outrider print {name} manifest lists the runs");
         return Err(Failure::new(what));
@@ -124,7 +124,7 @@ fn show(key: &Key, stored: &Stored<'_>) -> Value {
         }
         Ok((name, _)) => drop(fields.insert("item".to_owned(), name.into())),
         Err(what) => {
-            fields.insert("damaged".to_owned(), corruption(what).into());
+            fields.insert("damaged".to_owned(), corruption_name(what).into());
         }
     }
     Value::Object(fields)

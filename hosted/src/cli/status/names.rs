@@ -2,7 +2,7 @@
 
 use super::version::Version;
 use outrider_core::format::quorum::HostId;
-use outrider_core::format::wire::message::{Card, ClientStatusRecord};
+use outrider_core::format::wire::message::{ClientInfo, ClientStatusRecord};
 use outrider_hosted::sys::host::show_id;
 use std::time::Duration;
 
@@ -12,29 +12,30 @@ pub(super) struct Names {
     /// Every ID by which the volume may know this host.
     pub(super) here: Vec<HostId>,
     /// The information that the leader and its clients report about themselves.
-    pub(super) cards: Vec<Card>,
+    pub(super) client_infos: Vec<ClientInfo>,
 }
 
 impl Names {
     /// The leader's version. From version 0.2 on, it lists itself under client ID 0.
     pub(super) fn leader_version(&self) -> Version {
-        let own = self.cards.iter().find(|info| info.client.get() == 0);
+        let own = self.client_infos.iter().find(|info| info.client.get() == 0);
         own.map_or(Version::Unreported, Version::of)
     }
 
     /// A client's version.
     pub(super) fn client_version(&self, client: &ClientStatusRecord) -> Version {
-        self.card(client).map_or(Version::Unknown, Version::of)
+        self.client_info(client).map_or(Version::Unknown, Version::of)
     }
 
     /// The information that a client has reported.
-    pub(super) fn card(&self, client: &ClientStatusRecord) -> Option<&Card> {
-        self.cards.iter().find(|info| info.client == client.client)
+    pub(super) fn client_info(&self, client: &ClientStatusRecord) -> Option<&ClientInfo> {
+        self.client_infos.iter().find(|info| info.client == client.client)
     }
 
     /// The name of a client's host.
     pub(super) fn host(&self, client: &ClientStatusRecord) -> String {
-        let name = self.card(client).map(|info| plain(info.host())).filter(|name| !name.is_empty());
+        let name =
+            self.client_info(client).map(|info| plain(info.host())).filter(|name| !name.is_empty());
         name.unwrap_or_else(|| match self.here.contains(&HostId(client.host_id)) {
             true => "this host".to_owned(),
             false => format!("host {}", &show_id(client.host_id)[..8]),
@@ -42,8 +43,8 @@ impl Names {
     }
 
     /// A client's ID, host and mount point.
-    pub(super) fn mount(&self, client: &ClientStatusRecord) -> String {
-        let at = self.card(client).map(|info| plain(info.at())).filter(|at| !at.is_empty());
+    pub(super) fn client(&self, client: &ClientStatusRecord) -> String {
+        let at = self.client_info(client).map(|info| plain(info.at())).filter(|at| !at.is_empty());
         let at = at.map_or(String::new(), |at| format!(":{at}"));
         format!("client {} on {}{at}", client.client, self.host(client))
     }
@@ -55,7 +56,7 @@ pub(in crate::cli) fn plain(bytes: &[u8]) -> String {
 }
 
 /// Formats a duration.
-pub(super) fn span(time: Duration) -> String {
+pub(super) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     match (days, hours, minutes, seconds) {

@@ -1,18 +1,18 @@
 //! The text form of the status: the verdict, then tables of servers, clients and lock waits.
 
-use super::names::{Names, plain, span};
-use super::verdict::{Picture, State, Verdict};
+use super::names::{Names, duration, plain};
+use super::verdict::{Observations, State, Verdict};
 use super::version::Version;
-use crate::admin::leader_status::Answer;
-use crate::admin::local_mounts::{Answers, Here};
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::output::{heading, table};
 use crate::size;
 use crate::volume::journals::Journal;
-use crate::volume::servers::Standing;
+use crate::volume::servers::SlotState;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientStanding, LockWaitRecord};
+use outrider_core::format::wire::message::{ClientLifecycle, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -39,7 +39,7 @@ pub(super) fn page(
     volume: &Super,
     mounted: Option<&Path>,
     leader: Option<&Leader>,
-    picture: &Picture<'_>,
+    picture: &Observations<'_>,
     verdict: &Verdict,
     journals: &[Journal],
 ) -> String {
@@ -56,16 +56,16 @@ pub(super) fn page(
     let mut rows = vec![heading(["SERVER", "ADDRESS", "VERSION", "FEATURES", "STATE"])];
     for voter in picture.voters {
         let leads = leader.filter(|leader| leader.term.slot() == voter.slot.number());
-        let state = match (answer, leads, voter.standing) {
+        let state = match (answer, leads, voter.state) {
             (Some(answer), Some(_), _) => {
-                let time = span(Duration::from_millis(answer.status.leading_ms));
+                let time = duration(Duration::from_millis(answer.status.leading_ms));
                 format!("leader for {time}")
             }
-            (.., Standing::New) => "never started".to_owned(),
-            (.., Standing::Stopped) => "shut down".to_owned(),
-            (.., Standing::Runs) => "standby".to_owned(),
-            (.., Standing::Silent) => "down".to_owned(),
-            (.., Standing::Damaged) => "corrupt quorum block".to_owned(),
+            (.., SlotState::New) => "never started".to_owned(),
+            (.., SlotState::Stopped) => "shut down".to_owned(),
+            (.., SlotState::Running) => "standby".to_owned(),
+            (.., SlotState::Down) => "down".to_owned(),
+            (.., SlotState::Corrupt) => "corrupt quorum block".to_owned(),
         };
         // Only the leader reports its version: a quorum block has no field for it.
         let [version, features] = match answer.and(leads) {
@@ -88,22 +88,24 @@ pub(super) fn page(
     text
 }
 
-fn mounts(text: &mut String, answer: &Answer, names: &Names) {
+fn mounts(text: &mut String, answer: &LeaderStatus, names: &Names) {
     if answer.clients.is_empty() {
         return;
     }
     let mut rows = vec![heading(["CLIENT", "HOST", "MOUNT POINT", "VERSION", "FEATURES", "STATE"])];
     for client in &answer.clients {
-        let left = span(Duration::from_millis(client.awaited_ms.get().into()));
+        let left = duration(Duration::from_millis(client.awaited_ms.get().into()));
         let is_up = client.is_connected();
-        let state = match ClientStanding::parse(client.standing) {
-            Some(ClientStanding::Greeting) => "joining".to_owned(),
-            Some(ClientStanding::Mounted) if is_up => "active".to_owned(),
-            Some(ClientStanding::Mounted) => format!("unresponsive, eviction in {left}"),
-            Some(ClientStanding::Leaving) => "leaving".to_owned(),
-            Some(ClientStanding::Evicting | ClientStanding::Evicted) | None => "evicted".to_owned(),
+        let state = match ClientLifecycle::parse(client.standing) {
+            Some(ClientLifecycle::Greeting) => "joining".to_owned(),
+            Some(ClientLifecycle::Mounted) if is_up => "active".to_owned(),
+            Some(ClientLifecycle::Mounted) => format!("unresponsive, eviction in {left}"),
+            Some(ClientLifecycle::Leaving) => "leaving".to_owned(),
+            Some(ClientLifecycle::Evicting | ClientLifecycle::Evicted) | None => {
+                "evicted".to_owned()
+            }
         };
-        let at = names.card(client).map_or(String::new(), |info| plain(info.at()));
+        let at = names.client_info(client).map_or(String::new(), |info| plain(info.at()));
         let [version, features] = names.client_version(client).cells();
         let (id, host) = (client.client.to_string(), names.host(client));
         rows.push(vec![id, host, at, version, features, state]);
@@ -112,21 +114,22 @@ fn mounts(text: &mut String, answer: &Answer, names: &Names) {
     table(text, &rows);
 }
 
-fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
+fn journals(text: &mut String, journals: &[Journal], picture: &Observations<'_>) {
     if journals.is_empty() {
         return;
     }
     let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
     let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNCOMMITTED"])];
     for journal in journals {
-        let info = picture.names.cards.iter().find(|info| info.client.get() == journal.client.0);
+        let info =
+            picture.names.client_infos.iter().find(|info| info.client.get() == journal.client.0);
         let clock_ms = info.map_or(picture.clock_ms, |info| info.clock_ms.get());
         let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
         rows.push(vec![
             format!("client {}", journal.client),
             bytes(journal.blocks.len()),
             bytes(journal.blocks_filled()),
-            age.map_or("-".to_owned(), |age| span(Duration::from_millis(age))),
+            age.map_or("-".to_owned(), |age| duration(Duration::from_millis(age))),
         ]);
     }
     text.push('\n');
@@ -134,10 +137,10 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Picture<'_>) {
 }
 
 /// Appends the counts of flock and fcntl locks for each local mount that has any.
-fn file_locks(text: &mut String, mounts: &[Here]) {
+fn file_locks(text: &mut String, mounts: &[LocalMount]) {
     let mut rows = vec![heading(["FILE LOCKS AT", "HELD", "AWAITED"])];
-    for Here { at, answers } in mounts {
-        if let Answers::Well { held, awaited } = answers
+    for LocalMount { at, health } in mounts {
+        if let MountHealth::Responsive { held, awaited } = health
             && held + awaited > 0
         {
             let at = plain(at.as_os_str().as_encoded_bytes());
@@ -150,7 +153,7 @@ fn file_locks(text: &mut String, mounts: &[Here]) {
     }
 }
 
-fn waits(text: &mut String, answer: &Answer) {
+fn waits(text: &mut String, answer: &LeaderStatus) {
     let mut waits: Vec<&LockWaitRecord> = answer.waits.iter().collect();
     waits.sort_by_key(|wait| std::cmp::Reverse(wait.waits_ms.get()));
     if waits.is_empty() {
@@ -162,7 +165,7 @@ fn waits(text: &mut String, answer: &Answer) {
             0 => "the leader".to_owned(),
             holder => format!("client {holder}"),
         };
-        let since = span(Duration::from_millis(wait.waits_ms.get().into()));
+        let since = duration(Duration::from_millis(wait.waits_ms.get().into()));
         let what = if wait.wanted == 1 { "read" } else { "write" };
         let lock = Key::from(wait.name);
         rows.push(vec![format!("client {}", wait.waiter), holder, since, format!("{what} {lock}")]);

@@ -11,13 +11,13 @@
 //! * Each reason names its subject and the remedy.
 //! * A condition that clears by itself within seconds is not reported.
 
-use super::names::{Names, span};
-use crate::admin::leader_status::Answer;
-use crate::admin::local_mounts::{Answers, Here};
+use super::names::{Names, duration};
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::size;
-use crate::volume::servers::{Standing, Voter};
+use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::wire::message::{ClientStanding, ClientStatusRecord, LockWaitRecord};
+use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -59,14 +59,14 @@ impl State {
 
 /// The observations on which a verdict is based.
 #[derive(Debug, Clone)]
-pub(super) struct Picture<'a> {
+pub(super) struct Observations<'a> {
     /// The device, as it is passed to commands.
     pub(super) device: &'a str,
     /// The leader's status, or the reason why there is none.
-    pub(super) leader: Result<&'a Answer, &'a str>,
-    pub(super) voters: &'a [Voter],
+    pub(super) leader: Result<&'a LeaderStatus, &'a str>,
+    pub(super) voters: &'a [ServerSlot],
     /// This host's mounts.
-    pub(super) mounts_here: &'a [Here],
+    pub(super) mounts_here: &'a [LocalMount],
     /// The latency of the slowest block read.
     pub(super) slowest_read: Duration,
     pub(super) names: Names,
@@ -83,7 +83,7 @@ pub(super) struct Verdict {
 }
 
 /// Derives the verdict from the observations.
-pub(super) fn judge(picture: &Picture<'_>) -> Verdict {
+pub(super) fn judge(picture: &Observations<'_>) -> Verdict {
     let (mut down, mut degraded) = (Vec::new(), Vec::new());
     match picture.leader {
         // A slow device can be the reason why there is no leader.
@@ -115,19 +115,19 @@ pub(super) fn judge(picture: &Picture<'_>) -> Verdict {
 }
 
 /// Explains why there is no leader, with the remedy. `has_led`: a quorum block still names one.
-pub(super) fn unserved(device: &str, voters: &[Voter], has_led: bool) -> String {
-    let find = |standing| voters.iter().find(|voter| voter.standing == standing);
-    if let Some(voter) = find(Standing::Damaged) {
+pub(super) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) -> String {
+    let find = |standing| voters.iter().find(|voter| voter.state == standing);
+    if let Some(voter) = find(SlotState::Corrupt) {
         return format!("no server can be elected: {}", remedy(device, voter));
     }
-    if let Some(voter) = find(Standing::Runs) {
+    if let Some(voter) = find(SlotState::Running) {
         return format!(
             "there is no leader, but the server of slot {} is running; retry in a few seconds, or \
              see its log",
             voter.slot
         );
     }
-    let Some(voter) = find(Standing::Silent).or(voters.first()) else {
+    let Some(voter) = find(SlotState::Down).or(voters.first()) else {
         return "no server is running".to_owned();
     };
     let (slot, at) = (voter.slot, SocketAddr::from(voter.at).ip());
@@ -142,7 +142,7 @@ pub(super) fn unserved(device: &str, voters: &[Voter], has_led: bool) -> String 
 }
 
 /// The remedy for a corrupt quorum block.
-fn remedy(device: &str, voter: &Voter) -> String {
+fn remedy(device: &str, voter: &ServerSlot) -> String {
     let (slot, at) = (voter.slot, voter.at);
     format!(
         "the quorum block of slot {slot} ({at}) is corrupt; make sure that no other server of that \
@@ -152,15 +152,15 @@ fn remedy(device: &str, voter: &Voter) -> String {
 }
 
 /// Corrupt quorum blocks. One may hide another leader, so no commit is confirmed until it is valid.
-fn corrupt(picture: &Picture<'_>) -> Vec<String> {
-    let corrupt = picture.voters.iter().filter(|voter| voter.standing == Standing::Damaged);
+fn corrupt(picture: &Observations<'_>) -> Vec<String> {
+    let corrupt = picture.voters.iter().filter(|voter| voter.state == SlotState::Corrupt);
     corrupt
         .map(|voter| format!("changes cannot become durable: {}", remedy(picture.device, voter)))
         .collect()
 }
 
 /// The summary of a healthy volume.
-fn summary(answer: &Answer) -> String {
+fn summary(answer: &LeaderStatus) -> String {
     let mounts = match answer.clients.len() {
         0 => "no clients".to_owned(),
         1 => "1 client active".to_owned(),
@@ -171,7 +171,7 @@ fn summary(answer: &Answer) -> String {
 }
 
 /// The volume's usage in percent.
-fn used(answer: &Answer) -> u64 {
+fn used(answer: &LeaderStatus) -> u64 {
     let (all, free) = (answer.space.blocks.max(1), answer.space.blocks_free);
     u64::try_from(u128::from(all.saturating_sub(free)) * 100 / u128::from(all)).unwrap_or(100)
 }
@@ -181,7 +181,7 @@ fn millis(ms: u32) -> Duration {
 }
 
 /// The clients whose locks a new leader must recover before it grants any.
-fn recovery(picture: &Picture<'_>, answer: &Answer) -> Option<String> {
+fn recovery(picture: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let awaited = answer.clients.iter();
     let mut awaited = awaited.filter(|at| at.flags & ClientStatusRecord::RECOVERING != 0);
     let first = awaited.next()?;
@@ -191,29 +191,29 @@ fn recovery(picture: &Picture<'_>, answer: &Answer) -> Option<String> {
     };
     let until = match first.awaited_ms.get() {
         0 => "this should finish shortly".to_owned(),
-        ms => format!("it is unresponsive and will be evicted in {}", span(millis(ms))),
+        ms => format!("it is unresponsive and will be evicted in {}", duration(millis(ms))),
     };
-    let name = picture.names.mount(first);
+    let name = picture.names.client(first);
     Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
 }
 
 /// Local mounts that are dead, evicted or hung.
-fn broken(picture: &Picture<'_>) -> Vec<String> {
-    let describe = |mount: &Here| {
+fn broken(picture: &Observations<'_>) -> Vec<String> {
+    let describe = |mount: &LocalMount| {
         let at = mount.at.display();
-        Some(match &mount.answers {
-            Answers::Well { .. } => return None,
-            Answers::Dead => format!(
+        Some(match &mount.health {
+            MountHealth::Responsive { .. } => return None,
+            MountHealth::Dead => format!(
                 "the mount at {at} is dead; remove it with `umount -l {at}` and mount it again"
             ),
-            Answers::Errors => format!(
+            MountHealth::Evicted => format!(
                 "the mount at {at} was evicted and fails all requests; unmount it and mount it \
                  again"
             ),
-            Answers::Late(stopped) if stopped.is_empty() => format!(
+            MountHealth::Hung(stopped) if stopped.is_empty() => format!(
                 "the mount at {at} is hung; see the system log, or abort it with `umount -f {at}`"
             ),
-            Answers::Late(stopped) => {
+            MountHealth::Hung(stopped) => {
                 let ids: Vec<String> = stopped.iter().map(u32::to_string).collect();
                 let ids = ids.join(" ");
                 format!(
@@ -227,19 +227,19 @@ fn broken(picture: &Picture<'_>) -> Vec<String> {
 }
 
 /// Clients that have blocked other clients' lock requests for a long time.
-fn waits(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
+fn waits(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let mut blocked: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
     for wait in &answer.waits {
         if millis(wait.waits_ms.get()) >= LONG_WAIT && wait.holder.get() > 0 {
             let (count, longest, is_evicted) = blocked.entry(wait.holder.get()).or_default();
             *count += 1;
             *longest = (*longest).max(wait.waits_ms.get());
-            *is_evicted |= wait.flags & LockWaitRecord::GHOST != 0;
+            *is_evicted |= wait.flags & LockWaitRecord::HOLDER_EVICTED != 0;
         }
     }
     let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
         let client = answer.clients.iter().find(|client| client.client.get() == holder);
-        let name = client.map_or(format!("client {holder}"), |client| picture.names.mount(client));
+        let name = client.map_or(format!("client {holder}"), |client| picture.names.client(client));
         let what = match count {
             1 => "1 request".to_owned(),
             many => format!("{many} requests"),
@@ -252,40 +252,40 @@ fn waits(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
                 "check the load on its host, or unmount it there".to_owned()
             }
             Some(client) => {
-                let left = span(millis(client.awaited_ms.get()));
+                let left = duration(millis(client.awaited_ms.get()));
                 format!("it is unresponsive and will be evicted in {left}; is its host up?")
             }
             None => "it is unresponsive and will be evicted".to_owned(),
         };
         format!(
             "{name} blocks {what} of other clients, the oldest for {}: {remedy}",
-            span(millis(longest))
+            duration(millis(longest))
         )
     };
     blocked.into_iter().map(describe).collect()
 }
 
 /// Unresponsive clients.
-fn unresponsive(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
+fn unresponsive(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let is_unresponsive = |client: &&ClientStatusRecord| {
-        client.standing == ClientStanding::Mounted as u8
+        client.standing == ClientLifecycle::Mounted as u8
             && !client.is_connected()
             && client.flags & ClientStatusRecord::RECOVERING == 0
     };
     let describe = |client: &ClientStatusRecord| {
-        let name = picture.names.mount(client);
-        let left = span(millis(client.awaited_ms.get()));
+        let name = picture.names.client(client);
+        let left = duration(millis(client.awaited_ms.get()));
         format!("{name} is unresponsive and will be evicted in {left}; is its host up?")
     };
     answer.clients.iter().filter(is_unresponsive).map(describe).collect()
 }
 
 /// Evicted clients that are not fenced.
-fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
+fn evicted(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let is_awaited =
-        |client: &&ClientStatusRecord| client.is_out() && client.blocks_quarantined.get() > 0;
+        |client: &&ClientStatusRecord| client.is_evicted() && client.blocks_quarantined.get() > 0;
     let describe = |client: &ClientStatusRecord| {
-        let name = picture.names.mount(client);
+        let name = picture.names.client(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
         let (bytes, device, number) = (size::show(bytes), picture.device, client.client);
         let failed = match client.fences_failed.get() {
@@ -302,15 +302,15 @@ fn evicted(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
 }
 
 /// Hosts whose clocks differ from this host's.
-fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
+fn clocks(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let mut named = Vec::new();
     for client in &answer.clients {
-        let Some(clock) = picture.names.card(client).map(|info| info.clock_ms.get()) else {
+        let Some(clock) = picture.names.client_info(client).map(|info| info.clock_ms.get()) else {
             continue;
         };
         let apart = Duration::from_millis(clock.abs_diff(picture.clock_ms));
         if clock > 0 && apart >= CLOCK_SKEW_MAX {
-            let (host, apart) = (picture.names.host(client), span(apart));
+            let (host, apart) = (picture.names.host(client), duration(apart));
             let order = if clock < picture.clock_ms { "behind" } else { "ahead of" };
             named.push(format!(
                 "the clock of {host} is {apart} {order} this host's, so file times will be wrong; \
@@ -324,7 +324,7 @@ fn clocks(picture: &Picture<'_>, answer: &Answer) -> Vec<String> {
 }
 
 /// Reports a full volume.
-fn full(answer: &Answer) -> Option<String> {
+fn full(answer: &LeaderStatus) -> Option<String> {
     let quarantined = answer.status.blocks_quarantined.saturating_mul(BLOCK_BYTES as u64);
     let quarantined = match quarantined {
         0 => String::new(),
@@ -337,24 +337,24 @@ fn full(answer: &Answer) -> Option<String> {
 }
 
 /// Reports a nearly full volume.
-fn nearly_full(answer: &Answer) -> Option<String> {
+fn nearly_full(answer: &LeaderStatus) -> Option<String> {
     let left = size::show(answer.space.blocks_free.saturating_mul(BLOCK_BYTES as u64));
     let is_near = used(answer) >= NEARLY_FULL && answer.space.blocks_free >= FULL_BLOCKS;
     is_near.then(|| format!("the volume is nearly full ({left} free): delete files"))
 }
 
 /// Reports a slow device.
-fn slow(picture: &Picture<'_>) -> Option<String> {
-    let (device, took) = (picture.device, span(picture.slowest_read));
+fn slow(picture: &Observations<'_>) -> Option<String> {
+    let (device, took) = (picture.device, duration(picture.slowest_read));
     (picture.slowest_read >= SLOW_READ).then(|| {
         format!("{device} took {took} to read a 4 KiB block; check the device and the path to it")
     })
 }
 
 /// Servers that are down without a clean shutdown.
-fn missing(picture: &Picture<'_>) -> Vec<String> {
-    let is_missing = |voter: &&Voter| voter.standing == Standing::Silent;
-    let describe = |voter: &Voter| {
+fn missing(picture: &Observations<'_>) -> Vec<String> {
+    let is_missing = |voter: &&ServerSlot| voter.state == SlotState::Down;
+    let describe = |voter: &ServerSlot| {
         let (slot, device) = (voter.slot.number(), picture.device);
         format!(
             "the server of slot {slot} ({}) is down and cannot take over; run `outrider server \

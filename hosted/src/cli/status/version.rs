@@ -1,7 +1,7 @@
 //! A node's version and supported volume features, as far as `status` can know them.
 
 use crate::volume::features;
-use outrider_core::format::wire::message::{Card, Program};
+use outrider_core::format::wire::message::{ClientInfo, Program};
 
 /// What is known of a node's program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(super) enum Version {
 
 impl Version {
     /// The version of the node that sent this information.
-    pub(super) fn of(info: &Card) -> Version {
+    pub(super) fn of(info: &ClientInfo) -> Version {
         info.program().map_or(Version::Unreported, Version::Reported)
     }
 
@@ -49,21 +49,21 @@ impl Version {
 #[cfg(test)]
 mod tests {
     use super::super::names::Names;
-    use outrider_core::format::wire::message::{Card, ClientStatusRecord};
+    use outrider_core::format::wire::message::{ClientInfo, ClientStatusRecord};
     use zerocopy::FromZeros;
 
     #[test]
     fn versions_of_mixed_cluster_are_shown() {
         let current = [env!("CARGO_PKG_VERSION"), "acls,journals"];
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
-        let new = Card { client: 1.into(), ..Card::new(b"web1", b"/data", 1) };
-        let old = Card { client: 2.into(), ..Card::new_zeroed() };
-        let mut names = Names { here: Vec::new(), cards: vec![new, old] };
+        let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };
+        let old = ClientInfo { client: 2.into(), ..ClientInfo::new_zeroed() };
+        let mut names = Names { here: Vec::new(), client_infos: vec![new, old] };
         assert_eq!(names.client_version(&client(1)).cells(), current);
         assert_eq!(names.client_version(&client(2)).cells(), ["0.1", "unknown"]);
         assert_eq!(names.client_version(&client(3)).cells(), ["unknown", "unknown"]);
         assert_eq!(names.leader_version().cells(), ["0.1", "unknown"]);
-        names.cards.insert(0, Card::new(b"", b"", 0));
+        names.client_infos.insert(0, ClientInfo::new(b"", b"", 0));
         assert_eq!(names.leader_version().cells(), current);
     }
 }

@@ -14,9 +14,9 @@ use super::watchdog_feed::WatchdogFeed;
 use crate::daemon::syncfs::SyncQueue;
 use outrider_core::client::mount::{Mount as Node, MountState};
 use outrider_core::client::op::{Answer, RequestId};
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::mount::{Leave, LimitLog, Piece};
+use outrider_hosted::mount::{IoDeadline, LimitLog, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::sys::log::warn;
@@ -29,12 +29,12 @@ pub(super) struct MountDriver {
     shared: Arc<Shared>,
     /// Set after the node's thread has started, because it needs a handle to the node.
     requests: Arc<OnceLock<Arc<Requests>>>,
-    answers: VecDeque<(RequestId, Answer<Piece>)>,
+    answers: VecDeque<(RequestId, Answer<PoolBuf>)>,
     /// Kernel caches to invalidate.
-    invalidations: Vec<Recall>,
+    invalidations: Vec<Invalidation>,
     watchdog: WatchdogFeed,
     /// Until when file data I/O may be issued.
-    io_deadline: Leave,
+    io_deadline: IoDeadline,
     /// How long requests wait without a server before they fail.
     no_server_timeout: Option<Duration>,
     no_server_since: Option<Instant>,
@@ -59,7 +59,7 @@ impl MountDriver {
             answers: VecDeque::new(),
             invalidations: Vec::new(),
             watchdog,
-            io_deadline: Leave::Until(Instant(0)),
+            io_deadline: IoDeadline::Until(Instant(0)),
             no_server_timeout,
             no_server_since: None,
             is_failing: false,
@@ -78,7 +78,7 @@ impl MountDriver {
 impl Owner<Node<'static>> for MountDriver {
     fn collect(&mut self, now: Instant, node: &mut Node<'static>) -> Next {
         self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
-        self.invalidations.extend(std::iter::from_fn(|| node.poll_recall()));
+        self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         let status = Status::of(node);
@@ -109,9 +109,9 @@ impl Owner<Node<'static>> for MountDriver {
         self.syncs.deliver();
         self.warnings.drain(..).for_each(|line| warn(&line));
         let Some(requests) = self.requests.get() else { return };
-        requests.allow_transfers(self.io_deadline);
-        requests.recall(self.invalidations.drain(..));
-        requests.deliver(&mut self.answers);
+        requests.set_io_deadline(self.io_deadline);
+        requests.start_invalidations(self.invalidations.drain(..));
+        requests.handle_answers(&mut self.answers);
         let now = BootClock.now();
         let outage = self.no_server_since.map(|since| now.since(since));
         let is_failing =
@@ -134,13 +134,13 @@ impl Drop for MountDriver {
     }
 }
 
-fn io_deadline(node: &Node<'static>) -> Leave {
+fn io_deadline(node: &Node<'static>) -> IoDeadline {
     match (node.lease_end(), node.state()) {
-        (Some(end), _) => Leave::Until(end),
-        (None, MountState::Left | MountState::Evicted | MountState::Refused) => Leave::Ended,
+        (Some(end), _) => IoDeadline::Until(end),
+        (None, MountState::Left | MountState::Evicted | MountState::Refused) => IoDeadline::Ended,
         (
             None,
             MountState::Joining | MountState::Mounted | MountState::Suspended | MountState::Leaving,
-        ) => Leave::Until(Instant(0)),
+        ) => IoDeadline::Until(Instant(0)),
     }
 }

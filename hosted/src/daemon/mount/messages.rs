@@ -98,7 +98,7 @@ pub(super) fn mmap_limitation(mount: &Mount) -> Option<&'static str> {
              or later, or -o pagecache for read-only mappings",
         );
     }
-    mount.replies().writes_copies().then_some(
+    mount.replies().writes_back_copies().then_some(
         "before Linux 6.16, late write-back of a shared writable mapping can overwrite another \
          host's change to the same page: do not write to a file that another host maps writable",
     )

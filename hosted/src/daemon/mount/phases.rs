@@ -2,12 +2,12 @@
 
 use super::status::{Shared, Status};
 use super::{Config, NodeHandle, background, messages};
-use crate::admin::connection::why_no_server;
-use crate::daemon::exit_report::LastWord;
+use crate::admin::connection::diagnose_no_server;
+use crate::daemon::exit_report::ExitReport;
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use outrider_core::client::mount::MountState;
-use outrider_core::format::wire::message::Card;
+use outrider_core::format::wire::message::ClientInfo;
 use outrider_hal::Clock;
 use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::NoServer;
@@ -59,10 +59,10 @@ pub(super) fn join(
         }
         if timed_out {
             let hint = if options.read_only { messages::SNAPSHOT_HINT } else { "" };
-            return Err(Failure::new(why_no_server(device, config.volume) + hint));
+            return Err(Failure::new(diagnose_no_server(device, config.volume) + hint));
         }
         let request = signals.wait(&shared.main_waker, deadline);
-        if request.map_err(|error| system(device, "mount", &error))?.is_some() {
+        if request.map_err(|error| system_error(device, "mount", &error))?.is_some() {
             return Err(messages::interrupted(device));
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn serve(
     node: &NodeHandle,
     shared: &Arc<Shared>,
     signals: &mut Signals,
-    exit_report: &mut LastWord,
+    exit_report: &mut ExitReport,
 ) -> io::Result<()> {
     if let Some(limitation) = messages::mmap_limitation(&mount) {
         log::notice(limitation);
@@ -90,7 +90,7 @@ pub(super) fn serve(
         std::thread::Builder::new().name("unmount-wait".to_owned()).spawn(move || {
             mount.wait();
             ended.store(true, Ordering::SeqCst);
-            shared.main_waker.ring();
+            shared.main_waker.wake();
         })?
     };
     let reported = if config.background {
@@ -99,14 +99,14 @@ pub(super) fn serve(
         log::notice(&format!("{} is mounted at {}", config.device.display(), config.dir.display()));
         Ok(())
     };
-    signals.forget_reader();
+    signals.unwatch_reader();
     // If the parent process has not learned of the mount, undo it.
     let mut request = reported.is_err().then_some(Request::First);
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
     let mut info_due = BootClock.now();
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
-            node.with(|node, now| node.introduce(now, &client_info(at)));
+            node.with(|node, now| node.set_client_info(now, &client_info(at)));
             info_due = BootClock.now().plus(CLIENT_INFO_INTERVAL);
         }
         match request {
@@ -131,17 +131,17 @@ pub(super) fn serve(
     }
     // An unmount empties the kernel's caches. After an abort they stay until their TTL expires.
     if !mount.was_aborted() {
-        node.with(|node, now| node.all_forgotten(now));
+        node.with(|node, now| node.all_invalidated(now));
     }
     reported
 }
 
-fn log_state(dir: &Path, status: Status, exit_report: &mut LastWord) {
+fn log_state(dir: &Path, status: Status, exit_report: &mut ExitReport) {
     let message = messages::state(dir, status);
     match status.state {
         MountState::Evicted | MountState::Refused => {
             // A lazy unmount does not wait for the final report.
-            let _ = exit_report.say(&message);
+            let _ = exit_report.write(&message);
             log::error(&format!("{message}; unmount the file system"));
         }
         MountState::Suspended => log::warn(&message),
@@ -151,13 +151,13 @@ fn log_state(dir: &Path, status: Status, exit_report: &mut LastWord) {
 }
 
 /// The host name, mount point and clock that `outrider status` shows for this client.
-fn client_info(at: &Path) -> Card {
-    Card::new(&host_name(), at.as_os_str().as_encoded_bytes(), clock_ms())
+fn client_info(at: &Path) -> ClientInfo {
+    ClientInfo::new(&host_name(), at.as_os_str().as_encoded_bytes(), clock_ms())
 }
 
 /// Waits until the client has left the volume.
 pub(super) fn leave(device: &Path, shared: &Shared, signals: &mut Signals) -> Result<(), Failure> {
-    let failed = |error| system(device, "leave", &error);
+    let failed = |error| system_error(device, "leave", &error);
     let deadline = BootClock.now().plus(FAREWELL_TIMEOUT);
     loop {
         let (status, now) = (shared.status(), BootClock.now());

@@ -4,7 +4,7 @@ use super::{Config, Requests, source};
 use crate::daemon::snapshot;
 use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{
     Mount as Node, MountConfig, MountLimits, MountTiming, StartError,
@@ -19,8 +19,8 @@ use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
 use outrider_hosted::platform::net::TcpNetwork;
 use outrider_hosted::platform::node::HostedPump;
-use outrider_hosted::platform::wait::Bell;
-use outrider_hosted::platform::write_behind::Behind;
+use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::platform::write_behind::WriteBehind;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
@@ -43,18 +43,22 @@ pub(super) fn cache_ttl(config: &Config<'_>) -> Duration {
 }
 
 /// Opens the device and builds the node. Also returns the device handle for file data.
-pub(super) fn build_node(config: &Config<'_>, waker: &Bell) -> Result<(Pump, DataDevice), Failure> {
+pub(super) fn build_node(
+    config: &Config<'_>,
+    waker: &Waker,
+) -> Result<(Pump, DataDevice), Failure> {
     let path = config.device;
-    let failed = |error| system(path, "mount", &error);
+    let failed = |error| system_error(path, "mount", &error);
     let access = if config.options.read_only { Access::ReadOnly } else { Access::ReadWrite };
-    let write_behind = Arc::<Behind>::default();
-    let device = FileDevice::open_behind(path, access, waker.clone(), Arc::clone(&write_behind));
+    let write_behind = Arc::<WriteBehind>::default();
+    let device =
+        FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
     let device = device.map_err(failed)?;
-    let data = DataDevice::open(path, access).map_err(failed)?.with_behind(write_behind);
+    let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
     let mut pump = carve(config, &node_config(config)?, device)?;
     if config.options.snapshot {
         let snapshot = snapshot::read(path, config.volume)?;
-        if !pump.node_mut().freeze(BootClock.now(), &snapshot) {
+        if !pump.node_mut().mount_snapshot(BootClock.now(), &snapshot) {
             return Err(Failure::new(format!(
                 "the newest root of {} refers to an invalid manifest; run outrider check",
                 path.display()
@@ -106,8 +110,8 @@ fn carve(
     };
     let full = |ArenaFull| refused(StartError::Memory);
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
-    limits.locks.valid = cache_ttl(config);
-    limits.locks.believed = node_config.timing.lease / 10;
+    limits.locks.ttl = cache_ttl(config);
+    limits.locks.brief_lifetime = node_config.timing.lease / 10;
     if !config.options.journal {
         limits.journal_blocks = 0;
     }
@@ -117,7 +121,8 @@ fn carve(
     let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
     let mut arena = Arena::new(region).map_err(full)?;
     let node = Node::carve(&mut arena, &limits, node_config).map_err(refused)?;
-    let network = TcpNetwork::new().map_err(|error| system(config.device, "mount", &error))?;
+    let network =
+        TcpNetwork::new().map_err(|error| system_error(config.device, "mount", &error))?;
     let pump = HostedPump::new(node, device, network, BootClock, pump, &mut arena);
     pump.map_err(|_| full(ArenaFull))
 }
@@ -140,7 +145,7 @@ pub(super) fn mount_fuse(
         *handler.marker() = Some(Marker::new(mount.device_number())?);
         Ok(mount)
     });
-    marked.map_err(|error| system(config.dir, "mount at", &error))
+    marked.map_err(|error| system_error(config.dir, "mount at", &error))
 }
 
 fn fuse_options(config: &Config<'_>) -> fuse::Options {
@@ -166,9 +171,9 @@ fn fuse_options(config: &Config<'_>) -> fuse::Options {
         idmap: options.idmap,
         caches_mutable_files: options.page_cache == Some(true) || options.snapshot,
         caching: match (options.cache, options.page_cache.unwrap_or(true)) {
-            (false, _) => fuse::Caching::Drops,
-            (true, false) => fuse::Caching::Keeps,
-            (true, true) => fuse::Caching::Reads,
+            (false, _) => fuse::Caching::DropAndBypass,
+            (true, false) => fuse::Caching::Bypass,
+            (true, true) => fuse::Caching::ReadThrough,
         },
     }
 }

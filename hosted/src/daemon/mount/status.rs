@@ -3,7 +3,7 @@
 use outrider_core::client::mount::{Mount as Node, MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Connection;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
 use std::io;
 use std::sync::atomic::AtomicBool;
@@ -39,8 +39,8 @@ impl Status {
         Status {
             state: node.state(),
             refusal: node.refusal(),
-            rejection: node.turned_away(),
-            farewell_acknowledged: node.has_parted(),
+            rejection: node.admission_error(),
+            farewell_acknowledged: node.is_farewell_done(),
             has_file_locks: node.has_file_locks(),
             lacks_only_farewell: node.lacks_only_farewell(),
         }
@@ -55,7 +55,7 @@ pub(super) struct Shared {
     /// The FUSE connection, once the file system is mounted.
     pub(super) connection: OnceLock<Connection>,
     /// Wakes the main thread.
-    pub(super) main_waker: Bell,
+    pub(super) main_waker: Waker,
 }
 
 impl Shared {
@@ -64,7 +64,7 @@ impl Shared {
             status: Mutex::new(Status::JOINING),
             stop: AtomicBool::new(false),
             connection: OnceLock::new(),
-            main_waker: Bell::new()?,
+            main_waker: Waker::new()?,
         })
     }
 
@@ -77,7 +77,7 @@ impl Shared {
         let mut status = locked(&self.status);
         if *status != new {
             *status = new;
-            self.main_waker.ring();
+            self.main_waker.wake();
         }
     }
 }

@@ -4,9 +4,9 @@ use super::Config;
 use super::setup::{cache_ttl, timing};
 use crate::daemon::watchdog::{ClientName, Report, Watchdog, WatchedMount, mount_grace};
 use crate::failure::Failure;
-use crate::volume::device::system;
+use crate::volume::device::system_error;
 use outrider_core::client::mount::Mount as Node;
-use outrider_core::lock::client::kernel_cache::believed_for;
+use outrider_core::lock::client::kernel_cache::cache_lifetime;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::Connection;
 use outrider_hosted::sys::log::warn;
@@ -31,17 +31,17 @@ impl WatchdogFeed {
     /// Starts the watchdog, if the mount has one.
     pub(super) fn start(config: &Config<'_>) -> Result<WatchdogFeed, Failure> {
         let device = std::path::absolute(config.device);
-        let device = device.map_err(|error| system(config.device, "mount", &error))?;
+        let device = device.map_err(|error| system_error(config.device, "mount", &error))?;
         let recovery = config.volume.fields().limits.recovery();
         let mut feed = WatchdogFeed {
             watchdog: None,
             report: Report::Idle,
             name: None,
-            mount: WatchedMount { device, cache_expiry: believed_for(cache_ttl(config)) },
+            mount: WatchedMount { device, cache_expiry: cache_lifetime(cache_ttl(config)) },
             grace: mount_grace(timing(config).lease, recovery),
             system_log: config.background,
         };
-        if config.options.witness && !config.options.snapshot {
+        if config.options.watchdog && !config.options.snapshot {
             feed.watchdog = Some(feed.spawn().map_err(|error| {
                 let remedy = "use -o nowatchdog to mount without one";
                 Failure::new(format!("cannot start a watchdog: {error}; {remedy}"))

@@ -12,7 +12,7 @@ use outrider_core::quorum::Role;
 use outrider_core::server::Fence;
 use outrider_hal::Instant;
 use outrider_hosted::platform::node::{Next, Owner};
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log::Level;
 use outrider_hosted::sys::sd_notify;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -32,7 +32,7 @@ pub(super) struct ServerDriver {
     embedded: bool,
     outcome: Option<Outcome>,
     outcome_sender: Option<SyncSender<Outcome>>,
-    main_waker: Bell,
+    main_waker: Waker,
     fence_queue: Option<FenceQueue>,
     /// The next client to fence.
     fence: Option<Fence>,
@@ -45,7 +45,7 @@ impl ServerDriver {
         log: EventLog,
         watchdog: Option<Watchdog>,
         fence_queue: Option<FenceQueue>,
-        main_waker: &Bell,
+        main_waker: &Waker,
     ) -> (ServerDriver, Receiver<Outcome>) {
         let (sender, receiver) = sync_channel(1);
         let driver = ServerDriver {
@@ -80,7 +80,7 @@ impl Owner<Node> for ServerDriver {
         self.log.check_health(server);
         if is_in_quorum(server) != self.is_in_quorum {
             self.is_in_quorum = !self.is_in_quorum;
-            self.main_waker.ring();
+            self.main_waker.wake();
         }
         if server.voter().role() != self.role {
             self.role = server.voter().role();
@@ -130,14 +130,14 @@ impl Drop for ServerDriver {
             // After a second signal the main thread no longer waits.
             let _ = sender.send(outcome);
         }
-        self.main_waker.ring();
+        self.main_waker.wake();
     }
 }
 
 /// Whether the server holds its slot and takes part in elections.
 pub(super) fn is_in_quorum(server: &Node) -> bool {
     match server.voter().role() {
-        Role::Following | Role::Standing(_) | Role::Leading(_) | Role::Draining(_) => true,
+        Role::Following | Role::Candidate(_) | Role::Leading(_) | Role::Draining(_) => true,
         Role::Starting | Role::Stopping | Role::Stopped | Role::Refused(_) => false,
     }
 }

@@ -3,7 +3,7 @@
 use super::{Node, Outcome};
 use outrider_core::format::ClientId;
 use outrider_core::format::quorum::Slot;
-use outrider_core::quorum::{Refusal, Role, Trouble};
+use outrider_core::quorum::{DeviceProblem, Refusal, Role};
 use outrider_core::server::ServerEvent;
 use outrider_hal::Endpoint;
 use outrider_hosted::sys::host::show_id;
@@ -20,7 +20,7 @@ pub(super) struct EventLog {
     lines: Vec<(Level, String)>,
     connected: BTreeSet<ClientId>,
     /// The quorum block problem that was logged last.
-    trouble: Option<Trouble>,
+    trouble: Option<DeviceProblem>,
     /// A failure to listen has been logged, and the server has not listened since.
     cannot_listen: bool,
     listen_failures: u64,
@@ -91,7 +91,7 @@ impl EventLog {
         if let Some(event) = self.listening.take_if(|_| server.is_listening()) {
             self.push(event.level(), event.to_string());
         }
-        let trouble = server.voter().trouble();
+        let trouble = server.voter().device_problem();
         if trouble != self.trouble {
             self.trouble = trouble;
             let level = if trouble.is_some() { Level::Warning } else { Level::Notice };
@@ -100,18 +100,18 @@ impl EventLog {
     }
 }
 
-fn describe_trouble(own: Slot, trouble: Option<Trouble>) -> String {
+fn describe_trouble(own: Slot, trouble: Option<DeviceProblem>) -> String {
     match trouble {
         None => "the quorum blocks are usable again".to_owned(),
-        Some(Trouble::OwnWrite(error)) => {
+        Some(DeviceProblem::OwnWrite(error)) => {
             format!("cannot write this slot's quorum block ({error:?}); retrying")
         }
-        Some(Trouble::Blind(slot)) if slot == own => {
+        Some(DeviceProblem::UnreadableSlot(slot)) if slot == own => {
             "this slot's quorum block is unreadable or corrupt; a corrupt block is rewritten after \
              the longest lease, if no other server can have used it"
                 .to_owned()
         }
-        Some(Trouble::Blind(slot)) => format!(
+        Some(DeviceProblem::UnreadableSlot(slot)) => format!(
             "the quorum block of slot {slot} is unreadable or corrupt, so no leader can be \
              elected; start that slot's server"
         ),
@@ -123,7 +123,7 @@ pub(super) fn describe_role(role: Role) -> String {
     match role {
         Role::Starting => "checking that the slot is free".to_owned(),
         Role::Following => "standby; outrider status shows the leader".to_owned(),
-        Role::Standing(term) => format!("candidate in term {term}"),
+        Role::Candidate(term) => format!("candidate in term {term}"),
         Role::Leading(term) => format!("leader in term {term}"),
         Role::Draining(term) => format!("stepping down from term {term}"),
         Role::Stopping | Role::Stopped => "shutting down".to_owned(),
@@ -148,8 +148,8 @@ fn listen_failure(at: Endpoint) -> String {
 /// The end of a refusal's message, if `--fenced` is the remedy.
 fn fenced_hint(event: ServerEvent) -> String {
     let id = match event {
-        ServerEvent::Refused(Refusal::Unproven { incarnation, .. }) => show_id(incarnation.0),
-        ServerEvent::Refused(Refusal::Damaged) => "any".to_owned(),
+        ServerEvent::Refused(Refusal::Unfenced { incarnation, .. }) => show_id(incarnation.0),
+        ServerEvent::Refused(Refusal::Corrupt) => "any".to_owned(),
         _ => return String::new(),
     };
     format!(" and start outrider server with --fenced {id}")

@@ -1,10 +1,10 @@
 //! The I/O lifetime: how long a write of an unfenced client may still reach the device.
 
-use crate::volume::exclusive::holders::number;
+use crate::volume::exclusive::holders::device_number;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::ServerTiming;
-use outrider_hosted::platform::io_timeout::held_for;
+use outrider_hosted::platform::io_timeout::max_write_delay;
 use outrider_hosted::sys::log::notice;
 use std::path::Path;
 use std::time::Duration;
@@ -20,10 +20,10 @@ pub(crate) struct IoLifetime {
 
 impl IoLifetime {
     pub(crate) fn of(path: &Path, volume: &Super) -> IoLifetime {
-        let device = number(path);
+        let device = device_number(path);
         IoLifetime {
             volume: ServerTiming::of(volume).io_lifetime,
-            device: device.and_then(|device| held_for(Path::new("/sys"), device)),
+            device: device.and_then(|device| max_write_delay(Path::new("/sys"), device)),
             is_file: device.is_none(),
         }
     }

@@ -15,7 +15,7 @@ use crate::daemon::shutdown;
 use outrider_hal::Clock;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::Runner;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log::notice;
 use outrider_hosted::sys::signals::{Request, Signals};
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn standalone(
     runner: Runner<Node>,
     signals: &mut Signals,
-    waker: &Bell,
+    waker: &Waker,
     outcome: &Receiver<Outcome>,
     device: &Path,
 ) -> io::Result<Outcome> {
@@ -68,7 +68,7 @@ pub(super) fn standalone(
 pub(super) fn embedded(
     runner: Runner<Node>,
     signals: &mut Signals,
-    waker: &Bell,
+    waker: &Waker,
     outcome: &Receiver<Outcome>,
 ) -> io::Result<Outcome> {
     let (node, mut runner) = (runner.handle(), Some(runner));
@@ -118,7 +118,7 @@ enum MountExit {
 }
 
 /// Starts a thread that reads the mount's exit from standard input, and then rings `waker`.
-fn watch_mount(waker: Bell) -> io::Result<Arc<OnceLock<MountExit>>> {
+fn watch_mount(waker: Waker) -> io::Result<Arc<OnceLock<MountExit>>> {
     let exit = Arc::new(OnceLock::new());
     let result = Arc::clone(&exit);
     std::thread::Builder::new().name("mount-wait".to_owned()).spawn(move || {
@@ -127,7 +127,7 @@ fn watch_mount(waker: Bell) -> io::Result<Arc<OnceLock<MountExit>>> {
             Ok(1) if first == [LEFT] => MountExit::Left,
             Ok(_) | Err(_) => MountExit::Died,
         });
-        waker.ring();
+        waker.wake();
     })?;
     Ok(exit)
 }

@@ -4,13 +4,13 @@ use super::io_lifetime::IoLifetime;
 use super::{Config, Node};
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::device::{Image, system};
+use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::format::super_block::Super;
 use outrider_core::net;
 use outrider_core::pump::PumpLimits;
-use outrider_core::quorum::{Exclusion, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming, StartError};
 use outrider_hal::{Clock, Endpoint, Entropy};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
@@ -18,7 +18,7 @@ use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
 use outrider_hosted::platform::net::{TcpNetwork, allow_connections};
 use outrider_hosted::platform::node::HostedPump;
-use outrider_hosted::platform::wait::Bell;
+use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::host::{self, FileLock, SlotLock, lock_in_file};
 use outrider_hosted::sys::log::{notice, warn};
 use std::path::Path;
@@ -43,7 +43,7 @@ impl SlotLocks {
 
 pub(super) fn lock_slot(config: &Config<'_>, volume: &Super) -> Result<SlotLocks, Failure> {
     let Config { device, slot, .. } = *config;
-    let failed = |error| system(device, "serve", &error);
+    let failed = |error| system_error(device, "serve", &error);
     let in_use = || {
         let name = device.display();
         Failure::new(format!(
@@ -73,10 +73,10 @@ pub(super) fn node_config(
     let failed = |error| Failure::new(format!("cannot identify this host: {error}"));
     let mut entropy = SystemEntropy::open().map_err(failed)?;
     let exited_here = || {
-        let blocks = Image::open(config.device).and_then(|image| QuorumBlocks::read(&image));
-        blocks.ok()?.ended_here(volume, config.slot)
+        let blocks = DeviceReader::open(config.device).and_then(|image| QuorumBlocks::read(&image));
+        blocks.ok()?.exited_here(volume, config.slot)
     };
-    let fenced = config.fenced.or_else(exited_here).unwrap_or(Vouched::Nothing);
+    let fenced = config.fenced.or_else(exited_here).unwrap_or(ManualFence::None);
     let identity = host::identity(volume, &mut entropy, fenced, exclusion).map_err(failed)?;
     let mut secret = [0; 32];
     entropy.fill(&mut secret);
@@ -96,12 +96,12 @@ pub(super) fn node_config(
 pub(super) fn build_node(
     path: &Path,
     config: &ServerConfig,
-    waker: &Bell,
+    waker: &Waker,
 ) -> Result<HostedPump<Node>, Failure> {
     let name = path.display();
     let device = FileDevice::open(path, Access::ReadWrite, waker.clone());
-    let device = device.map_err(|error| system(path, "open", &error))?;
-    let network = TcpNetwork::new().map_err(|error| system(path, "serve", &error))?;
+    let device = device.map_err(|error| system_error(path, "open", &error))?;
+    let network = TcpNetwork::new().map_err(|error| system_error(path, "serve", &error))?;
     let file_locks = outrider_core::file_locks::server::Limits::LARGE;
     let limits = ServerLimits { file_locks, ..ServerLimits::of(&config.volume.fields().limits) };
     // A connection that closes or is displaced keeps its stream a little longer.

@@ -11,9 +11,9 @@
 
 use super::protocol::ClientName;
 use crate::admin::connection;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::message::{ClientRequest, Gone, ServerAnswer};
+use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
 use outrider_hosted::sys::log::{notice, warn};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -55,13 +55,14 @@ pub(crate) fn report_exit(device: &Path, name: ClientName, cache_expiry: Duratio
 
 /// Makes one attempt. Succeeds if the leader no longer has a record of the client.
 fn send_report(device: &Path, name: ClientName) -> Result<(), String> {
-    let image = Image::open(device).map_err(|failure| failure.what)?;
+    let image = DeviceReader::open(device).map_err(|failure| failure.what)?;
     let volume = image.volume().map_err(|failure| failure.what)?;
     let leader = connection::leader(&image, &volume).map_err(|failure| failure.what)?;
-    let leader = connection::prove(&image, &volume, &leader.ok_or("there is no leader")?)?;
-    let request = ClientRequest::Fence(Gone { client: name.client, nonce: Some(name.nonce) });
+    let leader = connection::verify_leader(&image, &volume, &leader.ok_or("there is no leader")?)?;
+    let request =
+        ClientRequest::Fence(FenceConfirmation { client: name.client, nonce: Some(name.nonce) });
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Fence).then_some(());
-    match connection::ask_for(ANSWER_TIMEOUT, &volume, &leader, &request, take)? {
+    match connection::request_with_timeout(ANSWER_TIMEOUT, &volume, &leader, &request, take)? {
         Ok(()) | Err(ErrorCode::NotFound) => Ok(()),
         Err(error) => Err(error.to_string()),
     }

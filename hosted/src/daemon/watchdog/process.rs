@@ -2,7 +2,7 @@
 
 use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::fuse::Spare;
+use outrider_hosted::fuse::SpareConnection;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::procfs::Process;
@@ -40,7 +40,7 @@ struct WatchdogState {
     deadline: Option<Instant>,
     name: Option<ClientName>,
     /// A mount's FUSE connection.
-    fuse: Option<Spare>,
+    fuse: Option<SpareConnection>,
     /// The node still holds the other end of the pipe.
     connected: bool,
     killed: bool,
@@ -82,9 +82,9 @@ pub(crate) fn monitor(
     while state.wait(&reports)? {
         state.read(&mut reports)?;
         state.kill_if_overdue(pid)?;
-        state.fuse.iter().filter(|_| is_zombie(&state.node)).for_each(Spare::wind_up);
+        state.fuse.iter().filter(|_| is_zombie(&state.node)).for_each(SpareConnection::shut_down);
     }
-    state.fuse.take().iter().for_each(Spare::wind_up);
+    state.fuse.take().iter().for_each(SpareConnection::shut_down);
     if state.killed {
         warn(&format!("process {pid} has exited, and has no I/O in flight"));
     }
@@ -150,7 +150,9 @@ impl WatchdogState {
             }
             Message::Named(name) => self.name = Some(name),
             Message::Left => self.name = None,
-            Message::Mounted(connection) => self.fuse = Some(Spare::take(&self.node, connection)),
+            Message::Mounted(connection) => {
+                self.fuse = Some(SpareConnection::take(&self.node, connection))
+            }
         }
     }
 

@@ -48,7 +48,7 @@ pub(super) const WANTED: u64 = NEEDED
 pub(super) const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
 
 /// Reads and answers FUSE_INIT. Returns the negotiated flags.
-pub(super) fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
+pub(super) fn negotiate_init(device: &Device, wanted: u64) -> io::Result<u64> {
     let mut message = vec![0; 2 * BUFFER_BYTES];
     let len = loop {
         match rustix::io::read(&device.fd, &mut message) {
@@ -69,8 +69,8 @@ pub(super) fn greet(device: &Device, wanted: u64) -> io::Result<u64> {
     })?;
     let copies =
         InitIn::read_from_prefix(body).is_ok_and(|(at, _)| at.minor < MINOR_WITHOUT_COPIES);
-    device.writes_copies.store(copies, Ordering::Relaxed);
-    match device.write_answer(header.unique, 0, &[IoSlice::new(reply.as_bytes())]) {
+    device.writes_back_copies.store(copies, Ordering::Relaxed);
+    match device.write_reply(header.unique, 0, &[IoSlice::new(reply.as_bytes())]) {
         Delivery::Done => Ok(u64::from(reply.flags) | u64::from(reply.flags2) << 32),
         Delivery::Gone => Err(unsupported("the kernel ended the connection")),
     }

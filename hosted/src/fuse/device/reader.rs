@@ -5,10 +5,10 @@ use super::Device;
 use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
 use crate::fuse::caller::{identify, visible_pid};
-use crate::fuse::decode::{self, Form, HEAD_BYTES, Memory, Message};
+use crate::fuse::decode::{self, BufferSpec, HEAD_BYTES, Message, ReplyFormat};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
-use outrider_core::client::op::{Lent, Op, Request, RequestId};
+use outrider_core::client::op::{Op, OpBuffer, Request, RequestId};
 use outrider_core::file_locks::Family;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
@@ -32,13 +32,13 @@ pub(super) struct Reader<F> {
     /// File lock requests reach this mount.
     pub(super) has_locks: bool,
     pub(super) pool: Arc<Pool>,
-    pub(super) landing: Buffer,
+    pub(super) receive_buffer: Buffer,
 }
 
 impl<F> Drop for Reader<F> {
     /// Also runs if the thread unwinds, so that the other readers go on.
     fn drop(&mut self) {
-        self.device.intake.pass_turn(&self.device.fd);
+        self.device.token.exit(&self.device.fd);
     }
 }
 
@@ -48,20 +48,20 @@ impl<F: Filesystem> Reader<F> {
         let (mut head, mut message) = ([0; HEAD_BYTES], Vec::new());
         let (device, mut spinning) = (Arc::clone(&self.device), Spinning::default());
         let end = loop {
-            device.intake.await_turn(&device.fd);
-            let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.landing)];
-            device.intake.begin();
+            device.token.acquire(&device.fd);
+            let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.receive_buffer)];
+            device.token.begin();
             let read = readv(&device.fd, &mut parts);
             if let Ok(len) = read {
                 spinning.note_request();
                 let received = len.saturating_sub(HEAD_BYTES);
                 self.on_bytes(&head[..len - received], received, &mut message);
             }
-            device.intake.end();
+            device.token.end();
             match read {
                 // ENOENT: the request was interrupted before it was read. EINTR: this thread was.
                 Ok(_) | Err(Errno::NOENT | Errno::INTR) => {}
-                Err(Errno::AGAIN) if spinning.goes_on(Instant::now()) => std::hint::spin_loop(),
+                Err(Errno::AGAIN) if spinning.should_spin(Instant::now()) => std::hint::spin_loop(),
                 Err(Errno::AGAIN) => {
                     // The next read reports any error of the device.
                     let _ = poll(&mut [PollFd::new(&device.fd, PollFlags::IN)], None);
@@ -85,7 +85,7 @@ impl<F: Filesystem> Reader<F> {
         } else {
             message.clear();
             message.extend_from_slice(body);
-            message.extend_from_slice(&self.landing[..received]);
+            message.extend_from_slice(&self.receive_buffer[..received]);
             decode::decode(&header, message, 0)
         };
         if self.device.relatime.as_ref().is_some_and(|atime| atime.is_access(&header, body)) {
@@ -98,7 +98,7 @@ impl<F: Filesystem> Reader<F> {
         match message {
             Message::Operation(op, memory, format) => {
                 let needs_flush = self.device.has_locked.load(Ordering::Relaxed);
-                let format = if needs_flush { format.closed_aloud() } else { format };
+                let format = if needs_flush { format.with_flush_on_close() } else { format };
                 self.device.in_flight().insert(header.unique, format);
                 let lent = self.alloc_buffer(memory);
                 self.dispatch(header, op, lent);
@@ -107,13 +107,13 @@ impl<F: Filesystem> Reader<F> {
                 if self.has_locks {
                     self.filesystem.handle_close(ino, owner);
                 }
-                self.device.in_flight().insert(header.unique, Form::Plain);
+                self.device.in_flight().insert(header.unique, ReplyFormat::Plain);
                 self.dispatch(header, op, None);
             }
             Message::Lock(want, lock) => {
-                let ends_by_close = lock.file.family == Family::Ranges;
+                let ends_by_close = lock.file.family == Family::Fcntl;
                 self.device.has_locked.fetch_or(ends_by_close, Ordering::Relaxed);
-                self.device.in_flight().insert(header.unique, Form::Plain);
+                self.device.in_flight().insert(header.unique, ReplyFormat::Plain);
                 self.filesystem.handle_lock(RequestId(header.unique), header.pid, want, &lock);
             }
             Message::Forget(forgets) => {
@@ -136,28 +136,28 @@ impl<F: Filesystem> Reader<F> {
         }
     }
 
-    fn alloc_buffer(&mut self, memory: Memory) -> Option<Lent<Buffer>> {
+    fn alloc_buffer(&mut self, memory: BufferSpec) -> Option<OpBuffer<Buffer>> {
         match memory {
-            Memory::None => None,
-            Memory::Room(size) => Some(Lent { buf: Buffer::new(size), len: 0 }),
-            Memory::Payload(buf) => {
+            BufferSpec::None => None,
+            BufferSpec::Output(size) => Some(OpBuffer { buf: Buffer::new(size), len: 0 }),
+            BufferSpec::Payload(buf) => {
                 let len = buf.len();
-                Some(Lent { buf, len })
+                Some(OpBuffer { buf, len })
             }
-            Memory::Landed(len) if len <= COPIED_BYTES_MAX => {
-                Some(Lent { buf: Buffer::copy(&self.landing[..len]), len })
+            BufferSpec::Received(len) if len <= COPIED_BYTES_MAX => {
+                Some(OpBuffer { buf: Buffer::copy(&self.receive_buffer[..len]), len })
             }
-            Memory::Landed(len) => {
+            BufferSpec::Received(len) => {
                 let fresh = self.pool.take();
-                Some(Lent { buf: std::mem::replace(&mut self.landing, fresh), len })
+                Some(OpBuffer { buf: std::mem::replace(&mut self.receive_buffer, fresh), len })
             }
         }
     }
 
-    fn dispatch(&self, header: &InHeader, op: Op, lent: Option<Lent<Buffer>>) {
+    fn dispatch(&self, header: &InHeader, op: Op, buffer: Option<OpBuffer<Buffer>>) {
         let now = wall_clock();
         let caller = identify(header, &op);
-        let request = Request { caller, now, op, lent };
+        let request = Request { caller, now, op, buffer };
         self.filesystem.handle_request(RequestId(header.unique), request);
     }
 }

@@ -30,7 +30,7 @@ impl PendingReply {
     /// Replies with success or an errno. Does nothing if the connection has ended.
     pub fn send(self, result: Result<(), Errno>) {
         let error = result.err().map_or(0, |errno| -errno.raw_os_error());
-        let _ = self.device.write_answer(self.unique, error, &[]);
+        let _ = self.device.write_reply(self.unique, error, &[]);
     }
 }
 

@@ -16,15 +16,15 @@
 //!      that it sleeps interruptibly for something other than a request to this mount.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since
 //!      the lock was granted.
-//!   4. The reply's TTL and [`LATE`] have passed.
+//!   4. The reply's TTL and [`REPLY_DELAY_MAX`] have passed.
 
-use super::records::Place;
+use super::records::EntryKey;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Op, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::epochs::Epoch;
-use outrider_core::lock::client::kernel_cache::LATE;
+use outrider_core::lock::client::kernel_cache::REPLY_DELAY_MAX;
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ pub(super) struct Sent {
     pub(super) locks: Vec<LockName>,
     /// The entry, if this is a LOOKUP reply with an entry TTL. Every other entry is applied under
     /// the directory's inode lock, which the notification takes too.
-    pub(super) entry: Option<Place>,
+    pub(super) entry: Option<EntryKey>,
     /// Its attributes, unless it is a listing.
     pub(super) inode: Option<SentInode>,
 }
@@ -91,7 +91,7 @@ impl Barrier {
     pub(super) fn add(&mut self, now: Instant, thread: u32, sent: Sent, ttl: Duration) {
         self.serials += 1;
         let entry_locks = sent.entry.iter().map(|(dir, _)| LockName::inode(*dir)).collect();
-        let (serial, deadline) = (self.serials, now.plus(ttl + LATE));
+        let (serial, deadline) = (self.serials, now.plus(ttl + REPLY_DELAY_MAX));
         let last = Unapplied { sent, entry_locks, serial, deadline, unanswered: 1, nested: 0 };
         self.threads.insert(thread, last);
     }
@@ -132,7 +132,7 @@ impl Barrier {
     }
 
     /// A rename has begun. A reply about the old name would now be applied to the new one.
-    pub(super) fn on_rename(&mut self, from: &Place, to: &Place) {
+    pub(super) fn on_rename(&mut self, from: &EntryKey, to: &EntryKey) {
         let (old, new) = (LockName::inode(from.0), LockName::inode(to.0));
         for last in self.threads.values_mut() {
             if last.entry_locks.contains(&old) && !last.entry_locks.contains(&new) {
@@ -151,7 +151,7 @@ impl Barrier {
 
     /// Whether a recall of this lock must still wait for a reply. If it need not because the reply
     /// can be discarded, the inode is added to those that the recall must `invalidate`.
-    pub(super) fn holds_up(
+    pub(super) fn must_wait(
         &mut self,
         now: Instant,
         lock: &LockName,
@@ -171,7 +171,7 @@ impl Barrier {
     }
 
     /// The entry that an awaited LOOKUP reply carries.
-    pub(super) fn entry(&self, awaited: Awaited) -> Option<Place> {
+    pub(super) fn entry(&self, awaited: Awaited) -> Option<EntryKey> {
         self.find(awaited)?.sent.entry.clone()
     }
 

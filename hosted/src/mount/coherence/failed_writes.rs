@@ -33,7 +33,7 @@ impl FailedWrites {
 
     /// Whether an incoming request is the kernel's truncation after a failed write. Must see every
     /// request, so that a release drops the handle's records.
-    pub(in crate::mount) fn explain(&self, pid: u32, op: &Op) -> bool {
+    pub(in crate::mount) fn is_rollback(&self, pid: u32, op: &Op) -> bool {
         match op {
             Op::Setattr { handle: Some(handle), set, .. } if is_size_only(set) => {
                 self.threads().remove(&(*handle, pid)) && !is_truncating(pid)
@@ -48,7 +48,7 @@ impl FailedWrites {
 }
 
 /// The handle of a write. `None` for other requests, and for write-back of a mapping.
-pub(in crate::mount) fn written_through(op: &Op) -> Option<Handle> {
+pub(in crate::mount) fn write_handle(op: &Op) -> Option<Handle> {
     match op {
         Op::Write { handle, at: WriteAt::Offset(_) | WriteAt::End, .. } => Some(*handle),
         _ => None,
@@ -75,7 +75,7 @@ mod tests {
         failed.add(handle, 0);
         failed.add(handle, 1);
         assert_eq!(
-            [&part, &truncate, &truncate].map(|op| failed.explain(0, op)),
+            [&part, &truncate, &truncate].map(|op| failed.is_rollback(0, op)),
             [false, true, false]
         );
     }

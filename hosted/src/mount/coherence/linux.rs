@@ -59,19 +59,19 @@ impl Kernel for Linux {
     }
 
     fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified> {
-        self.notifier.drop_attributes(ino)
+        self.notifier.invalidate_attributes(ino)
     }
 
     async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
-        self.notifier.drop_range(ino, bytes)
+        self.notifier.invalidate_pages(ino, bytes)
     }
 
     fn writes_back_copies(&self) -> bool {
-        self.replies.writes_copies()
+        self.replies.writes_back_copies()
     }
 
     async fn drain_requests(&self) {
-        self.replies.catch_up();
+        self.replies.drain_requests();
     }
 
     async fn observe(&self, thread: u32) -> Observed {

@@ -16,14 +16,14 @@
 //! * If a notification fails, the recall is complete only when every TTL has expired.
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
-use super::records::{Place, Records, Taken};
+use super::records::{EntryKey, Records, Taken};
 use super::{Action, Kernel, Observed, Outcome, Work};
 use crate::sync::locked;
 use outrider_core::client::acl::AclKind;
-use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, Valid};
+use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
@@ -46,13 +46,13 @@ pub(super) enum Subject {
     Getattr(Ino),
     /// Attributes, from any other request without a name.
     Attributes,
-    Lookup(Place),
+    Lookup(EntryKey),
     /// A new entry.
-    Create(Place),
+    Create(EntryKey),
     /// The entries of this directory, with attributes.
     Listing(Ino),
     /// Source and target; an exchange moves both.
-    Rename([Place; 2]),
+    Rename([EntryKey; 2]),
     /// A file that was open for writing. Closing it frees its preallocated blocks.
     WriterClosed(Ino),
     /// Nothing, but the thread may have sent it while it applied this reply.
@@ -90,7 +90,7 @@ struct State {
     /// The number of the newest recall that has taken its records.
     last_recall: u64,
     /// Locks with an entry recall in progress, and the recall that waits for it.
-    expiring: BTreeMap<LockName, Option<Recall>>,
+    expiring: BTreeMap<LockName, Option<Invalidation>>,
     next_sweep: Instant,
 }
 
@@ -133,9 +133,9 @@ impl Metadata {
         thread: u32,
         subject: &Subject,
         mut outcome: Outcome<'_>,
-        write: impl FnOnce(&Valid),
+        write: impl FnOnce(&ReplyTtl),
     ) {
-        let no_ttl = Valid::default();
+        let no_ttl = ReplyTtl::default();
         match subject {
             Subject::Rename(places) => {
                 write(&no_ttl);
@@ -156,7 +156,7 @@ impl Metadata {
             Subject::None => write(&no_ttl),
             _ if thread == 0 => write(&no_ttl),
             // It was made under no lock, so no recall would follow.
-            _ if outcome.valid.recalled.is_none() => write(&outcome.valid),
+            _ if outcome.valid.invalidations.is_none() => write(&outcome.valid),
             _ => {
                 if !kernel.can_expire_entries() {
                     outcome.valid.names = Duration::ZERO;
@@ -172,7 +172,7 @@ impl Metadata {
     }
 
     /// Whether a recall can start now. If not, the recall in progress runs it afterwards.
-    pub(super) fn admit(&self, recall: Recall) -> bool {
+    pub(super) fn admit(&self, recall: Invalidation) -> bool {
         let expiring = &mut locked(&self.0).expiring;
         if !recall.names {
             return true;
@@ -190,7 +190,7 @@ impl Metadata {
     pub(super) async fn invalidate(
         &self,
         kernel: &impl Kernel,
-        recall: Recall,
+        recall: Invalidation,
         perform: &impl Fn(Action),
     ) {
         let (mut taken, awaited) = {
@@ -247,7 +247,7 @@ impl Metadata {
     ) {
         let mut retain = |awaited: &mut Vec<Awaited>| {
             let (now, mut state) = (kernel.now(), locked(&self.0));
-            awaited.retain(|reply| state.barrier.holds_up(now, lock, *reply, inodes));
+            awaited.retain(|reply| state.barrier.must_wait(now, lock, *reply, inodes));
         };
         let mut pause = POLL_MIN;
         loop {
@@ -277,7 +277,13 @@ impl Metadata {
 
 impl State {
     /// Records what a reply lets the kernel cache, and returns the TTLs that it may carry.
-    fn record(&mut self, now: Instant, thread: u32, subject: &Subject, to: Outcome<'_>) -> Valid {
+    fn record(
+        &mut self,
+        now: Instant,
+        thread: u32,
+        subject: &Subject,
+        to: Outcome<'_>,
+    ) -> ReplyTtl {
         if self.next_sweep <= now {
             self.next_sweep = now.plus(SWEEP_INTERVAL);
             self.records.sweep(now);
@@ -285,7 +291,7 @@ impl State {
         }
         let mut valid = match is_active(Mutant::LateReplyKeepsTtl) {
             true => to.valid,
-            false => to.valid.heard_at(self.last_recall),
+            false => to.valid.delivered_at(self.last_recall),
         };
         let mut sent = Sent::default();
         let attr = match (subject, to.result) {
@@ -300,7 +306,7 @@ impl State {
             }
             (_, Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr))) => Some(attr),
             (Subject::Lookup(_), Err(OpError::NotFound)) => None,
-            (_, _) => return Valid::default(),
+            (_, _) => return ReplyTtl::default(),
         };
         if let Subject::Lookup(place) | Subject::Create(place) = subject {
             self.limit_ttls(&mut valid, place.0, Some(&place.1), 1);
@@ -312,7 +318,7 @@ impl State {
             self.add_attr(now, attr, &valid, &mut sent);
             // After an invalidation, a LOOKUP reply can still create the inode again.
             let is_discardable = matches!(subject, Subject::Getattr(_))
-                || matches!(subject, Subject::Lookup(_)) && valid.of(attr).is_zero();
+                || matches!(subject, Subject::Lookup(_)) && valid.for_attr(attr).is_zero();
             let (ino, grant, is_prompt) = (attr.ino, valid.grant, valid.is_prompt);
             sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable });
         }
@@ -322,15 +328,15 @@ impl State {
         valid
     }
 
-    fn limit_ttls(&self, valid: &mut Valid, dir: Ino, name: Option<&[u8]>, count: usize) {
+    fn limit_ttls(&self, valid: &mut ReplyTtl, dir: Ino, name: Option<&[u8]>, count: usize) {
         valid.names = self.records.limit_entry_ttl(count, valid.names);
         if self.records.is_renaming(dir, name) {
             (valid.names, valid.attributes) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
-    fn add_attr(&mut self, now: Instant, attr: &Attr, valid: &Valid, sent: &mut Sent) {
-        self.records.add_attributes(now, attr.ino, valid.of(attr));
+    fn add_attr(&mut self, now: Instant, attr: &Attr, valid: &ReplyTtl, sent: &mut Sent) {
+        self.records.add_attributes(now, attr.ino, valid.for_attr(attr));
         let lock = LockName::inode(attr.ino);
         if !sent.locks.contains(&lock) {
             sent.locks.push(lock);
@@ -338,7 +344,7 @@ impl State {
     }
 
     /// An entry recall of this lock has finished. Returns the one that has waited for it.
-    fn next_recall(&mut self, lock: &LockName) -> Option<Recall> {
+    fn next_recall(&mut self, lock: &LockName) -> Option<Invalidation> {
         let next = self.expiring.get_mut(lock).and_then(Option::take);
         if next.is_none() {
             self.expiring.remove(lock);

@@ -26,7 +26,7 @@ use cached_inodes::CachedInodes;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,7 +78,7 @@ pub(super) struct Attempt {
 }
 
 #[derive(Debug)]
-struct Invalidation {
+struct PageInvalidation {
     /// Processed from the last to the first.
     files: Vec<Ino>,
     range: Range<u64>,
@@ -151,7 +151,7 @@ impl File {
 pub(super) struct Pages {
     cached: CachedInodes,
     files: BTreeMap<Ino, File>,
-    invalidations: BTreeMap<InvalidationId, Invalidation>,
+    invalidations: BTreeMap<InvalidationId, PageInvalidation>,
     invalidations_begun: u64,
     write_backs: BTreeMap<RequestId, Ino>,
 }
@@ -165,10 +165,10 @@ impl Pages {
         most: Caching,
     ) -> Caching {
         let file = self.file(ino);
-        let caching = if most == Caching::Drops || may_store(access) {
-            Caching::Drops
+        let caching = if most == Caching::DropAndBypass || may_store(access) {
+            Caching::DropAndBypass
         } else if access.writes() || file.writing > 0 {
-            Caching::Keeps
+            Caching::Bypass
         } else {
             most
         };
@@ -215,7 +215,7 @@ impl Pages {
         let mut next = self.advance(ino);
         if act != Act::Writes {
             let may_hang =
-                |at: &Invalidation| at.files.last() == Some(&ino) && overlap(&at.range, &range);
+                |at: &PageInvalidation| at.files.last() == Some(&ino) && overlap(&at.range, &range);
             for (id, invalidation) in &mut self.invalidations {
                 if may_hang(invalidation) && !std::mem::replace(&mut invalidation.is_due, true) {
                     next.push(Work::RetryPages(*id).into());
@@ -255,7 +255,7 @@ impl Pages {
     }
 
     /// Starts to invalidate the pages under a lock that the mode `kept` does not cover.
-    pub(super) fn recall(&mut self, recall: Recall, kept: Mode) -> Action {
+    pub(super) fn recall(&mut self, recall: Invalidation, kept: Mode) -> Action {
         let files = self.cached.under(&recall.name, kept);
         if files.is_empty() {
             return Action::Invalidated(recall);
@@ -272,7 +272,7 @@ impl Pages {
 
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
-        let Invalidation { files, range, then, is_due } = self.invalidations.get_mut(&id)?;
+        let PageInvalidation { files, range, then, is_due } = self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
         let may_be_dirty = self.cached.may_be_dirty(ino);
@@ -298,7 +298,7 @@ impl Pages {
 
     /// An attempt has finished a file. Returns the next step, if it is the first to do so.
     pub(super) fn finish_attempt(&mut self, id: InvalidationId, ino: Ino) -> Option<Action> {
-        let Invalidation { files, range, then, .. } = self.invalidations.get_mut(&id)?;
+        let PageInvalidation { files, range, then, .. } = self.invalidations.get_mut(&id)?;
         files.pop_if(|last| *last == ino)?;
         if then.is_some() {
             if *range == ALL {
@@ -358,7 +358,7 @@ impl Pages {
     fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Action>) -> Action {
         self.invalidations_begun += 1;
         let id = InvalidationId(self.invalidations_begun);
-        self.invalidations.insert(id, Invalidation { files, range, then, is_due: true });
+        self.invalidations.insert(id, PageInvalidation { files, range, then, is_due: true });
         Work::InvalidatePages(id).into()
     }
 

@@ -8,7 +8,7 @@
 
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::kernel_cache::{LATE, Recall};
+use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ const SHORT_TTL: Duration = Duration::from_millis(500);
 pub(super) const WORD: u64 = u64::BITS as u64;
 
 /// A directory and a name in it.
-pub(super) type Place = (Ino, Box<[u8]>);
+pub(super) type EntryKey = (Ino, Box<[u8]>);
 
 /// When a cached entry expires at the latest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ enum Expiry {
 /// The entries and attributes under one lock.
 #[derive(Debug, Default)]
 struct Cached {
-    entries: BTreeMap<Place, Expiry>,
+    entries: BTreeMap<EntryKey, Expiry>,
     /// For each word of inodes: those with attributes, and when the last of these expires.
     attributes: BTreeMap<u64, (u64, Instant)>,
 }
@@ -68,7 +68,7 @@ impl Acls {
 /// What a recall must invalidate.
 #[derive(Debug)]
 pub(super) struct Taken {
-    pub(super) entries: Vec<Place>,
+    pub(super) entries: Vec<EntryKey>,
     pub(super) inodes: Vec<Ino>,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Records {
     acls: BTreeMap<LockName, Acls>,
     entry_count: usize,
     /// The sources and targets of renames in flight.
-    renaming: BTreeSet<Place>,
+    renaming: BTreeSet<EntryKey>,
     longest_ttl: Duration,
 }
 
@@ -150,7 +150,7 @@ impl Records {
         word.is_some_and(|(bits, _)| bits & bit(ino) != 0)
     }
 
-    pub(super) fn has_entry(&self, place: &Place) -> bool {
+    pub(super) fn has_entry(&self, place: &EntryKey) -> bool {
         self.locks.get(&LockName::inode(place.0)).is_some_and(|at| at.entries.contains_key(place))
     }
 
@@ -161,14 +161,14 @@ impl Records {
     }
 
     /// A rename may move an entry here, with its TTL if it `is_cached`.
-    pub(super) fn begin_rename(&mut self, to: &Place, is_cached: bool) {
+    pub(super) fn begin_rename(&mut self, to: &EntryKey, is_cached: bool) {
         if is_cached && !is_active(Mutant::RenameTargetNotRecorded) {
             self.insert_entry(to.clone(), Expiry::AfterRename);
         }
         self.renaming.insert(to.clone());
     }
 
-    pub(super) fn end_rename(&mut self, now: Instant, to: &Place) {
+    pub(super) fn end_rename(&mut self, now: Instant, to: &EntryKey) {
         self.renaming.remove(to);
         let last = self.last_expiry(now);
         let cached = self.locks.get_mut(&LockName::inode(to.0));
@@ -184,7 +184,7 @@ impl Records {
 
     /// Removes and returns what a recall covers. The first recall of a revoke covers entries and
     /// attributes. The last, after which no reply follows, covers attributes and ACLs.
-    pub(super) fn take(&mut self, now: Instant, recall: &Recall) -> Taken {
+    pub(super) fn take(&mut self, now: Instant, recall: &Invalidation) -> Taken {
         let mut cached = self.locks.remove(&recall.name).unwrap_or_default();
         let mut acls = Acls::default();
         if !recall.names {
@@ -200,7 +200,7 @@ impl Records {
         Taken { entries: cached.entries.into_keys().collect(), inodes }
     }
 
-    fn insert_entry(&mut self, place: Place, expiry: Expiry) {
+    fn insert_entry(&mut self, place: EntryKey, expiry: Expiry) {
         let entries = &mut self.locks.entry(LockName::inode(place.0)).or_default().entries;
         let before = entries.len();
         entries.entry(place).and_modify(|old| *old = expiry.max(*old)).or_insert(expiry);
@@ -211,7 +211,7 @@ impl Records {
 /// When a reply that is written now expires at the latest. The TTL starts when the calling thread
 /// applies the reply, and the kernel rounds it up to clock ticks.
 fn expiry(now: Instant, ttl: Duration) -> Instant {
-    now.plus(ttl.max(LATE) + LATE)
+    now.plus(ttl.max(REPLY_DELAY_MAX) + REPLY_DELAY_MAX)
 }
 
 pub(super) fn bit(ino: Ino) -> u64 {
@@ -224,10 +224,10 @@ pub(super) fn inodes(word: u64, bits: u64) -> impl Iterator<Item = Ino> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, ENTRIES_MAX, Ino, Instant, LockName, Recall, Records, SHORT_TTL};
+    use super::{Duration, ENTRIES_MAX, Ino, Instant, Invalidation, LockName, Records, SHORT_TTL};
 
-    fn recall(names: bool) -> Recall {
-        Recall { name: LockName::inode(Ino(1)), number: 1, names, pages: None }
+    fn recall(names: bool) -> Invalidation {
+        Invalidation { name: LockName::inode(Ino(1)), number: 1, names, pages: None }
     }
 
     #[test]

@@ -17,7 +17,7 @@
 
 use super::status::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use crate::fuse::verdict;
-use crate::sys::mountinfo::READABLE;
+use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use outrider_core::client::op::query::{Feed, Link, Position, Query};
 use outrider_core::client::op::{
     Capability, Op, OpError, Question, Request, Verdict, XattrNameBuf,
@@ -38,7 +38,7 @@ pub const TRUSTED: &str = "trusted.";
 pub(in crate::mount) fn authorize<B>(request: &mut Request<B>) -> Result<(), OpError> {
     let Op::Getxattr { name, .. } = &mut request.op else { return Ok(()) };
     let trusted = name.bytes().strip_prefix(TRUSTED.as_bytes());
-    let readable = name.bytes().strip_prefix(READABLE.as_bytes());
+    let readable = name.bytes().strip_prefix(UNCHECKED_XATTR_PREFIX.as_bytes());
     let bare = trusted.or(readable).unwrap_or(name.bytes());
     let restricted = [WALK, PATH, LOCKS_XATTR, FILE_LOCKS_XATTR];
     if !restricted.iter().any(|prefix| bare.starts_with(prefix.as_bytes())) {
@@ -128,7 +128,7 @@ mod tests {
         let authorized = |name: &str| {
             let name = XattrNameBuf::parse(name.as_bytes()).expect("a name");
             let (caller, op) = (Caller::checked(0, 0, 0), Op::Getxattr { ino: Ino(9), name });
-            let mut request = Request::<()> { caller, now: Time::default(), op, lent: None };
+            let mut request = Request::<()> { caller, now: Time::default(), op, buffer: None };
             authorize(&mut request).map(|()| parse(&request.op))
         };
         let path = path_xattr(Ino(7), Link::FIRST);

@@ -15,7 +15,7 @@ use std::time::Instant;
 /// Counters, as lines of `NAME VALUE`. Root only.
 pub const COUNTERS_XATTR: &str = "outrider.counters";
 /// Request latencies, as lines of an operation, the sum in nanoseconds, and the count of each
-/// [bucket](crate::mount::range_end). Root only.
+/// [bucket](crate::mount::bucket_bound). Root only.
 pub const LATENCIES_XATTR: &str = "outrider.latencies";
 /// The id of the mount's process, which exits when the client has left the volume.
 pub const PID_XATTR: &str = "outrider.pid";
@@ -40,7 +40,7 @@ const BYTES_MAX: usize = 65536;
 
 /// A mount's view of its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Facts {
+pub struct VolumeStatus {
     /// The volume's id.
     pub fsid: u64,
     /// The client id, once assigned.
@@ -53,10 +53,10 @@ pub struct Facts {
     pub read_only: bool,
 }
 
-impl Facts {
+impl VolumeStatus {
     /// The text of [`STATFS_XATTR`].
     pub(in crate::mount) fn report(&self) -> String {
-        let Facts { fsid, client, stable, root, read_only: _ } = *self;
+        let VolumeStatus { fsid, client, stable, root, read_only: _ } = *self;
         let client = client.map_or(0, |client| client.0);
         let (stable, root) = (stable.0, root.0);
         format!("fsid {fsid:016x}\nclient {client}\ncommitted_seq {stable}\nroot_commit {root}\n")
@@ -80,8 +80,8 @@ pub(in crate::mount) fn report_file_locks(locks: &[FileLock], skip: usize) -> St
     join_fitting(locks.iter().skip(skip).map(|lock| {
         let (ino, pid, first) = (lock.file.ino.0, lock.pid, lock.span.first);
         let call = match lock.file.family {
-            Family::Whole => "flock",
-            Family::Ranges => "fcntl",
+            Family::Flock => "flock",
+            Family::Fcntl => "fcntl",
         };
         let kind = match lock.kind {
             Kind::Shared => "shared",
@@ -202,57 +202,57 @@ const fn index(op: &Op) -> usize {
 
 /// A request's counter index and arrival time.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct Counted {
+pub(in crate::mount) struct RequestTimer {
     index: usize,
     arrived: Instant,
 }
 
 /// The numbers of file locks that a mount's programs hold and wait for.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct Locking {
+pub(in crate::mount) struct FileLockCounts {
     pub(in crate::mount) held: usize,
     pub(in crate::mount) awaited: usize,
 }
 
 /// Request counters and latencies.
 #[derive(Debug)]
-pub(in crate::mount) struct Tally {
-    asked: [AtomicU64; NAMES.len()],
-    took: [Latency; NAMES.len()],
+pub(in crate::mount) struct RequestStats {
+    counts: [AtomicU64; NAMES.len()],
+    latencies: [Latency; NAMES.len()],
     transfers: AtomicU64,
     queued: AtomicU64,
 }
 
-impl Default for Tally {
-    fn default() -> Tally {
-        Tally {
-            asked: std::array::from_fn(|_| AtomicU64::default()),
-            took: std::array::from_fn(|_| Latency::default()),
+impl Default for RequestStats {
+    fn default() -> RequestStats {
+        RequestStats {
+            counts: std::array::from_fn(|_| AtomicU64::default()),
+            latencies: std::array::from_fn(|_| Latency::default()),
             transfers: AtomicU64::default(),
             queued: AtomicU64::default(),
         }
     }
 }
 
-impl Tally {
+impl RequestStats {
     /// Counts a request.
-    pub(in crate::mount) fn note_request(&self, op: &Op) -> Counted {
+    pub(in crate::mount) fn note_request(&self, op: &Op) -> RequestTimer {
         self.note(index(op))
     }
 
     /// Counts a file lock request.
-    pub(in crate::mount) fn note_lock(&self) -> Counted {
+    pub(in crate::mount) fn note_lock(&self) -> RequestTimer {
         self.note(NAMES.len() - 1)
     }
 
-    fn note(&self, index: usize) -> Counted {
-        self.asked[index].fetch_add(1, Ordering::Relaxed);
-        Counted { index, arrived: Instant::now() }
+    fn note(&self, index: usize) -> RequestTimer {
+        self.counts[index].fetch_add(1, Ordering::Relaxed);
+        RequestTimer { index, arrived: Instant::now() }
     }
 
     /// Records a request's latency.
-    pub(in crate::mount) fn note_answer(&self, counted: &Counted) {
-        self.took[counted.index].note(counted.arrived.elapsed());
+    pub(in crate::mount) fn note_reply(&self, counted: &RequestTimer) {
+        self.latencies[counted.index].record(counted.arrived.elapsed());
     }
 
     pub(in crate::mount) fn note_transfer(&self) {
@@ -267,7 +267,7 @@ impl Tally {
     /// The text of [`LATENCIES_XATTR`].
     pub(in crate::mount) fn report_latencies(&self) -> String {
         let mut text = String::new();
-        for (name, took) in NAMES.iter().zip(&self.took) {
+        for (name, took) in NAMES.iter().zip(&self.latencies) {
             let (sum_ns, counts) = took.read();
             if counts.iter().any(|count| *count > 0) {
                 let counts = counts.map(|count| count.to_string()).join(" ");
@@ -283,13 +283,13 @@ impl Tally {
         &self,
         state: MountState,
         core: &Counters,
-        locks: Locking,
+        locks: FileLockCounts,
     ) -> String {
         let mut text = format!("state.{} 1\n", name(state));
         let mut line = |group: &str, name: &str, value: u64| {
             writeln!(text, "{group}.{name} {value}").expect("writing to a String cannot fail");
         };
-        for (name, count) in NAMES.iter().zip(&self.asked) {
+        for (name, count) in NAMES.iter().zip(&self.counts) {
             line("fuse", name, count.load(Ordering::Relaxed));
         }
         line("file_locks", "held", locks.held as u64);

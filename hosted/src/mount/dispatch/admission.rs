@@ -4,12 +4,12 @@
 //! the limit delays no other user's requests.
 
 use super::pending::Signal;
-use super::{Answers, Core, CoreHandle, FrontEnd};
+use super::{Answers, Core, CoreHandle, Dispatcher};
 use crate::fuse::Buffer;
-use crate::mount::buffers::Piece;
+use crate::mount::buffers::PoolBuf;
 use crate::sync::locked;
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{Lent, Op, OpError, Request, RequestId, WriteAt};
+use outrider_core::client::op::{Op, OpBuffer, OpError, Request, RequestId, WriteAt};
 use std::collections::BTreeMap;
 
 /// A request that waits for admission.
@@ -90,12 +90,12 @@ impl Queue {
 enum Submitted {
     Taken,
     /// It fails with this error. The buffer is to be freed.
-    Refused(RequestId, OpError, Option<Lent<Piece>>),
+    Refused(RequestId, OpError, Option<OpBuffer<PoolBuf>>),
     /// It must wait for a slot. The buffer is to be freed.
-    Full(Waiting, Option<Lent<Piece>>),
+    Full(Waiting, Option<OpBuffer<PoolBuf>>),
 }
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// Submits queued requests while the core accepts them, and then `new`.
     pub(super) fn admit(&self, new: Option<Waiting>) -> Answers {
         let mut answers = Answers::new();
@@ -132,38 +132,38 @@ impl<H: CoreHandle> FrontEnd<H> {
         if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Fatal) {
             return Submitted::Refused(id, OpError::Interrupted, None);
         }
-        let lent = self.alloc_op_buffer(&request);
-        let Request { caller, now: time, op, lent: payload } = request;
-        let request = Request { caller, now: time, op, lent };
+        let buffer = self.alloc_op_buffer(&request);
+        let Request { caller, now: time, op, buffer: payload } = request;
+        let request = Request { caller, now: time, op, buffer };
         let ((refused, state), produced) = self.call_core(|core, now| {
             let refused = core.submit(now, id, request).err();
             (refused, core.state())
         });
         answers.extend(produced);
-        let Some(Request { caller, now, op, lent }) = refused else { return Submitted::Taken };
+        let Some(Request { caller, now, op, buffer }) = refused else { return Submitted::Taken };
         match state {
             MountState::Joining | MountState::Mounted | MountState::Suspended => {
-                let request = Request { caller, now, op, lent: payload };
-                Submitted::Full(Waiting { id, request }, lent)
+                let request = Request { caller, now, op, buffer: payload };
+                Submitted::Full(Waiting { id, request }, buffer)
             }
             MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
-                Submitted::Refused(id, OpError::Io, lent)
+                Submitted::Refused(id, OpError::Io, buffer)
             }
         }
     }
 
     /// Allocates the buffer that the core gets with a request, and copies the payload into it.
-    fn alloc_op_buffer(&self, request: &Request<Buffer>) -> Option<Lent<Piece>> {
-        let Lent { buf, len } = request.lent.as_ref()?;
+    fn alloc_op_buffer(&self, request: &Request<Buffer>) -> Option<OpBuffer<PoolBuf>> {
+        let OpBuffer { buf, len } = request.buffer.as_ref()?;
         let pooled = match request.op {
             // The core never sees file data.
             Op::Write { .. } => return None,
             // Each listed entry counts as a lookup, so the listing must fit the kernel's buffer.
-            Op::Readdir { .. } => self.buffers.lend_within(buf.len()),
-            _ => self.buffers.lend(buf.len()),
+            Op::Readdir { .. } => self.buffers.alloc_for_core_within(buf.len()),
+            _ => self.buffers.alloc_for_core(buf.len()),
         };
         pooled[..*len].copy_from_slice(&buf[..*len]);
-        Some(Lent { buf: pooled, len: *len })
+        Some(OpBuffer { buf: pooled, len: *len })
     }
 }
 
@@ -178,7 +178,7 @@ mod tests {
         let mut queue = Queue::default();
         for (id, user) in [(1, 7), (2, 7), (3, 8), (4, 7), (5, 0), (6, 8)] {
             let caller = Caller::new(user, 0, 0);
-            let request = Request { caller, now: Time::default(), op: Op::Statfs, lent: None };
+            let request = Request { caller, now: Time::default(), op: Op::Statfs, buffer: None };
             queue.push(Waiting { id: RequestId(id), request });
         }
         let mut offered = Vec::new();

@@ -1,14 +1,14 @@
 //! Cancellation of requests whose callers were killed, or that may no longer wait for a server.
 
 use super::pending::Signal;
-use super::{Core, CoreHandle, FrontEnd};
+use super::{Core, CoreHandle, Dispatcher};
 use crate::fuse::is_dying;
 use crate::sync::locked;
 use outrider_core::client::op::{OpError, RequestId, Resume};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// Sets whether requests fail instead of waiting for a server. That applies to new requests,
     /// and to those in flight that have not changed anything yet.
     pub fn fail_requests(&self, failing: bool) {

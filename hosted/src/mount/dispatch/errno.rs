@@ -2,13 +2,13 @@
 //! kernel receives for one that has failed.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{Core, CoreHandle, FrontEnd};
+use super::{Core, CoreHandle, Dispatcher};
 use crate::fuse::Buffer;
-use crate::mount::buffers::PIECE_BYTES_MIN;
+use crate::mount::buffers::BUFFER_BYTES_MIN;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, OpError, Request};
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// The error to send to the kernel. Two cases have side effects there:
     ///
     /// * If revalidating a cached name fails with anything but EINTR or ENOMEM, the kernel unmounts
@@ -52,9 +52,9 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     /// The error for a request that must not reach the core, if any.
     pub(super) fn rejection(&self, request: &Request<Buffer>) -> Option<OpError> {
-        let capacity = request.lent.as_ref().map_or(usize::MAX, |lent| lent.buf.len());
+        let capacity = request.buffer.as_ref().map_or(usize::MAX, |lent| lent.buf.len());
         match request.op {
-            Op::Readdir { .. } if capacity < PIECE_BYTES_MIN => Some(OpError::Invalid),
+            Op::Readdir { .. } if capacity < BUFFER_BYTES_MIN => Some(OpError::Invalid),
             // The kernel never repeats these, so a rejection would leak the handle.
             Op::Release { .. } | Op::Releasedir { .. } => None,
             Op::Lookup { .. } => self.is_failing().then_some(OpError::Interrupted),

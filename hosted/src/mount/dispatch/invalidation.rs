@@ -1,14 +1,14 @@
 //! Execution of the [coherence](crate::mount::coherence) module's actions on real threads.
 
 use super::admission::Waiting;
-use super::{Core, CoreHandle, FrontEnd};
+use super::{Core, CoreHandle, Dispatcher};
 use crate::mount::coherence::{Action, block_on};
-use crate::mount::io::workers::Leave;
-use outrider_core::lock::client::kernel_cache::Recall;
+use crate::mount::io::workers::IoDeadline;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// Starts the invalidations that the core requests. Does not block.
-    pub fn recall(&self, recalls: impl IntoIterator<Item = Recall>) {
+    pub fn start_invalidations(&self, recalls: impl IntoIterator<Item = Invalidation>) {
         for recall in recalls {
             self.coherence.recall(recall).into_iter().for_each(|action| self.defer(action));
         }
@@ -16,9 +16,9 @@ impl<H: CoreHandle> FrontEnd<H> {
 
     /// Sets the I/O deadline to the end of the core's lease. If that has passed, also invalidates
     /// the kernel's caches.
-    pub fn allow_transfers(&self, deadline: Leave) {
-        if self.workers.allow(deadline) && !deadline.holds() {
-            let actions = self.coherence.lose_lease(deadline == Leave::Ended);
+    pub fn set_io_deadline(&self, deadline: IoDeadline) {
+        if self.workers.set_deadline(deadline) && !deadline.allows_io() {
+            let actions = self.coherence.lose_lease(deadline == IoDeadline::Ended);
             actions.into_iter().for_each(|action| self.defer(action));
         }
     }
@@ -28,12 +28,14 @@ impl<H: CoreHandle> FrontEnd<H> {
         match action {
             Action::Submit(id, request) => match self.rejection(&request) {
                 Some(error) => self.fail(id, error, None),
-                None => self.deliver(&mut self.admit(Some(Waiting { id, request }))),
+                None => self.handle_answers(&mut self.admit(Some(Waiting { id, request }))),
             },
             Action::Run(_) => self.defer(action),
-            Action::RepliesApplied(recall) => self.drive_core(|core, now| core.heard(now, &recall)),
+            Action::RepliesApplied(recall) => {
+                self.drive_core(|core, now| core.replies_applied(now, &recall))
+            }
             Action::Invalidated(recall) => {
-                self.drive_core(|core, now| core.forgotten(now, &recall));
+                self.drive_core(|core, now| core.invalidated(now, &recall));
             }
         }
     }

@@ -1,10 +1,10 @@
 //! The state that is kept for a request from its arrival until its reply.
 
 use crate::fuse::Buffer;
-use crate::mount::buffers::Piece;
+use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
-use crate::mount::coherence::failed_writes::written_through;
-use crate::mount::control::status::Counted;
+use crate::mount::coherence::failed_writes::write_handle;
+use crate::mount::control::status::RequestTimer;
 use outrider_core::client::op::{Handle as OpenFile, Op, Request};
 
 /// A request in flight.
@@ -19,12 +19,12 @@ pub(super) struct Pending {
     pub(super) is_direct_read: bool,
     pub(super) signal: Signal,
     /// Its latency timer. `None` for an access time update.
-    pub(super) timer: Option<Counted>,
+    pub(super) timer: Option<RequestTimer>,
 }
 
 impl Pending {
     /// A request that does not affect the kernel's caches.
-    pub(super) fn new(pid: u32, kind: RequestKind, timer: Option<Counted>) -> Pending {
+    pub(super) fn new(pid: u32, kind: RequestKind, timer: Option<RequestTimer>) -> Pending {
         let tracked = Tracked::default();
         Pending { pid, kind, tracked, is_direct_read: false, signal: Signal::None, timer }
     }
@@ -52,7 +52,7 @@ pub(super) enum RequestKind {
     /// The kernel accepts a reply of at most this many bytes.
     Sized(usize),
     /// A read. It gets `buf` at its first transfer.
-    Read { at: u64, len: u32, buf: Option<Piece> },
+    Read { at: u64, len: u32, buf: Option<PoolBuf> },
     /// A write. `base` is its file offset, once known. `data` is absent while an I/O worker has it.
     /// `through` is its handle, unless it writes back a mapping.
     Write { base: Option<u64>, data: Option<Buffer>, through: Option<OpenFile> },
@@ -61,17 +61,17 @@ pub(super) enum RequestKind {
 impl RequestKind {
     /// Classifies a request, and takes the data out of a write.
     pub(super) fn of(request: &mut Request<Buffer>) -> RequestKind {
-        let Request { op, lent, .. } = request;
+        let Request { op, buffer, .. } = request;
         match op {
             Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
-                RequestKind::Sized(lent.as_ref().map_or(0, |lent| lent.buf.len()))
+                RequestKind::Sized(buffer.as_ref().map_or(0, |lent| lent.buf.len()))
             }
             Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
                 RequestKind::Read { at: *at, len: *len, buf: None }
             }
             Op::Write { .. } => {
-                let data = lent.take().map(|lent| lent.buf.cut(lent.len));
-                RequestKind::Write { base: None, data, through: written_through(op) }
+                let data = buffer.take().map(|lent| lent.buf.truncate(lent.len));
+                RequestKind::Write { base: None, data, through: write_handle(op) }
             }
             Op::Lookup { .. } => RequestKind::Lookup,
             Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => RequestKind::RemovesName,

@@ -1,19 +1,19 @@
 //! Completion of a request, and its reply to the kernel.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{CoreHandle, FrontEnd};
+use super::{CoreHandle, Dispatcher};
 use crate::fuse::Replies;
-use crate::mount::buffers::Piece;
+use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Outcome;
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
-use outrider_core::client::op::{Lent, OpError, Reply, RequestId, Valid};
+use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
 use std::io::IoSlice;
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// Completes a request with an error, which the kernel does not cache.
-    pub(super) fn fail(&self, id: RequestId, error: OpError, lent: Option<Lent<Piece>>) {
-        self.complete(id, Err(error), lent, Valid::default());
+    pub(super) fn fail(&self, id: RequestId, error: OpError, lent: Option<OpBuffer<PoolBuf>>) {
+        self.complete(id, Err(error), lent, ReplyTtl::default());
     }
 
     /// Completes a request with the core's result.
@@ -21,8 +21,8 @@ impl<H: CoreHandle> FrontEnd<H> {
         &self,
         id: RequestId,
         result: Result<Reply, OpError>,
-        lent: Option<Lent<Piece>>,
-        valid: Valid,
+        lent: Option<OpBuffer<PoolBuf>>,
+        valid: ReplyTtl,
     ) {
         let pending = locked(&self.pending).remove(&id);
         if self.atimes.finish(id) {
@@ -45,11 +45,11 @@ impl<H: CoreHandle> FrontEnd<H> {
         id: RequestId,
         mut pending: Pending,
         result: Result<Reply, OpError>,
-        lent: Option<Lent<Piece>>,
-        valid: Valid,
+        lent: Option<OpBuffer<PoolBuf>>,
+        valid: ReplyTtl,
     ) {
         if let Some(timer) = &pending.timer {
-            self.stats.note_answer(timer);
+            self.stats.note_reply(timer);
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let result = result.map_err(|error| self.kernel_error(error, &pending));
@@ -59,7 +59,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
             let actions =
                 self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
-                    caching.into_iter().for_each(|caching| replies.open_with(id, caching));
+                    caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
                     self.write_reply(replies, id, result, bytes, pending.kind, valid);
                 });
             // Performed here, each request of a file's queue would nest the next one's call.
@@ -78,7 +78,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         result: Result<Reply, OpError>,
         bytes: &[u8],
         kind: RequestKind,
-        valid: &Valid,
+        valid: &ReplyTtl,
     ) {
         // A reply fails only after the connection has ended, when the kernel has dropped its state.
         let _ = match (kind, result) {
@@ -96,7 +96,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             (RequestKind::Sized(max), Ok(Reply::Bytes)) if bytes.len() > max => {
                 replies.reply(id, Err(OpError::Range), &[])
             }
-            (_, result) => replies.reply_for(id, result, bytes, valid),
+            (_, result) => replies.reply_with_ttl(id, result, bytes, valid),
         };
     }
 }

@@ -2,9 +2,9 @@
 //! workers, and resumption of the core.
 
 use super::pending::{RequestKind, Signal};
-use super::{Answers, Core, CoreHandle, FrontEnd, Starved};
+use super::{Answers, Core, CoreHandle, Dispatcher, Starved};
 use crate::fuse::Replies;
-use crate::mount::buffers::Piece;
+use crate::mount::buffers::PoolBuf;
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::{Data, Job};
 use crate::sync::locked;
@@ -14,7 +14,7 @@ use outrider_hal::{BLOCK_BYTES, IoError};
 /// From this many requests in flight, a thread for each small read costs more than io_uring.
 const BUSY_REQUESTS: usize = 2;
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// Starts a transfer. Returns the core's next answers if it finished or failed at once.
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
@@ -34,16 +34,16 @@ impl<H: CoreHandle> FrontEnd<H> {
             Ok((base, data)) => {
                 self.stats.note_transfer();
                 let data = match data {
-                    Data::Bytes(bytes) => {
-                        let from = transfer.stretches[0].at.saturating_sub(base) as usize;
+                    Data::Write(bytes) => {
+                        let from = transfer.ranges[0].at.saturating_sub(base) as usize;
                         match self.workers.write_behind(&transfer, bytes, from) {
                             Ok(left) => {
-                                return self.end_transfer(id, left.map(Data::Bytes), Ok(()));
+                                return self.end_transfer(id, left.map(Data::Write), Ok(()));
                             }
-                            Err(bytes) => Data::Bytes(bytes),
+                            Err(bytes) => Data::Write(bytes),
                         }
                     }
-                    data @ Data::Room(_) => {
+                    data @ Data::Read(_) => {
                         return self.begin_read(Job { id, transfer, base, data });
                     }
                 };
@@ -62,7 +62,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         let (id, replies) = (job.id, self.replies.get());
         job.transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
         let is_busy = replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS);
-        match self.workers.read(job, is_busy, || replies.is_some_and(Replies::step_aside)) {
+        match self.workers.read(job, is_busy, || replies.is_some_and(Replies::hand_off)) {
             Some((data, result)) => self.end_transfer(id, Some(data), result),
             None => Answers::new(),
         }
@@ -71,7 +71,7 @@ impl<H: CoreHandle> FrontEnd<H> {
     /// Fails the queued transfers of cancelled requests if the lease has expired. Without a lease
     /// no transfer starts, and the core completes no request that waits for one.
     pub(super) fn withdraw_transfers(&self) {
-        if self.workers.deadline().holds() {
+        if self.workers.deadline().allows_io() {
             return;
         }
         let pending = locked(&self.pending);
@@ -86,33 +86,33 @@ impl<H: CoreHandle> FrontEnd<H> {
             drop(starved);
             let data = self.workers.withdraw(id).map(|job| job.data);
             if was_starved || data.is_some() {
-                self.deliver(&mut self.end_transfer(id, data, Err(IoError::Device)));
+                self.handle_answers(&mut self.end_transfer(id, data, Err(IoError::Device)));
             }
         }
     }
 
     /// Frees a buffer, and retries the transfers that wait for one.
-    pub(super) fn release_buffer(&self, pooled: Piece) {
-        self.buffers.give(pooled);
+    pub(super) fn release_buffer(&self, pooled: PoolBuf) {
+        self.buffers.release(pooled);
         let starved = std::mem::take(&mut *locked(&self.starved));
         for Starved { id, transfer } in starved {
-            self.deliver(&mut self.begin_transfer(id, transfer));
+            self.handle_answers(&mut self.begin_transfer(id, transfer));
         }
     }
 
     /// Takes or allocates a request's data buffer. Returns it with the request's file offset.
     fn take_buffer(&self, id: RequestId, transfer: &Transfer) -> Result<(u64, Data), Missing> {
-        let first = transfer.stretches.first().ok_or(Missing::Data)?.at;
+        let first = transfer.ranges.first().ok_or(Missing::Data)?.at;
         let mut all = locked(&self.pending);
         match all.get_mut(&id).map(|pending| &mut pending.kind) {
             Some(RequestKind::Read { at, len, buf }) => {
                 let bytes = read_buffer_bytes(*at, *len, transfer);
                 let pooled = buf.take().or_else(|| self.buffers.take(bytes));
-                Ok((*at, Data::Room(pooled.ok_or(Missing::Memory)?)))
+                Ok((*at, Data::Read(pooled.ok_or(Missing::Memory)?)))
             }
             Some(RequestKind::Write { base, data, .. }) => {
                 let data = data.take().ok_or(Missing::Data)?;
-                Ok((*base.get_or_insert(first), Data::Bytes(data)))
+                Ok((*base.get_or_insert(first), Data::Write(data)))
             }
             Some(
                 RequestKind::Plain
@@ -136,18 +136,18 @@ impl<H: CoreHandle> FrontEnd<H> {
     ) -> Answers {
         let mut all = locked(&self.pending);
         let left = match (all.get_mut(&id).map(|pending| &mut pending.kind), returned) {
-            (Some(RequestKind::Read { buf, .. }), Some(Data::Room(pooled))) => buf.replace(pooled),
-            (Some(RequestKind::Write { data, .. }), Some(Data::Bytes(bytes))) => {
+            (Some(RequestKind::Read { buf, .. }), Some(Data::Read(pooled))) => buf.replace(pooled),
+            (Some(RequestKind::Write { data, .. }), Some(Data::Write(bytes))) => {
                 *data = Some(bytes);
                 None
             }
-            (_, Some(Data::Room(pooled))) => Some(pooled),
-            (_, Some(Data::Bytes(_)) | None) => None,
+            (_, Some(Data::Read(pooled))) => Some(pooled),
+            (_, Some(Data::Write(_)) | None) => None,
         };
         drop(all);
         left.into_iter().for_each(|pooled| self.release_buffer(pooled));
         let resumed = self.call_core(|core, now| {
-            core.note_behind(self.workers.is_behind());
+            core.note_write_behind(self.workers.has_pending_writes());
             core.resume(now, id, Resume::Transferred(result));
         });
         resumed.1
@@ -165,7 +165,7 @@ enum Missing {
 /// The buffer size for a whole read, given its first transfer. A transfer that ends early ends at
 /// EOF, unless its list of ranges is full.
 fn read_buffer_bytes(base: u64, len: u32, transfer: &Transfer) -> usize {
-    let last = transfer.stretches.last().filter(|_| !transfer.stretches.is_full());
+    let last = transfer.ranges.last().filter(|_| !transfer.ranges.is_full());
     let end = base + u64::from(len);
     let end = last.map_or(end, |last| end.min(last.at + u64::from(last.len)));
     (end - block_start(base)).next_multiple_of(BLOCK_BYTES as u64) as usize

@@ -1,19 +1,19 @@
 //! Replies to the status attributes, which need no request slot in the core.
 
 use super::pending::RequestKind;
-use super::{Core, CoreHandle, FrontEnd};
+use super::{Core, CoreHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::control::status::{
-    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, Locking, PID_XATTR,
+    COUNTERS_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
     READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR, report_file_locks, report_locks,
 };
 use crate::sync::locked;
-use crate::sys::mountinfo::READABLE;
+use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
 
-impl<H: CoreHandle> FrontEnd<H> {
+impl<H: CoreHandle> Dispatcher<H> {
     /// The value of a status attribute. `None` for any other request.
     pub(super) fn status_xattr(
         &self,
@@ -21,17 +21,17 @@ impl<H: CoreHandle> FrontEnd<H> {
     ) -> Option<Result<Vec<u8>, OpError>> {
         let Op::Getxattr { ino: ROOT, name } = &request.op else { return None };
         let name = std::str::from_utf8(name.bytes()).ok()?;
-        let name = name.strip_prefix(READABLE).unwrap_or(name);
+        let name = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
         if name == PID_XATTR {
             return Some(Ok(std::process::id().to_string().into_bytes()));
         }
         if name == SNAPSHOT_XATTR {
             // A mount with a server has its client id before it serves any request.
-            let is_snapshot = self.core.with(|core, _| core.facts().client.is_none());
+            let is_snapshot = self.core.with(|core, _| core.volume_status().client.is_none());
             return Some(Ok(vec![if is_snapshot { b'1' } else { b'0' }]));
         }
         if name == READ_ONLY_XATTR {
-            let read_only = self.core.with(|core, _| core.facts().read_only);
+            let read_only = self.core.with(|core, _| core.volume_status().read_only);
             return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
         }
         let skip = |list| name.strip_prefix(list)?.parse().ok();
@@ -50,7 +50,7 @@ impl<H: CoreHandle> FrontEnd<H> {
         } else if name == LATENCIES_XATTR {
             self.latencies()
         } else if name == STATFS_XATTR {
-            self.core.with(|core, _| core.facts()).report()
+            self.core.with(|core, _| core.volume_status()).report()
         } else {
             self.counters()
         };
@@ -65,7 +65,7 @@ impl<H: CoreHandle> FrontEnd<H> {
             .values()
             .filter(|it| matches!(it.kind, RequestKind::Lock))
             .count();
-        self.stats.report(state, &counters, Locking { held, awaited })
+        self.stats.report(state, &counters, FileLockCounts { held, awaited })
     }
 
     /// The text of [`LATENCIES_XATTR`].

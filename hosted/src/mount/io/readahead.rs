@@ -11,7 +11,7 @@
 //!   nothing, and its error is not reported.
 //! * All memory is allocated at startup.
 
-use crate::mount::buffers::{Piece, alloc_static};
+use crate::mount::buffers::{PoolBuf, alloc_static};
 use crate::sync::{locked, unpoisoned};
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_hal::{BLOCK_BYTES, BlockNo};
@@ -20,9 +20,9 @@ use std::ops::Range;
 use std::sync::{Condvar, Mutex, MutexGuard};
 
 /// Blocks per chunk. A chunk starts at a multiple of this.
-pub(in crate::mount) const TRACK: u64 = u32::BITS as u64;
+pub(in crate::mount) const CHUNK_BLOCKS: u64 = u32::BITS as u64;
 /// Chunks in the cache: 8 MiB.
-pub(in crate::mount) const TRACKS: usize = 64;
+pub(in crate::mount) const CHUNKS: usize = 64;
 
 #[derive(Debug)]
 struct Chunk {
@@ -31,7 +31,7 @@ struct Chunk {
     /// A bit for each valid block.
     valid: u32,
     /// The data. `None` while a thread is reading into it.
-    bytes: Option<Piece>,
+    bytes: Option<PoolBuf>,
     /// The sequence number of the fetch that loaded it.
     age: u64,
 }
@@ -44,7 +44,7 @@ impl Chunk {
 
 /// The readahead cache of one mount.
 #[derive(Debug)]
-pub(in crate::mount) struct Ahead {
+pub(in crate::mount) struct ReadaheadCache {
     chunks: Mutex<Vec<Chunk>>,
     arrived: Condvar,
 }
@@ -52,18 +52,22 @@ pub(in crate::mount) struct Ahead {
 /// Splits a block range into chunks: the number of each, and a mask of its blocks.
 fn by_chunk(first: BlockNo, bytes: usize) -> impl Iterator<Item = (u64, u32)> {
     let end = first.0 + bytes.div_ceil(BLOCK_BYTES) as u64;
-    (first.0 / TRACK..end.div_ceil(TRACK)).map(move |number| {
-        let below = |block: u64| (1u64 << block.saturating_sub(number * TRACK).min(TRACK)) - 1;
+    (first.0 / CHUNK_BLOCKS..end.div_ceil(CHUNK_BLOCKS)).map(move |number| {
+        let below = |block: u64| {
+            (1u64 << block.saturating_sub(number * CHUNK_BLOCKS).min(CHUNK_BLOCKS)) - 1
+        };
         (number, (below(end) - below(first.0)) as u32)
     })
 }
 
-impl Ahead {
-    pub(in crate::mount) fn new() -> io::Result<Ahead> {
+impl ReadaheadCache {
+    pub(in crate::mount) fn new() -> io::Result<ReadaheadCache> {
         let chunk = |at| Chunk { number: 0, epoch: Epoch(0), valid: 0, bytes: Some(at), age: 0 };
-        let chunks =
-            alloc_static(TRACK as usize * BLOCK_BYTES, TRACKS)?.into_iter().map(chunk).collect();
-        Ok(Ahead { chunks: Mutex::new(chunks), arrived: Condvar::new() })
+        let chunks = alloc_static(CHUNK_BLOCKS as usize * BLOCK_BYTES, CHUNKS)?
+            .into_iter()
+            .map(chunk)
+            .collect();
+        Ok(ReadaheadCache { chunks: Mutex::new(chunks), arrived: Condvar::new() })
     }
 
     fn chunks(&self) -> MutexGuard<'_, Vec<Chunk>> {
@@ -91,7 +95,7 @@ impl Ahead {
         let mut taken: Vec<_> = (first..numbers.end).map_while(take).collect();
         drop(chunks);
         let mut parts: Vec<_> = taken.iter_mut().map(|(_, at)| IoSliceMut::new(at)).collect();
-        let valid = if read(BlockNo(first * TRACK), &mut parts) { u32::MAX } else { 0 };
+        let valid = if read(BlockNo(first * CHUNK_BLOCKS), &mut parts) { u32::MAX } else { 0 };
         let mut chunks = self.chunks();
         for (at, bytes) in taken {
             chunks[at].bytes = Some(bytes);
@@ -129,7 +133,7 @@ impl Ahead {
     }
 
     /// Invalidates these blocks after a write to them, whether or not it succeeded.
-    pub(in crate::mount) fn strike_out(&self, first: BlockNo, bytes: usize) {
+    pub(in crate::mount) fn invalidate(&self, first: BlockNo, bytes: usize) {
         let mut chunks = self.chunks();
         for (number, blocks) in by_chunk(first, bytes) {
             chunks.iter_mut().filter(|at| at.number == number).for_each(|at| at.valid &= !blocks);
@@ -139,11 +143,12 @@ impl Ahead {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ahead, BLOCK_BYTES, BlockNo, Epoch, Epochs};
+    use super::{BLOCK_BYTES, BlockNo, Epoch, Epochs, ReadaheadCache};
 
     #[test]
     fn cached_block_is_served_unless_it_may_be_stale() {
-        let (cache, epochs) = (Ahead::new().unwrap(), Epochs { since: Epoch(1), now: Epoch(2) });
+        let (cache, epochs) =
+            (ReadaheadCache::new().unwrap(), Epochs { since: Epoch(1), now: Epoch(2) });
         let copy = |first, since| {
             let mut buf = [0; 4 * BLOCK_BYTES];
             let done = cache.copy(BlockNo(first), &mut buf, Epoch(since), false);
@@ -153,7 +158,7 @@ mod tests {
             let blocks = parts.iter_mut().flat_map(|part| part.chunks_mut(BLOCK_BYTES));
             blocks.zip(first.0..).for_each(|(block, number)| block.fill(number as u8));
             assert!(copy(62, 1).is_empty(), "the fetch is in flight");
-            cache.strike_out(BlockNo(40), BLOCK_BYTES);
+            cache.invalidate(BlockNo(40), BLOCK_BYTES);
             true
         });
         cache.fetch(2..3, epochs, |_, _| panic!("the chunk is already cached"));

@@ -9,7 +9,7 @@
 //!   little is wasted on random reads, or on a lock that is revoked often.
 //! * The streams share half of the cache, so none evicts what another is about to read.
 
-use super::readahead::{TRACK, TRACKS};
+use super::readahead::{CHUNK_BLOCKS, CHUNKS};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use std::collections::VecDeque;
@@ -45,7 +45,7 @@ pub(in crate::mount) struct Streams {
 
 impl Streams {
     /// Records a read of `extent`. Returns the chunks to read ahead.
-    pub(in crate::mount) fn follow(&mut self, extent: Extent, epochs: Epochs) -> Range<u64> {
+    pub(in crate::mount) fn on_read(&mut self, extent: Extent, epochs: Epochs) -> Range<u64> {
         let (start, end) = (extent.start().0, extent.end().0);
         self.reads += 1;
         let continues = |at: &Stream| (at.last.start..=at.last.end + GAP).contains(&start);
@@ -61,13 +61,14 @@ impl Streams {
             .all
             .iter()
             .filter(|at| at.reads >= SEQUENTIAL_MIN && at.read_at + IDLE_AFTER > read_at);
-        let share = (TRACKS / 2 / (1 + others.count())) as u64 * TRACK;
+        let share = (CHUNKS / 2 / (1 + others.count())) as u64 * CHUNK_BLOCKS;
         let window = share.min(2 * (end - stream.first));
         // Few large reads are cheaper, so wait until a quarter of the window is consumed.
-        let is_due = stream.requested * TRACK <= end + window * 3 / 4;
+        let is_due = stream.requested * CHUNK_BLOCKS <= end + window * 3 / 4;
         let mut chunks = 0..0;
         if stream.reads >= SEQUENTIAL_MIN && is_due && window >= extent.len() {
-            chunks = stream.requested.max(end / TRACK)..(end + window).div_ceil(TRACK);
+            chunks =
+                stream.requested.max(end / CHUNK_BLOCKS)..(end + window).div_ceil(CHUNK_BLOCKS);
             stream.requested = chunks.end;
         }
         self.all.truncate(STREAMS - 1);
@@ -78,7 +79,7 @@ impl Streams {
 
 #[cfg(test)]
 mod tests {
-    use super::{Epoch, Epochs, Extent, Streams, TRACK, TRACKS};
+    use super::{CHUNK_BLOCKS, CHUNKS, Epoch, Epochs, Extent, Streams};
     use outrider_hal::BlockNo;
 
     /// The chunks that are requested for single-block reads, given as block and epoch.
@@ -86,16 +87,16 @@ mod tests {
         let mut streams = Streams::default();
         let follow = |(block, at)| {
             let epochs = Epochs { since: Epoch(at), now: Epoch(at) };
-            streams.follow(Extent::new(BlockNo(block), 1), epochs)
+            streams.on_read(Extent::new(BlockNo(block), 1), epochs)
         };
         reads.flat_map(follow).collect()
     }
 
     #[test]
     fn each_chunk_is_requested_once_within_the_window() {
-        let chunks = requested((0..100 * TRACK).map(|block| (block, 1)));
+        let chunks = requested((0..100 * CHUNK_BLOCKS).map(|block| (block, 1)));
         assert!(chunks.iter().copied().eq(0..chunks.len() as u64));
-        assert!((101..=101 + TRACKS / 2).contains(&chunks.len()));
+        assert!((101..=101 + CHUNKS / 2).contains(&chunks.len()));
     }
 
     #[test]

@@ -6,11 +6,11 @@
 //!   and partial blocks go through the worker's bounce buffer.
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 
-use super::readahead::{Ahead, TRACK};
+use super::readahead::{CHUNK_BLOCKS, ReadaheadCache};
 use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
-use crate::platform::write_behind::Behind;
-use outrider_core::client::op::{IO_BYTES_MAX, Place, Stretch, Transfer};
+use crate::platform::write_behind::WriteBehind;
+use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
@@ -29,9 +29,9 @@ const BLOCK: usize = BLOCK_BYTES;
 pub struct DataDevice {
     pub(in crate::mount) file: File,
     pub(in crate::mount) blocks: u64,
-    cache: Ahead,
+    cache: ReadaheadCache,
     /// Writes that were acknowledged but have not reached the device.
-    pub(in crate::mount) write_behind: Option<Arc<Behind>>,
+    pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
 }
 
 /// One thread's aligned buffer, for data that cannot be transferred in place.
@@ -55,12 +55,12 @@ impl DataDevice {
     pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?;
-        Ok(DataDevice { file, blocks, cache: Ahead::new()?, write_behind: None })
+        Ok(DataDevice { file, blocks, cache: ReadaheadCache::new()?, write_behind: None })
     }
 
     /// Enables write-behind. All of the mount's handles on the device must share this state.
     #[must_use]
-    pub fn with_behind(self, write_behind: Arc<Behind>) -> DataDevice {
+    pub fn with_write_behind(self, write_behind: Arc<WriteBehind>) -> DataDevice {
         DataDevice { write_behind: Some(write_behind), ..self }
     }
 
@@ -81,7 +81,7 @@ impl DataDevice {
         let bytes = parts.iter().map(|part| part.len()).sum();
         let Ok(at) = self.offset(block, bytes) else { return false };
         let written = pwritev(&self.file, parts, at);
-        self.cache.strike_out(block, bytes);
+        self.cache.invalidate(block, bytes);
         written == Ok(bytes)
     }
 
@@ -89,18 +89,18 @@ impl DataDevice {
     fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
         let written = self.file.write_all_at(bytes, at);
-        self.cache.strike_out(block, bytes.len());
+        self.cache.invalidate(block, bytes.len());
         written.map_err(|error| transfer_error(&error))
     }
 
     /// Whether the extent is within the device.
-    pub(in crate::mount) fn has(&self, extent: &Extent) -> bool {
+    pub(in crate::mount) fn contains(&self, extent: &Extent) -> bool {
         extent.end().0 <= self.blocks
     }
 
     /// The device offset and length of a transfer, if it is one contiguous range of blocks.
-    pub(in crate::mount) fn place(&self, transfer: &Transfer) -> Option<(u64, usize)> {
-        let [range @ Stretch { place: Place::Blocks(first), .. }] = transfer.stretches[..] else {
+    pub(in crate::mount) fn contiguous_range(&self, transfer: &Transfer) -> Option<(u64, usize)> {
+        let [range @ IoRange { place: Place::Blocks(first), .. }] = transfer.ranges[..] else {
             return None;
         };
         let len = range.blocks() as usize * BLOCK;
@@ -109,7 +109,7 @@ impl DataDevice {
 
     /// Loads chunks into the readahead cache.
     pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, epochs: Epochs) {
-        let chunks = chunks.start..chunks.end.min(self.blocks / TRACK);
+        let chunks = chunks.start..chunks.end.min(self.blocks / CHUNK_BLOCKS);
         self.cache.fetch(chunks, epochs, |first, parts| {
             let bytes = parts.iter().map(|part| part.len()).sum();
             preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)
@@ -120,7 +120,7 @@ impl DataDevice {
     /// starts at [`block_start`] of `base`, a file offset at or before the first range.
     pub(in crate::mount) fn read(
         &self,
-        stretches: &[Stretch],
+        stretches: &[IoRange],
         epochs: Option<Epochs>,
         base: u64,
         buf: &mut [u8],
@@ -133,8 +133,13 @@ impl DataDevice {
 
     /// Serves a read from the readahead cache without blocking. Returns whether all of it was
     /// cached.
-    pub(in crate::mount) fn copy(&self, transfer: &Transfer, base: u64, buf: &mut [u8]) -> bool {
-        let copied = self.fill(&transfer.stretches, base, buf, |block, bytes| {
+    pub(in crate::mount) fn read_cached(
+        &self,
+        transfer: &Transfer,
+        base: u64,
+        buf: &mut [u8],
+    ) -> bool {
+        let copied = self.fill(&transfer.ranges, base, buf, |block, bytes| {
             let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
@@ -143,7 +148,7 @@ impl DataDevice {
 
     fn fill(
         &self,
-        stretches: &[Stretch],
+        stretches: &[IoRange],
         base: u64,
         buf: &mut [u8],
         read: impl Fn(BlockNo, &mut [u8]) -> Result<(), IoError>,
@@ -157,7 +162,7 @@ impl DataDevice {
                 Place::Blocks(block) => {
                     self.offset(block, to - from).and_then(|_| read(block, bytes))?;
                 }
-                Place::Hole | Place::Fresh(_) => bytes.fill(0),
+                Place::Hole | Place::Unwritten(_) => bytes.fill(0),
             }
         }
         Ok(())
@@ -166,7 +171,7 @@ impl DataDevice {
     /// Writes `data`, which starts at file offset `base`, to these ranges.
     pub(in crate::mount) fn write(
         &self,
-        stretches: &[Stretch],
+        stretches: &[IoRange],
         base: u64,
         data: &[u8],
         bounce: &mut Bounce,
@@ -182,13 +187,13 @@ impl DataDevice {
 
     fn write_range(
         &self,
-        range: &Stretch,
+        range: &IoRange,
         mut data: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
         let (mut block, fresh) = match range.place {
             Place::Blocks(block) => (block, false),
-            Place::Fresh(block) => (block, true),
+            Place::Unwritten(block) => (block, true),
             Place::Hole => return Err(IoError::OutOfRange),
         };
         let start = (range.at % BLOCK as u64) as usize;
@@ -244,7 +249,7 @@ mod tests {
     use super::{BLOCK, Bounce, DataDevice, block_start};
     use crate::fuse::Buffer;
     use crate::platform::disk::Access;
-    use outrider_core::client::op::{Place, Stretch};
+    use outrider_core::client::op::{IoRange, Place};
     use outrider_hal::{BlockNo, IoError};
     use proptest::prelude::*;
 
@@ -261,19 +266,19 @@ mod tests {
     fn place(kind: u8, block: u64) -> Place {
         match kind {
             0 => Place::Hole,
-            1 => Place::Fresh(BlockNo(2 * block)),
+            1 => Place::Unwritten(BlockNo(2 * block)),
             _ => Place::Blocks(BlockNo(2 * block)),
         }
     }
 
-    fn stretches(kinds: &[u8], at: u64, len: u64) -> Vec<Stretch> {
+    fn stretches(kinds: &[u8], at: u64, len: u64) -> Vec<IoRange> {
         let mut stretches = Vec::new();
         let mut from = at;
         while from < at + len {
             let block = from / BLOCK as u64;
             let to = ((block + 1) * BLOCK as u64).min(at + len);
             let place = place(kinds[block as usize], block);
-            stretches.push(Stretch { at: from, len: (to - from) as u32, place });
+            stretches.push(IoRange { at: from, len: (to - from) as u32, place });
             from = to;
         }
         stretches
@@ -327,11 +332,11 @@ mod tests {
         let (device, _dir) = device();
         let at = 7;
         let data = Buffer::copy(&vec![b'x'; 10 * BLOCK]);
-        let range = Stretch { at, len: data.len() as u32, place: Place::Fresh(BlockNo(20)) };
+        let range = IoRange { at, len: data.len() as u32, place: Place::Unwritten(BlockNo(20)) };
         device.write(&[range], at, &data, &mut Bounce::new()).unwrap();
         let mut buf = Buffer::new(13 * BLOCK);
-        let range = Stretch { place: Place::Blocks(BlockNo(20)), ..range };
-        let hole = Stretch { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
+        let range = IoRange { place: Place::Blocks(BlockNo(20)), ..range };
+        let hole = IoRange { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
         device.read(&[range, hole], None, at, &mut buf).unwrap();
         let (zeros, rest) = buf.split_at(7);
         assert!(zeros.iter().all(|byte| *byte == 0));
@@ -343,7 +348,7 @@ mod tests {
     fn access_outside_device_or_buffer_is_rejected() {
         let (device, _dir) = device();
         let mut buf = Buffer::new(2 * BLOCK);
-        let range = |len: usize, place| Stretch { at: 0, len: len as u32, place };
+        let range = |len: usize, place| IoRange { at: 0, len: len as u32, place };
         let far = [BlockNo(BLOCKS), BlockNo(BLOCKS - 1), BlockNo(u64::MAX)];
         for block in far {
             let range = range(BLOCK + 1, Place::Blocks(block));
@@ -353,7 +358,7 @@ mod tests {
         }
         let large = range(3 * BLOCK, Place::Hole);
         assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
-        let large = range(3 * BLOCK, Place::Fresh(BlockNo(0)));
+        let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));
         let written = device.write(&[large], 0, &buf, &mut Bounce::new());
         assert_eq!(written, Err(IoError::OutOfRange));
         assert_eq!(device.file.metadata().unwrap().len(), BLOCKS * BLOCK as u64);

@@ -15,11 +15,11 @@
 use super::streams::Streams;
 use super::transfer::{Bounce, DataDevice};
 use crate::fuse::Buffer;
-use crate::mount::buffers::Piece;
+use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
-use crate::platform::write_behind::{Behind, Turn, extents, meet};
+use crate::platform::write_behind::{WriteBehind, WriteSeq, extents, overlap};
 use crate::sync::{locked, unpoisoned};
-use coalescing::{Pace, Patch};
+use coalescing::{CoalesceTimer, SmallWrite};
 use outrider_core::client::op::{IO_BYTES_MAX, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
@@ -37,9 +37,9 @@ mod ring;
 #[derive(Debug)]
 pub(in crate::mount) enum Data {
     /// The destination of a read, starting with the block that holds the first byte.
-    Room(Piece),
+    Read(PoolBuf),
     /// The data of a write.
-    Bytes(Buffer),
+    Write(Buffer),
 }
 
 /// A transfer for a request.
@@ -60,7 +60,7 @@ pub(in crate::mount) struct Job {
 struct Queued {
     work: Work,
     /// It is ordered after write-behind writes with a lower sequence number.
-    seq: Turn,
+    seq: WriteSeq,
     extents: Vec<Extent>,
 }
 
@@ -71,7 +71,7 @@ enum Work {
     /// A write-behind write. The buffer holds exactly the bytes of its ranges.
     WriteBehind(Transfer, Buffer),
     /// A write-behind write of a few blocks in one extent, which can be coalesced.
-    Small(Patch),
+    Small(SmallWrite),
     /// Chunks to read ahead.
     Readahead(Range<u64>, Epochs),
 }
@@ -98,17 +98,17 @@ const READAHEAD_CHUNKS_MAX: u64 = 16;
 
 /// The time until which I/O may be issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
+pub enum IoDeadline {
     /// Jobs may start until this time.
     Until(Instant),
     /// No job may start again: all fail.
     Ended,
 }
 
-impl Leave {
+impl IoDeadline {
     /// Whether I/O may be issued now.
-    pub(in crate::mount) fn holds(self) -> bool {
-        matches!(self, Leave::Until(end) if BootClock.now() < end)
+    pub(in crate::mount) fn allows_io(self) -> bool {
+        matches!(self, IoDeadline::Until(end) if BootClock.now() < end)
     }
 }
 
@@ -117,18 +117,18 @@ struct Jobs {
     waiting: VecDeque<Queued>,
     /// A worker is about to check the queue.
     is_notified: bool,
-    coalescer: Pace,
+    coalescer: CoalesceTimer,
     streams: Streams,
-    deadline: Leave,
+    deadline: IoDeadline,
     closing: bool,
 }
 
 impl Jobs {
     /// Removes the next runnable job, with any writes to the following blocks. The flag is false if
     /// they must fail. `None` if no job is runnable, or the lease may still be renewed.
-    fn next(&mut self, write_behind: Option<&Behind>) -> Option<(Vec<Queued>, bool)> {
-        let is_allowed = self.deadline.holds();
-        if !is_allowed && !self.closing && self.deadline != Leave::Ended {
+    fn next(&mut self, write_behind: Option<&WriteBehind>) -> Option<(Vec<Queued>, bool)> {
+        let is_allowed = self.deadline.allows_io();
+        if !is_allowed && !self.closing && self.deadline != IoDeadline::Ended {
             return None;
         }
         let mut taken = vec![self.take(write_behind, |_| true)?];
@@ -145,8 +145,8 @@ impl Jobs {
     }
 
     /// Merges a write into the last queued job on its blocks, if possible. Returns whether it did.
-    fn absorb(&mut self, later: &Patch, extents: &[Extent]) -> bool {
-        let last = self.waiting.iter_mut().rfind(|waiting| meet(&waiting.extents, extents));
+    fn absorb(&mut self, later: &SmallWrite, extents: &[Extent]) -> bool {
+        let last = self.waiting.iter_mut().rfind(|waiting| overlap(&waiting.extents, extents));
         let Some(Queued { work: Work::Small(patch), .. }) = last else { return false };
         patch.absorb(later)
     }
@@ -154,12 +154,13 @@ impl Jobs {
     /// Removes the first runnable job that `is_wanted` accepts.
     fn take(
         &mut self,
-        write_behind: Option<&Behind>,
+        write_behind: Option<&WriteBehind>,
         is_wanted: impl Fn(&Queued) -> bool,
     ) -> Option<Queued> {
         let can_begin = |waiting: &Queued| {
-            write_behind
-                .is_none_or(|write_behind| !write_behind.is_before(waiting.seq, &waiting.extents))
+            write_behind.is_none_or(|write_behind| {
+                !write_behind.has_earlier_write(waiting.seq, &waiting.extents)
+            })
         };
         let mut first = self.waiting.iter().take(SCAN_MAX);
         let at = first.position(|waiting| is_wanted(waiting) && can_begin(waiting))?;
@@ -167,26 +168,27 @@ impl Jobs {
     }
 }
 
-/// The job queue of the threads that call [`run`](Movers::run).
+/// The job queue of the threads that call [`run`](IoPool::run).
 #[derive(Debug)]
-pub(in crate::mount) struct Movers {
+pub(in crate::mount) struct IoPool {
     device: DataDevice,
     jobs: Mutex<Jobs>,
     work: Condvar,
     ring: Ring,
 }
 
-impl Movers {
-    pub(in crate::mount) fn new(device: DataDevice) -> Arc<Movers> {
+impl IoPool {
+    pub(in crate::mount) fn new(device: DataDevice) -> Arc<IoPool> {
         // Without a lease there is no deadline.
-        let deadline = Leave::Until(Instant(u64::MAX));
+        let deadline = IoDeadline::Until(Instant(u64::MAX));
         let (waiting, coalescer, streams, ring) = Default::default();
         let jobs =
             Jobs { waiting, is_notified: false, coalescer, streams, deadline, closing: false };
-        let pool = Arc::new(Movers { device, jobs: Mutex::new(jobs), work: Condvar::new(), ring });
+        let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), work: Condvar::new(), ring });
         if let Some(write_behind) = &pool.device.write_behind {
             let pool = Arc::downgrade(&pool);
-            write_behind.hurry_with(move || pool.upgrade().iter().for_each(|pool| pool.expedite()));
+            write_behind
+                .set_wait_hook(move || pool.upgrade().iter().for_each(|pool| pool.expedite()));
         }
         pool
     }
@@ -201,8 +203,8 @@ impl Movers {
             .device
             .write_behind
             .as_ref()
-            .map_or(Turn::FIRST, |write_behind| write_behind.next_seq());
-        let extents = extents(&job.transfer.stretches);
+            .map_or(WriteSeq::FIRST, |write_behind| write_behind.next_seq());
+        let extents = extents(&job.transfer.ranges);
         self.enqueue(Queued { work: Work::Sync(job), seq, extents });
     }
 
@@ -218,17 +220,17 @@ impl Movers {
     /// Queues readahead for this read, unless the queue is already long.
     fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
-        for extent in extents(&transfer.stretches).into_iter().filter(|at| self.device.has(at)) {
+        for extent in extents(&transfer.ranges).into_iter().filter(|at| self.device.contains(at)) {
             let mut jobs = self.jobs();
             if jobs.waiting.len() >= SCAN_MAX {
                 return;
             }
-            let chunks = jobs.streams.follow(extent, epochs);
+            let chunks = jobs.streams.on_read(extent, epochs);
             drop(jobs);
             for first in chunks.clone().step_by(READAHEAD_CHUNKS_MAX as usize) {
                 let work =
                     Work::Readahead(first..chunks.end.min(first + READAHEAD_CHUNKS_MAX), epochs);
-                self.enqueue(Queued { work, seq: Turn::FIRST, extents: Vec::new() });
+                self.enqueue(Queued { work, seq: WriteSeq::FIRST, extents: Vec::new() });
             }
         }
     }
@@ -243,20 +245,21 @@ impl Movers {
         may_wait: impl FnOnce() -> bool,
     ) -> Option<(Data, Result<(), IoError>)> {
         self.read_ahead(&job.transfer);
-        if let Job { transfer, base, data: Data::Room(buf), .. } = &mut job
+        if let Job { transfer, base, data: Data::Read(buf), .. } = &mut job
             && self.can_begin(transfer)
         {
             // A large copy takes as long as a read, and would delay other requests.
             let is_small = buf.len() <= COPIED_BYTES_MAX;
-            if is_small && self.device.copy(transfer, *base, buf) {
+            if is_small && self.device.read_cached(transfer, *base, buf) {
                 return Some((job.data, Ok(())));
             }
-            let is_first = transfer.stretches[0].at == *base;
-            let place = self.device.place(transfer).filter(|_| is_busy && is_small && is_first);
+            let is_first = transfer.ranges[0].at == *base;
+            let place =
+                self.device.contiguous_range(transfer).filter(|_| is_busy && is_small && is_first);
             if let Some((at, len)) = place {
                 job = self.ring.offer(job, at, len)?;
             } else if may_wait() {
-                let result = self.device.read(&transfer.stretches, transfer.epochs, *base, buf);
+                let result = self.device.read(&transfer.ranges, transfer.epochs, *base, buf);
                 return Some((job.data, result));
             }
         }
@@ -266,11 +269,12 @@ impl Movers {
 
     /// Whether a transfer can start now: the lease is valid, and no write to its blocks is pending.
     fn can_begin(&self, transfer: &Transfer) -> bool {
-        let is_after = |write_behind: &Arc<Behind>| {
-            write_behind.is_there()
-                && write_behind.is_before(write_behind.next_seq(), &extents(&transfer.stretches))
+        let is_after = |write_behind: &Arc<WriteBehind>| {
+            write_behind.has_pending()
+                && write_behind
+                    .has_earlier_write(write_behind.next_seq(), &extents(&transfer.ranges))
         };
-        let is_allowed = self.jobs().deadline.holds();
+        let is_allowed = self.jobs().deadline.allows_io();
         is_allowed && !self.device.write_behind.as_ref().is_some_and(is_after)
     }
 
@@ -285,7 +289,7 @@ impl Movers {
         data: Buffer,
         from: usize,
     ) -> Result<Option<Buffer>, Buffer> {
-        let stretches = &transfer.stretches;
+        let stretches = &transfer.ranges;
         let len = stretches.iter().map(|range| range.len as usize).sum();
         let is_all = from == 0 && len == data.len();
         let Some(write_behind) =
@@ -300,7 +304,7 @@ impl Movers {
             return Err(data);
         }
         let patch = match &stretches[..] {
-            [range] if len <= COPIED_BYTES_MAX => Patch::new(range, bytes),
+            [range] if len <= COPIED_BYTES_MAX => SmallWrite::new(range, bytes),
             _ => None,
         };
         if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
@@ -318,8 +322,8 @@ impl Movers {
     }
 
     /// Whether any write-behind write is pending.
-    pub(in crate::mount) fn is_behind(&self) -> bool {
-        self.device.write_behind.as_ref().is_some_and(|write_behind| write_behind.is_there())
+    pub(in crate::mount) fn has_pending_writes(&self) -> bool {
+        self.device.write_behind.as_ref().is_some_and(|write_behind| write_behind.has_pending())
     }
 
     fn enqueue(&self, waiting: Queued) {
@@ -327,12 +331,14 @@ impl Movers {
         let before = jobs.waiting.len();
         match waiting.work {
             Work::Small(_) if before < MERGED_MAX => jobs.coalescer.note_write(before == 0),
-            Work::Small(_) | Work::WriteBehind(..) | Work::Readahead(..) => jobs.coalescer.go(),
-            Work::Sync(_) => jobs.coalescer.hurry(),
+            Work::Small(_) | Work::WriteBehind(..) | Work::Readahead(..) => {
+                jobs.coalescer.end_delay()
+            }
+            Work::Sync(_) => jobs.coalescer.reset(),
         }
         jobs.waiting.push_back(waiting);
         // The worker that was woken for the first entry runs the coalescing timer.
-        if before == 0 || jobs.coalescer.left().is_none() {
+        if before == 0 || jobs.coalescer.remaining().is_none() {
             self.notify(jobs);
         }
     }
@@ -340,7 +346,7 @@ impl Movers {
     /// Ends the coalescing delay, because a thread waits for a pending write.
     fn expedite(&self) {
         let mut jobs = self.jobs();
-        jobs.coalescer.hurry();
+        jobs.coalescer.reset();
         self.notify(jobs);
     }
 
@@ -352,7 +358,7 @@ impl Movers {
     }
 
     /// Sets the I/O deadline. Returns whether it has changed.
-    pub(in crate::mount) fn allow(&self, deadline: Leave) -> bool {
+    pub(in crate::mount) fn set_deadline(&self, deadline: IoDeadline) -> bool {
         let mut jobs = self.jobs();
         let is_new = std::mem::replace(&mut jobs.deadline, deadline) != deadline;
         if is_new && !jobs.waiting.is_empty() {
@@ -362,7 +368,7 @@ impl Movers {
     }
 
     /// The current I/O deadline.
-    pub(in crate::mount) fn deadline(&self) -> Leave {
+    pub(in crate::mount) fn deadline(&self) -> IoDeadline {
         self.jobs().deadline
     }
 
@@ -377,7 +383,7 @@ impl Movers {
         let mut jobs = self.jobs();
         loop {
             jobs.is_notified = false;
-            if let Some(left) = jobs.coalescer.left() {
+            if let Some(left) = jobs.coalescer.remaining() {
                 jobs = unpoisoned(self.work.wait_timeout(jobs, left)).0;
                 continue;
             }
@@ -404,10 +410,10 @@ impl Movers {
         self.ring.run(&self.device, |Job { id, transfer, base, mut data }, is_complete| {
             let result = match &mut data {
                 // A blocking read completes a short read, or reports the error.
-                Data::Room(buf) if !is_complete => {
-                    self.device.read(&transfer.stretches, None, base, buf)
+                Data::Read(buf) if !is_complete => {
+                    self.device.read(&transfer.ranges, None, base, buf)
                 }
-                Data::Room(_) | Data::Bytes(_) => Ok(()),
+                Data::Read(_) | Data::Write(_) => Ok(()),
             };
             on_done(id, data, result);
         });
@@ -428,11 +434,11 @@ impl Movers {
                     Work::Sync(Job { id, transfer, base, mut data }) => {
                         let result = match &mut data {
                             _ if !is_allowed => Err(IoError::Device),
-                            Data::Room(buf) => {
-                                self.device.read(&transfer.stretches, transfer.epochs, base, buf)
+                            Data::Read(buf) => {
+                                self.device.read(&transfer.ranges, transfer.epochs, base, buf)
                             }
-                            Data::Bytes(bytes) => {
-                                self.device.write(&transfer.stretches, base, bytes, &mut bounce)
+                            Data::Write(bytes) => {
+                                self.device.write(&transfer.ranges, base, bytes, &mut bounce)
                             }
                         };
                         on_done(id, data, result);
@@ -446,8 +452,8 @@ impl Movers {
                     }
                     _ if is_merged => Ok(()),
                     _ if !is_allowed => Err(IoError::Device),
-                    Work::WriteBehind(Transfer { stretches, .. }, bytes) => {
-                        self.device.write(&stretches, stretches[0].at, &bytes, &mut bounce)
+                    Work::WriteBehind(Transfer { ranges, .. }, bytes) => {
+                        self.device.write(&ranges, ranges[0].at, &bytes, &mut bounce)
                     }
                     Work::Small(patch) => {
                         let (range, bytes) = patch.written();
@@ -476,12 +482,12 @@ impl Movers {
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Data, Job, Movers};
+    use super::{Arc, Data, IoPool, Job};
     use crate::fuse::Buffer;
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
-    use crate::platform::write_behind::Behind;
-    use outrider_core::client::op::{Direction, Place, RequestId, Stretch, Transfer};
+    use crate::platform::write_behind::WriteBehind;
+    use outrider_core::client::op::{Direction, IoRange, Place, RequestId, Transfer};
     use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BLOCK_BYTES, BlockNo};
     use proptest::bool::weighted;
@@ -500,13 +506,13 @@ mod tests {
             let same = fresh[block..].iter().take_while(|fresh| **fresh == is_fresh).count();
             let to = ((block + same) * BLOCK_BYTES).min(at + len);
             let first = BlockNo(block as u64);
-            let place = if is_fresh { Place::Fresh(first) } else { Place::Blocks(first) };
-            let range = Stretch { at: from as u64, len: (to - from) as u32, place };
+            let place = if is_fresh { Place::Unwritten(first) } else { Place::Blocks(first) };
+            let range = IoRange { at: from as u64, len: (to - from) as u32, place };
             stretches.push(range);
             from = to;
         }
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        Transfer { direction, stretches: stretches.into_iter().collect(), epochs }
+        Transfer { direction, ranges: stretches.into_iter().collect(), epochs }
     }
 
     #[test]
@@ -515,10 +521,10 @@ mod tests {
         let path = dir.path().join("volume");
         std::fs::write(&path, vec![0; BLOCKS * BLOCK_BYTES]).unwrap();
         let device = DataDevice::open(&path, Access::ReadWrite).unwrap();
-        let pool = Movers::new(device.with_behind(Arc::default()));
-        let range = Stretch { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
-        let stretches = [range].into_iter().collect();
-        let transfer = Transfer { direction: Direction::Write, stretches, epochs: None };
+        let pool = IoPool::new(device.with_write_behind(Arc::default()));
+        let range = IoRange { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
+        let ranges = [range].into_iter().collect();
+        let transfer = Transfer { direction: Direction::Write, ranges, epochs: None };
         assert!(pool.write_behind(&transfer, Buffer::new(4096), 0).is_err());
     }
 
@@ -534,9 +540,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("volume");
             std::fs::write(&path, vec![0xee; 8 * BLOCKS * BLOCK_BYTES]).unwrap();
-            let write_behind = Arc::<Behind>::default();
+            let write_behind = Arc::<WriteBehind>::default();
             let device = DataDevice::open(&path, Access::ReadWrite).unwrap();
-            let pool = Movers::new(device.with_behind(Arc::clone(&write_behind)));
+            let pool = IoPool::new(device.with_write_behind(Arc::clone(&write_behind)));
             let (mut file, mut fresh) = (vec![0; BLOCKS * BLOCK_BYTES], [true; BLOCKS]);
             std::thread::scope(|scope| {
                 let (sender, receiver) = channel();
@@ -568,7 +574,7 @@ mod tests {
                             false => pool.write_behind(&transfer, data, 0),
                         };
                         if let Err(data) = data {
-                            let data = Data::Bytes(data);
+                            let data = Data::Write(data);
                             pool.start(Job { id: RequestId(0), transfer, base: at as u64, data });
                             assert_eq!(receiver.recv().unwrap().1, Ok(()));
                         }
@@ -579,17 +585,17 @@ mod tests {
                     let buf = Buffer::new(4 * BLOCK_BYTES);
                     let transfer = transfer(Direction::Read, &fresh, at, len);
                     let buf: &'static mut Buffer = Box::leak(Box::new(buf));
-                    let data = Data::Room(buf);
+                    let data = Data::Read(buf);
                     let job = Job { id: RequestId(0), transfer, base: at as u64, data };
                     let read = pool.read(job, number % 3 == 0, || number % 3 == 1);
                     let read = read.unwrap_or_else(|| receiver.recv().unwrap());
-                    let (Data::Room(buf), Ok(())) = read else { panic!() };
+                    let (Data::Read(buf), Ok(())) = read else { panic!() };
                     let start = at % BLOCK_BYTES;
                     assert!(buf[start..start + len] == file[at..at + len]);
                 }
                 pool.close();
             });
-            assert_eq!((write_behind.settle(), write_behind.is_there()), (Ok(()), false));
+            assert_eq!((write_behind.drain(), write_behind.has_pending()), (Ok(()), false));
             let written = std::fs::read(&path).unwrap();
             for (block, bytes) in file.chunks(BLOCK_BYTES).enumerate() {
                 let there = &written[block * BLOCK_BYTES..][..BLOCK_BYTES];

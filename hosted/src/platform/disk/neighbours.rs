@@ -4,19 +4,19 @@ use outrider_hal::{BlockOp, BlockRequest};
 use std::collections::VecDeque;
 
 /// Most blocks in one transfer.
-pub(super) const TOGETHER: usize = 64;
+pub(super) const MERGED_MAX: usize = 64;
 
 pub(super) type Requests = VecDeque<BlockRequest<'static>>;
 
 /// Removes the oldest request and, with `merge`, those for adjacent blocks. Returns them in block
 /// order.
-pub(super) fn take_neighbours(waiting: &mut Requests, merge: bool) -> Option<Requests> {
+pub(super) fn take_adjacent(waiting: &mut Requests, merge: bool) -> Option<Requests> {
     let mut taken = Requests::from([waiting.pop_front()?]);
-    while merge && taken.len() < TOGETHER {
+    while merge && taken.len() < MERGED_MAX {
         let next = |end: &BlockRequest<'_>, by: i64| {
-            let (writes, at) = place(&end.op)?;
+            let (writes, at) = target(&end.op)?;
             let wanted = Some((writes, at.checked_add_signed(by)?));
-            waiting.iter().position(|request| place(&request.op) == wanted)
+            waiting.iter().position(|request| target(&request.op) == wanted)
         };
         if let Some(at) = next(&taken[taken.len() - 1], 1) {
             taken.extend(waiting.remove(at));
@@ -30,7 +30,7 @@ pub(super) fn take_neighbours(waiting: &mut Requests, merge: bool) -> Option<Req
 }
 
 /// Whether the operation is a write, and its block. `None` for a flush.
-pub(super) fn place(op: &BlockOp<'_>) -> Option<(bool, u64)> {
+pub(super) fn target(op: &BlockOp<'_>) -> Option<(bool, u64)> {
     match op {
         BlockOp::Read(blkno, _) => Some((false, blkno.0)),
         BlockOp::Write(blkno, _) => Some((true, blkno.0)),

@@ -8,7 +8,7 @@
 #![expect(unsafe_code, reason = "the kernel keeps using buffers after the call")]
 
 use super::QUEUE_DEPTH;
-use super::neighbours::{Requests, blocks, place};
+use super::neighbours::{Requests, blocks, target};
 use io_uring::{IoUring, opcode, types};
 use nix::libc::iovec;
 use outrider_hal::{BLOCK_BYTES, Block};
@@ -67,7 +67,7 @@ impl Ring {
 
     /// Queues one read of consecutive blocks.
     pub(super) fn read(&mut self, mut requests: Requests) {
-        let (_, first) = place(&requests[0].op).expect("the request is a read");
+        let (_, first) = target(&requests[0].op).expect("the request is a read");
         let part = |at: &mut [u8]| iovec { iov_base: at.as_mut_ptr().cast(), iov_len: at.len() };
         let parts = blocks(&mut requests).map(part).collect();
         self.reads += 1;

@@ -8,10 +8,10 @@
 //!   its block. Merging then stays off, so that a block that is slow to fail does not repeatedly
 //!   delay its neighbours.
 
-use super::neighbours::{Requests, blocks, place, take_neighbours};
+use super::neighbours::{Requests, blocks, take_adjacent, target};
 use super::transfer_error;
-use crate::platform::wait::Bell;
-use crate::platform::write_behind::Behind;
+use crate::platform::wait::Waker;
+use crate::platform::write_behind::WriteBehind;
 use crate::sync::{locked, unpoisoned};
 use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, BlockResult, Completion};
 use rustix::io::{Errno, preadv, pwritev};
@@ -39,11 +39,11 @@ struct Shared {
     file: Arc<File>,
     queues: Mutex<Queues>,
     work: Condvar,
-    waker: Bell,
+    waker: Waker,
     hook: OnceLock<CompletionHook>,
     /// A merged transfer has failed.
     merge_failed: AtomicBool,
-    write_behind: Arc<Behind>,
+    write_behind: Arc<WriteBehind>,
 }
 
 #[derive(Default)]
@@ -58,8 +58,8 @@ struct Queues {
 impl Threads {
     pub(super) fn new(
         file: Arc<File>,
-        waker: Bell,
-        write_behind: Arc<Behind>,
+        waker: Waker,
+        write_behind: Arc<WriteBehind>,
     ) -> io::Result<Threads> {
         let (queues, work, hook, merge_failed) = Default::default();
         let shared =
@@ -73,12 +73,12 @@ impl Threads {
         Ok(all)
     }
 
-    pub(super) fn follow_with(&self, hook: CompletionHook) {
+    pub(super) fn set_completion_hook(&self, hook: CompletionHook) {
         assert!(self.shared.hook.set(hook).is_ok(), "the completion hook is already set");
     }
 
     /// Whether adjacent requests are merged.
-    pub(super) fn joins(&self) -> bool {
+    pub(super) fn can_merge(&self) -> bool {
         !self.shared.merge_failed.load(Ordering::Relaxed)
     }
 
@@ -128,8 +128,7 @@ impl Shared {
             if queues.closing {
                 return None;
             }
-            match take_neighbours(&mut queues.submitted, !self.merge_failed.load(Ordering::Relaxed))
-            {
+            match take_adjacent(&mut queues.submitted, !self.merge_failed.load(Ordering::Relaxed)) {
                 Some(requests) => break requests,
                 None => queues = unpoisoned(self.work.wait(queues)),
             }
@@ -153,15 +152,15 @@ impl Shared {
             // The consumer was already notified of the earlier completions.
             _ if !is_first => {}
             Some(hook) => hook(),
-            None => self.waker.ring(),
+            None => self.waker.wake(),
         }
     }
 }
 
 fn run_worker(shared: &Shared) {
     while let Some(mut requests) = shared.next() {
-        for (_, blkno) in requests.iter().filter_map(|request| place(&request.op)) {
-            shared.write_behind.settle_block(BlockNo(blkno));
+        for (_, blkno) in requests.iter().filter_map(|request| target(&request.op)) {
+            shared.write_behind.wait_for_block(BlockNo(blkno));
         }
         let is_merged = requests.len() > 1 && transfer_merged(shared, &mut requests);
         let done = requests.into_iter().map(|BlockRequest { tag, mut op }| {
@@ -175,7 +174,7 @@ fn run_worker(shared: &Shared) {
 /// Transfers adjacent blocks in one call. Returns `false` if it failed or was short.
 fn transfer_merged(shared: &Shared, requests: &mut Requests) -> bool {
     let bytes = requests.len() * BLOCK_BYTES;
-    let Some((writes, first)) = place(&requests[0].op) else { return false };
+    let Some((writes, first)) = target(&requests[0].op) else { return false };
     let at = first * BLOCK_BYTES as u64;
     let blocks = blocks(requests);
     let transferred = if writes {
@@ -198,7 +197,7 @@ fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> BlockResult {
         BlockOp::Read(blkno, block) => file.read_exact_at(&mut block.0, at(blkno)),
         BlockOp::Write(blkno, block) => file.write_all_at(&block.0, at(blkno)),
         BlockOp::Flush => {
-            let settled = shared.write_behind.settle();
+            let settled = shared.write_behind.drain();
             return settled.and(file.sync_data().map_err(|error| transfer_error(&error)));
         }
     };

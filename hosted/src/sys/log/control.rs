@@ -14,7 +14,7 @@
 //!   memfd or an anonymous pipe, and the imitation cannot make root write to a file.
 
 use super::filter;
-use crate::platform::wait::Bell;
+use crate::platform::wait::Waker;
 use crate::sys::procfs::{Process, memfd_target};
 use outrider_core::trace::{Directives, Filter};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
@@ -63,7 +63,7 @@ pub fn device_id(device: &Path) -> io::Result<String> {
 /// # Errors
 ///
 /// If the device cannot be examined, or a descriptor or thread cannot be created.
-pub fn serve(device: &Path, role: &Role, node_waker: Bell) -> io::Result<()> {
+pub fn serve(device: &Path, role: &Role, node_waker: Waker) -> io::Result<()> {
     let memfd = File::from(memfd_create(MEMFD_NAME, MemfdFlags::CLOEXEC)?);
     let (reader, writer) = io::pipe()?;
     let mut description = json!({ "device": device_id(device)?, "pipe": writer.as_raw_fd() });
@@ -87,7 +87,7 @@ pub fn serve(device: &Path, role: &Role, node_waker: Bell) -> io::Result<()> {
                 Ok(directives) => filter::apply(&directives),
                 Err(error) => tracing::warn!("ignoring a new log filter: {error}"),
             }
-            node_waker.ring();
+            node_waker.wake();
             if let Err(error) = publish(changes) {
                 tracing::warn!("cannot publish the log filter: {error}");
             }

@@ -7,7 +7,7 @@
 //! A process that will wait for the daemon by itself holds a shared flock on the marker. The daemon
 //! then does not hold that process's umount(2) call, in which no signal would reach it.
 
-use super::Mounted;
+use super::MountEntry;
 use crate::sys::procfs::{Process, is_own_namespace, memfd_target};
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::Pid;
@@ -57,7 +57,7 @@ impl FoundMarker {
     /// Finds and locks the marker of a mount. `None` if the daemon has exited, is hidden from this
     /// process, or is too old to have one.
     #[must_use]
-    pub fn find(mount: &Mounted) -> Option<FoundMarker> {
+    pub fn find(mount: &MountEntry) -> Option<FoundMarker> {
         if !is_own_namespace() {
             return None;
         }

@@ -7,14 +7,14 @@
 //!   programs off a block device: see [`crate::volume::exclusive::open`].
 //! * Both also take a flock(2) lock, which is the only protection for an image file.
 
-use super::holders::{System, has_strangers, number, users};
+use super::holders::{System, device_number, has_foreign_users, users};
 use crate::failure::Failure;
-use crate::volume::device::system;
-use crate::volume::exclusive::open::{Claim, Tried};
+use crate::volume::device::system_error;
+use crate::volume::exclusive::open::{Claim, ClaimResult};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Clock;
 use outrider_hosted::platform::clock::BootClock;
-use outrider_hosted::sys::host::claim_name;
+use outrider_hosted::sys::host::exclusive_open_name;
 use outrider_hosted::sys::log;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
@@ -39,7 +39,7 @@ pub(crate) struct Held {
 /// Shares a device with the volume's other processes on this host, so that it cannot be
 /// reformatted.
 pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
-    let claim = match number(path) {
+    let claim = match device_number(path) {
         Some(device) => claim(path, volume, device)?,
         None => None,
     };
@@ -47,7 +47,7 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
         Some(claim) => claim.device().try_clone(),
         None => File::open(path),
     };
-    let file = file.map_err(|error| system(path, "open", &error))?;
+    let file = file.map_err(|error| system_error(path, "open", &error))?;
     lock(path, &file, FlockOperation::NonBlockingLockShared)?;
     Ok(Held { _lock: file, _claim: claim })
 }
@@ -56,14 +56,15 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
 /// of a multipath device, which the kernel already holds, or if its only holders are outrider
 /// processes or invisible ones: a container has its own socket namespace.
 fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Failure> {
-    let name = claim_name(volume, device);
+    let name = exclusive_open_name(volume, device);
     let until = BootClock.now().plus(BUSY_TIMEOUT);
     loop {
-        let tried = Claim::try_take(path, &name).map_err(|error| system(path, "open", &error))?;
+        let tried =
+            Claim::try_take(path, &name).map_err(|error| system_error(path, "open", &error))?;
         let is_over = BootClock.now() >= until;
         match tried {
-            Tried::Taken(claim) => return Ok(Some(claim)),
-            Tried::Refused => {
+            ClaimResult::Taken(claim) => return Ok(Some(claim)),
+            ClaimResult::Refused => {
                 if let Some(whole) = System::default().multipath(device) {
                     let (part, whole) = (path.display(), whole.display());
                     log::notice(&format!(
@@ -71,7 +72,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
                     ));
                     return Ok(None);
                 }
-                if is_over && has_strangers(path) {
+                if is_over && has_foreign_users(path) {
                     return Err(in_use(path));
                 }
                 if is_over {
@@ -83,7 +84,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
                     return Ok(None);
                 }
             }
-            Tried::Again if is_over => {
+            ClaimResult::Retry if is_over => {
                 let (name, holders) = (path.display(), users(path));
                 let holders = holders.unwrap_or_else(|| "another user's process".to_owned());
                 return Err(Failure::new(format!(
@@ -91,7 +92,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
                      they are paused, resume or kill them"
                 )));
             }
-            Tried::Again => {}
+            ClaimResult::Retry => {}
         }
         std::thread::sleep(RETRY_INTERVAL);
     }
@@ -99,7 +100,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
 
 /// Rejects a read-only device. Opening one for writing would succeed.
 pub(crate) fn check_writable(path: &Path, instead: &str) -> Result<(), Failure> {
-    match number(path).filter(|device| System::default().is_read_only(*device)) {
+    match device_number(path).filter(|device| System::default().is_read_only(*device)) {
         None => Ok(()),
         Some(_) => {
             let name = path.display();
@@ -112,11 +113,11 @@ pub(crate) fn check_writable(path: &Path, instead: &str) -> Result<(), Failure> 
 }
 
 /// Opens a device exclusively for writing. With `create`, creates the file.
-pub(crate) fn open_alone(path: &Path, create: bool) -> Result<File, Failure> {
+pub(crate) fn open_exclusive(path: &Path, create: bool) -> Result<File, Failure> {
     check_writable(path, "")?;
     let mut options = OpenOptions::new();
     options.read(true).write(true);
-    if number(path).is_some() {
+    if device_number(path).is_some() {
         options.custom_flags(OFlags::EXCL.bits().cast_signed());
     } else {
         // A user that can read the file has all its data and the cluster key, and can lock it.
@@ -139,12 +140,12 @@ fn when_free<T>(
     taken: Errno,
     act: impl Fn() -> io::Result<T>,
 ) -> Result<T, Failure> {
-    let timeout = if number(path).is_some() { BUSY_TIMEOUT } else { Duration::ZERO };
+    let timeout = if device_number(path).is_some() { BUSY_TIMEOUT } else { Duration::ZERO };
     let until = BootClock.now().plus(timeout);
     loop {
         match act() {
             Err(error) if error.raw_os_error() != Some(taken.raw_os_error()) => {
-                return Err(system(path, doing, &error));
+                return Err(system_error(path, doing, &error));
             }
             Err(_) if BootClock.now() >= until => return Err(in_use(path)),
             Err(_) => std::thread::sleep(RETRY_INTERVAL),

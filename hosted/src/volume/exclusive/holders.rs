@@ -36,13 +36,13 @@ const OURS: &str = "outrider ";
 /// Describes all users of `path` that this user can see.
 fn all(path: &Path) -> Vec<String> {
     let system = System::default();
-    let mut users = number(path).map_or_else(Vec::new, |device| system.of_device(device));
+    let mut users = device_number(path).map_or_else(Vec::new, |device| system.of_device(device));
     users.extend(system.processes(path));
     users
 }
 
 /// Whether anything other than outrider uses `path`.
-pub(crate) fn has_strangers(path: &Path) -> bool {
+pub(crate) fn has_foreign_users(path: &Path) -> bool {
     all(path).iter().any(|user| !user.starts_with(OURS))
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn has_mount(path: &Path) -> bool {
 }
 
 /// The mount processes that use `path` and are paused, as by SIGSTOP.
-pub(crate) fn stopped_mounts(path: &Path) -> Vec<u32> {
+pub(crate) fn paused_mounts(path: &Path) -> Vec<u32> {
     let (system, mount) = (System::default(), format!("{OURS}mount"));
     let users = system.users(path).into_iter();
     users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
@@ -141,7 +141,7 @@ impl System {
     /// The other processes that have `path` open.
     fn users(&self, path: &Path) -> Vec<u32> {
         let Ok(path) = path.canonicalize() else { return Vec::new() };
-        let device = number(&path);
+        let device = device_number(&path);
         let is_it = |descriptor: &Path| {
             fs::read_link(descriptor).is_ok_and(|name| match device {
                 None => name == path,
@@ -181,7 +181,7 @@ fn known_number(descriptor: &Path) -> Option<u64> {
 }
 
 /// The device number of a block device; `None` for any other file.
-pub(crate) fn number(path: &Path) -> Option<u64> {
+pub(crate) fn device_number(path: &Path) -> Option<u64> {
     path.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|at| at.rdev())
 }
 

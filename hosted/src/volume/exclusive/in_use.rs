@@ -5,14 +5,14 @@
 //! * A running server rewrites its block at least twice in the time for which it is watched.
 
 use crate::failure::Failure;
-use crate::volume::device::Image;
+use crate::volume::device::DeviceReader;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{SLOTS, Slot, State, parse};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{CommitNo, Term};
-use outrider_core::quorum::Vouched;
+use outrider_core::quorum::ManualFence;
 use outrider_hal::Block;
-use outrider_hosted::sys::host::earlier_name;
+use outrider_hosted::sys::host::legacy_host_id;
 use std::time::Duration;
 
 /// The quorum blocks of all slots, read at about the same time.
@@ -20,7 +20,7 @@ pub(crate) struct QuorumBlocks([Box<Block>; SLOTS]);
 
 impl QuorumBlocks {
     /// Reads the blocks from the device.
-    pub(crate) fn read(image: &Image) -> Result<QuorumBlocks, Failure> {
+    pub(crate) fn read(image: &DeviceReader) -> Result<QuorumBlocks, Failure> {
         let blocks: Result<Vec<_>, _> =
             Slot::ALL.iter().map(|slot| image.read(slot.blkno(QUORUM_BLKNO))).collect();
         Ok(QuorumBlocks(blocks?.try_into().expect("one block per slot")))
@@ -33,10 +33,11 @@ impl QuorumBlocks {
 
     /// The slot's last server, if it ran on this host under the host ID of version 0.1. The caller
     /// holds the slot lock, which proves that this server has exited, so no manual fence is needed.
-    pub(crate) fn ended_here(&self, volume: &Super, slot: Slot) -> Option<Vouched> {
+    pub(crate) fn exited_here(&self, volume: &Super, slot: Slot) -> Option<ManualFence> {
         let (_, block) = self.iter().find(|(at, _)| *at == slot)?;
         let last = parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()??;
-        (Some(last.host) == earlier_name(volume)).then_some(Vouched::Gone(last.incarnation))
+        (Some(last.host) == legacy_host_id(volume))
+            .then_some(ManualFence::Incarnation(last.incarnation))
     }
 
     /// The newest commit that any server has seen confirmed, with its term.
@@ -46,7 +47,11 @@ impl QuorumBlocks {
     }
 
     /// Waits for two leases and rereads the blocks. Returns a slot whose block changed, if any.
-    pub(crate) fn writer(&self, image: &Image, lease_ms: u32) -> Result<Option<Slot>, Failure> {
+    pub(crate) fn writer(
+        &self,
+        image: &DeviceReader,
+        lease_ms: u32,
+    ) -> Result<Option<Slot>, Failure> {
         std::thread::sleep(Duration::from_millis(u64::from(lease_ms) * 2));
         let after = QuorumBlocks::read(image)?;
         let mut pairs = self.iter().zip(after.iter());
@@ -56,7 +61,10 @@ impl QuorumBlocks {
 
 /// The slot of a running server on any host, if there is one. Takes two leases, unless all servers
 /// were shut down cleanly.
-pub(crate) fn running_server(image: &Image, volume: &Super) -> Result<Option<Slot>, Failure> {
+pub(crate) fn running_server(
+    image: &DeviceReader,
+    volume: &Super,
+) -> Result<Option<Slot>, Failure> {
     let blocks = QuorumBlocks::read(image)?;
     let usual = volume.fields().limits.lease_ms.get();
     let lease_ms = |(slot, block)| match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {

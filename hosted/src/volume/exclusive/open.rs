@@ -64,14 +64,14 @@ struct Shared {
 
 /// The result of an attempt to claim a device.
 #[derive(Debug)]
-pub(crate) enum Tried {
+pub(crate) enum ClaimResult {
     /// The device is claimed.
     Taken(Claim),
     /// The holder does not share the device: it is another program, belongs to another user, or is
     /// in another network namespace, which has its own socket names.
     Refused,
     /// A holder that would share the device does not respond, or is exiting.
-    Again,
+    Retry,
 }
 
 impl Claim {
@@ -80,14 +80,14 @@ impl Claim {
     /// # Errors
     ///
     /// If the device cannot be opened, or a socket cannot be created.
-    pub(crate) fn try_take(device: &Path, name: &str) -> io::Result<Tried> {
+    pub(crate) fn try_take(device: &Path, name: &str) -> io::Result<ClaimResult> {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(OFlags::EXCL.bits().cast_signed());
         let shared = match options.open(device) {
             Ok(device) => Shared { device, listener: listen_at(name)? },
             Err(error) if error.raw_os_error() == Some(Errno::BUSY.raw_os_error()) => {
-                let Some(holder) = find_holder(name) else { return Ok(Tried::Refused) };
-                let Some(shared) = receive(&holder)? else { return Ok(Tried::Again) };
+                let Some(holder) = find_holder(name) else { return Ok(ClaimResult::Refused) };
+                let Some(shared) = receive(&holder)? else { return Ok(ClaimResult::Retry) };
                 shared
             }
             Err(error) => return Err(error),
@@ -95,7 +95,7 @@ impl Claim {
         let shared = Arc::new(shared);
         let served = Arc::clone(&shared);
         std::thread::Builder::new().name("claim".to_owned()).spawn(move || serve(&served))?;
-        Ok(Tried::Taken(Claim(shared)))
+        Ok(ClaimResult::Taken(Claim(shared)))
     }
 
     /// The device, open for reading.

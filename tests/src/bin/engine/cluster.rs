@@ -6,7 +6,7 @@
 //! * The server's time is the CPU time of its own calls, without the device's or the mount's.
 
 use crate::device::{Device, Traffic};
-use crate::measure::processor_time;
+use crate::measure::cpu_time;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::{Mount, MountConfig, MountLimits, MountState, MountTiming};
 use outrider_core::client::op::{Op, OpError};
@@ -16,10 +16,10 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::net::Timing as NetTiming;
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::quorum::{Exclusion, Identity, Timing, Vouched};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_hal::{Completion, Instant, StreamId};
-use outrider_tests::model::{Done, User};
+use outrider_tests::model::{OpOutput, User};
 use outrider_tests::sim::platform::{Call, Platform};
 use outrider_tests::sim::region::{Lease, Region};
 use outrider_tests::sim::rng::Rng;
@@ -29,7 +29,7 @@ use std::time::Duration;
 /// Timeout of every wait, generous enough for any volume size and load.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// The longest sleep of the loop when no node is due.
-const REST: Duration = Duration::from_micros(100);
+const IDLE_SLEEP: Duration = Duration::from_micros(100);
 
 #[expect(clippy::large_enum_variant, reason = "there are two of them")]
 enum Guest {
@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Makes a call, and waits for its end.
-    pub(crate) fn call(&mut self, op: Op) -> Result<Done, OpError> {
+    pub(crate) fn call(&mut self, op: Op) -> Result<OpOutput, OpError> {
         let id = self.begin(op);
         self.until("a call", |cluster| cluster.platform().has_ended(id));
         self.platform().take(id).expect("it has ended")
@@ -237,7 +237,7 @@ impl Cluster {
         let deadline = self.now().plus(TIMEOUT);
         while !so(self) {
             assert!(self.now() < deadline, "no {what} in {TIMEOUT:?}: {}", self.describe());
-            let mut rest = if self.turn() { Duration::ZERO } else { REST };
+            let mut rest = if self.turn() { Duration::ZERO } else { IDLE_SLEEP };
             while let Some((index, done)) = self.device.wait(rest) {
                 self.complete(index, done);
                 rest = Duration::ZERO;
@@ -287,11 +287,11 @@ impl Cluster {
         }
         member.busy += clock_of(index) - start;
         for action in actions {
-            self.carry_out(index, action);
+            self.execute(index, action);
         }
     }
 
-    fn carry_out(&mut self, index: usize, action: Action<'static>) {
+    fn execute(&mut self, index: usize, action: Action<'static>) {
         match action {
             Action::Block(request) => {
                 if let Some(done) = self.device.submit(index, request) {
@@ -324,7 +324,7 @@ impl Cluster {
     /// Waits until the device has completed all requests.
     fn drain(&mut self) {
         while self.device.is_busy() {
-            if let Some((index, done)) = self.device.wait(REST) {
+            if let Some((index, done)) = self.device.wait(IDLE_SLEEP) {
                 self.complete(index, done);
             }
         }
@@ -380,7 +380,7 @@ impl Cluster {
 
 /// The clock for a member's CPU time. Reading it is expensive, so only the server has one.
 fn clock_of(index: usize) -> Duration {
-    if index == SERVER { processor_time() } else { Duration::ZERO }
+    if index == SERVER { cpu_time() } else { Duration::ZERO }
 }
 
 fn server_config(volume: Super, rng: &mut Rng) -> ServerConfig {
@@ -396,7 +396,7 @@ fn server_config(volume: Super, rng: &mut Rng) -> ServerConfig {
             host: HostId([1; 16]),
             boot: BootId([1; 16]),
             exclusion: Exclusion::Host,
-            vouched: Vouched::Nothing,
+            manual_fence: ManualFence::None,
             seed: rng.number(),
         },
         quorum: Timing::NORMAL,

@@ -79,9 +79,9 @@ impl Sub for Traffic {
 }
 
 /// The index of the member that submitted a request.
-type Asker = usize;
-type Asked = (Asker, BlockRequest<'static>);
-type Done = (Asker, Completion<'static>);
+type Submitter = usize;
+type Submission = (Submitter, BlockRequest<'static>);
+type Done = (Submitter, Completion<'static>);
 
 /// The device. Dropping it removes its file.
 pub(crate) struct Device {
@@ -89,7 +89,7 @@ pub(crate) struct Device {
     /// The same file, opened with `O_DIRECT`.
     disk: Arc<File>,
     is_cold: bool,
-    queue: Sender<Asked>,
+    queue: Sender<Submission>,
     done: Receiver<Done>,
     /// Requests that the threads have.
     in_flight: usize,
@@ -125,15 +125,15 @@ impl Device {
     }
 
     /// Executes a request synchronously, and counts it.
-    pub(crate) fn carry_out(&self, op: &mut BlockOp<'_>, traffic: &mut Traffic) {
-        ask(self.way(), op);
+    pub(crate) fn execute(&self, op: &mut BlockOp<'_>, traffic: &mut Traffic) {
+        perform(self.active_file(), op);
         traffic.count(op);
     }
 
     /// Submits a request. Returns its completion if it completes at once.
     pub(crate) fn submit(
         &mut self,
-        asker: Asker,
+        asker: Submitter,
         request: BlockRequest<'static>,
     ) -> Option<Completion<'static>> {
         if !self.is_cold {
@@ -162,10 +162,10 @@ impl Device {
 
     /// Reads a block without counting it.
     pub(crate) fn read(&self, blkno: BlockNo, block: &mut Block) {
-        ask(self.way(), &mut BlockOp::Read(blkno, block));
+        perform(self.active_file(), &mut BlockOp::Read(blkno, block));
     }
 
-    fn way(&self) -> &File {
+    fn active_file(&self) -> &File {
         if self.is_cold { &self.disk } else { &self.file }
     }
 }
@@ -182,7 +182,7 @@ impl Drop for Device {
 }
 
 /// Starts the I/O threads, which exit when the device is dropped.
-fn start_threads(disk: &Arc<File>) -> (Sender<Asked>, Receiver<Done>) {
+fn start_threads(disk: &Arc<File>) -> (Sender<Submission>, Receiver<Done>) {
     let ((queue, asked), (finished, done)) = (channel(), channel());
     let asked = Arc::new(Mutex::new(asked));
     for _ in 0..QUEUE {
@@ -201,11 +201,11 @@ fn start_threads(disk: &Arc<File>) -> (Sender<Asked>, Receiver<Done>) {
 
 fn complete(file: &File, request: BlockRequest<'static>) -> Completion<'static> {
     let BlockRequest { tag, mut op } = request;
-    ask(file, &mut op);
+    perform(file, &mut op);
     Completion { tag, op, result: Ok(()) }
 }
 
-fn ask(file: &File, op: &mut BlockOp<'_>) {
+fn perform(file: &File, op: &mut BlockOp<'_>) {
     match op {
         BlockOp::Read(blkno, block) => {
             let read = file.read_exact_at(&mut block.0, at(*blkno));

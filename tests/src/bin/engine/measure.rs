@@ -26,7 +26,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::super_block::Super;
 use outrider_core::lsm::picker::Policy;
 use outrider_hal::BLOCK_BYTES;
-use outrider_tests::model::Done;
+use outrider_tests::model::OpOutput;
 use outrider_tests::sim::rng::Rng;
 use std::collections::VecDeque;
 use std::io;
@@ -67,7 +67,7 @@ pub(crate) const WRITERS: u64 = 16;
 
 /// Reads from the device for one inode.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Cold {
+pub(crate) struct ColdReads {
     /// Samples that read any tree block.
     pub(crate) count: u64,
     /// Blocks read by all of these, of each kind.
@@ -104,7 +104,7 @@ pub(crate) struct Durable {
 
 /// Creates per CPU second, which both nodes share.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Pace {
+pub(crate) struct CreateRate {
     /// The last ones, in random order.
     pub(crate) random: f64,
     /// One directory after the other.
@@ -133,9 +133,9 @@ pub(crate) struct Figures {
     /// Bytes in use.
     pub(crate) space_bytes: u64,
     /// The create rate.
-    pub(crate) pace: Pace,
+    pub(crate) pace: CreateRate,
     /// The create rate in a small volume, before and after.
-    pub(crate) small: [Pace; 2],
+    pub(crate) small: [CreateRate; 2],
     /// How long it took to fill the volume.
     pub(crate) filled_in: Duration,
     /// Runs in the uppermost levels when reads are measured.
@@ -143,15 +143,15 @@ pub(crate) struct Figures {
     /// Blocks from the manifest's root to a leaf.
     pub(crate) manifest_height: u8,
     /// Readahead of new mounts.
-    pub(crate) ahead: Cold,
+    pub(crate) ahead: ColdReads,
     /// Reads for a new mount's first inode.
-    pub(crate) fresh: Cold,
+    pub(crate) fresh: ColdReads,
     /// Reads by a mount in use.
-    pub(crate) used: Cold,
+    pub(crate) used: ColdReads,
     /// Those of them for which it had the lock.
-    pub(crate) locked: Cold,
+    pub(crate) locked: ColdReads,
     /// Reads during compactions.
-    pub(crate) merging: Cold,
+    pub(crate) merging: ColdReads,
     /// Server CPU time per lock message.
     pub(crate) grant: Duration,
     /// Durable files of one writer.
@@ -170,7 +170,7 @@ pub(crate) fn measure(dir: &Path, inodes: u64, seed: u64) -> io::Result<Figures>
 }
 
 /// Makes a volume, fills it, and measures nothing but creates.
-pub(crate) fn pace(dir: &Path, inodes: u64, seed: u64) -> io::Result<Pace> {
+pub(crate) fn pace(dir: &Path, inodes: u64, seed: u64) -> io::Result<CreateRate> {
     let mut bench = Bench::new(dir, inodes, seed)?;
     bench.cluster.run_for(Duration::from_secs(2));
     bench.cluster.mount();
@@ -179,7 +179,7 @@ pub(crate) fn pace(dir: &Path, inodes: u64, seed: u64) -> io::Result<Pace> {
     bench.settle();
     let unpacked = bench.unpack();
     bench.cluster.unmount();
-    Ok(Pace { random, unpacked })
+    Ok(CreateRate { random, unpacked })
 }
 
 struct Bench {
@@ -219,12 +219,12 @@ impl Bench {
         figures.pace.random = self.fill(&dirs, inodes);
         self.settle();
         figures.filled_in = start.elapsed();
-        self.tell(inodes, "settled");
+        self.print_progress(inodes, "settled");
         let merged = self.merge_bytes();
         figures.merge_bytes = merged.iter().sum();
         let written = self.cluster.traffic().map(|traffic| traffic.bytes_written());
         figures.written = [written[0] - merged[0], written[1] - merged[1]];
-        figures.merges = self.cluster.server().counters().merging.merges;
+        figures.merges = self.cluster.server().counters().compaction.merges;
         figures.transactions = self.cluster.platform().mount.counters().transactions_durable;
         self.cluster.unmount();
         self.cluster.run_for(Duration::from_secs(3));
@@ -234,7 +234,7 @@ impl Bench {
         figures.items = found.items;
         figures.live_bytes = found.live_bytes;
         figures.run_bytes = found.run_bytes;
-        self.crowd_level_0();
+        self.fill_level_0();
         figures.levels = self.levels();
         let root = *self.cluster.server().store().root().expect("it leads").fields();
         figures.manifest_height = root.manifest.height;
@@ -281,10 +281,10 @@ impl Bench {
         let part = inodes.div_ceil(PARTS);
         let (mut rated, mut time) = (0, Duration::ZERO);
         while self.made < inodes {
-            let (count, start) = (part.min(inodes - self.made), processor_time());
+            let (count, start) = (part.min(inodes - self.made), cpu_time());
             self.create(dirs, count);
-            let took = processor_time() - start;
-            self.tell(self.made, &format!("{:.0}/s", count as f64 / took.as_secs_f64()));
+            let took = cpu_time() - start;
+            self.print_progress(self.made, &format!("{:.0}/s", count as f64 / took.as_secs_f64()));
             if self.made > inodes.saturating_sub(part.max(RATED)) {
                 (rated, time) = (rated + count, time + took);
             }
@@ -295,12 +295,12 @@ impl Bench {
     /// Fills one directory after the other, like unpacking an archive. Returns creates per CPU
     /// second.
     fn unpack(&mut self) -> f64 {
-        let start = processor_time();
+        let start = cpu_time();
         for _ in 0..UNPACKED {
             let dir = self.make_dir();
             self.create(&[dir], UNPACKED_EACH);
         }
-        (UNPACKED * UNPACKED_EACH) as f64 / (processor_time() - start).as_secs_f64()
+        (UNPACKED * UNPACKED_EACH) as f64 / (cpu_time() - start).as_secs_f64()
     }
 
     /// Creates this many files, each in a random one of these directories.
@@ -318,13 +318,13 @@ impl Bench {
             self.cluster.until("a create", |cluster| cluster.platform().has_ended(first));
             let done = self.cluster.platform().take(first).expect("it has ended");
             let ino = entry(&done.expect("nothing fails"));
-            self.know(ino);
+            self.add_to_sample(ino);
             self.forget(ino);
         }
     }
 
     /// Prints progress.
-    fn tell(&self, made: u64, what: &str) {
+    fn print_progress(&self, made: u64, what: &str) {
         let written: u64 = self.cluster.traffic().iter().map(Traffic::bytes_written).sum();
         eprintln!(
             "engine: {made} inodes, {what}: {} bytes written for each; runs {:?}",
@@ -334,7 +334,7 @@ impl Bench {
     }
 
     /// Adds an inode to the sample (reservoir sampling: Vitter, 1985).
-    fn know(&mut self, ino: Ino) {
+    fn add_to_sample(&mut self, ino: Ino) {
         self.made += 1;
         if self.known.len() < KNOWN {
             return self.known.push(ino);
@@ -359,16 +359,16 @@ impl Bench {
                 let dirty = cluster.platform().mount.usage().dirty_items;
                 dirty == 0 && !Policy::STANDARD.is_due(&level_runs(cluster))
             });
-            let merges = self.cluster.server().counters().merging.merges;
+            let merges = self.cluster.server().counters().compaction.merges;
             self.cluster.run_for(Duration::from_millis(1500));
-            if self.cluster.server().counters().merging.merges == merges {
+            if self.cluster.server().counters().compaction.merges == merges {
                 return;
             }
         }
     }
 
     /// Fills level 0 to one run below the compaction trigger, with runs that span all inodes.
-    fn crowd_level_0(&mut self) {
+    fn fill_level_0(&mut self) {
         self.cluster.mount();
         while self.levels()[0] + 1 < Policy::STANDARD.level_0_runs {
             for _ in 0..CHANGED {
@@ -394,7 +394,7 @@ impl Bench {
     }
 
     /// The readahead of new mounts, and their reads for a first inode.
-    fn read_fresh(&mut self) -> [Cold; 2] {
+    fn read_fresh(&mut self) -> [ColdReads; 2] {
         let (mut ahead, mut reads) = (Vec::new(), Vec::new());
         for _ in 0..FRESH {
             self.cluster.mount();
@@ -408,7 +408,7 @@ impl Bench {
     }
 
     /// Reads `count` inodes. Returns all samples, and those that needed no lock request.
-    fn read_many(&mut self, count: usize) -> [Cold; 2] {
+    fn read_many(&mut self, count: usize) -> [ColdReads; 2] {
         let (mut all, mut locked) = (Vec::new(), Vec::new());
         for _ in 0..count {
             let requests = self.cluster.requests();
@@ -422,7 +422,7 @@ impl Bench {
     }
 
     /// Reads during compactions.
-    fn read_beside_merges(&mut self, dirs: &[Ino]) -> Cold {
+    fn read_beside_merges(&mut self, dirs: &[Ino]) -> ColdReads {
         let mut reads = Vec::new();
         while reads.len() < SAMPLES {
             self.create(dirs, BURST);
@@ -461,7 +461,7 @@ impl Bench {
         let traffic = self.cluster.traffic();
         let (merged, requests) = (self.merge_bytes(), self.cluster.requests());
         let commits = self.cluster.platform().mount.counters().transactions_durable;
-        let merges = self.cluster.server().counters().merging.merges;
+        let merges = self.cluster.server().counters().compaction.merges;
         let mut times = Vec::new();
         for _ in 0..DURABLE {
             let server = self.cluster.server_time();
@@ -477,7 +477,7 @@ impl Bench {
             transactions: self.cluster.platform().mount.counters().transactions_durable - commits,
             bytes: server.bytes_written() + mount.bytes_written() - merge_bytes,
             merge_bytes,
-            merges: self.cluster.server().counters().merging.merges - merges,
+            merges: self.cluster.server().counters().compaction.merges - merges,
             flushes: server.flushes + mount.flushes,
             requests: self.cluster.requests() - requests,
             server: times[times.len() / 2],
@@ -509,7 +509,7 @@ impl Bench {
     }
 
     /// Waits for all of these calls.
-    fn all(&mut self, calls: Vec<u64>) -> Vec<Done> {
+    fn all(&mut self, calls: Vec<u64>) -> Vec<OpOutput> {
         let cluster = &mut self.cluster;
         cluster
             .until("calls", |cluster| calls.iter().all(|call| cluster.platform().has_ended(*call)));
@@ -519,7 +519,7 @@ impl Bench {
 
     /// Bytes written by local and by remote compactions.
     fn merge_bytes(&mut self) -> [u64; 2] {
-        let server = self.cluster.server().counters().merging.blocks;
+        let server = self.cluster.server().counters().compaction.blocks;
         let mount = self.cluster.platform().mount.counters().compaction.blocks;
         [server, mount].map(|blocks| blocks * BLOCK_BYTES as u64)
     }
@@ -546,7 +546,7 @@ const SAME: SetAttr = SetAttr {
     clear_setid: false,
 };
 
-fn entry(done: &Done) -> Ino {
+fn entry(done: &OpOutput) -> Ino {
     match done.reply {
         Reply::Entry(attr) => attr.ino,
         other => panic!("an inode was wanted, not {other:?}"),
@@ -559,12 +559,12 @@ fn level_runs(cluster: &Cluster) -> [u64; outrider_core::format::root::LEVELS] {
 }
 
 /// Summarizes the samples that read any tree block.
-pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> Cold {
+pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> ColdReads {
     let read: Vec<_> = all.into_iter().filter(|(traffic, _)| traffic.read() > 0).collect();
     let mut times: Vec<Duration> = read.iter().map(|(_, took)| *took).collect();
     times.sort_unstable();
     let of = |kind: usize| read.iter().map(move |(traffic, _)| traffic.reads[kind]);
-    Cold {
+    ColdReads {
         count: read.len() as u64,
         reads: std::array::from_fn(|kind| of(kind).sum()),
         most_of: std::array::from_fn(|kind| of(kind).max().unwrap_or(0)),
@@ -575,7 +575,7 @@ pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> Cold {
 }
 
 /// This thread's CPU time, which is meaningful on a busy machine too.
-pub(crate) fn processor_time() -> Duration {
+pub(crate) fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }

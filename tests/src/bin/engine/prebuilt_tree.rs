@@ -264,7 +264,7 @@ impl Builder<'_> {
 
     fn write(&mut self, sealed: Option<Sealed<'static>>) {
         let Some(Sealed { blkno, block }) = sealed else { return };
-        self.device.carry_out(&mut BlockOp::Write(blkno, block), &mut Traffic::default());
+        self.device.execute(&mut BlockOp::Write(blkno, block), &mut Traffic::default());
         self.pool.push(block);
     }
 
@@ -315,7 +315,7 @@ impl Builder<'_> {
         let blkno = BlockNo(self.blkno);
         self.blkno += 1;
         seal(&mut block, &self.volume.volume(), Magic::Btree, blkno, SEQ);
-        self.device.carry_out(&mut BlockOp::Write(blkno, &mut block), &mut Traffic::default());
+        self.device.execute(&mut BlockOp::Write(blkno, &mut block), &mut Traffic::default());
         BlockRef::new(blkno, SEQ)
     }
 }

@@ -1,7 +1,7 @@
 //! A mount's read path alone: its reader and its item cache, with the default memory limits.
 
 use crate::device::{Device, Traffic};
-use crate::measure::{Cold, cold};
+use crate::measure::{ColdReads, cold};
 use crate::prebuilt_tree::{PrebuiltTree, build};
 use crate::volume::format;
 use outrider_core::arena::{Arena, ArenaFull};
@@ -38,11 +38,11 @@ pub(crate) struct Reads {
     /// Blocks from the manifest's root to a leaf.
     pub(crate) manifest_height: u8,
     /// A new reader's readahead.
-    pub(crate) ahead: Cold,
+    pub(crate) ahead: ColdReads,
     /// Reads for its first inode.
-    pub(crate) first: Cold,
+    pub(crate) first: ColdReads,
     /// Reads for an inode with a warm cache.
-    pub(crate) used: Cold,
+    pub(crate) used: ColdReads,
 }
 
 /// Builds a tree of this many inodes and reads from it.
@@ -103,7 +103,7 @@ impl ReaderOnly {
         loop {
             while self.reader.step(&mut self.items, 64) == More::Yes {}
             let Some(BlockRequest { tag, mut op }) = self.reader.poll_request() else { break };
-            device.carry_out(&mut op, &mut traffic);
+            device.execute(&mut op, &mut traffic);
             self.reader.handle_completion(Completion { tag, op, result: Ok(()) });
         }
         while self.reader.poll_event().is_some() {}
@@ -119,7 +119,7 @@ impl ReaderOnly {
         let [first, last] = [lock.first(), lock.last()].map(|key| transmute!(KeyBytes::from(key)));
         let Range { first: low, last: high } = miss.gap;
         let range = Range { first: low.max(first), last: high.min(last) };
-        self.reader.want(&mut self.items, at, range).expect("no other fill is in flight");
+        self.reader.request_fill(&mut self.items, at, range).expect("no other fill is in flight");
         let read = self.rest(device);
         assert!(matches!(self.items.lookup(&at), Ok(Some(_))), "every inode is there");
         read

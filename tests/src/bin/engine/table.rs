@@ -2,7 +2,7 @@
 
 use crate::INODES_FEW;
 use crate::device::KINDS;
-use crate::measure::{Cold, Durable, Figures, Pace, WRITERS};
+use crate::measure::{ColdReads, CreateRate, Durable, Figures, WRITERS};
 use crate::reader_only::Reads;
 use outrider_core::lsm::picker::Policy;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) fn print_reads(trees: &[Reads]) {
     row("runs of levels 0, 1, ...; manifest's height", &|at| {
         format!("{:?}; {}", at.levels, at.manifest_height)
     });
-    let part = |title: &str, of: fn(&Reads) -> &Cold| {
+    let part = |title: &str, of: fn(&Reads) -> &ColdReads| {
         println!("{title}");
         row("reads; most", &|at| total(of(at)));
         for (kind, (name, _)) in KINDS.iter().enumerate() {
@@ -63,7 +63,7 @@ pub(crate) fn print(figures: &[Figures]) {
     println!("cold read of an inode by a mount in use");
     reads(&row, |at| &at.used);
     let few = figures.first().copied().unwrap_or_default();
-    let times = |what: &str, of: fn(&Figures) -> &Cold| {
+    let times = |what: &str, of: fn(&Figures) -> &ColdReads| {
         row(what, &|at| {
             let (time, base) = (of(at).median.as_secs_f64(), of(&few).median.as_secs_f64());
             format!("{:.1}; {:.2}", time * 1e6, time / base)
@@ -126,7 +126,7 @@ fn row_of(figures: &[Figures]) -> impl Fn(&str, &Value<'_>) {
 
 fn creates(row: &Row<'_>) {
     println!("creates in random order, with a baseline of {INODES_FEW} inodes");
-    let rates = |what: &str, of: fn(&Pace) -> f64| {
+    let rates = |what: &str, of: fn(&CreateRate) -> f64| {
         row(what, &|at| {
             let small = at.small.iter().map(of).sum::<f64>() / at.small.len() as f64;
             format!("{:.0}; {small:.0}; {:.2}", of(&at.pace), of(&at.pace) / small)
@@ -136,19 +136,19 @@ fn creates(row: &Row<'_>) {
     rates("  one directory after the other", |pace| pace.unpacked);
 }
 
-fn reads(row: &Row<'_>, of: fn(&Figures) -> &Cold) {
+fn reads(row: &Row<'_>, of: fn(&Figures) -> &ColdReads) {
     row("reads; most", &|at| total(of(at)));
     for (kind, (name, _)) in KINDS.iter().enumerate() {
         row(&format!("  {name}"), &|at| of_kind(of(at), kind));
     }
 }
 
-fn total(cold: &Cold) -> String {
+fn total(cold: &ColdReads) -> String {
     let of_trees = cold.reads[..KINDS.len() - 1].iter().sum();
     format!("{:.2}; {}", ratio(of_trees, cold.count), cold.most)
 }
 
-fn of_kind(cold: &Cold, kind: usize) -> String {
+fn of_kind(cold: &ColdReads, kind: usize) -> String {
     format!("{:.2}; {}", ratio(cold.reads[kind], cold.count), cold.most_of[kind])
 }
 

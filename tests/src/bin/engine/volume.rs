@@ -10,7 +10,7 @@ use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::run::{Items, Value};
 use outrider_core::format::super_block::{ClusterLimits, Identity, Super, Unverified};
 use outrider_core::lsm::manifest::Run;
-use outrider_core::mkfs::{Mkfs, Recipe};
+use outrider_core::mkfs::{Mkfs, MkfsParams};
 use outrider_core::node::{Action, Event, Node};
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, BlockRequest, Completion, Endpoint, Instant};
 use std::mem::MaybeUninit;
@@ -32,7 +32,7 @@ pub(crate) fn format(device: &mut Device) -> Super {
         voters,
         limits: ClusterLimits::standard(),
     };
-    let recipe = Recipe { identity, now: Time { sec: 1_000_000, nsec: 0 } };
+    let recipe = MkfsParams { identity, now: Time { sec: 1_000_000, nsec: 0 } };
     let mut measure = Arena::measuring();
     drop(Mkfs::carve(&mut measure, &recipe));
     // The process ends soon.
@@ -46,7 +46,7 @@ pub(crate) fn format(device: &mut Device) -> Super {
         let _ = mkfs.step(now);
         while let Some(action) = mkfs.poll_action() {
             let Action::Block(BlockRequest { tag, mut op }) = action else { continue };
-            device.carry_out(&mut op, &mut traffic);
+            device.execute(&mut op, &mut traffic);
             mkfs.handle(now, Event::Completed(Completion { tag, op, result: Ok(()) }));
         }
         if let Some(outcome) = mkfs.poll_outcome() {

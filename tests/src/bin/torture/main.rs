@@ -39,7 +39,7 @@ use tree::Tree;
 
 /// The process exits if an operation hangs this long: a thread blocked in the kernel cannot be
 /// joined.
-const STANDSTILL: Duration = Duration::from_secs(60);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Records in a private file before the next file is started.
 const RECORDS_MAX: u64 = 64;
 /// Between two records of one writer.
@@ -147,7 +147,7 @@ impl Work {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         Instant::now() < self.end && !self.failed.load(Ordering::Relaxed)
     }
 
@@ -163,7 +163,7 @@ impl Work {
             let now = self.now_ms();
             let busy = self.at.iter().map(|at| at.load(Ordering::Relaxed));
             let Some(since) = busy.filter(|at| *at != u64::MAX).min() else { return };
-            if now.saturating_sub(since) > STANDSTILL.as_millis() as u64 {
+            if now.saturating_sub(since) > OPERATION_TIMEOUT.as_millis() as u64 {
                 eprintln!("torture: an operation has not ended for {} ms", now - since);
                 std::process::exit(1);
             }
@@ -244,7 +244,7 @@ impl Worker<'_> {
     }
 
     fn append_to_own(&mut self) -> io::Result<()> {
-        while self.work.goes_on() {
+        while self.work.should_continue() {
             self.done += 1;
             let mut name = format!("own{}-{}", self.mount, self.done);
             let mut file = {
@@ -252,7 +252,7 @@ impl Worker<'_> {
                 self.operate(|| OpenOptions::new().append(true).create_new(true).open(path))?
             };
             let mut records = Records::new(self.index, self.done);
-            while records.count < RECORDS_MAX && self.work.goes_on() {
+            while records.count < RECORDS_MAX && self.work.should_continue() {
                 let record = records.next();
                 self.operate(|| {
                     flock(&file, FlockOperation::LockExclusive)?;
@@ -280,7 +280,7 @@ impl Worker<'_> {
         let mut records = Records::new(self.index, 0);
         let path = self.dir().join("all");
         let mut file = self.operate(|| OpenOptions::new().append(true).open(path))?;
-        while self.work.goes_on() {
+        while self.work.should_continue() {
             let record = records.next();
             self.operate(|| {
                 fcntl_lock(&file, FlockOperation::LockExclusive)?;
@@ -299,7 +299,7 @@ impl Worker<'_> {
 
     fn grow_trees(&mut self) -> io::Result<()> {
         let next = self.work.mounts[(self.mount + 1) % self.work.mounts.len()].clone();
-        while self.work.goes_on() {
+        while self.work.should_continue() {
             self.done += 1;
             let name = format!("tree{}-{}", self.mount, self.done);
             let (here, there) = (self.dir().join(&name), next.join(&name));

@@ -8,7 +8,7 @@
 
 use super::Planned;
 use crate::scenario::server::BLOCKS;
-use crate::scenario::server::merge::Made;
+use crate::scenario::server::merge::BuiltRun;
 use crate::sim::world::World;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::KeyBytes;
@@ -23,7 +23,7 @@ type Order = (Seq, usize);
 
 /// The accumulated effect of the applied transactions.
 #[derive(Debug)]
-pub(super) struct Happened {
+pub(super) struct Applied {
     /// Each client's last transaction.
     last: BTreeMap<ClientId, u64>,
     /// Allocations minus frees, for each block.
@@ -36,15 +36,15 @@ pub(super) struct Happened {
 /// A run that was recorded.
 #[derive(Debug)]
 struct Recorded {
-    made: Made,
+    made: BuiltRun,
     /// Its blocks on the device when they were last verified.
     found: Vec<Rc<Block>>,
 }
 
-impl Happened {
-    pub(super) fn new() -> Happened {
+impl Applied {
+    pub(super) fn new() -> Applied {
         let files = vec![0; BLOCKS as usize];
-        Happened { last: BTreeMap::new(), files, runs: BTreeMap::new(), newest: BTreeMap::new() }
+        Applied { last: BTreeMap::new(), files, runs: BTreeMap::new(), newest: BTreeMap::new() }
     }
 
     /// The number of the client's last applied transaction.

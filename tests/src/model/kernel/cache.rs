@@ -9,35 +9,35 @@
 //! * Invalidating a directory's dentries takes its lock exclusively, as a change of names does. It
 //!   begins only after every earlier reply has been applied by its process.
 
-use super::sema::Hold;
+use super::sema::RwMode;
 use super::{Kernel, Pid, Stage, State};
-use crate::model::Done;
+use crate::model::OpOutput;
 use crate::sim::platform::Platform;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, Valid};
+use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The kernel rounds a nonzero attribute TTL up by at most this much.
-const TICKS: Duration = Duration::from_millis(8);
+const TTL_ROUNDING: Duration = Duration::from_millis(8);
 
 /// A name in a directory.
-pub(super) type Place = (Ino, NameBuf);
+pub(super) type DentryKey = (Ino, NameBuf);
 
 /// The caching information of a reply.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Heard {
-    pub(super) valid: Valid,
+pub(super) struct ReplyCacheInfo {
+    pub(super) valid: ReplyTtl,
     /// The value of the local change counter when the request was sent.
-    pub(super) asked: u64,
+    pub(super) changes_at_send: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Name {
+struct Dentry {
     /// `None` for a negative dentry.
     ino: Option<Ino>,
     until: Instant,
@@ -45,8 +45,8 @@ struct Name {
 
 /// An invalidation in progress.
 #[derive(Debug)]
-struct Forgetting {
-    recall: Recall,
+struct PendingInvalidation {
+    invalidation: Invalidation,
     /// Requests whose replies have arrived but have not been applied.
     unapplied: Vec<u64>,
     /// Directories whose dentries remain to be invalidated.
@@ -59,14 +59,14 @@ struct Forgetting {
 #[derive(Debug, Default)]
 pub(super) struct KernelCache {
     now: Instant,
-    names: BTreeMap<Place, Name>,
+    names: BTreeMap<DentryKey, Dentry>,
     attributes: BTreeMap<Ino, (Attr, Instant)>,
     /// The local change counter, and its value at each inode's last change.
     changes: u64,
     changed: BTreeMap<Ino, u64>,
-    invalidations: Vec<Forgetting>,
+    invalidations: Vec<PendingInvalidation>,
     /// The last reply that each process received.
-    last_reply: BTreeMap<Pid, Heard>,
+    last_reply: BTreeMap<Pid, ReplyCacheInfo>,
 }
 
 impl KernelCache {
@@ -74,7 +74,7 @@ impl KernelCache {
         self.changes
     }
 
-    pub(super) fn hear(&mut self, pid: Pid, info: Heard) {
+    pub(super) fn set_last_reply(&mut self, pid: Pid, info: ReplyCacheInfo) {
         self.last_reply.insert(pid, info);
     }
 
@@ -94,14 +94,14 @@ impl KernelCache {
         self.names.retain(|(parent, _), _| *parent != dir);
     }
 
-    pub(super) fn is_forgetting(&self) -> bool {
+    pub(super) fn is_invalidating(&self) -> bool {
         !self.invalidations.is_empty()
     }
 }
 
 impl State {
     /// The cached result of a lookup, if it is valid.
-    fn believed(&self, place: &Place) -> Option<Option<Attr>> {
+    fn cached_lookup(&self, place: &DentryKey) -> Option<Option<Attr>> {
         let name = self.cache.names.get(place).filter(|name| name.until > self.cache.now)?;
         if self.names.get(place).copied() != name.ino {
             return None;
@@ -113,21 +113,23 @@ impl State {
     }
 
     /// Caches the result of a process's lookup for the TTL of its reply.
-    pub(super) fn believe_name(&mut self, pid: Pid, place: &Place, attr: Option<&Attr>) {
-        let Heard { valid, .. } = self.cache.last_reply.get(&pid).copied().unwrap_or_default();
+    pub(super) fn cache_name(&mut self, pid: Pid, place: &DentryKey, attr: Option<&Attr>) {
+        let ReplyCacheInfo { valid, .. } =
+            self.cache.last_reply.get(&pid).copied().unwrap_or_default();
         let until = self.cache.now.plus(valid.names);
-        let name = Name { ino: attr.map(|attr| attr.ino), until };
+        let name = Dentry { ino: attr.map(|attr| attr.ino), until };
         self.cache.names.insert(place.clone(), name);
-        attr.into_iter().for_each(|attr| self.believe_attributes(pid, attr));
+        attr.into_iter().for_each(|attr| self.cache_attributes(pid, attr));
     }
 
-    pub(super) fn believe_attributes(&mut self, pid: Pid, attr: &Attr) {
+    pub(super) fn cache_attributes(&mut self, pid: Pid, attr: &Attr) {
         let cache = &mut self.cache;
-        let Heard { valid, asked } = cache.last_reply.get(&pid).copied().unwrap_or_default();
+        let ReplyCacheInfo { valid, changes_at_send } =
+            cache.last_reply.get(&pid).copied().unwrap_or_default();
         cache.attributes.remove(&attr.ino);
-        if cache.changed.get(&attr.ino).is_none_or(|change| *change <= asked) {
-            let holds = valid.of(attr);
-            let ticks = if holds.is_zero() { Duration::ZERO } else { TICKS };
+        if cache.changed.get(&attr.ino).is_none_or(|change| *change <= changes_at_send) {
+            let holds = valid.for_attr(attr);
+            let ticks = if holds.is_zero() { Duration::ZERO } else { TTL_ROUNDING };
             cache.attributes.insert(attr.ino, (*attr, cache.now.plus(holds + ticks)));
         }
     }
@@ -145,14 +147,14 @@ impl State {
             | Op::Rmdir { dir, name } => drop(self.cache.names.remove(&(*dir, name.clone()))),
             Op::Rename { dir, name, to_dir, to_name, mode } => {
                 let (from, to) = ((*dir, name.clone()), (*to_dir, to_name.clone()));
-                self.move_belief(&from, &to, *mode == RenameMode::Exchange);
+                self.move_dentry(&from, &to, *mode == RenameMode::Exchange);
             }
             _ => {}
         }
     }
 
     /// Moves a cached dentry, or exchanges two.
-    fn move_belief(&mut self, from: &Place, to: &Place, exchange: bool) {
+    fn move_dentry(&mut self, from: &DentryKey, to: &DentryKey, exchange: bool) {
         let names = &mut self.cache.names;
         let (moved, other) = (names.remove(from), names.remove(to));
         names.extend(moved.map(|name| (to.clone(), name)));
@@ -160,7 +162,7 @@ impl State {
     }
 
     /// Drops the cached attributes and dentries that a completed request may have changed.
-    pub(super) fn note_changes(&mut self, op: &Op, result: &Result<Done, OpError>) {
+    pub(super) fn note_changes(&mut self, op: &Op, result: &Result<OpOutput, OpError>) {
         let child = |dir: &Ino, name: &NameBuf| self.names.get(&(*dir, name.clone())).copied();
         let changed = match op {
             Op::Write { ino, .. }
@@ -176,7 +178,7 @@ impl State {
             }
             Op::Create { dir, .. } => {
                 let made = match result {
-                    Ok(Done { reply: Reply::Created(attr, _), .. }) => Some(attr.ino),
+                    Ok(OpOutput { reply: Reply::Created(attr, _), .. }) => Some(attr.ino),
                     _ => None,
                 };
                 [Some(*dir), made, None, None]
@@ -196,35 +198,37 @@ impl State {
     }
 
     /// Advances the pending invalidations.
-    pub(super) fn forget(&mut self, platform: &mut Platform, now: Instant) {
-        while let Some(recall) = platform.recalls.pop_front() {
+    pub(super) fn drive_invalidations(&mut self, platform: &mut Platform, now: Instant) {
+        while let Some(invalidation) = platform.invalidations.pop_front() {
             let is_applied = |stage: &Stage| !matches!(stage, Stage::Answered(_));
             let unapplied = self.requests.iter().filter(|(_, request)| !is_applied(&request.stage));
             let unapplied = unapplied.map(|(id, _)| *id).collect();
-            self.cache.invalidations.push(Forgetting {
-                recall,
+            self.cache.invalidations.push(PendingInvalidation {
+                invalidation,
                 unapplied,
                 dirs: Vec::new(),
                 ticket: None,
             });
         }
         for mut pending in std::mem::take(&mut self.cache.invalidations) {
-            if self.is_forgotten(&mut pending) {
-                platform.mount.forgotten(now, &pending.recall);
+            if self.try_invalidate(&mut pending) {
+                platform.mount.invalidated(now, &pending.invalidation);
                 continue;
             }
-            if pending.recall.names && pending.unapplied.is_empty() {
-                platform.mount.heard(now, &pending.recall);
+            if pending.invalidation.names && pending.unapplied.is_empty() {
+                platform.mount.replies_applied(now, &pending.invalidation);
             }
             self.cache.invalidations.push(pending);
         }
     }
 
     /// Cancels all invalidations, because the connection was aborted.
-    pub(super) fn end_forgetting(&mut self) {
-        for Forgetting { dirs, ticket, .. } in std::mem::take(&mut self.cache.invalidations) {
+    pub(super) fn cancel_invalidations(&mut self) {
+        for PendingInvalidation { dirs, ticket, .. } in
+            std::mem::take(&mut self.cache.invalidations)
+        {
             if let (Some(dir), Some(ticket)) = (dirs.last(), ticket) {
-                self.inode(*dir).sema.give_up(ticket);
+                self.inode(*dir).sema.cancel(ticket);
             }
         }
     }
@@ -232,42 +236,42 @@ impl State {
     fn dirs_under(&self, lock: &LockName) -> Vec<Ino> {
         let mut dirs: Vec<Ino> = self.cache.names.keys().map(|(dir, _)| *dir).collect();
         dirs.dedup();
-        dirs.retain(|dir| LockName::inode(*dir) == *lock && (*dir == ROOT || self.knows(*dir)));
+        dirs.retain(|dir| LockName::inode(*dir) == *lock && (*dir == ROOT || self.has_inode(*dir)));
         dirs
     }
 
-    fn knows(&self, ino: Ino) -> bool {
+    fn has_inode(&self, ino: Ino) -> bool {
         self.inodes.contains_key(&ino)
     }
 
     /// Invalidates as much as possible without blocking. Returns whether the invalidation is
     /// complete.
-    fn is_forgotten(&mut self, pending: &mut Forgetting) -> bool {
+    fn try_invalidate(&mut self, pending: &mut PendingInvalidation) -> bool {
         pending.unapplied.retain(|id| self.requests.contains_key(id));
         if !pending.unapplied.is_empty() {
             return false;
         }
-        if pending.ticket.is_none() && pending.recall.names {
-            pending.dirs = self.dirs_under(&pending.recall.name);
+        if pending.ticket.is_none() && pending.invalidation.names {
+            pending.dirs = self.dirs_under(&pending.invalidation.name);
         }
         while let Some(dir) = pending.dirs.last().copied() {
             let ticket = pending.ticket.unwrap_or_else(|| {
                 self.ids += 1;
                 let ticket = self.ids;
-                self.inode(dir).sema.wait(ticket, Hold::Exclusive);
+                self.inode(dir).sema.enqueue(ticket, RwMode::Exclusive);
                 ticket
             });
             pending.ticket = Some(ticket);
-            if !self.inode(dir).sema.enter(ticket) {
+            if !self.inode(dir).sema.try_acquire(ticket) {
                 return false;
             }
             self.cache.names.retain(|(at, _), _| *at != dir);
-            self.inode(dir).sema.leave(Hold::Exclusive);
-            self.moves.note();
+            self.inode(dir).sema.release(RwMode::Exclusive);
+            self.progress.note();
             pending.ticket = None;
             pending.dirs.pop();
         }
-        self.cache.attributes.retain(|ino, _| LockName::inode(*ino) != pending.recall.name);
+        self.cache.attributes.retain(|ino, _| LockName::inode(*ino) != pending.invalidation.name);
         true
     }
 }
@@ -279,25 +283,29 @@ impl Kernel {
     }
 
     /// Serves a lookup from the cache, if the dentry and the attributes are valid.
-    pub(super) fn look(&self, round: Option<u32>, place: &Place) -> Option<Option<Attr>> {
-        let found = self.0.borrow().believed(place)?;
+    pub(super) fn lookup_cached(
+        &self,
+        round: Option<u32>,
+        place: &DentryKey,
+    ) -> Option<Option<Attr>> {
+        let found = self.0.borrow().cached_lookup(place)?;
         let result = found.map(|attr| Reply::Entry(attr).into()).ok_or(OpError::NotFound);
         let (dir, name) = place.clone();
         let round = round.filter(|_| dir != ROOT);
-        self.note_look(round, &Op::Lookup { dir, name }, &result);
+        self.record_cache_hit(round, &Op::Lookup { dir, name }, &result);
         Some(found)
     }
 
     /// Serves a getattr from the cache, if the attributes are valid.
-    pub(super) fn look_at(&self, round: Option<u32>, ino: Ino) -> Option<Attr> {
+    pub(super) fn getattr_cached(&self, round: Option<u32>, ino: Ino) -> Option<Attr> {
         let attr = self.0.borrow().cache.attributes(ino)?;
-        self.note_look(round, &Op::Getattr { ino }, &Ok(Reply::Attr(attr).into()));
+        self.record_cache_hit(round, &Op::Getattr { ino }, &Ok(Reply::Attr(attr).into()));
         Some(attr)
     }
 
-    fn note_look(&self, round: Option<u32>, op: &Op, result: &Result<Done, OpError>) {
+    fn record_cache_hit(&self, round: Option<u32>, op: &Op, result: &Result<OpOutput, OpError>) {
         let state = &mut *self.0.borrow_mut();
-        state.counts.believed += 1;
+        state.counts.cache_hits += 1;
         let mut history = state.history.borrow_mut();
         let now = history.time();
         let ticket =

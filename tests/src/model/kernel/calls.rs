@@ -13,10 +13,10 @@
 //! Symlinks inside a path are not followed.
 
 use super::permissions::{READ, SEARCH, WRITE};
-use super::sema::Hold;
+use super::sema::RwMode;
 use super::threads::until;
-use super::{Failure, Held, IO_BYTES, Kernel, Pid, Pin, Signal};
-use crate::model::{Done, User};
+use super::{Failure, IO_BYTES, Kernel, LockGuard, Pid, Pin, Signal};
+use crate::model::{OpOutput, User};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     Attr, EntryReader, FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow,
@@ -65,7 +65,7 @@ fn failed<T>(error: OpError) -> Result<T> {
     Err(Failure::Op(error))
 }
 
-fn entry(done: &Done) -> Attr {
+fn entry(done: &OpOutput) -> Attr {
     match done.reply {
         Reply::Entry(attr) => attr,
         other => panic!("not an entry: {other:?}"),
@@ -129,7 +129,7 @@ impl Process {
     }
 
     /// Sets the round of its next calls, and clears a pending non-fatal signal.
-    pub fn play(&self, round: Option<u32>) {
+    pub fn set_round(&self, round: Option<u32>) {
         let mut state = self.kernel.0.borrow_mut();
         let process = state.processes.entry(self.pid).or_default();
         process.round = round;
@@ -138,9 +138,9 @@ impl Process {
 
     /// Whether the process was killed or its connection aborted, so that it should exit.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn should_exit(&self) -> bool {
         let state = self.kernel.0.borrow();
-        let killed = |at: &super::Running| at.signal == Some(Signal::Kill);
+        let killed = |at: &super::ProcessState| at.signal == Some(Signal::Kill);
         state.aborted || state.processes.get(&self.pid).is_none_or(killed)
     }
 
@@ -166,16 +166,16 @@ impl Process {
         self.kernel.send((Some(self.pid), &self.user), round, op, data).ok_or(Failure::NotConnected)
     }
 
-    async fn ask(&self, op: Op) -> Result<Done> {
-        self.ask_with(op, Vec::new()).await
+    async fn request(&self, op: Op) -> Result<OpOutput> {
+        self.request_with(op, Vec::new()).await
     }
 
-    async fn ask_with(&self, op: Op, data: Vec<u8>) -> Result<Done> {
+    async fn request_with(&self, op: Op, data: Vec<u8>) -> Result<OpOutput> {
         let id = self.send(op, data)?;
         self.kernel.answer(self.pid, id).await
     }
 
-    async fn lock(&self, pin: &Pin, hold: Hold) -> Held {
+    async fn lock(&self, pin: &Pin, hold: RwMode) -> LockGuard {
         self.kernel.lock(Some(pin.ino), hold).await
     }
 
@@ -186,7 +186,7 @@ impl Process {
         let mut held = None;
         loop {
             if !self.is_retrying()
-                && let Some(found) = self.kernel.look(self.round(), &key)
+                && let Some(found) = self.kernel.lookup_cached(self.round(), &key)
             {
                 return Ok(found.map(|attr| (self.kernel.pin(attr.ino), attr)));
             }
@@ -194,7 +194,7 @@ impl Process {
             if let Some(ino) = known {
                 let pin = self.kernel.pin(ino);
                 if let Some(attr) = self.revalidate(&pin, op.clone()).await? {
-                    self.kernel.0.borrow_mut().believe_name(self.pid, &key, Some(&attr));
+                    self.kernel.0.borrow_mut().cache_name(self.pid, &key, Some(&attr));
                     return Ok(Some((pin, attr)));
                 }
                 // Drop the dentry only if it still refers to that inode.
@@ -205,7 +205,7 @@ impl Process {
                 continue;
             }
             if !locked && held.is_none() {
-                held = Some(self.lock(dir, Hold::Shared).await);
+                held = Some(self.lock(dir, RwMode::Shared).await);
                 continue;
             }
             if self.kernel.0.borrow().in_lookup.contains(&key) {
@@ -214,15 +214,15 @@ impl Process {
                 continue;
             }
             self.kernel.0.borrow_mut().in_lookup.insert(key.clone());
-            let found = self.ask(op).await;
+            let found = self.request(op).await;
             let mut state = self.kernel.0.borrow_mut();
             state.in_lookup.remove(&key);
-            state.moves.note();
+            state.progress.note();
             drop(state);
             return match found {
-                Ok(done) => self.learn(dir, name, &entry(&done)).map(Some),
+                Ok(done) => self.instantiate(dir, name, &entry(&done)).map(Some),
                 Err(Failure::Op(OpError::NotFound)) => {
-                    self.kernel.0.borrow_mut().believe_name(self.pid, &key, None);
+                    self.kernel.0.borrow_mut().cache_name(self.pid, &key, None);
                     Ok(None)
                 }
                 Err(failure) => Err(failure),
@@ -232,7 +232,7 @@ impl Process {
 
     /// Revalidates a dentry with a LOOKUP.
     async fn revalidate(&self, pin: &Pin, op: Op) -> Result<Option<Attr>> {
-        match self.ask(op).await {
+        match self.request(op).await {
             Ok(done) => {
                 let attr = entry(&done);
                 let mut state = self.kernel.0.borrow_mut();
@@ -253,7 +253,7 @@ impl Process {
     }
 
     /// Instantiates a dentry from a reply, and counts the lookup.
-    fn learn(&self, dir: &Pin, name: &NameBuf, attr: &Attr) -> Result<(Pin, Attr)> {
+    fn instantiate(&self, dir: &Pin, name: &NameBuf, attr: &Attr) -> Result<(Pin, Attr)> {
         let mut state = self.kernel.0.borrow_mut();
         state.count_lookup(attr);
         if attr.kind == FileKind::Directory {
@@ -261,9 +261,9 @@ impl Process {
         }
         if state.names.get(&(dir.ino, name.clone())) != Some(&attr.ino) {
             state.drop_name(dir.ino, name);
-            state.give_name(dir.ino, name, attr.ino, attr.kind);
+            state.add_name(dir.ino, name, attr.ino, attr.kind);
         }
-        state.believe_name(self.pid, &(dir.ino, name.clone()), Some(attr));
+        state.cache_name(self.pid, &(dir.ino, name.clone()), Some(attr));
         drop(state);
         Ok((self.kernel.pin(attr.ino), *attr))
     }
@@ -323,13 +323,13 @@ impl Process {
         data: &[u8],
     ) -> Result<Attr> {
         let (dir, name) = self.parent(path).await?;
-        let _held = self.lock(&dir, Hold::Exclusive).await;
+        let _held = self.lock(&dir, RwMode::Exclusive).await;
         if self.lookup(&dir, name, true).await?.is_some() {
             return failed(OpError::Exists);
         }
         self.may_create(&dir).await?;
-        let done = self.ask_with(op(dir.ino, name.clone()), data.to_vec()).await?;
-        self.learn(&dir, name, &entry(&done)).map(|(_, attr)| attr)
+        let done = self.request_with(op(dir.ino, name.clone()), data.to_vec()).await?;
+        self.instantiate(&dir, name, &entry(&done)).map(|(_, attr)| attr)
     }
 
     /// Creates a hard link.
@@ -337,7 +337,7 @@ impl Process {
         self.retried(async || {
             let (pin, kind) = self.walk(path).await?;
             let (dir, name) = self.parent(to).await?;
-            let _held = self.lock(&dir, Hold::Exclusive).await;
+            let _held = self.lock(&dir, RwMode::Exclusive).await;
             if self.lookup(&dir, name, true).await?.is_some() {
                 return failed(OpError::Exists);
             }
@@ -345,10 +345,10 @@ impl Process {
             if kind == FileKind::Directory {
                 return failed(OpError::NotPermitted);
             }
-            let _inode = self.lock(&pin, Hold::Exclusive).await;
+            let _inode = self.lock(&pin, RwMode::Exclusive).await;
             let op = Op::Link { ino: pin.ino, dir: dir.ino, name: name.clone() };
-            let done = self.ask(op).await?;
-            self.learn(&dir, name, &entry(&done)).map(|_| ())
+            let done = self.request(op).await?;
+            self.instantiate(&dir, name, &entry(&done)).map(|_| ())
         })
         .await
     }
@@ -367,7 +367,7 @@ impl Process {
             let found = match found {
                 Some(found) => Some(found),
                 None if flags.create => {
-                    let _held = self.lock(&dir, Hold::Exclusive).await;
+                    let _held = self.lock(&dir, RwMode::Exclusive).await;
                     match self.lookup(&dir, name, true).await? {
                         Some(_) if flags.exclusive => return failed(OpError::Exists),
                         Some(found) => Some(found),
@@ -395,16 +395,16 @@ impl Process {
             how: how(flags),
             exclusive: flags.exclusive,
         };
-        let Reply::Created(attr, handle) = self.ask(op).await?.reply else {
+        let Reply::Created(attr, handle) = self.request(op).await?.reply else {
             panic!("not created");
         };
-        let (pin, _) = self.learn(dir, name, &attr)?;
+        let (pin, _) = self.instantiate(dir, name, &attr)?;
         Ok(File { pin, handle, append: flags.append })
     }
 
     async fn open_inode(&self, pin: Pin, flags: OpenFlags) -> Result<File> {
         self.may(&pin, READ | WRITE).await?;
-        let done = self.ask(Op::Open { ino: pin.ino, how: how(flags) }).await?;
+        let done = self.request(Op::Open { ino: pin.ino, how: how(flags) }).await?;
         let Reply::Opened(handle) = done.reply else { panic!("not opened") };
         Ok(File { pin, handle, append: flags.append })
     }
@@ -412,8 +412,8 @@ impl Process {
     /// Closes a file. It is closed even if the flush fails.
     pub async fn close(&self, file: File) -> Result<()> {
         let (ino, handle) = (file.pin.ino, file.handle);
-        drop(self.lock(&file.pin, Hold::Exclusive).await);
-        let flushed = self.ask(Op::Flush { ino, handle }).await;
+        drop(self.lock(&file.pin, RwMode::Exclusive).await);
+        let flushed = self.request(Op::Flush { ino, handle }).await;
         self.release(Op::Release { ino, handle });
         flushed.map(|_| ())
     }
@@ -462,7 +462,7 @@ impl Process {
     /// append: the front end ignores the offset that the kernel derives from its cached size.
     pub async fn write(&self, file: &File, at: u64, data: &[u8]) -> Result<usize> {
         let (ino, handle) = (file.pin.ino, file.handle);
-        let _held = self.lock(&file.pin, Hold::Exclusive).await;
+        let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         let mut written = 0;
         for piece in data.chunks(IO_BYTES as usize) {
             let at = if file.append { WriteAt::End } else { WriteAt::Offset(at + written as u64) };
@@ -474,7 +474,7 @@ impl Process {
                 clear_setid: false,
                 sync: false,
             };
-            let done = match self.ask_with(op, piece.to_vec()).await {
+            let done = match self.request_with(op, piece.to_vec()).await {
                 Ok(done) => done,
                 Err(_) if written > 0 => break,
                 Err(failure) => return Err(failure),
@@ -490,17 +490,17 @@ impl Process {
 
     /// Makes a file durable.
     pub async fn fsync(&self, file: &File) -> Result<()> {
-        let _held = self.lock(&file.pin, Hold::Exclusive).await;
+        let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         let (ino, handle) = (file.pin.ino, file.handle);
-        self.ask(Op::Fsync { ino, handle, data_only: false }).await.map(|_| ())
+        self.request(Op::Fsync { ino, handle, data_only: false }).await.map(|_| ())
     }
 
     /// Truncates or extends an open file.
     pub async fn ftruncate(&self, file: &File, size: u64) -> Result<()> {
-        let _held = self.lock(&file.pin, Hold::Exclusive).await;
+        let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
         let op = Op::Setattr { ino: file.pin.ino, handle: Some(file.handle), set };
-        self.ask(op).await.map(|_| ())
+        self.request(op).await.map(|_| ())
     }
 
     /// Preallocates, punches or zeroes a range of an open file.
@@ -511,9 +511,9 @@ impl Process {
         len: u64,
         mode: FallocateMode,
     ) -> Result<()> {
-        let _held = self.lock(&file.pin, Hold::Exclusive).await;
+        let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         let (ino, handle) = (file.pin.ino, file.handle);
-        self.ask(Op::Fallocate { ino, handle, at, len, mode }).await.map(|_| ())
+        self.request(Op::Fallocate { ino, handle, at, len, mode }).await.map(|_| ())
     }
 
     /// An open file's attributes.
@@ -522,13 +522,13 @@ impl Process {
     }
 
     pub(super) async fn getattr(&self, pin: &Pin) -> Result<Attr> {
-        if let Some(attr) = self.kernel.look_at(self.round(), pin.ino) {
+        if let Some(attr) = self.kernel.getattr_cached(self.round(), pin.ino) {
             return Ok(attr);
         }
-        let Reply::Attr(attr) = self.ask(Op::Getattr { ino: pin.ino }).await?.reply else {
+        let Reply::Attr(attr) = self.request(Op::Getattr { ino: pin.ino }).await?.reply else {
             panic!("no attributes");
         };
-        self.kernel.0.borrow_mut().believe_attributes(self.pid, &attr);
+        self.kernel.0.borrow_mut().cache_attributes(self.pid, &attr);
         Ok(attr)
     }
 
@@ -551,8 +551,8 @@ impl Process {
     pub async fn setattr(&self, path: &Path, set: SetAttr) -> Result<()> {
         self.retried(async || {
             let (pin, _) = self.walk(path).await?;
-            let _held = self.lock(&pin, Hold::Exclusive).await;
-            self.ask(Op::Setattr { ino: pin.ino, handle: None, set }).await.map(|_| ())
+            let _held = self.lock(&pin, RwMode::Exclusive).await;
+            self.request(Op::Setattr { ino: pin.ino, handle: None, set }).await.map(|_| ())
         })
         .await
     }
@@ -564,11 +564,11 @@ impl Process {
             let op = op(pin.ino);
             let _held = match op {
                 Op::Setxattr { .. } | Op::Removexattr { .. } => {
-                    Some(self.lock(&pin, Hold::Exclusive).await)
+                    Some(self.lock(&pin, RwMode::Exclusive).await)
                 }
                 _ => None,
             };
-            self.ask_with(op, value.to_vec()).await.map(|_| ())
+            self.request_with(op, value.to_vec()).await.map(|_| ())
         })
         .await
     }
@@ -580,7 +580,7 @@ impl Process {
             if kind != FileKind::Symlink {
                 return failed(OpError::Invalid);
             }
-            self.ask(Op::Readlink { ino: pin.ino }).await.map(|done| done.data)
+            self.request(Op::Readlink { ino: pin.ino }).await.map(|done| done.data)
         })
         .await
     }
@@ -589,7 +589,7 @@ impl Process {
     pub async fn remove(&self, path: &Path, directory: bool) -> Result<()> {
         self.retried(async || {
             let (dir, name) = self.parent(path).await?;
-            let _held = self.lock(&dir, Hold::Exclusive).await;
+            let _held = self.lock(&dir, RwMode::Exclusive).await;
             let found = self.lookup(&dir, name, true).await?;
             let (pin, attr) = found.ok_or(Failure::Op(OpError::NotFound))?;
             self.may_delete(&dir, &attr).await?;
@@ -599,13 +599,13 @@ impl Process {
                 (false, FileKind::Directory) => return failed(OpError::IsDirectory),
                 (false, _) => {}
             }
-            let _inode = self.lock(&pin, Hold::Exclusive).await;
+            let _inode = self.lock(&pin, RwMode::Exclusive).await;
             let (dir_ino, name) = (dir.ino, name.clone());
             let op = match directory {
                 true => Op::Rmdir { dir: dir_ino, name: name.clone() },
                 false => Op::Unlink { dir: dir_ino, name: name.clone() },
             };
-            self.ask(op).await?;
+            self.request(op).await?;
             self.kernel.0.borrow_mut().drop_name(dir_ino, &name);
             Ok(())
         })
@@ -633,7 +633,7 @@ impl Process {
             let mut held = Vec::new();
             let across = dir.ino != to_dir.ino;
             for ino in rename_locks(across, mode, (&pin, &attr), replaced.as_ref()) {
-                held.push(self.kernel.lock(Some(ino), Hold::Exclusive).await);
+                held.push(self.kernel.lock(Some(ino), RwMode::Exclusive).await);
             }
             // Linux checks this just before it takes these locks, and so tolerates a chmod on the
             // same host in between. The model leaves that race out.
@@ -650,16 +650,16 @@ impl Process {
                 to_name: to_name.clone(),
                 mode,
             };
-            self.ask(op).await?;
+            self.request(op).await?;
             let mut state = self.kernel.0.borrow_mut();
             state.names.remove(&(dir.ino, name.clone()));
             match (mode, &replaced) {
                 (RenameMode::Exchange, Some((other, attr))) => {
-                    state.give_name(dir.ino, name, other.ino, attr.kind);
+                    state.add_name(dir.ino, name, other.ino, attr.kind);
                 }
                 (_, _) => state.drop_name(to_dir.ino, to_name),
             }
-            state.give_name(to_dir.ino, to_name, pin.ino, attr.kind);
+            state.add_name(to_dir.ino, to_name, pin.ino, attr.kind);
             Ok(())
         })
         .await
@@ -694,15 +694,15 @@ impl Process {
     }
 
     /// Locks both directories of a rename, after the rename lock if they differ.
-    async fn lock_directories(&self, dir: &Pin, to_dir: &Pin) -> Vec<Held> {
+    async fn lock_directories(&self, dir: &Pin, to_dir: &Pin) -> Vec<LockGuard> {
         if dir.ino == to_dir.ino {
-            return vec![self.lock(dir, Hold::Exclusive).await];
+            return vec![self.lock(dir, RwMode::Exclusive).await];
         }
-        let mut held = vec![self.kernel.lock(None, Hold::Exclusive).await];
+        let mut held = vec![self.kernel.lock(None, RwMode::Exclusive).await];
         let to_above = self.kernel.0.borrow().is_within(dir.ino, to_dir.ino);
         let order = if to_above { [to_dir, dir] } else { [dir, to_dir] };
         for pin in order {
-            held.push(self.lock(pin, Hold::Exclusive).await);
+            held.push(self.lock(pin, RwMode::Exclusive).await);
         }
         held
     }
@@ -715,7 +715,8 @@ impl Process {
                 return failed(OpError::NotDirectory);
             }
             self.may(&dir, READ).await?;
-            let Reply::Opened(handle) = self.ask(Op::Opendir { ino: dir.ino }).await?.reply else {
+            let Reply::Opened(handle) = self.request(Op::Opendir { ino: dir.ino }).await?.reply
+            else {
                 panic!("not opened");
             };
             let listed = self.list_open(&dir, handle).await;
@@ -728,9 +729,9 @@ impl Process {
     async fn list_open(&self, dir: &Pin, handle: Handle) -> Result<usize> {
         let (mut from, mut count) = (0, 0);
         loop {
-            let _held = self.lock(dir, Hold::Shared).await;
+            let _held = self.lock(dir, RwMode::Shared).await;
             let op = Op::Readdir { ino: dir.ino, handle, from, plus: true };
-            let list = self.ask(op).await?.data;
+            let list = self.request(op).await?.data;
             let Some(last) = EntryReader::new(&list).last() else { return Ok(count) };
             from = last.next;
             for listed in EntryReader::new(&list).filter(|at| !matches!(at.name, b"." | b"..")) {
@@ -741,7 +742,7 @@ impl Process {
                     self.kernel.0.borrow_mut().forgets.push_back((attr.ino, 1));
                 } else {
                     // An entry that has moved meanwhile is not cached.
-                    let _ = self.learn(dir, &name, &attr);
+                    let _ = self.instantiate(dir, &name, &attr);
                 }
             }
         }

@@ -15,7 +15,7 @@
 //!   nothing until it has renewed the lease.
 
 use super::linearizability::{Operation, Outcome, Verdict, check, is_compared};
-use crate::model::{Done, User};
+use crate::model::{OpOutput, User};
 use crate::sim::platform::Call;
 use crate::sim::trace::HostId;
 use outrider_core::client::op::{Op, OpError};
@@ -31,7 +31,7 @@ pub const DIR_PERMISSIONS: u16 = 0o755;
 
 /// Identifies one mount, from mounting to unmount or crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Life {
+pub struct MountInstance {
     /// Its host.
     pub host: HostId,
     /// Which of the host's mounts.
@@ -52,18 +52,18 @@ struct Round {
     operations: Vec<Operation>,
     in_flight: usize,
     /// The participating mounts that have not unmounted.
-    lives: BTreeSet<Life>,
+    participants: BTreeSet<MountInstance>,
     /// When its last operation ended.
     ended: u64,
 }
 
 /// Statistics of the checked rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Checked {
+pub struct CheckStats {
     /// Linearizable rounds with at least one compared operation.
     pub rounds: u64,
     /// Those among `rounds` that were truncated by a mount's death.
-    pub cut: u64,
+    pub truncated: u64,
     /// Rounds whose search exceeded its limit.
     pub undecided: u64,
     /// Operations compared with the model, in linearizable rounds.
@@ -80,12 +80,12 @@ pub struct History {
     round: u32,
     rounds: BTreeMap<u32, Round>,
     /// The last logical time at which each mount is known to have had its lease.
-    lease_valid_at: BTreeMap<Life, u64>,
+    lease_valid_at: BTreeMap<MountInstance, u64>,
     /// No mount will fail any more.
     closed: bool,
     /// The rounds' directories are sticky and writable by all.
     shared: bool,
-    checked: Checked,
+    checked: CheckStats,
     violation: Option<String>,
 }
 
@@ -126,18 +126,18 @@ impl History {
     }
 
     /// Returns true for the first caller in a round, which must create the round's directory.
-    pub fn is_to_be_made(&mut self, round: u32) -> bool {
+    pub fn claim_dir_creation(&mut self, round: u32) -> bool {
         let round = self.rounds.entry(round).or_default();
         !std::mem::replace(&mut round.being_made, true)
     }
 
     /// Records the directory's inode and creation time. `None` means that creation failed, which
     /// ends the round.
-    pub fn made(&mut self, round: u32, instance: Life, dir: Option<(Ino, Time)>) {
+    pub fn dir_created(&mut self, round: u32, instance: MountInstance, dir: Option<(Ino, Time)>) {
         match self.rounds.get_mut(&round).filter(|_| dir.is_some()) {
             Some(at) => {
                 at.dir = dir;
-                at.lives.insert(instance);
+                at.participants.insert(instance);
             }
             None => self.end_round(round),
         }
@@ -147,7 +147,7 @@ impl History {
     pub fn begin(
         &mut self,
         round: u32,
-        instance: Life,
+        instance: MountInstance,
         op: &Op,
         data: &[u8],
         now: Time,
@@ -161,14 +161,14 @@ impl History {
     pub fn begin_call(
         &mut self,
         round: u32,
-        instance: Life,
+        instance: MountInstance,
         call: &Call,
-        room: Option<usize>,
+        reply_capacity: Option<usize>,
     ) -> Option<Ticket> {
         let Call { user, now, op, data } = call.clone();
         let begun = self.moment();
         let at = self.rounds.get_mut(&round)?;
-        at.lives.insert(instance);
+        at.participants.insert(instance);
         self.checked.overlaps += at.in_flight as u64;
         at.in_flight += 1;
         at.operations.push(Operation {
@@ -177,7 +177,7 @@ impl History {
             op,
             data,
             now,
-            room,
+            reply_capacity,
             begun,
             ended: u64::MAX,
             outcome: Outcome::Unknown,
@@ -190,7 +190,7 @@ impl History {
     }
 
     /// Ends an operation, with its result if that is known.
-    pub fn end(&mut self, ticket: Ticket, result: Option<&Result<Done, OpError>>) {
+    pub fn end(&mut self, ticket: Ticket, result: Option<&Result<OpOutput, OpError>>) {
         let ended = self.moment();
         let Some(round) = self.rounds.get_mut(&ticket.round) else { return };
         let operation = &mut round.operations[ticket.at];
@@ -211,15 +211,16 @@ impl History {
 
     /// Checks a round if it has finished and no participant can have died before its end.
     fn check_if_over(&mut self, round: u32) {
-        let good = |instance: &Life, until| {
+        let good = |instance: &MountInstance, until| {
             self.lease_valid_at.get(instance).is_some_and(|good| *good >= until)
         };
         let over = |at: &Round| {
-            let sure = self.closed || at.lives.iter().all(|instance| good(instance, at.ended));
+            let sure =
+                self.closed || at.participants.iter().all(|instance| good(instance, at.ended));
             round < self.round && at.in_flight == 0 && sure
         };
         if self.rounds.get(&round).is_some_and(over) {
-            self.judge(round, u64::MAX);
+            self.check_round(round, u64::MAX);
         }
     }
 
@@ -236,30 +237,31 @@ impl History {
     }
 
     /// Records that the mount had its lease at logical time `until`.
-    pub fn good(&mut self, instance: Life, until: u64) {
+    pub fn lease_valid(&mut self, instance: MountInstance, until: u64) {
         if self.lease_valid_at.insert(instance, until) < Some(until) {
             self.check_all();
         }
     }
 
     /// Records a clean unmount, which made all of the mount's changes durable.
-    pub fn left(&mut self, instance: Life) {
+    pub fn unmounted(&mut self, instance: MountInstance) {
         for round in self.rounds.values_mut() {
-            round.lives.remove(&instance);
+            round.participants.remove(&instance);
         }
         self.check_all();
     }
 
     /// Records the death of a mount that last had its lease at `good_until`.
-    pub fn died(&mut self, instance: Life, good_until: u64) {
-        let played = |(_, round): &(&u32, &Round)| round.lives.contains(&instance);
+    pub fn died(&mut self, instance: MountInstance, good_until: u64) {
+        let played = |(_, round): &(&u32, &Round)| round.participants.contains(&instance);
         let cut: Vec<u32> = self.rounds.iter().filter(played).map(|(round, _)| *round).collect();
         for round in cut {
-            let others = self.rounds[&round].lives.iter().filter(|other| **other != instance);
+            let others =
+                self.rounds[&round].participants.iter().filter(|other| **other != instance);
             let good =
                 others.map(|other| self.lease_valid_at.get(other).copied().unwrap_or_default());
             let until = good.fold(good_until, u64::min);
-            self.judge(round, until);
+            self.check_round(round, until);
             if self.round == round {
                 self.round += 1;
             }
@@ -267,7 +269,7 @@ impl History {
     }
 
     /// Checks a round up to logical time `until`, and discards it.
-    fn judge(&mut self, number: u32, until: u64) {
+    fn check_round(&mut self, number: u32, until: u64) {
         let Some(mut round) = self.rounds.remove(&number) else { return };
         let Some((dir, made)) = round.dir else { return };
         for operation in round.operations.iter_mut().filter(|of| of.ended > until) {
@@ -277,11 +279,11 @@ impl History {
         match check(&round.operations, dir, self.dir_permissions(), made) {
             Verdict::Linearizable => {
                 self.checked.rounds += u64::from(compared > 0);
-                self.checked.cut += u64::from(compared > 0 && until < u64::MAX);
+                self.checked.truncated += u64::from(compared > 0 && until < u64::MAX);
                 self.checked.operations += compared;
             }
             Verdict::Undecided => self.checked.undecided += 1,
-            Verdict::Not(why) => {
+            Verdict::NotLinearizable(why) => {
                 self.violation.get_or_insert(format!("round {number} is not linearizable: {why}"));
             }
         }
@@ -289,39 +291,44 @@ impl History {
 
     /// The statistics.
     #[must_use]
-    pub fn checked(&self) -> Checked {
+    pub fn checked(&self) -> CheckStats {
         self.checked
     }
 
     /// The first violation.
     #[must_use]
-    pub fn wrong(&self) -> Option<&String> {
+    pub fn violation(&self) -> Option<&String> {
         self.violation.as_ref()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{History, Life};
-    use crate::model::Done;
+    use super::{History, MountInstance};
+    use crate::model::OpOutput;
     use crate::sim::trace::HostId;
     use outrider_core::client::op::{NameBuf, Op, OpError, Reply};
     use outrider_core::format::Ino;
 
     const DIR: Ino = Ino(9);
-    const ONE: Life = Life { host: HostId(1), number: 1 };
-    const OTHER: Life = Life { host: HostId(2), number: 1 };
+    const ONE: MountInstance = MountInstance { host: HostId(1), number: 1 };
+    const OTHER: MountInstance = MountInstance { host: HostId(2), number: 1 };
 
     fn begun() -> History {
         let mut history = History::default();
-        assert!(history.is_to_be_made(0) && !history.is_to_be_made(0));
+        assert!(history.claim_dir_creation(0) && !history.claim_dir_creation(0));
         let now = history.time();
-        history.made(0, ONE, Some((DIR, now)));
+        history.dir_created(0, ONE, Some((DIR, now)));
         history
     }
 
     /// Records an operation with this result, and returns a later logical time.
-    fn ask(history: &mut History, instance: Life, op: &Op, result: &Result<Done, OpError>) -> u64 {
+    fn record(
+        history: &mut History,
+        instance: MountInstance,
+        op: &Op,
+        result: &Result<OpOutput, OpError>,
+    ) -> u64 {
         let now = history.time();
         let ticket = history.begin(0, instance, op, &[], now, None).unwrap();
         history.end(ticket, Some(result));
@@ -332,95 +339,96 @@ mod tests {
         Op::Rmdir { dir: DIR, name: NameBuf::parse(b"x").unwrap() }
     }
 
-    const ABSENT: Result<Done, OpError> = Err(OpError::NotFound);
-    const REMOVED: Result<Done, OpError> = Ok(Done { reply: Reply::Empty, data: Vec::new() });
+    const ABSENT: Result<OpOutput, OpError> = Err(OpError::NotFound);
+    const REMOVED: Result<OpOutput, OpError> =
+        Ok(OpOutput { reply: Reply::Empty, data: Vec::new() });
 
     #[test]
     fn round_is_checked_when_it_ends() {
         let mut history = begun();
-        ask(&mut history, ONE, &rmdir(), &ABSENT);
+        record(&mut history, ONE, &rmdir(), &ABSENT);
         history.close();
         assert_eq!((history.checked().rounds, history.round()), (1, 1));
         let mut history = begun();
-        ask(&mut history, ONE, &rmdir(), &REMOVED);
-        assert!(history.wrong().is_none(), "the round has not ended");
+        record(&mut history, ONE, &rmdir(), &REMOVED);
+        assert!(history.violation().is_none(), "the round has not ended");
         history.close();
-        assert!(history.wrong().is_some(), "the directory was never created");
+        assert!(history.violation().is_some(), "the directory was never created");
     }
 
     #[test]
     fn round_waits_for_lease_of_every_participant() {
         let begun = || {
             let mut history = begun();
-            let good = ask(&mut history, ONE, &rmdir(), &ABSENT);
+            let good = record(&mut history, ONE, &rmdir(), &ABSENT);
             // The second mount sees a result that is valid only if the first has died.
-            ask(&mut history, OTHER, &rmdir(), &REMOVED);
+            record(&mut history, OTHER, &rmdir(), &REMOVED);
             history.end_round(0);
-            assert!(history.wrong().is_none() && history.checked().rounds == 0);
+            assert!(history.violation().is_none() && history.checked().rounds == 0);
             let now = history.moment();
-            history.good(OTHER, now);
-            assert!(history.wrong().is_none() && history.checked().rounds == 0);
+            history.lease_valid(OTHER, now);
+            assert!(history.violation().is_none() && history.checked().rounds == 0);
             (history, good)
         };
         let (mut history, good) = begun();
         history.died(ONE, good);
-        assert!(history.wrong().is_none());
-        assert_eq!((history.checked().cut, history.checked().rounds), (1, 1));
+        assert!(history.violation().is_none());
+        assert_eq!((history.checked().truncated, history.checked().rounds), (1, 1));
         let (mut history, good) = begun();
-        history.good(ONE, good);
-        assert!(history.wrong().is_none());
+        history.lease_valid(ONE, good);
+        assert!(history.violation().is_none());
         let now = history.moment();
-        history.good(ONE, now);
-        assert!(history.wrong().is_some(), "the first mount did not die");
+        history.lease_valid(ONE, now);
+        assert!(history.violation().is_some(), "the first mount did not die");
         let (mut history, _) = begun();
-        history.left(ONE);
-        assert!(history.wrong().is_some(), "the first mount unmounted cleanly");
+        history.unmounted(ONE);
+        assert!(history.violation().is_some(), "the first mount unmounted cleanly");
     }
 
     #[test]
     fn results_after_last_lease_of_dead_mount_are_unknown() {
         let mut history = begun();
-        let good = ask(&mut history, ONE, &rmdir(), &ABSENT);
-        ask(&mut history, OTHER, &rmdir(), &REMOVED);
-        history.good(OTHER, good);
+        let good = record(&mut history, ONE, &rmdir(), &ABSENT);
+        record(&mut history, OTHER, &rmdir(), &REMOVED);
+        history.lease_valid(OTHER, good);
         history.died(ONE, good);
-        assert!(history.wrong().is_none());
-        assert_eq!((history.checked().cut, history.checked().rounds), (1, 1));
+        assert!(history.violation().is_none());
+        assert_eq!((history.checked().truncated, history.checked().rounds), (1, 1));
         let mut history = begun();
-        let good = ask(&mut history, OTHER, &rmdir(), &REMOVED);
-        history.good(OTHER, good);
+        let good = record(&mut history, OTHER, &rmdir(), &REMOVED);
+        history.lease_valid(OTHER, good);
         history.died(ONE, good);
-        assert!(history.wrong().is_some());
+        assert!(history.violation().is_some());
         // Another mount that was paused may also have lost acknowledged changes.
         let mut history = begun();
-        ask(&mut history, OTHER, &rmdir(), &ABSENT);
+        record(&mut history, OTHER, &rmdir(), &ABSENT);
         let paused_since = history.moment();
-        history.good(OTHER, paused_since);
-        let good = ask(&mut history, OTHER, &rmdir(), &REMOVED);
+        history.lease_valid(OTHER, paused_since);
+        let good = record(&mut history, OTHER, &rmdir(), &REMOVED);
         history.died(ONE, good);
-        assert!(history.wrong().is_none());
-        assert_eq!((history.checked().cut, history.checked().rounds), (1, 1));
+        assert!(history.violation().is_none());
+        assert_eq!((history.checked().truncated, history.checked().rounds), (1, 1));
         // A clean unmount loses nothing.
         let mut history = begun();
-        ask(&mut history, OTHER, &rmdir(), &ABSENT);
-        history.left(ONE);
+        record(&mut history, OTHER, &rmdir(), &ABSENT);
+        history.unmounted(ONE);
         history.died(ONE, 0);
-        assert_eq!(history.checked().cut, 0);
+        assert_eq!(history.checked().truncated, 0);
     }
 
     #[test]
     fn statistics_count_only_compared_operations() {
         let mut history = begun();
         for result in [ABSENT, Err(OpError::Interrupted), Err(OpError::Io)] {
-            ask(&mut history, ONE, &rmdir(), &result);
+            record(&mut history, ONE, &rmdir(), &result);
         }
         history.close();
         assert_eq!((history.checked().rounds, history.checked().operations), (1, 1));
         // No result from before the death is certain.
         let mut history = begun();
-        ask(&mut history, ONE, &rmdir(), &ABSENT);
+        record(&mut history, ONE, &rmdir(), &ABSENT);
         history.died(ONE, 0);
         let checked = history.checked();
-        assert_eq!((checked.rounds, checked.cut, checked.operations), (0, 0, 0));
+        assert_eq!((checked.rounds, checked.truncated, checked.operations), (0, 0, 0));
     }
 }

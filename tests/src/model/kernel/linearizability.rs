@@ -17,8 +17,8 @@
 //!   permission. Other requests name an inode that the kernel has checked, and run as root.
 //! * A search that exceeds `TRIES_MAX` is reported as undecided, never as linearizable.
 
-use super::history::Life;
-use crate::model::{Asked, Done, Model, ROOT, User};
+use super::history::MountInstance;
+use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};
 use outrider_core::client::op::{
     Attr, EntryReader, FallocateMode, Handle, Op, OpError, Reply, SetAttr, WriteAt,
 };
@@ -37,7 +37,7 @@ const TRIES_MAX: usize = 100_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// It completed with this result.
-    Known(Result<Done, OpError>),
+    Known(Result<OpOutput, OpError>),
     /// It failed with an I/O error, or never completed.
     Unknown,
 }
@@ -46,7 +46,7 @@ pub enum Outcome {
 #[derive(Debug, Clone)]
 pub struct Operation {
     /// Its mount. A later mount on the same host reuses handle numbers.
-    pub mount: Life,
+    pub mount: MountInstance,
     /// The caller.
     pub user: User,
     /// The operation.
@@ -56,7 +56,7 @@ pub struct Operation {
     /// The time for timestamps.
     pub now: Time,
     /// Size of the reply buffer.
-    pub room: Option<usize>,
+    pub reply_capacity: Option<usize>,
     /// Logical time of the request.
     pub begun: u64,
     /// Logical time of the reply.
@@ -71,7 +71,7 @@ pub enum Verdict {
     /// A valid order exists.
     Linearizable,
     /// No valid order exists. Describes where the longest attempt failed.
-    Not(String),
+    NotLinearizable(String),
     /// The search exceeded its limit.
     Undecided,
 }
@@ -83,7 +83,7 @@ struct State {
     /// Maps the mounts' inode numbers to the model's. The next field is the inverse.
     inos: BTreeMap<Ino, Ino>,
     mount_inos: BTreeMap<Ino, Ino>,
-    handles: BTreeMap<(Life, Handle), (Ino, Handle)>,
+    handles: BTreeMap<(MountInstance, Handle), (Ino, Handle)>,
 }
 
 /// A search node: the state after the `taken` operations, and the candidates for the next one.
@@ -141,7 +141,7 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
         let candidates = self::candidates(&operations, &taken);
         stack.push(Frame { state: Rc::new(state), taken, candidates, next: 0 });
     }
-    Verdict::Not(longest.1)
+    Verdict::NotLinearizable(longest.1)
 }
 
 /// Whether the operation's result is compared with the model's.
@@ -166,20 +166,20 @@ fn matters(operation: &Operation) -> bool {
     match &operation.outcome {
         Outcome::Known(Ok(_)) => true,
         Outcome::Known(Err(error)) => {
-            !has_done_nothing(*error) && !is_turned_back(&operation.op, *error)
+            !has_no_effect(*error) && !is_estale_retry(&operation.op, *error)
         }
-        Outcome::Unknown => !only_looks(&operation.op),
+        Outcome::Unknown => !is_read_only(&operation.op),
     }
 }
 
 /// Whether the error implies only that the operation had no effect.
-fn has_done_nothing(error: OpError) -> bool {
+fn has_no_effect(error: OpError) -> bool {
     use OpError as E;
     matches!(error, E::Interrupted | E::NoMemory | E::Again | E::TooManyOpen | E::NoSpace | E::Busy)
 }
 
 /// Whether a change of names failed with ESTALE only to make the VFS retry the lookup.
-fn is_turned_back(op: &Op, error: OpError) -> bool {
+fn is_estale_retry(op: &Op, error: OpError) -> bool {
     let changes_names = matches!(
         op,
         Op::Symlink { .. }
@@ -194,7 +194,7 @@ fn is_turned_back(op: &Op, error: OpError) -> bool {
     changes_names && error == OpError::Stale
 }
 
-fn only_looks(op: &Op) -> bool {
+fn is_read_only(op: &Op) -> bool {
     match op {
         Op::Open { how, .. } => !how.truncate,
         Op::Lookup { .. }
@@ -314,7 +314,7 @@ fn describe(operations: &[&Operation], frame: &Frame) -> String {
     let mut text = String::from("none of these operations can come next:");
     for at in &frame.candidates {
         let Operation { mount, user, op, begun, ended, outcome, now, .. } = operations[*at];
-        let Life { host, number } = mount;
+        let MountInstance { host, number } = mount;
         let mut model = (*frame.state).clone();
         let expected =
             model.execute(operations[*at], caller(operations[*at])).map(
@@ -393,7 +393,7 @@ impl State {
     }
 
     /// Executes an operation on the model. Returns `None` if its inodes or handle do not exist yet.
-    fn execute(&mut self, operation: &Operation, user: &User) -> Option<Result<Done, OpError>> {
+    fn execute(&mut self, operation: &Operation, user: &User) -> Option<Result<OpOutput, OpError>> {
         let mut op = self.translated(operation)?;
         // Execute a short write as a complete write of the bytes written.
         if let (Op::Write { len, .. }, Outcome::Known(Ok(done))) = (&mut op, &operation.outcome)
@@ -402,12 +402,12 @@ impl State {
         {
             *len = count.min(*len);
         }
-        let asked = Asked {
+        let asked = ModelRequest {
             user,
             now: operation.now,
             op: &op,
             data: &operation.data,
-            room: operation.room,
+            reply_capacity: operation.reply_capacity,
         };
         Some(self.model.execute(&asked))
     }
@@ -428,8 +428,8 @@ impl State {
     fn fits(
         &mut self,
         operation: &Operation,
-        done: &Done,
-        expected: &Done,
+        done: &OpOutput,
+        expected: &OpOutput,
         partials: &[PartialWrite<'_>],
     ) -> bool {
         let mount = operation.mount;

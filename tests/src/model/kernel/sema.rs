@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 /// A lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hold {
+pub enum RwMode {
     /// Shared with other readers.
     Shared,
     /// Exclusive.
@@ -18,28 +18,28 @@ pub enum Hold {
 
 /// A semaphore.
 #[derive(Debug, Default)]
-pub struct Sema {
+pub struct RwSem {
     readers: u32,
     writer: bool,
-    queue: VecDeque<(u64, Hold)>,
+    queue: VecDeque<(u64, RwMode)>,
 }
 
-impl Sema {
+impl RwSem {
     /// Queues a waiter. `ticket` must be unique.
-    pub fn wait(&mut self, ticket: u64, hold: Hold) {
+    pub fn enqueue(&mut self, ticket: u64, hold: RwMode) {
         self.queue.push_back((ticket, hold));
     }
 
     /// Acquires the semaphore if this ticket is first in the queue and its mode is compatible.
-    pub fn enter(&mut self, ticket: u64) -> bool {
+    pub fn try_acquire(&mut self, ticket: u64) -> bool {
         let Some((_, hold)) = self.queue.front().filter(|(first, _)| *first == ticket) else {
             return false;
         };
-        let free = !self.writer && (*hold == Hold::Shared || self.readers == 0);
+        let free = !self.writer && (*hold == RwMode::Shared || self.readers == 0);
         if free {
             match hold {
-                Hold::Shared => self.readers += 1,
-                Hold::Exclusive => self.writer = true,
+                RwMode::Shared => self.readers += 1,
+                RwMode::Exclusive => self.writer = true,
             }
             self.queue.pop_front();
         }
@@ -47,21 +47,21 @@ impl Sema {
     }
 
     /// Removes a waiter from the queue.
-    pub fn give_up(&mut self, ticket: u64) {
+    pub fn cancel(&mut self, ticket: u64) {
         self.queue.retain(|(waiting, _)| *waiting != ticket);
     }
 
     /// Releases the semaphore.
-    pub fn leave(&mut self, hold: Hold) {
+    pub fn release(&mut self, hold: RwMode) {
         match hold {
-            Hold::Shared => self.readers -= 1,
-            Hold::Exclusive => self.writer = false,
+            RwMode::Shared => self.readers -= 1,
+            RwMode::Exclusive => self.writer = false,
         }
     }
 
     /// Whether a shared trylock would succeed.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn can_try_read(&self) -> bool {
         !self.writer && self.queue.is_empty()
     }
 
@@ -74,27 +74,27 @@ impl Sema {
 
 #[cfg(test)]
 mod tests {
-    use super::{Hold, Sema};
+    use super::{RwMode, RwSem};
 
     #[test]
     fn readers_wait_behind_a_waiting_writer() {
-        let mut sema = Sema::default();
-        sema.wait(1, Hold::Shared);
-        sema.wait(2, Hold::Shared);
-        assert!(!sema.enter(2), "1 came first");
-        assert!(sema.enter(1) && sema.enter(2));
-        assert!(sema.is_open());
-        sema.wait(3, Hold::Exclusive);
-        assert!(!sema.is_open());
-        sema.wait(4, Hold::Shared);
-        assert!(!sema.enter(3) && !sema.enter(4));
-        sema.leave(Hold::Shared);
-        assert!(!sema.enter(3), "there is a reader");
-        sema.leave(Hold::Shared);
-        assert!(!sema.enter(4) && sema.enter(3) && !sema.enter(4));
-        sema.leave(Hold::Exclusive);
-        assert!(sema.enter(4));
-        sema.leave(Hold::Shared);
+        let mut sema = RwSem::default();
+        sema.enqueue(1, RwMode::Shared);
+        sema.enqueue(2, RwMode::Shared);
+        assert!(!sema.try_acquire(2), "1 came first");
+        assert!(sema.try_acquire(1) && sema.try_acquire(2));
+        assert!(sema.can_try_read());
+        sema.enqueue(3, RwMode::Exclusive);
+        assert!(!sema.can_try_read());
+        sema.enqueue(4, RwMode::Shared);
+        assert!(!sema.try_acquire(3) && !sema.try_acquire(4));
+        sema.release(RwMode::Shared);
+        assert!(!sema.try_acquire(3), "there is a reader");
+        sema.release(RwMode::Shared);
+        assert!(!sema.try_acquire(4) && sema.try_acquire(3) && !sema.try_acquire(4));
+        sema.release(RwMode::Exclusive);
+        assert!(sema.try_acquire(4));
+        sema.release(RwMode::Shared);
         assert!(sema.is_idle());
     }
 }

@@ -2,11 +2,11 @@
 //! call must complete under any interleaving.
 
 use super::calls::{OpenFlags, Path, Process};
-use super::history::{History, Life};
+use super::history::{History, MountInstance};
 use super::threads::Threads;
 use super::{Failure, Kernel, Pid, Request, Stage};
-use crate::model::{Asked, Done, Model, ROOT, User};
-use crate::sim::platform::LENT_BYTES;
+use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};
+use crate::sim::platform::REQUEST_BUFFER_BYTES;
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::trace::HostId;
 use outrider_core::client::op::{NameBuf, NewMode, Op, OpError, RenameMode, Reply};
@@ -23,18 +23,18 @@ fn path(text: &str) -> Path {
     names.collect()
 }
 
-struct Bench {
+struct Fixture {
     kernel: Kernel,
     threads: Threads,
     model: Model,
     pids: u32,
 }
 
-impl Bench {
-    fn new(seed: u64) -> Bench {
+impl Fixture {
+    fn new(seed: u64) -> Fixture {
         let history = Rc::new(RefCell::new(History::default()));
-        let instance = Life { host: HostId(0), number: 1 };
-        Bench {
+        let instance = MountInstance { host: HostId(0), number: 1 };
+        Fixture {
             kernel: Kernel::new(instance, history, Rng::new(seed)),
             threads: Threads::default(),
             model: Model::new(0o755, NOW),
@@ -54,12 +54,12 @@ impl Bench {
 
     fn run(&mut self) {
         self.kernel.tick();
-        self.threads.run(&self.kernel.moves());
+        self.threads.run(&self.kernel.progress());
     }
 
-    fn execute(&mut self, op: &Op, data: &[u8]) -> Result<Done, OpError> {
-        let room = Some(LENT_BYTES);
-        self.model.execute(&Asked { user: &User::ROOT, now: NOW, op, data, room })
+    fn execute(&mut self, op: &Op, data: &[u8]) -> Result<OpOutput, OpError> {
+        let reply_capacity = Some(REQUEST_BUFFER_BYTES);
+        self.model.execute(&ModelRequest { user: &User::ROOT, now: NOW, op, data, reply_capacity })
     }
 
     /// Replies to a request, and runs the processes.
@@ -68,13 +68,13 @@ impl Bench {
         let result = self.execute(&call.op, &call.data);
         let mut state = self.kernel.0.borrow_mut();
         state.queue.retain(|queued| *queued != id);
-        state.note_end(id, result);
+        state.complete(id, result);
         drop(state);
         self.run();
     }
 
     /// The queued requests that match the predicate.
-    fn asked(&self, matches: impl Fn(&Request) -> bool) -> Vec<u64> {
+    fn queued(&self, matches: impl Fn(&Request) -> bool) -> Vec<u64> {
         let state = self.kernel.0.borrow();
         let waits = |at: &&u64| {
             let request = &state.requests[at];
@@ -86,7 +86,7 @@ impl Bench {
     /// Replies to the next `count` requests of a process.
     fn serve(&mut self, pid: Pid, count: u32) {
         for _ in 0..count {
-            let asked = self.asked(|request| request.pid == Some(pid));
+            let asked = self.queued(|request| request.pid == Some(pid));
             assert_eq!(asked.len(), 1, "{pid:?} makes one request at a time");
             self.answer(asked[0]);
         }
@@ -94,7 +94,7 @@ impl Bench {
 
     /// Replies to requests until none is left, and asserts that all calls have completed.
     fn serve_all(&mut self) {
-        while let Some(id) = self.asked(|_| true).first() {
+        while let Some(id) = self.queued(|_| true).first() {
             self.answer(*id);
         }
         assert_eq!(self.threads.count(), 0, "deadlock: {}", self.kernel.describe());
@@ -116,32 +116,27 @@ impl Bench {
     }
 
     /// Another mount makes a directory.
-    fn elsewhere_mkdir(&mut self, path: &Path) -> Result<(), OpError> {
+    fn remote_mkdir(&mut self, path: &Path) -> Result<(), OpError> {
         let (dir, name) = self.place(path)?;
         let mode = NewMode { permissions: 0o755, umask: 0 };
         self.execute(&Op::Mkdir { dir, name, mode }, &[]).map(|_| ())
     }
 
     /// Another mount renames an entry.
-    fn elsewhere_rename(
-        &mut self,
-        from: &Path,
-        to: &Path,
-        mode: RenameMode,
-    ) -> Result<(), OpError> {
+    fn remote_rename(&mut self, from: &Path, to: &Path, mode: RenameMode) -> Result<(), OpError> {
         let (dir, name) = self.place(from)?;
         let (to_dir, to_name) = self.place(to)?;
         self.execute(&Op::Rename { dir, name, to_dir, to_name, mode }, &[]).map(|_| ())
     }
 
     /// Creates `p/c/x`, where `c` has a lower inode number than its parent `p`.
-    fn with_young_parent() -> Bench {
-        let mut bench = Bench::new(1);
+    fn with_young_parent() -> Fixture {
+        let mut bench = Fixture::new(1);
         for name in ["c", "p"] {
-            bench.elsewhere_mkdir(&path(name)).unwrap();
+            bench.remote_mkdir(&path(name)).unwrap();
         }
-        bench.elsewhere_rename(&path("c"), &path("p/c"), RenameMode::Replace).unwrap();
-        bench.elsewhere_mkdir(&path("p/c/x")).unwrap();
+        bench.remote_rename(&path("c"), &path("p/c"), RenameMode::Replace).unwrap();
+        bench.remote_mkdir(&path("p/c/x")).unwrap();
         bench
     }
 }
@@ -160,8 +155,8 @@ async fn rename(process: Process, from: &str, to: &str, mode: RenameMode) {
 
 /// Renames `p/c/x` to `p/y` while `p/c` is being removed. In between, the kernel drops the dentry
 /// of `p/c`.
-fn rename_beside_rmdir(lose_name: impl FnOnce(&mut Bench)) {
-    let mut bench = Bench::with_young_parent();
+fn rename_beside_rmdir(lose_name: impl FnOnce(&mut Fixture)) {
+    let mut bench = Fixture::with_young_parent();
     let renamer = bench.spawn(|at| rename(at, "p/c/x", "p/y", RenameMode::Replace));
     bench.serve(renamer, 2);
     lose_name(&mut bench);
@@ -184,20 +179,20 @@ fn busy_directory_keeps_parent_after_reclaim() {
 #[test]
 fn busy_directory_keeps_parent_after_failed_revalidation() {
     rename_beside_rmdir(|bench| {
-        bench.elsewhere_rename(&path("p/c"), &path("away"), RenameMode::Replace).unwrap();
+        bench.remote_rename(&path("p/c"), &path("away"), RenameMode::Replace).unwrap();
         let statter = bench.spawn(|at| async move {
             assert!(at.stat(&path("p/c")).await.is_err());
         });
         bench.serve(statter, 3);
-        bench.elsewhere_rename(&path("away"), &path("p/c"), RenameMode::Replace).unwrap();
+        bench.remote_rename(&path("away"), &path("p/c"), RenameMode::Replace).unwrap();
     });
 }
 
 #[test]
 fn directory_is_not_reparented_during_cross_directory_rename() {
-    let mut bench = Bench::new(1);
+    let mut bench = Fixture::new(1);
     for name in ["a", "a/d", "a/d/x"] {
-        bench.elsewhere_mkdir(&path(name)).unwrap();
+        bench.remote_mkdir(&path(name)).unwrap();
     }
     bench.spawn(|at| async move { assert_eq!(at.stat(&path("a/d")).await, Ok(())) });
     bench.serve_all();
@@ -206,7 +201,7 @@ fn directory_is_not_reparented_during_cross_directory_rename() {
     bench.serve(maker, 2);
     let renamer = bench.spawn(|at| rename(at, "a/d/x", "a/y", RenameMode::Replace));
     bench.serve(renamer, 3);
-    bench.elsewhere_rename(&path("a/d"), &path("d"), RenameMode::Replace).unwrap();
+    bench.remote_rename(&path("a/d"), &path("d"), RenameMode::Replace).unwrap();
     let statter = bench.spawn(|at| async move {
         assert_eq!(at.stat(&path("d")).await, Err(Failure::Op(OpError::Stale)));
     });
@@ -218,7 +213,7 @@ fn directory_is_not_reparented_during_cross_directory_rename() {
 
 #[test]
 fn an_exchange_locks_the_directory_before_the_file() {
-    let mut bench = Bench::new(1);
+    let mut bench = Fixture::new(1);
     bench.spawn(|at| async move {
         create(&at, &path("f")).await.unwrap();
         for directory in ["e", "e/d"] {
@@ -270,22 +265,22 @@ fn random_path(rng: &mut Rng) -> Path {
 /// Runs random calls while other mounts rename directories, memory is reclaimed and replies arrive
 /// in any order.
 fn every_call_ends(seed: u64) {
-    let mut bench = Bench::new(seed);
+    let mut bench = Fixture::new(seed);
     let mut rng = Rng::new(seed).fork("bench");
     for _ in 0..5 {
         let calls = Rng::new(rng.number());
         bench.spawn(|at| make_calls(at, calls));
     }
     loop {
-        let asked = bench.asked(|_| true);
+        let asked = bench.queued(|_| true);
         let Some(id) = rng.pick(&asked) else { break };
         bench.answer(*id);
         let (from, to) = (random_path(&mut rng), random_path(&mut rng));
         // Invalid operations fail, which is fine.
         match rng.below(40) {
-            0..3 => drop(bench.elsewhere_rename(&from, &to, RenameMode::Replace)),
-            3 => drop(bench.elsewhere_rename(&from, &to, RenameMode::Exchange)),
-            4 => drop(bench.elsewhere_mkdir(&from)),
+            0..3 => drop(bench.remote_rename(&from, &to, RenameMode::Replace)),
+            3 => drop(bench.remote_rename(&from, &to, RenameMode::Exchange)),
+            4 => drop(bench.remote_mkdir(&from)),
             5..8 => bench.kernel.0.borrow_mut().shrink(Chance(500_000)),
             _ => {}
         }

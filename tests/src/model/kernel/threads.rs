@@ -12,9 +12,9 @@ use std::task::{Context, Poll, Waker};
 
 /// Counts events that may unblock a thread.
 #[derive(Debug, Clone, Default)]
-pub struct Moves(Rc<Cell<u64>>);
+pub struct Progress(Rc<Cell<u64>>);
 
-impl Moves {
+impl Progress {
     /// Records an event that a thread may be waiting for.
     pub fn note(&self) {
         self.0.set(self.0.get() + 1);
@@ -34,7 +34,7 @@ impl Threads {
     }
 
     /// Runs all threads until each has blocked or exited.
-    pub fn run(&mut self, moves: &Moves) {
+    pub fn run(&mut self, moves: &Progress) {
         let mut context = Context::from_waker(Waker::noop());
         loop {
             let before = moves.0.get();

@@ -14,7 +14,7 @@
 //!   earlier boots is dropped.
 //! * No result is delivered if the requesting server has restarted.
 
-use super::Seen;
+use super::FaultCounts;
 use crate::check::server::Log;
 use crate::scenario::server::SERVERS;
 use crate::sim::net::Net;
@@ -51,14 +51,14 @@ struct Running {
 /// All fences.
 pub(super) struct Fences {
     log: Rc<RefCell<Log>>,
-    seen: Rc<RefCell<Seen>>,
+    seen: Rc<RefCell<FaultCounts>>,
     running: Vec<Running>,
     /// Fenced hosts with their boot counts, not yet polled.
     fenced: Vec<(HostId, u32)>,
 }
 
 impl Fences {
-    pub(super) fn new(log: Rc<RefCell<Log>>, seen: Rc<RefCell<Seen>>) -> Fences {
+    pub(super) fn new(log: Rc<RefCell<Log>>, seen: Rc<RefCell<FaultCounts>>) -> Fences {
         Fences { log, seen, running: Vec::new(), fenced: Vec::new() }
     }
 
@@ -75,7 +75,7 @@ impl Fences {
             }
         }
         let running = std::mem::take(&mut self.running);
-        self.running = running.into_iter().filter_map(|fence| self.go_on(world, fence)).collect();
+        self.running = running.into_iter().filter_map(|fence| self.advance(world, fence)).collect();
     }
 
     /// Returns a fenced host that needs a restart.
@@ -84,7 +84,7 @@ impl Fences {
     }
 
     fn begin(&mut self, world: &World, rng: &mut Rng, server: HostId, fence: &Fence) {
-        let calm = world.atlas().has_stopped();
+        let calm = world.injector().has_stopped();
         let late = !calm && rng.below(8) == 0;
         let (cut, succeeds) = match rng.below(8) {
             _ if calm => (true, true),
@@ -110,11 +110,11 @@ impl Fences {
     }
 
     /// Advances a fence. Returns it if it is still in progress.
-    fn go_on(&mut self, world: &mut World, mut fence: Running) -> Option<Running> {
+    fn advance(&mut self, world: &mut World, mut fence: Running) -> Option<Running> {
         let now = world.now();
         if let Some((host, _)) = fence.cuts.take_if(|(_, at)| *at <= now) {
             let mut log = self.log.borrow_mut();
-            match log.life(fence.client).is_some_and(|life| life != world.boots(host)) {
+            match log.boots_at_join(fence.client).is_some_and(|life| life != world.boots(host)) {
                 true => world.fence_former(host),
                 false => {
                     world.fence(host);

@@ -3,13 +3,13 @@
 
 use super::vfs::Caches;
 use super::{Log, RECALLS, STALLS};
-use crate::model::kernel::threads::{Moves, until};
-use crate::model::{Done, User};
+use crate::model::kernel::threads::{Progress, until};
+use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI};
 use crate::sim::trace::HostId;
-use outrider_core::client::op::{Caller, Op, OpError, Request, RequestId, Valid};
+use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_hal::Instant;
@@ -28,10 +28,10 @@ use std::time::Duration;
 const STALL_MAX: Duration = Duration::from_millis(120);
 /// The thread id of the mount's own invalidation threads.
 const MOUNT_THREAD: u32 = 999;
-const POLICY: PagePolicy = PagePolicy { most: Caching::Reads, caches_mutable_files: false };
+const POLICY: PagePolicy = PagePolicy { most: Caching::ReadThrough, caches_mutable_files: false };
 
 /// A reply as the kernel gets it.
-pub(super) type Replied = (Result<Done, OpError>, Valid);
+pub(super) type Replied = (Result<OpOutput, OpError>, ReplyTtl);
 
 /// A request that the mount has read.
 struct InFlight {
@@ -57,7 +57,7 @@ pub(super) struct Host {
     pub(super) id: HostId,
     pub(super) caches: RefCell<Caches>,
     pub(super) log: Rc<RefCell<Log>>,
-    pub(super) moves: Moves,
+    pub(super) moves: Progress,
     /// Threads of which `/proc` would prove that they have left their last call.
     pub(super) idle: RefCell<BTreeSet<u32>>,
     /// Threads that sleep until a reply of this mount is written.
@@ -76,7 +76,7 @@ impl Host {
         is_mount_slow: bool,
         rng: Rng,
         log: Rc<RefCell<Log>>,
-        moves: Moves,
+        moves: Progress,
     ) -> Rc<Host> {
         Rc::new(Host {
             id,
@@ -138,7 +138,7 @@ impl Host {
         };
         !connection.queued.is_empty()
             || !connection.actions.is_empty()
-            || !platform.recalls.is_empty()
+            || !platform.invalidations.is_empty()
             || connection.in_flight.values().any(is_due)
     }
 
@@ -146,14 +146,14 @@ impl Host {
     pub(super) fn exchange(&self, platform: &mut Platform, now: Instant) {
         let connection = &mut *self.connection.borrow_mut();
         self.collect_replies(connection, platform);
-        for recall in platform.recalls.drain(..) {
+        for recall in platform.invalidations.drain(..) {
             self.log.borrow_mut().count(RECALLS);
             connection.actions.extend(self.coherence.recall(recall));
         }
         self.write_replies(connection);
         while let Some((id, thread, call)) = connection.queued.pop_front() {
             let (caller, op) = (Caller::checked(0, 0, thread), call.op.clone());
-            let request = Request { caller, now: call.now, op, lent: None };
+            let request = Request { caller, now: call.now, op, buffer: None };
             let tracked = self.coherence.begin(RequestId(id), &request, false);
             let in_flight = InFlight { call, tracked, submitted: None, finished: None };
             connection.in_flight.insert(id, in_flight);
@@ -167,8 +167,8 @@ impl Host {
                     request.submitted = Some(platform.call_checked(call, caller.pid));
                 }
                 Action::Run(task) => connection.tasks.push(task),
-                Action::RepliesApplied(recall) => platform.mount.heard(now, &recall),
-                Action::Invalidated(recall) => platform.mount.forgotten(now, &recall),
+                Action::RepliesApplied(recall) => platform.mount.replies_applied(now, &recall),
+                Action::Invalidated(recall) => platform.mount.invalidated(now, &recall),
             }
         }
     }
@@ -199,7 +199,7 @@ impl Host {
             let listing = done.as_ref().map_or(&[][..], |done| &done.data);
             let outcome = Outcome { result: &result, listing, valid };
             let write =
-                |valid: &Valid, _| drop(connection.replies.insert(id, (done.clone(), *valid)));
+                |valid: &ReplyTtl, _| drop(connection.replies.insert(id, (done.clone(), *valid)));
             let actions =
                 self.coherence.reply(self, POLICY, (RequestId(id), &tracked), outcome, write);
             connection.actions.extend(actions);

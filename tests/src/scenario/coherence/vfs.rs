@@ -13,12 +13,12 @@
 
 use super::CACHE_HITS;
 use super::host::Host;
-use crate::model::Done;
-use crate::model::kernel::sema::{Hold, Sema};
+use crate::model::OpOutput;
+use crate::model::kernel::sema::{RwMode, RwSem};
 use crate::model::kernel::threads::until;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
-    Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, Valid, WriteAt, XattrNameBuf,
+    Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, ReplyTtl, WriteAt, XattrNameBuf,
 };
 use outrider_core::format::Ino;
 use outrider_core::lock::{LockName, Mode};
@@ -77,7 +77,7 @@ pub(super) struct Caches {
     inodes: BTreeMap<Ino, Inode>,
     /// By inode and offset.
     pages: BTreeMap<(Ino, u64), Page>,
-    dir_locks: BTreeMap<Ino, Sema>,
+    dir_locks: BTreeMap<Ino, RwSem>,
     /// Counts attribute versions and places in a lock's queue.
     counter: u64,
 }
@@ -116,7 +116,7 @@ impl Caches {
         let version = self.next();
         let Some(inode) = self.inodes.get_mut(&ino) else { return Notified::Unknown };
         (inode.version, inode.expiry, inode.acl) = (version, Instant(0), Acl::NotCached);
-        Notified::Forgotten
+        Notified::Invalidated
     }
 
     /// Reclaims an entry, as under memory pressure.
@@ -157,11 +157,11 @@ impl Caches {
 }
 
 /// A directory's inode lock, held.
-struct DirLock<'h>(&'h Host, Ino, Hold);
+struct DirLock<'h>(&'h Host, Ino, RwMode);
 
 impl Drop for DirLock<'_> {
     fn drop(&mut self) {
-        self.0.caches.borrow_mut().dir_locks.entry(self.1).or_default().leave(self.2);
+        self.0.caches.borrow_mut().dir_locks.entry(self.1).or_default().release(self.2);
         self.0.moves.note();
     }
 }
@@ -176,7 +176,7 @@ pub(super) fn acl_name() -> XattrNameBuf {
 
 impl Host {
     /// Sends a request. Returns when the thread runs again, with the version when it was sent.
-    async fn call(&self, thread: u32, op: Op) -> (Result<Done, OpError>, Valid, u64) {
+    async fn call(&self, thread: u32, op: Op) -> (Result<OpOutput, OpError>, ReplyTtl, u64) {
         let version = self.caches.borrow().counter;
         let (result, valid) = self.request(thread, op, Vec::new()).await;
         self.preempt().await;
@@ -187,32 +187,32 @@ impl Host {
         if ttl.is_zero() { Instant(0) } else { self.now().plus(ttl + TICKS) }
     }
 
-    async fn lock_dir(&self, dir: Ino, hold: Hold) -> DirLock<'_> {
+    async fn lock_dir(&self, dir: Ino, hold: RwMode) -> DirLock<'_> {
         let ticket = self.caches.borrow_mut().next();
-        let with_lock = |act: &dyn Fn(&mut Sema) -> bool| {
+        let with_lock = |act: &dyn Fn(&mut RwSem) -> bool| {
             act(self.caches.borrow_mut().dir_locks.entry(dir).or_default())
         };
-        self.caches.borrow_mut().dir_locks.entry(dir).or_default().wait(ticket, hold);
-        until(|| with_lock(&|lock| lock.enter(ticket)).then_some(())).await;
+        self.caches.borrow_mut().dir_locks.entry(dir).or_default().enqueue(ticket, hold);
+        until(|| with_lock(&|lock| lock.try_acquire(ticket)).then_some(())).await;
         self.moves.note();
         DirLock(self, dir, hold)
     }
 
     /// The notification that expires an entry.
     pub(super) async fn expire(&self, dir: Ino, name: &[u8]) -> Notified {
-        let _lock = self.lock_dir(dir, Hold::Exclusive).await;
+        let _lock = self.lock_dir(dir, RwMode::Exclusive).await;
         // A listing also has `.` and `..`, which are no entries.
         let Ok(name) = NameBuf::parse(name) else { return Notified::Unknown };
         let place = (dir, name);
         let expired = self.caches.borrow().dentries.get(&place).map(|at| at.expiry.take());
-        expired.map_or(Notified::Unknown, |_| Notified::Forgotten)
+        expired.map_or(Notified::Unknown, |_| Notified::Invalidated)
     }
 
     /// Applies attributes that were requested at this version.
-    async fn apply(&self, thread: u32, attr: &Attr, valid: &Valid, requested: u64) {
+    async fn apply(&self, thread: u32, attr: &Attr, valid: &ReplyTtl, requested: u64) {
         let is_modified = {
             let caches = &mut *self.caches.borrow_mut();
-            let (version, expiry) = (caches.next(), self.expiry(valid.of(attr)));
+            let (version, expiry) = (caches.next(), self.expiry(valid.for_attr(attr)));
             let new = Inode { attr: *attr, expiry, version: 0, acl: Acl::NotCached };
             let inode = caches.inodes.entry(attr.ino).or_insert(new);
             if inode.version > requested {
@@ -238,7 +238,7 @@ impl Host {
                 return dentry.ino;
             }
             if dentry.ino.is_some()
-                && let (Ok(Done { reply: Reply::Entry(attr), .. }), valid, version) =
+                && let (Ok(OpOutput { reply: Reply::Entry(attr), .. }), valid, version) =
                     self.call(thread, op()).await
                 && dentry.ino == Some(attr.ino)
             {
@@ -250,7 +250,7 @@ impl Host {
             }
             self.caches.borrow_mut().dentries.retain(|_, other| !Rc::ptr_eq(other, &dentry));
         }
-        let _lock = self.lock_dir(place.0, Hold::Shared).await;
+        let _lock = self.lock_dir(place.0, RwMode::Shared).await;
         let (result, valid, version) = self.call(thread, op()).await;
         self.instantiate(thread, place, &result, &valid, version).await
     }
@@ -259,12 +259,12 @@ impl Host {
         &self,
         thread: u32,
         place: &Place,
-        result: &Result<Done, OpError>,
-        valid: &Valid,
+        result: &Result<OpOutput, OpError>,
+        valid: &ReplyTtl,
         version: u64,
     ) -> Option<Ino> {
         let ino = match result {
-            Ok(Done { reply: Reply::Entry(attr), .. }) => {
+            Ok(OpOutput { reply: Reply::Entry(attr), .. }) => {
                 self.apply(thread, attr, valid, version).await;
                 Some(attr.ino)
             }
@@ -281,7 +281,9 @@ impl Host {
         } else {
             self.caches.borrow_mut().forget_acl(ino);
             let (result, valid, version) = self.call(thread, Op::Getattr { ino }).await;
-            let Ok(Done { reply: Reply::Attr(attr), .. }) = result else { panic!("{result:?}") };
+            let Ok(OpOutput { reply: Reply::Attr(attr), .. }) = result else {
+                panic!("{result:?}")
+            };
             self.apply(thread, &attr, &valid, version).await;
         }
         self.caches.borrow().inodes[&ino].attr
@@ -324,7 +326,7 @@ impl Host {
 
     /// Lists a directory, with attributes.
     pub(super) async fn list(&self, thread: u32, ino: Ino, handle: Handle) {
-        let _lock = self.lock_dir(ino, Hold::Shared).await;
+        let _lock = self.lock_dir(ino, RwMode::Shared).await;
         let op = Op::Readdir { ino, handle, from: 0, plus: true };
         let (result, valid, version) = self.call(thread, op).await;
         let listing = result.expect("a listing succeeds").data;
@@ -347,7 +349,7 @@ impl Host {
                 self.attributes(thread, *dir).await;
             }
             for dir in &dirs {
-                locks.push(self.lock_dir(*dir, Hold::Exclusive).await);
+                locks.push(self.lock_dir(*dir, RwMode::Exclusive).await);
             }
             let (result, valid, _) = self.call(thread, op.clone()).await;
             match (&op, &result) {

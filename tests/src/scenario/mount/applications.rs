@@ -12,7 +12,7 @@
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
 use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
-use crate::model::kernel::history::{History, Life};
+use crate::model::kernel::history::{History, MountInstance};
 use crate::model::kernel::threads::Threads;
 use crate::model::kernel::{Counts, Failure, Kernel, Pid, Signal};
 use crate::sim::platform::{Platform, Visibility};
@@ -43,7 +43,7 @@ const TICK: Duration = MICRO.saturating_mul(500);
 
 /// Probabilities of disruptions on a mount, per tick.
 #[derive(Debug, Clone, Copy)]
-pub struct Mishaps {
+pub struct Disruptions {
     /// A process gets a signal that it handles.
     pub signal: Chance,
     /// A process is killed.
@@ -52,23 +52,24 @@ pub struct Mishaps {
     pub cut: Chance,
 }
 
-impl Mishaps {
+impl Disruptions {
     /// The default rates.
-    pub const SOME: Mishaps = Mishaps { signal: Chance(3_000), kill: Chance(300), cut: Chance(5) };
+    pub const SOME: Disruptions =
+        Disruptions { signal: Chance(3_000), kill: Chance(300), cut: Chance(5) };
     /// Signals only.
-    pub const SIGNALS: Mishaps = Mishaps { cut: Chance::NEVER, ..Mishaps::SOME };
+    pub const SIGNALS: Disruptions = Disruptions { cut: Chance::NEVER, ..Disruptions::SOME };
 }
 
 /// State shared by the applications and their checker.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ApplicationLog {
     history: Rc<RefCell<History>>,
     /// Successful calls of each mount: now, and (`calm`) when faults stopped.
     calls: BTreeMap<HostId, u64>,
     calm: Option<BTreeMap<HostId, u64>>,
     /// The last EIO or ENOSPC of a call that started after faults had stopped.
     broken: Option<String>,
-    wrong: Option<String>,
+    violation: Option<String>,
     /// A description of each mount that is not idle.
     busy: BTreeMap<HostId, String>,
     failed: BTreeMap<OpError, u64>,
@@ -77,7 +78,7 @@ pub struct Seen {
     counts: Counts,
 }
 
-impl Seen {
+impl ApplicationLog {
     fn has_done_enough(&self, host: HostId) -> bool {
         let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
         self.calm.as_ref().is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
@@ -91,7 +92,7 @@ impl Seen {
 }
 
 /// A machine with a mount and its processes.
-struct Seat {
+struct ApplicationHost {
     host: HostId,
     boots: u32,
     mounted: Option<Mounted>,
@@ -122,12 +123,12 @@ struct Mounted {
 
 /// All applications.
 pub struct Applications {
-    seats: Vec<Seat>,
+    seats: Vec<ApplicationHost>,
     rng: Rng,
-    mishaps: Mishaps,
+    mishaps: Disruptions,
     pids: u32,
     calls: Calls,
-    seen: Rc<RefCell<Seen>>,
+    seen: Rc<RefCell<ApplicationLog>>,
 }
 
 impl Applications {
@@ -136,11 +137,16 @@ impl Applications {
     pub fn new(
         hosts: impl Iterator<Item = HostId>,
         rng: Rng,
-        mishaps: Mishaps,
-        seen: Rc<RefCell<Seen>>,
+        mishaps: Disruptions,
+        seen: Rc<RefCell<ApplicationLog>>,
     ) -> Applications {
-        let seat =
-            |host| Seat { host, boots: 0, mounted: None, lives: 0, visibility: Visibility::Full };
+        let seat = |host| ApplicationHost {
+            host,
+            boots: 0,
+            mounted: None,
+            lives: 0,
+            visibility: Visibility::Full,
+        };
         Applications {
             seats: hosts.map(seat).collect(),
             rng,
@@ -182,8 +188,8 @@ impl Applications {
             return;
         }
         self.begin(at);
-        self.befall(world, at);
-        self.go_on(world, at);
+        self.disrupt(world, at);
+        self.advance(world, at);
     }
 
     /// Mounts if necessary, and replaces processes that have exited.
@@ -192,7 +198,7 @@ impl Applications {
         let seen = Rc::clone(&self.seen);
         let mounted = seat.mounted.get_or_insert_with(|| {
             seat.lives += 1;
-            let life = Life { host: seat.host, number: seat.lives };
+            let life = MountInstance { host: seat.host, number: seat.lives };
             let rng = Rng::new(self.rng.number());
             let kernel = Kernel::new(life, Rc::clone(&seen.borrow().history), rng);
             let (threads, processes) = (Threads::default(), Vec::new());
@@ -217,8 +223,8 @@ impl Applications {
     }
 
     /// Randomly signals or kills a process, or aborts the connection.
-    fn befall(&mut self, world: &mut World, at: usize) {
-        let Mishaps { signal, kill, cut } = self.mishaps;
+    fn disrupt(&mut self, world: &mut World, at: usize) {
+        let Disruptions { signal, kill, cut } = self.mishaps;
         let seat = &mut self.seats[at];
         let Some(mounted) = &mut seat.mounted else { return };
         let calm = self.seen.borrow().calm.is_some();
@@ -234,13 +240,13 @@ impl Applications {
             self.seen.borrow_mut().cuts += 1;
             mounted.cut = true;
             mounted.kernel.abort();
-            mounted.threads.run(&mounted.kernel.moves());
+            mounted.threads.run(&mounted.kernel.progress());
             world.with(seat.host, |platform: &mut Platform, now| platform.mount.leave(now));
         }
     }
 
     /// Exchanges requests and replies, and runs the processes.
-    fn go_on(&mut self, world: &mut World, at: usize) {
+    fn advance(&mut self, world: &mut World, at: usize) {
         let seat = &mut self.seats[at];
         let Some(mounted) = seat.mounted.as_mut().filter(|mounted| !mounted.cut) else { return };
         let kernel = mounted.kernel.clone();
@@ -256,21 +262,21 @@ impl Applications {
             };
             mount.is_none_or(asked_before)
         });
-        kernel.set_sure(mounted.doubt.is_none());
+        kernel.set_replies_prove_lease(mounted.doubt.is_none());
         kernel.set_clock(clock.1);
         kernel.tick();
-        if world.guest(seat.host).is_some_and(|platform| kernel.has_news(platform)) {
+        if world.guest(seat.host).is_some_and(|platform| kernel.has_work(platform)) {
             world.with(seat.host, |platform: &mut Platform, now| {
                 platform.visibility = seat.visibility;
                 kernel.exchange(platform, now);
             });
         }
-        mounted.threads.run(&kernel.moves());
+        mounted.threads.run(&kernel.progress());
         let mut seen = self.seen.borrow_mut();
         // A mount evicted before faults stopped finds out later, and fails calls until it exits.
         let state = world.guest(seat.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
-        seen.wrong = seen.wrong.take().or(broken);
+        seen.violation = seen.violation.take().or(broken);
         seen.counts.add(&kernel.take_counts());
         if seen.has_done_enough(seat.host) && mounted.threads.count() == 0 {
             kernel.shrink_all();
@@ -286,13 +292,13 @@ impl Applications {
     fn end(&mut self, at: usize, left: bool) {
         let Some(mut mounted) = self.seats[at].mounted.take() else { return };
         mounted.kernel.abort();
-        mounted.threads.run(&mounted.kernel.moves());
+        mounted.threads.run(&mounted.kernel.progress());
         assert_eq!(mounted.threads.count(), 0, "processes outlived their mount");
         let seen = self.seen.borrow();
-        let life = mounted.kernel.life();
+        let life = mounted.kernel.mount_id();
         match left {
-            true => seen.history.borrow_mut().left(life),
-            false => seen.history.borrow_mut().died(life, mounted.kernel.good_until()),
+            true => seen.history.borrow_mut().unmounted(life),
+            false => seen.history.borrow_mut().died(life, mounted.kernel.lease_valid_at()),
         }
     }
 }
@@ -315,7 +321,7 @@ struct Application {
     process: Process,
     calls: Calls,
     rng: RefCell<Rng>,
-    seen: Rc<RefCell<Seen>>,
+    seen: Rc<RefCell<ApplicationLog>>,
     /// Open files, with the round in which each was opened.
     files: RefCell<Vec<(u32, File)>>,
 }
@@ -326,16 +332,16 @@ impl Application {
     }
 
     async fn run(self) {
-        let host = self.process.kernel().life().host;
+        let host = self.process.kernel().mount_id().host;
         let history = Rc::clone(&self.seen.borrow().history);
-        while !self.process.is_over() && !self.seen.borrow().has_done_enough(host) {
+        while !self.process.should_exit() && !self.seen.borrow().has_done_enough(host) {
             self.process.sleep(self.below(6)).await;
             let round = history.borrow().round();
             self.close_others(round).await;
             if !self.enter(&history, round).await {
                 continue;
             }
-            self.process.play(Some(round));
+            self.process.set_round(Some(round));
             let calm = self.seen.borrow().calm.is_some();
             let result = match self.calls {
                 Calls::Root => self.call(round).await,
@@ -363,13 +369,13 @@ impl Application {
         if history.borrow().dir(round).is_some() {
             return true;
         }
-        if history.borrow_mut().is_to_be_made(round) {
-            self.process.play(None);
+        if history.borrow_mut().claim_dir_creation(round) {
+            self.process.set_round(None);
             let maker = self.process.with_mode(history.borrow().dir_permissions());
             let made = maker.mkdir(&root_of(round)).await;
-            let life = self.process.kernel().life();
+            let life = self.process.kernel().mount_id();
             let made = made.ok().map(|attr| (attr.ino, attr.crtime));
-            history.borrow_mut().made(round, life, made);
+            history.borrow_mut().dir_created(round, life, made);
         }
         false
     }
@@ -377,7 +383,7 @@ impl Application {
     /// Closes the files that were opened in other rounds.
     async fn close_others(&self, round: u32) {
         while let Some((opened, file)) = self.take_other(round) {
-            self.process.play(Some(opened));
+            self.process.set_round(Some(opened));
             // The file is closed even if close fails.
             let _ = self.process.close(file).await;
         }
@@ -524,7 +530,7 @@ fn root_of(round: u32) -> Path {
 /// Checks that the applications' history is linearizable, that they make progress, and that they
 /// leak nothing.
 pub struct Linearizable {
-    seen: Rc<RefCell<Seen>>,
+    seen: Rc<RefCell<ApplicationLog>>,
     /// No faults are injected, so every history must be decided.
     strict: bool,
 }
@@ -532,7 +538,7 @@ pub struct Linearizable {
 impl Linearizable {
     /// A checker.
     #[must_use]
-    pub fn new(seen: Rc<RefCell<Seen>>, strict: bool) -> Linearizable {
+    pub fn new(seen: Rc<RefCell<ApplicationLog>>, strict: bool) -> Linearizable {
         Linearizable { seen, strict }
     }
 }
@@ -548,10 +554,10 @@ impl Checker for Linearizable {
         if self.strict && history.checked().undecided > 0 {
             return Err(String::from("a history is undecided"));
         }
-        if let Some(wrong) = &seen.wrong {
+        if let Some(wrong) = &seen.violation {
             return Err(wrong.clone());
         }
-        history.wrong().cloned().map_or(Ok(()), Err)
+        history.violation().cloned().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
@@ -582,7 +588,7 @@ impl Checker for Linearizable {
         })
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let seen = self.seen.borrow();
         let checked = seen.history.borrow().checked();
         let (done, failed) = (seen.calls.values().sum::<u64>(), seen.failed.values().sum::<u64>());
@@ -597,15 +603,15 @@ impl Checker for Linearizable {
             ("processes killed", seen.kills),
             ("connections cut", seen.cuts),
             ("rounds linearizable", checked.rounds),
-            ("rounds cut short", checked.cut),
+            ("rounds cut short", checked.truncated),
             ("rounds undecided", checked.undecided),
             ("operations compared", checked.operations),
             ("operations at the same time", checked.overlaps),
             ("requests signalled", seen.counts.interrupts),
-            ("requests aborted by a signal", seen.counts.given_up),
+            ("requests aborted by a signal", seen.counts.aborted),
             ("requests never read", seen.counts.dropped),
             ("lookups forgotten", seen.counts.forgotten),
-            ("kernel cache hits", seen.counts.believed),
+            ("kernel cache hits", seen.counts.cache_hits),
         ]
     }
 }

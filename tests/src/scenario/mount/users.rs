@@ -10,7 +10,7 @@
 //! * A host whose mount was evicted is rebooted, as an operator would do.
 
 use crate::check::Checker;
-use crate::model::{Done, User as Name};
+use crate::model::{OpOutput, User as Name};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::MILLI;
@@ -59,7 +59,7 @@ pub struct Log {
     reads: u64,
     restarts: u64,
     errors: BTreeMap<OpError, u64>,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Log {
@@ -142,7 +142,7 @@ struct User {
     boots: u32,
     stage: Stage,
     /// Whether faults had stopped when the current sequence of calls began.
-    calm: bool,
+    faults_stopped: bool,
     /// Whether an fsync has failed since then. The first one after a failed flush may.
     saw_sync_error: bool,
     /// The call in flight.
@@ -159,18 +159,28 @@ impl User {
     fn new(host: HostId, boots: u32) -> User {
         let (stage, looked_up) = (Stage::Begin, Vec::new());
         let (calm, saw_sync_error, call, least, dir) = (false, false, None, 0, None);
-        User { host, boots, stage, calm, saw_sync_error, call, least, dir, looked_up }
+        User {
+            host,
+            boots,
+            stage,
+            faults_stopped: calm,
+            saw_sync_error,
+            call,
+            least,
+            dir,
+            looked_up,
+        }
     }
 
     /// The violation, if the current call must not fail with this error.
-    fn objection(&self, error: OpError) -> Option<String> {
-        let User { host, stage, calm, saw_sync_error, least, .. } = self;
+    fn violation(&self, error: OpError) -> Option<String> {
+        let User { host, stage, faults_stopped, saw_sync_error, least, .. } = self;
         match error {
             OpError::NotFound | OpError::Stale if *least > 0 => {
                 Some(format!("{host} misses a file with version {least}: {error:?} to {stage:?}"))
             }
             OpError::Io if matches!(stage, Stage::Fsync { .. }) && !saw_sync_error => None,
-            OpError::Io | OpError::NoSpace if *calm => {
+            OpError::Io | OpError::NoSpace if *faults_stopped => {
                 Some(format!("{host}: {stage:?} failed with {error:?} after faults stopped"))
             }
             _ => None,
@@ -210,7 +220,7 @@ impl Users {
         let user = &mut self.users[at];
         let mut log = self.log.borrow_mut();
         if user.stage == Stage::Begin {
-            user.calm = log.calm.is_some();
+            user.faults_stopped = log.calm.is_some();
             let file = self.rng.below(FILES);
             user.stage = match self.rng.below(8) {
                 _ if user.dir.is_none() => Stage::FindOwn,
@@ -273,15 +283,16 @@ impl Users {
     }
 
     /// Advances a user's state with the result of its call.
-    fn on_ended(&mut self, at: usize, result: Result<Done, OpError>) {
+    fn on_ended(&mut self, at: usize, result: Result<OpOutput, OpError>) {
         let mut log = self.log.borrow_mut();
         let user = &mut self.users[at];
         let done = match result {
             Ok(done) => done,
             Err(error) => {
                 *log.errors.entry(error).or_default() += 1;
-                log.wrong = log.wrong.take().or_else(|| user.objection(error));
-                user.saw_sync_error |= user.calm && matches!(user.stage, Stage::Fsync { .. });
+                log.violation = log.violation.take().or_else(|| user.violation(error));
+                user.saw_sync_error |=
+                    user.faults_stopped && matches!(user.stage, Stage::Fsync { .. });
                 user.stage = match (user.stage, error) {
                     (Stage::FindOwn, OpError::NotFound) => Stage::MakeOwn,
                     (Stage::MakeScratch, OpError::Exists) => Stage::MoveScratch,
@@ -353,7 +364,7 @@ impl Users {
     }
 
     /// Whether a user has completed its calls and released all its references.
-    fn rests(&mut self, at: usize) -> bool {
+    fn is_finished(&mut self, at: usize) -> bool {
         let user = &mut self.users[at];
         let calls = self.log.borrow().calm_calls(user.host);
         if user.stage != Stage::Begin || calls.is_none_or(|calls| calls < GOAL) {
@@ -384,13 +395,14 @@ impl Users {
             self.users[at].call = None;
             // The applications may abort the connection even after faults have stopped. Later calls
             // then fail.
-            self.users[at].calm &= !matches!(state, Some(MountState::Leaving | MountState::Left));
+            self.users[at].faults_stopped &=
+                !matches!(state, Some(MountState::Leaving | MountState::Left));
             self.on_ended(at, result);
         }
         if state != Some(MountState::Mounted) && state != Some(MountState::Suspended) {
             return;
         }
-        if self.rests(at) {
+        if self.is_finished(at) {
             return;
         }
         let (op, data) = self.op(at);
@@ -408,7 +420,7 @@ fn check(log: &mut Log, (owner, file): (HostId, u64), least: u64, data: &[u8]) {
     let most = log.files.get(&(owner, file)).map_or(0, |versions| versions.begun);
     if data.len() != bytes_of(file) && least > 0 {
         let what = format!("file {file} of {owner} has {} bytes", data.len());
-        log.wrong.get_or_insert(what);
+        log.violation.get_or_insert(what);
     }
     for (at, word) in data.chunks_exact(WORD).enumerate() {
         let version = u64::from_le_bytes(word.try_into().expect("a word"));
@@ -416,7 +428,7 @@ fn check(log: &mut Log, (owner, file): (HostId, u64), least: u64, data: &[u8]) {
             let what = format!(
                 "word {at} of file {file} of {owner} has version {version}, not {least} to {most}"
             );
-            log.wrong.get_or_insert(what);
+            log.violation.get_or_insert(what);
             return;
         }
     }
@@ -432,7 +444,7 @@ impl Workload for Users {
 }
 
 /// Checks the users' results and progress.
-pub struct Mounts {
+pub struct MountChecker {
     log: Rc<RefCell<Log>>,
     violations: Cell<u64>,
     durable: Cell<u64>,
@@ -440,17 +452,17 @@ pub struct Mounts {
     recalls: Cell<u64>,
 }
 
-impl Mounts {
+impl MountChecker {
     /// A checker.
     #[must_use]
-    pub fn new(log: Rc<RefCell<Log>>) -> Mounts {
+    pub fn new(log: Rc<RefCell<Log>>) -> MountChecker {
         let zero = || Cell::new(0);
         let (violations, durable, ghost_hits, recalls) = (zero(), zero(), zero(), zero());
-        Mounts { log, violations, durable, ghost_hits, recalls }
+        MountChecker { log, violations, durable, ghost_hits, recalls }
     }
 }
 
-impl Checker for Mounts {
+impl Checker for MountChecker {
     fn name(&self) -> &'static str {
         "mounts"
     }
@@ -461,7 +473,7 @@ impl Checker for Mounts {
                 platform.mount.counters();
             self.violations.set(self.violations.get().max(violations));
             self.durable.set(self.durable.get().max(durable));
-            let ghost_hits = platform.mount.item_counters().ghost_hits;
+            let ghost_hits = platform.mount.item_counters().filter_hits;
             self.ghost_hits.set(self.ghost_hits.get().max(ghost_hits));
             if violations > 0 {
                 return Err(format!("{host} reports a protocol violation by a server"));
@@ -470,7 +482,7 @@ impl Checker for Mounts {
         if let Some(server) = world.guest::<Server<'_>>(host) {
             self.recalls.set(self.recalls.get().max(server.counters().recalls));
         }
-        self.log.borrow().wrong.clone().map_or(Ok(()), Err)
+        self.log.borrow().violation.clone().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
@@ -490,7 +502,7 @@ impl Checker for Mounts {
         mounts.all(|host| log.calm_calls(host).unwrap_or(0) >= GOAL)
     }
 
-    fn work(&self) -> Vec<(&'static str, u64)> {
+    fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         let (done, failed) = (log.calls.values().sum::<u64>(), log.errors.values().sum::<u64>());
         vec![
@@ -516,10 +528,10 @@ mod tests {
         let mut users = Users::new([host].into_iter(), Rng::new(1), Rc::clone(&log));
         log.borrow_mut().files.insert((host, file), versions);
         users.users[0].stage = Stage::FindOther { other: host, file };
-        users.users[0].calm = is_calm;
+        users.users[0].faults_stopped = is_calm;
         let _ = users.op(0);
         users.on_ended(0, Err(error));
-        log.borrow_mut().wrong.take()
+        log.borrow_mut().violation.take()
     }
 
     #[test]
@@ -542,12 +554,12 @@ mod tests {
     fn earlier_flush_failure_is_reported_once() {
         let log = Rc::new(RefCell::new(Log::new(false)));
         let mut users = Users::new([HostId(1)].into_iter(), Rng::new(1), Rc::clone(&log));
-        users.users[0].calm = true;
+        users.users[0].faults_stopped = true;
         for is_wrong in [false, true] {
             let (ino, handle) = (ROOT, Handle(1));
             users.users[0].stage = Stage::Fsync { file: 0, ino, handle, version: 1 };
             users.on_ended(0, Err(OpError::Io));
-            assert_eq!(log.borrow().wrong.is_some(), is_wrong);
+            assert_eq!(log.borrow().violation.is_some(), is_wrong);
         }
     }
 }

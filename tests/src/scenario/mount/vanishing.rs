@@ -19,7 +19,7 @@ const UNTIL: Duration = SECOND.saturating_mul(45);
 const EVERY: Duration = Duration::from_micros(250);
 
 /// Injects the crashes, wrapped around another workload.
-pub(super) struct Vanishing<W> {
+pub(super) struct CompactionCrashes<W> {
     others: W,
     /// The other workload's next tick.
     next: Option<Time>,
@@ -27,10 +27,10 @@ pub(super) struct Vanishing<W> {
     left: u32,
 }
 
-impl<W: Workload> Vanishing<W> {
+impl<W: Workload> CompactionCrashes<W> {
     /// Wraps the workload `others`.
-    pub(super) fn beside(others: W, rng: Rng) -> Vanishing<W> {
-        Vanishing { others, next: Some(Time(0)), rng, left: TIMES }
+    pub(super) fn beside(others: W, rng: Rng) -> CompactionCrashes<W> {
+        CompactionCrashes { others, next: Some(Time(0)), rng, left: TIMES }
     }
 }
 
@@ -46,8 +46,8 @@ fn leads(world: &World, host: HostId) -> bool {
     world.guest::<Server<'static>>(host).is_some_and(|server| server.serving().is_some())
 }
 
-impl<W: Workload> Vanishing<W> {
-    fn look(&mut self, world: &mut World) {
+impl<W: Workload> CompactionCrashes<W> {
+    fn maybe_crash(&mut self, world: &mut World) {
         let Some(merging) = world.hosts().find(|host| merges(world, *host)) else { return };
         if self.rng.below(8) > 0 {
             return;
@@ -60,12 +60,12 @@ impl<W: Workload> Vanishing<W> {
     }
 }
 
-impl<W: Workload> Workload for Vanishing<W> {
+impl<W: Workload> Workload for CompactionCrashes<W> {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         let now = world.now();
         let polls = self.left > 0 && now < Time(0).plus(UNTIL);
         if polls {
-            self.look(world);
+            self.maybe_crash(world);
         }
         if self.next.is_some_and(|at| at <= now) {
             self.next = self.others.tick(world).map(|after| now.plus(after));

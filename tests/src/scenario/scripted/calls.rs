@@ -1,7 +1,7 @@
 //! Helpers with which a script makes calls on a mount.
 
 use crate::check::Violation;
-use crate::model::{Done, User};
+use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
@@ -34,7 +34,7 @@ pub(super) fn begin_with(world: &mut World, host: HostId, op: Op, data: &[u8]) -
 }
 
 /// Waits for a call, which must succeed.
-pub(super) fn end(world: &mut World, host: HostId, call: u64) -> Result<Done, Violation> {
+pub(super) fn end(world: &mut World, host: HostId, call: u64) -> Result<OpOutput, Violation> {
     Ok(outcome(world, host, call, MINUTE)?.expect("it ends").expect("nothing fails"))
 }
 
@@ -44,14 +44,14 @@ pub(super) fn outcome(
     host: HostId,
     call: u64,
     how_long: Duration,
-) -> Result<Option<Result<Done, OpError>>, Violation> {
+) -> Result<Option<Result<OpOutput, OpError>>, Violation> {
     let has_ended = |at: &Platform| at.has_ended(call);
     world.run_until(how_long, |world| world.guest(host).is_some_and(has_ended))?;
     Ok(world.with(host, |at: &mut Platform, _| at.take(call)).flatten())
 }
 
 /// Begins a call, and waits for its success.
-pub(super) fn call(world: &mut World, host: HostId, op: Op) -> Result<Done, Violation> {
+pub(super) fn call(world: &mut World, host: HostId, op: Op) -> Result<OpOutput, Violation> {
     let call = begin(world, host, op);
     end(world, host, call)
 }

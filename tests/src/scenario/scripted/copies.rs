@@ -7,8 +7,8 @@
 
 use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
-use crate::crash::recovery::first_wrong;
-use crate::scenario::mount::{self, BLOCKS, Mounting, Serving};
+use crate::crash::recovery::first_corruption;
+use crate::scenario::mount::{self, BLOCKS, MountProgram, ServerProgram};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -31,7 +31,7 @@ struct Pair {
 
 impl Pair {
     fn new() -> Result<Pair, Violation> {
-        let mut world = mount::calm(14, 1, MountLimits::small());
+        let mut world = mount::fault_free(14, 1, MountLimits::small());
         world.run_until(MINUTE, |world| state(world, MOUNT) == Some(MountState::Mounted))?;
         let copy = world.disk_mut().copy(BLOCKS);
         let volume = mount::volume(&world.disk().image()).expect("it is in use");
@@ -42,7 +42,7 @@ impl Pair {
     /// original's server for the duration of `partition`.
     fn mount_copy(&mut self, partition: Duration) -> Result<(), Violation> {
         let recorded = clients(&self.world);
-        let mounting = Mounting::new(self.volume, MountLimits::small());
+        let mounting = MountProgram::new(self.volume, MountLimits::small());
         let host = self.world.add_host("mount of the copy", mounting);
         self.world.attach(host, self.copy);
         self.world.block(host, SERVER, partition);
@@ -76,7 +76,7 @@ pub(super) fn copy_mounted() -> Result<(), Violation> {
 /// Runs [`COPY_SERVED`](super::COPY_SERVED).
 pub(super) fn copy_served() -> Result<(), Violation> {
     let mut pair = Pair::new()?;
-    let serving = Serving { is_elsewhere: true, ..Serving::new(0, pair.volume) };
+    let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, pair.volume) };
     let server = pair.world.add_host("server of the copy", serving);
     pair.world.attach(server, pair.copy);
     let serves = |world: &World| {
@@ -93,9 +93,9 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     let mut pair = Pair::new()?;
     let recorded = clients(&pair.world);
     let image = pair.world.disk_mut().image();
-    let mounting = Mounting {
+    let mounting = MountProgram {
         frozen: mount::frozen(&image, &pair.volume),
-        ..Mounting::new(pair.volume, MountLimits::small())
+        ..MountProgram::new(pair.volume, MountLimits::small())
     };
     let host = pair.world.add_host("mount of the copy", mounting);
     pair.world.attach(host, pair.copy);
@@ -110,7 +110,7 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     if clients(&pair.world) != recorded || state(&pair.world, MOUNT) != Some(MountState::Mounted) {
         return Err(pair.violation("reading a copy disturbs the original".to_owned()));
     }
-    let serving = Serving { is_elsewhere: true, ..Serving::new(0, pair.volume) };
+    let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, pair.volume) };
     let server = pair.world.add_host("server of the copy", serving);
     pair.world.attach(server, pair.copy);
     match pair.world.run_until(MINUTE, is(MountState::Refused))? {
@@ -141,7 +141,7 @@ pub(super) fn device_exchanged() -> Result<(), Violation> {
 
 /// Swaps the device of a mount with pending changes. Its later writes go to the copy, and no server
 /// treats them as durable. Neither does the mount, from its next transaction on.
-pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
+pub(super) fn device_exchanged_in_commit() -> Result<(), Violation> {
     let Pair { mut world, volume, copy } = Pair::new()?;
     let violation =
         |world: &World, what: String| Err(Violation { at: world.now(), checker: "script", what });
@@ -155,7 +155,7 @@ pub(super) fn device_exchanged_at_work() -> Result<(), Violation> {
     if world.guest(MOUNT).is_some_and(|at: &Platform| at.has_ended(asked)) {
         return violation(&world, "a write to the copy was reported durable".to_owned());
     }
-    match first_wrong(&world.disk().image(), &volume) {
+    match first_corruption(&world.disk().image(), &volume) {
         None => Ok(()),
         Some(wrong) => violation(&world, format!("the original lacks what a copy has: {wrong:?}")),
     }

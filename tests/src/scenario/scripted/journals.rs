@@ -21,7 +21,7 @@ use outrider_core::client::op::{FallocateMode, Op};
 use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::format::{BLOCK_BYTES, BlockNo};
 use outrider_core::server::Server;
-use stage::{OTHER, Stage, WRITER, counted, name, writer};
+use stage::{Fixture, OTHER, WRITER, counted, name, writer};
 use std::time::Duration;
 
 /// Many files are synced, with two flushes each and few transactions. Then the mount crashes.
@@ -29,13 +29,13 @@ pub const MANY_SYNCED: Script = Script { name: "many files are synced", run: man
 
 fn many_synced() -> Result<(), Violation> {
     const FILES: u64 = 200;
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     for number in 0..FILES {
         stage.sync(&format!("{number}"))?;
     }
     let counters = writer(&stage.world).counters();
-    stage.demand("transactions are few", counters.transactions < FILES / 10)?;
-    stage.demand(
+    stage.require("transactions are few", counters.transactions < FILES / 10)?;
+    stage.require(
         "an entry takes two flushes",
         counters.journal.flushes <= 2 * counters.journal.entries + 1,
     )?;
@@ -50,7 +50,7 @@ fn dies_in_fsync() -> Result<(), Violation> {
         let journal = writer(world).counters().journal;
         journal.blocks + journal.flushes
     };
-    let mut stage = Stage::new(&[Fault::DiskTorn])?;
+    let mut stage = Fixture::new(&[Fault::DiskTorn])?;
     // A run of three blocks, a flush, the entry, a flush.
     for steps in 0..=6 {
         stage.sync(&format!("before {steps}"))?;
@@ -72,7 +72,7 @@ pub const SYNCED_WITHOUT_SERVER: Script =
 
 fn synced_without_server() -> Result<(), Violation> {
     for is_received in [false, true] {
-        let mut stage = Stage::new(&[])?;
+        let mut stage = Fixture::new(&[])?;
         log_two_transactions(&mut stage, |stage| match is_received {
             true => stage.world.block(stage.leader(), WRITER, MINUTE),
             false => stage.partition(MINUTE),
@@ -80,13 +80,16 @@ fn synced_without_server() -> Result<(), Violation> {
         stage.crash_and_audit()?;
         let replayed = counted(&stage.world, |counters| counters.replayed);
         stage
-            .demand("what the server lacks is replayed", replayed == 2 - u64::from(is_received))?;
+            .require("what the server lacks is replayed", replayed == 2 - u64::from(is_received))?;
     }
     Ok(())
 }
 
 /// Leaves entries in both halves of the writer's journal. `part` partitions it from its server.
-fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Result<(), Violation> {
+fn log_two_transactions(
+    stage: &mut Fixture,
+    part: impl FnOnce(&mut Fixture),
+) -> Result<(), Violation> {
     stage.sync("first")?;
     stage.put("closing")?;
     part(stage);
@@ -94,7 +97,7 @@ fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Res
     for name in ["second", "third", "fourth"] {
         stage.sync(name)?;
     }
-    stage.promise("closing", b"closing");
+    stage.expect_file("closing", b"closing");
     Ok(())
 }
 
@@ -102,7 +105,7 @@ fn log_two_transactions(stage: &mut Stage, part: impl FnOnce(&mut Stage)) -> Res
 pub const FLUSH_FAILS: Script = Script { name: "a journal's flush fails", run: flush_fails };
 
 fn flush_fails() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     stage.sync("first")?;
     stage.partition(MINUTE);
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
@@ -121,7 +124,7 @@ pub const EVICTED_UNAWARE: Script =
 
 fn evicted_unaware() -> Result<(), Violation> {
     for flushes in 0..2 {
-        let mut stage = Stage::new(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite])?;
+        let mut stage = Fixture::new(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite])?;
         stage.sync("first")?;
         let file = stage.put("late")?;
         let before = writer(&stage.world).counters().journal.flushes;
@@ -140,18 +143,18 @@ fn evicted_unaware() -> Result<(), Violation> {
 
 /// An operator manually fences a mount on a new leader, but the mount still has its lease and
 /// syncs.
-pub const FALSE_WORD: Script =
-    Script { name: "a mount syncs after a wrong manual fence", run: false_word };
+pub const WRONG_MANUAL_FENCE: Script =
+    Script { name: "a mount syncs after a wrong manual fence", run: wrong_manual_fence };
 
-fn false_word() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+fn wrong_manual_fence() -> Result<(), Violation> {
+    let mut stage = Fixture::new(&[])?;
     stage.sync("first")?;
     let (client, leader) = (stage.journal().client, stage.leader());
     stage.partition(MINUTE);
     stage.world.with(leader, |server: &mut Server<'_>, _| server.stop());
     let file = stage.put("late")?;
-    stage.say_gone(client)?;
-    stage.demand("it has its lease", writer(&stage.world).state() == MountState::Mounted)?;
+    stage.fence_manually(client)?;
+    stage.require("it has its lease", writer(&stage.world).state() == MountState::Mounted)?;
     let asked = begin(&mut stage.world, WRITER, fsync(file));
     stage.try_sync("late", asked, SECOND)?;
     stage.crash_and_audit()
@@ -162,7 +165,7 @@ pub const DIES_BEFORE_MARK: Script =
     Script { name: "a leader dies before its eviction is marked", run: dies_before_mark };
 
 fn dies_before_mark() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     let leader = stage.leader();
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
     stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
@@ -178,7 +181,7 @@ pub const DIES_IN_REPLAY: Script =
     Script { name: "a leader dies in a replay", run: dies_in_replay };
 
 fn dies_in_replay() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[Fault::DiskHeldWrite])?;
+    let mut stage = Fixture::new(&[Fault::DiskHeldWrite])?;
     let leader = stage.leader();
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
     let last = stage.journal().runs.last().expect("it has some").extent().last();
@@ -192,12 +195,12 @@ fn dies_in_replay() -> Result<(), Violation> {
     })?;
     stage.world.pause(leader, SECOND * 10);
     stage.until("the mount is evicted", |world| writer(world).state() == MountState::Evicted)?;
-    stage.demand("it was never served again", writer(&stage.world).refusal().is_none())?;
+    stage.require("it was never served again", writer(&stage.world).refusal().is_none())?;
     run(&mut stage.world, SECOND * 15)?;
     stage.audit()
 }
 
-fn make_unreadable(stage: &mut Stage, journal: BlockNo, is_so: bool) {
+fn make_unreadable(stage: &mut Fixture, journal: BlockNo, is_so: bool) {
     (0..ENTRY_BLOCKS)
         .for_each(|at| stage.world.disk_mut().make_unreadable(journal.plus(at), is_so));
 }
@@ -208,7 +211,7 @@ pub const UNREADABLE: Script =
     Script { name: "a journal can't be read for a while", run: unreadable };
 
 fn unreadable() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     let own = create_named(&mut stage.world, OTHER, "other's")?;
     let ino = stage.sync("first")?.ino;
     let journal = stage.journal().start;
@@ -224,21 +227,21 @@ fn unreadable() -> Result<(), Violation> {
     stage.world.crash(stage.leader());
     let lookup = begin(&mut stage.world, OTHER, Op::Lookup { dir: ROOT, name: name("first") });
     let found = outcome(&mut stage.world, OTHER, lookup, SECOND * 20)?;
-    stage.demand("locks wait for the replay", found.is_none())?;
+    stage.require("locks wait for the replay", found.is_none())?;
     make_unreadable(&mut stage, journal, false);
     stage.audit()?;
     run(&mut stage.world, SECOND * 10)?;
     let behind = Position { seq: stable.next(), ..Position::FIRST };
     let page = call(&mut stage.world, OTHER, walk(behind))?.data;
     let mut changed = Page::parse(&page).expect("the mount has made it").entries();
-    stage.demand("the feed continues with the replayed changes", changed.any(|at| at.ino == ino))
+    stage.require("the feed continues with the replayed changes", changed.any(|at| at.ino == ino))
 }
 
 /// The newest run of a journal is permanently unreadable, and an operator abandons the journal.
-pub const GIVEN_UP: Script = Script { name: "an operator abandons a journal", run: given_up };
+pub const ABANDONED: Script = Script { name: "an operator abandons a journal", run: abandoned };
 
-fn given_up() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+fn abandoned() -> Result<(), Violation> {
+    let mut stage = Fixture::new(&[])?;
     stage.sync("first")?;
     stage.sync("lost")?;
     stage.synced.insert("lost".to_owned(), None);
@@ -247,10 +250,10 @@ fn given_up() -> Result<(), Violation> {
     stage.world.disk_mut().make_unreadable(last, true);
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 15)?;
-    stage.say_gone(journal.client)?;
-    stage.demand(
+    stage.fence_manually(journal.client)?;
+    stage.require(
         "the corrupt journal is counted",
-        counted(&stage.world, |counters| counters.journals_damaged) == 1,
+        counted(&stage.world, |counters| counters.journals_corrupt) == 1,
     )?;
     stage.audit()
 }
@@ -259,7 +262,7 @@ fn given_up() -> Result<(), Violation> {
 pub const HANDED_OVER: Script = Script { name: "a synced file is handed over", run: handed_over };
 
 fn handed_over() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "both's")?;
     write(&mut stage.world, theirs, 0, b"one")?;
     let ours = stage.open(WRITER, "both's")?.expect("it was just made");
@@ -268,8 +271,8 @@ fn handed_over() -> Result<(), Violation> {
     let before = counted(&stage.world, |counters| counters.commits);
     write(&mut stage.world, theirs, 7, b" three")?;
     let commits = counted(&stage.world, |counters| counters.commits) - before;
-    stage.demand("a hand-over takes one commit", commits == 1)?;
-    stage.promise("both's", b"one two three");
+    stage.require("a hand-over takes one commit", commits == 1)?;
+    stage.expect_file("both's", b"one two three");
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 12)?;
     // Drops its caches.
@@ -283,7 +286,7 @@ pub const LOGGED_AND_DELETED: Script =
     Script { name: "a file is synced and removed", run: logged_and_deleted };
 
 fn logged_and_deleted() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     // Enough files that the next entry does not rewrite their run.
     for number in 0..10 {
         stage.put(&format!("{number}"))?;
@@ -300,14 +303,14 @@ pub const LOGGED_AND_RECALLED: Script =
     Script { name: "blocks are recalled that an entry names", run: logged_and_recalled };
 
 fn logged_and_recalled() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "large")?;
     let file @ File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "grown")?;
     for block in 0..4 {
         write(&mut stage.world, file, block * BLOCK_BYTES as u64, &[7; BLOCK_BYTES])?;
     }
     call(&mut stage.world, WRITER, fsync(file))?;
-    stage.promise("grown", &[7; 4 * BLOCK_BYTES]);
+    stage.expect_file("grown", &[7; 4 * BLOCK_BYTES]);
     call(&mut stage.world, WRITER, Op::Release { ino, handle })?;
     stage.world.with(stage.leader(), |server: &mut Server<'_>, _| server.inject(Chaos::new(1, 2)));
     let before = writer(&stage.world).counters().loans;
@@ -326,7 +329,7 @@ pub const FULL_VOLUME: Script =
     Script { name: "a journal is replayed on a full volume", run: full };
 
 fn full() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[])?;
+    let mut stage = Fixture::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "large")?;
     let file = stage.sync("first")?;
     let (mut at, mut len) = (0, 1 << 27);
@@ -339,9 +342,9 @@ fn full() -> Result<(), Violation> {
     }
     write(&mut stage.world, file, 5, b" and last")?;
     call(&mut stage.world, WRITER, fsync(file))?;
-    stage.promise("first", b"first and last");
+    stage.expect_file("first", b"first and last");
     stage.crash_and_audit()?;
-    stage.demand("it was replayed", counted(&stage.world, |counters| counters.replayed) > 0)
+    stage.require("it was replayed", counted(&stage.world, |counters| counters.replayed) > 0)
 }
 
 /// A database appends and overwrites, with fdatasync; all hosts lose power.
@@ -349,7 +352,7 @@ pub const POWER_LOST: Script =
     Script { name: "data are synced, and all power is lost", run: power_lost };
 
 fn power_lost() -> Result<(), Violation> {
-    let mut stage = Stage::new(&[Fault::DiskLost])?;
+    let mut stage = Fixture::new(&[Fault::DiskLost])?;
     let file @ File { ino, handle, .. } = stage.sync("log")?;
     let mut flushes = 0;
     for (at, data) in [(3, &b" grows"[..]), (0, b"LOG")] {
@@ -358,8 +361,8 @@ fn power_lost() -> Result<(), Violation> {
         call(&mut stage.world, WRITER, Op::Fsync { ino, handle, data_only: true })?;
     }
     let flushes = writer(&stage.world).counters().journal.flushes - flushes;
-    stage.demand("an overwrite takes one flush", flushes == 1)?;
-    stage.promise("log", b"LOG grows");
+    stage.require("an overwrite takes one flush", flushes == 1)?;
+    stage.expect_file("log", b"LOG grows");
     stage.world.lose_power();
     stage.boot()?;
     stage.audit()

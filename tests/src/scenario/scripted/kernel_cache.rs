@@ -23,39 +23,39 @@ const CHANGER: HostId = HostId(2);
 
 /// The mount is partitioned from its server, which evicts it.
 pub(super) fn caching_mount_evicted() -> Result<(), Violation> {
-    let (mut world, file, until) = believing(21)?;
+    let (mut world, file, until) = world_with_cached_entry(21)?;
     partition(&mut world, CACHING, 1, MINUTE);
     changes_unseen(&mut world, file, until)
 }
 
 /// The mount leaves.
 pub(super) fn caching_mount_leaves() -> Result<(), Violation> {
-    let (mut world, file, until) = believing(22)?;
+    let (mut world, file, until) = world_with_cached_entry(22)?;
     world.with(CACHING, |at: &mut Platform, now| at.mount.leave(now)).expect("it runs");
     changes_unseen(&mut world, file, until)
 }
 
 /// Returns a world with a file, and the time until which a kernel caches its entry and attributes.
-fn believing(seed: u64) -> Result<(World, File, Instant), Violation> {
+fn world_with_cached_entry(seed: u64) -> Result<(World, File, Instant), Violation> {
     let mut limits = MountLimits::small();
-    limits.locks.valid = platform::TIMING.lease / 10;
-    let mut world = mount::calm(seed, 2, limits);
+    limits.locks.ttl = platform::TIMING.lease / 10;
+    let mut world = mount::fault_free(seed, 2, limits);
     let is_mounted = |world: &World, host| {
         let platform = world.guest::<Platform>(host);
         platform.is_some_and(|at| at.mount.state() == MountState::Mounted)
     };
     world.run_until(MINUTE, |world| is_mounted(world, CACHING) && is_mounted(world, CHANGER))?;
     let file = create(&mut world, CHANGER)?;
-    look(&mut world)?;
+    lookup(&mut world)?;
     // Replies under a newly granted lock have a short TTL.
     run(&mut world, SECOND)?;
-    let until = look(&mut world)?;
+    let until = lookup(&mut world)?;
     assert!(until > world.clock(CACHING), "the TTL is zero");
     Ok((world, file, until))
 }
 
 /// Looks up the file. Returns when the reply's TTL expires.
-fn look(world: &mut World) -> Result<Instant, Violation> {
+fn lookup(world: &mut World) -> Result<Instant, Violation> {
     let name = NameBuf::parse(format!("of {CHANGER}").as_bytes()).expect("a name");
     let call = begin(world, CACHING, Op::Lookup { dir: ROOT, name });
     let has_ended = |at: &Platform| at.has_ended(call);

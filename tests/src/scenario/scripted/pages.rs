@@ -25,7 +25,7 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
     require(world, !has_ended(world, OTHER, written), "a page has outlived its lock")?;
     let asked = read_pages(world, mapped, false);
     run(world, SECOND)?;
-    forget(world, Mode::Null)?;
+    complete_invalidation(world, Mode::Null)?;
     end(world, OTHER, written)?;
     let page = end(world, MAPPER, asked)?.data;
     require(world, page == b"new", "a page read escaped its invalidation")
@@ -33,11 +33,11 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
 
 /// Page reads are served until the reply barrier is passed, and no longer. Each reply has the
 /// file's size.
-pub(super) fn told_and_paging() -> Result<(), Violation> {
+pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
     let mut limits = MountLimits::small();
-    limits.locks.valid = TIMING.lease / 10;
+    limits.locks.ttl = TIMING.lease / 10;
     let (mut world, mapped, other) = mapping_with(27, false, limits)?;
-    let (world, moment) = (&mut world, limits.locks.valid / 4);
+    let (world, moment) = (&mut world, limits.locks.ttl / 4);
     run(world, SECOND)?;
     call(world, MAPPER, Op::Getattr { ino: mapped.ino })?;
     let written = write(world, other, WriteAt::End, b"new");
@@ -46,17 +46,17 @@ pub(super) fn told_and_paging() -> Result<(), Violation> {
     run(world, moment)?;
     require(world, has_ended(world, MAPPER, before), "a page and a recall wait for each other")?;
     world.with(MAPPER, |at: &mut Platform, now| {
-        let recall = at.recalls.pop_front().expect("the attributes are recalled");
-        at.mount.heard(now, &recall);
+        let recall = at.invalidations.pop_front().expect("the attributes are recalled");
+        at.mount.replies_applied(now, &recall);
     });
     let after = read_pages(world, mapped, false);
     run(world, moment)?;
-    forget(world, Mode::Null)?;
+    complete_invalidation(world, Mode::Null)?;
     end(world, OTHER, written)?;
     world.run_until(MINUTE, |world| has_ended(world, MAPPER, after))?;
     let mapper: &Platform = world.guest(MAPPER).expect("it runs");
     let [before, after] = [before, after].map(|call| mapper.valid(call));
-    let sizes = [before, after].map(|valid| valid.seen.map(|seen| seen.size));
+    let sizes = [before, after].map(|valid| valid.file_state.map(|seen| seen.size));
     let is_right = sizes == [Some(3), Some(6)];
     require(world, is_right, "pages came with the wrong size")
 }
@@ -74,7 +74,7 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
     let stored = write(world, mapped, WriteAt::Mapped(0), b"new");
     run(world, SECOND)?;
     require(world, has_ended(world, MAPPER, stored), "a page and its lock wait for each other")?;
-    forget(world, Mode::Read)?;
+    complete_invalidation(world, Mode::Read)?;
     for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
         let data = end(world, host, call)?.data;
         require(world, data == b"new", "what was stored is lost")?;
@@ -83,7 +83,7 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
 }
 
 /// A cached block is not returned after a local or remote change.
-pub(super) fn kept_and_changed() -> Result<(), Violation> {
+pub(super) fn readahead_invalidated() -> Result<(), Violation> {
     let (mut world, mapped, File { ino, handle, .. }) = mapping(25, false)?;
     let world = &mut world;
     let reads = |world: &mut World, expected: &[u8]| {
@@ -99,7 +99,7 @@ pub(super) fn kept_and_changed() -> Result<(), Violation> {
         let resized = begin(world, OTHER, Op::Setattr { ino, handle: None, set });
         if size == 1 {
             run(world, SECOND)?;
-            forget(world, Mode::Null)?;
+            complete_invalidation(world, Mode::Null)?;
         }
         end(world, OTHER, resized)?;
         reads(world, &b"n\0\0"[..size as usize])?;
@@ -108,7 +108,7 @@ pub(super) fn kept_and_changed() -> Result<(), Violation> {
 }
 
 /// A write completes before an earlier read only if they touch different blocks.
-pub(super) fn read_and_passed() -> Result<(), Violation> {
+pub(super) fn write_during_read() -> Result<(), Violation> {
     let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;
     let world = &mut world;
     for (at, may_pass) in [(4096, true), (9, false)] {
@@ -137,7 +137,7 @@ fn mapping_with(
     stores: bool,
     limits: MountLimits,
 ) -> Result<(World, File, File), Violation> {
-    let mut world = mount::calm(seed, 2, limits);
+    let mut world = mount::fault_free(seed, 2, limits);
     let is_mounted = |world: &World, host| {
         world.guest(host).is_some_and(|at: &Platform| at.mount.state() == MountState::Mounted)
     };
@@ -161,10 +161,10 @@ fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data:
 }
 
 /// Completes the invalidation, which must keep the pages that mode `kept` covers.
-fn forget(world: &mut World, kept: Mode) -> Result<(), Violation> {
+fn complete_invalidation(world: &mut World, kept: Mode) -> Result<(), Violation> {
     let recalled = world.with(MAPPER, |at: &mut Platform, now| {
-        let recall = at.recalls.pop_front()?;
-        at.mount.forgotten(now, &recall);
+        let recall = at.invalidations.pop_front()?;
+        at.mount.invalidated(now, &recall);
         recall.pages
     });
     require(world, recalled.flatten() == Some(kept), "these pages were not recalled")

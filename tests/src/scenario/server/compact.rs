@@ -35,21 +35,21 @@ pub(super) const TAG_BASE: u64 = 1 << 40;
 
 /// A fabricated result, to be sent at a given time.
 #[derive(Debug, Clone)]
-struct Claim {
+struct FakeResult {
     id: u64,
     at: Instant,
-    what: What,
+    what: FakeOutcome,
 }
 
 #[derive(Debug, Clone)]
-enum What {
+enum FakeOutcome {
     Failed(ErrorCode),
     Made(Vec<ManifestEntry>),
 }
 
 /// How a mount responds to compaction requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::scenario) enum Manners {
+pub(in crate::scenario) enum CompactionBehaviour {
     /// At random for each request: see the module's table.
     Any,
     /// It compacts.
@@ -62,13 +62,13 @@ pub(in crate::scenario) enum Manners {
 
 /// A mount's part in compaction.
 pub(super) struct Compacting {
-    manners: Manners,
+    manners: CompactionBehaviour,
     compactor: Compactor<'static>,
-    claims: Vec<Claim>,
+    claims: Vec<FakeResult>,
     /// Requests in flight.
-    asked: Vec<RequestId>,
+    in_flight: Vec<RequestId>,
     /// Whether one of them is a fabricated result.
-    said: bool,
+    fake_in_flight: bool,
     /// A delayed reply.
     answer: Option<(Ticket, Instant)>,
     retry_at: Instant,
@@ -77,16 +77,16 @@ pub(super) struct Compacting {
 impl Compacting {
     pub(super) fn carve(
         arena: &mut Arena<'static>,
-        manners: Manners,
+        manners: CompactionBehaviour,
     ) -> Result<Compacting, ArenaFull> {
-        let at_once = if manners == Manners::Idle { 0 } else { 2 };
+        let at_once = if manners == CompactionBehaviour::Idle { 0 } else { 2 };
         let limits = CompactLimits { at_once, frames: 32 };
         Ok(Compacting {
             manners,
             compactor: Compactor::carve(arena, &limits, &volume())?,
             claims: Vec::new(),
-            asked: Vec::new(),
-            said: false,
+            in_flight: Vec::new(),
+            fake_in_flight: false,
             answer: None,
             retry_at: Instant(0),
         })
@@ -94,15 +94,15 @@ impl Compacting {
 
     /// Cancels all work, because the mount is leaving.
     pub(super) fn close(&mut self) {
-        self.compactor.handle_server();
+        self.compactor.handle_new_leader();
         self.claims.clear();
     }
 
     /// Resets the state for a new session.
     pub(super) fn drop_all(&mut self) {
         self.close();
-        self.asked.clear();
-        (self.said, self.answer) = (false, None);
+        self.in_flight.clear();
+        (self.fake_in_flight, self.answer) = (false, None);
     }
 
     /// Whether no compaction is writing.
@@ -132,8 +132,8 @@ impl Compacting {
                 self.on_asked(now, session, entropy);
                 return true;
             }
-            Some(Incoming::Answer(name, outcome)) if self.asked.contains(&name) => {
-                self.asked.retain(|asked| *asked != name);
+            Some(Incoming::Answer(name, outcome)) if self.in_flight.contains(&name) => {
+                self.in_flight.retain(|asked| *asked != name);
                 outcome.error()
             }
             Some(Incoming::Answer(..) | Incoming::Request(_)) | None => return false,
@@ -145,7 +145,7 @@ impl Compacting {
         }
         match ticket.kind() {
             Kind::CompactReady => self.compactor.handle_ready_answered(answered),
-            _ if std::mem::take(&mut self.said) => {}
+            _ if std::mem::take(&mut self.fake_in_flight) => {}
             _ => self.compactor.handle_result_answered(answered),
         }
         true
@@ -153,11 +153,11 @@ impl Compacting {
 
     fn on_asked(&mut self, now: Instant, session: &mut ClientSession<'static>, entropy: &mut Rng) {
         let Some(Incoming::Request(ServerRequest::Compact(asked))) = session.head() else { return };
-        let is_odd = self.manners == Manners::Any;
+        let is_odd = self.manners == CompactionBehaviour::Any;
         let manner = match self.manners {
-            Manners::Any => entropy.below(20),
-            Manners::Silent => 1,
-            Manners::Good | Manners::Idle => u64::MAX,
+            CompactionBehaviour::Any => entropy.below(20),
+            CompactionBehaviour::Silent => 1,
+            CompactionBehaviour::Good | CompactionBehaviour::Idle => u64::MAX,
         };
         let mut error = None;
         let late = now.plus(entropy.within(1..=90) as u32 * SECOND);
@@ -166,8 +166,8 @@ impl Compacting {
             // Never reports.
             1 => {}
             2 => {
-                let what = What::Failed(ErrorCode::Io);
-                self.claims.push(Claim { id: asked.id, at: late, what });
+                let what = FakeOutcome::Failed(ErrorCode::Io);
+                self.claims.push(FakeResult { id: asked.id, at: late, what });
             }
             3 => {
                 let entry = *asked.uppers().next().expect("one at least").1;
@@ -175,17 +175,17 @@ impl Compacting {
                 let made = match (space, entropy.below(3)) {
                     (None, _) | (_, 0) => vec![entry],
                     (Some(_), 1) if !asked.drop_tombstones => Vec::new(),
-                    (Some((run, extent)), _) => vec![astray(entry, run.0, extent)],
+                    (Some((run, extent)), _) => vec![misplaced(entry, run.0, extent)],
                 };
                 let at = now.plus(entropy.within(0..=2000) as u32 * MILLI);
-                self.claims.push(Claim { id: asked.id, at, what: What::Made(made) });
+                self.claims.push(FakeResult { id: asked.id, at, what: FakeOutcome::Made(made) });
             }
             _ => {
                 error = self.compactor.handle_compact(&asked).err();
                 if manner == 4 {
                     // Also reports on a compaction that the server does not know.
-                    let what = What::Failed(ErrorCode::Io);
-                    self.claims.push(Claim { id: asked.id + 1_000_000, at: late, what });
+                    let what = FakeOutcome::Failed(ErrorCode::Io);
+                    self.claims.push(FakeResult { id: asked.id + 1_000_000, at: late, what });
                 }
             }
         }
@@ -219,30 +219,30 @@ impl Compacting {
         if let Some(ready) = self.compactor.ready()
             && let Ok(name) = session.request(&ClientRequest::CompactReady(ready))
         {
-            self.asked.push(name);
+            self.in_flight.push(name);
             self.compactor.handle_ready_sent();
         }
-        if session.can_request(Kind::Compacted).is_err() || self.said {
+        if session.can_request(Kind::Compacted).is_err() || self.fake_in_flight {
             return more;
         }
         if let Some(result) = self.compactor.result() {
             if let Ok(name) = session.request(&ClientRequest::Compacted(result)) {
-                self.asked.push(name);
+                self.in_flight.push(name);
                 self.compactor.handle_result_sent();
             }
         } else if let Some(due) = self.claims.iter().position(|claim| claim.at <= now) {
-            let Claim { id, what, .. } = self.claims.remove(due);
+            let FakeResult { id, what, .. } = self.claims.remove(due);
             let entries = match &what {
-                What::Failed(_) => Vec::new(),
-                What::Made(made) => made.iter().map(RunRecord::new).collect(),
+                FakeOutcome::Failed(_) => Vec::new(),
+                FakeOutcome::Made(made) => made.iter().map(RunRecord::new).collect(),
             };
             let result = match what {
-                What::Failed(error) => Compacted::failed(id, error),
-                What::Made(_) => Compacted::new(id, &entries).expect("these can be runs"),
+                FakeOutcome::Failed(error) => Compacted::failed(id, error),
+                FakeOutcome::Made(_) => Compacted::new(id, &entries).expect("these can be runs"),
             };
             if let Ok(name) = session.request(&ClientRequest::Compacted(result)) {
-                self.asked.push(name);
-                self.said = true;
+                self.in_flight.push(name);
+                self.fake_in_flight = true;
             }
         }
         more
@@ -255,7 +255,7 @@ impl Compacting {
         leaving: bool,
     ) -> Option<Instant> {
         let can = |kind| !leaving && session.can_request(kind).is_ok();
-        let free = can(Kind::Compacted) && !self.said;
+        let free = can(Kind::Compacted) && !self.fake_in_flight;
         let says = self.compactor.ready().is_some() && can(Kind::CompactReady)
             || self.compactor.has_result() && free;
         let claims = self.claims.iter().filter(|_| free);
@@ -266,7 +266,7 @@ impl Compacting {
 }
 
 /// The entry, altered to start one block into the extent that was lent for `run`.
-fn astray(mut entry: ManifestEntry, run: u64, extent: Extent) -> ManifestEntry {
+fn misplaced(mut entry: ManifestEntry, run: u64, extent: Extent) -> ManifestEntry {
     entry.run = run.into();
     entry.blkno = (extent.start().0 + 1).into();
     entry

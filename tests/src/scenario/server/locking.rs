@@ -14,7 +14,7 @@ use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::format::key::{IndexKind, Key};
 use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{
-    ClientAnswer, ClientRequest, HeldLocks, HeldRecord, InoSet, Inos, LockTell, Outcome,
+    ClientAnswer, ClientRequest, HeldLocks, HeldRecord, InoSet, Inos, LockNotify, Outcome,
 };
 use outrider_core::format::{ClientId, Ino, Term};
 use outrider_core::lock::client::{Acquired, Action, Class, Limits, LockClient, OpId, Reply};
@@ -34,7 +34,7 @@ const BATCH: usize = 2;
 
 /// The state of an operation.
 #[derive(Debug, Clone, Copy)]
-enum Doing {
+enum OpState {
     Nothing { until: Instant },
     Waiting { name: LockName },
     Using { name: LockName, until: Instant },
@@ -46,7 +46,7 @@ pub(super) struct Locking {
     /// The lease duration.
     lease: Duration,
     term: Term,
-    ops: [Doing; OPS as usize],
+    ops: [OpState; OPS as usize],
     renewal: Option<(RequestId, Instant)>,
     renew_at: Instant,
     lease_until: Instant,
@@ -70,9 +70,9 @@ fn lock_client() -> LockClient<'static> {
         idle: 6,
         grace: 50 * MILLI,
         linger: 5 * MILLI,
-        believed: 8 * MILLI,
-        valid: Duration::ZERO,
-        calm_max: Duration::from_secs(60),
+        brief_lifetime: 8 * MILLI,
+        ttl: Duration::ZERO,
+        backoff_max: Duration::from_secs(60),
         retry: 100 * MILLI,
         retries: 5,
     };
@@ -92,7 +92,7 @@ impl Locking {
             locks: lock_client(),
             lease,
             term: Term::NONE,
-            ops: [Doing::Nothing { until: Instant(0) }; OPS as usize],
+            ops: [OpState::Nothing { until: Instant(0) }; OPS as usize],
             renewal: None,
             renew_at: Instant(0),
             lease_until: Instant(0),
@@ -123,9 +123,9 @@ impl Locking {
 
     /// The locks that its operations wait for.
     pub(super) fn waiting(&self) -> Vec<LockName> {
-        let waits = |doing: &Doing| match doing {
-            Doing::Waiting { name } => Some(*name),
-            Doing::Nothing { .. } | Doing::Using { .. } => None,
+        let waits = |doing: &OpState| match doing {
+            OpState::Waiting { name } => Some(*name),
+            OpState::Nothing { .. } | OpState::Using { .. } => None,
         };
         self.ops.iter().filter_map(waits).collect()
     }
@@ -133,12 +133,12 @@ impl Locking {
     pub(super) fn on_up(&mut self, term: Term, log: &mut Log) {
         self.term = term;
         let greeted = self.locks.handle_greeting(term, true);
-        log.demand(greeted.is_ok(), || format!("greeting {term}: {greeted:?}"));
+        log.require(greeted.is_ok(), || format!("greeting {term}: {greeted:?}"));
     }
 
-    pub(super) fn on_tell(&mut self, now: Instant, tell: &LockTell, log: &mut Log) {
+    pub(super) fn on_lock_notify(&mut self, now: Instant, tell: &LockNotify, log: &mut Log) {
         let message = ToClient::parse(&tell.lock);
-        log.demand(message.is_ok(), || format!("invalid lock message: {tell:?}"));
+        log.require(message.is_ok(), || format!("invalid lock message: {tell:?}"));
         let Ok(message) = message else { return };
         if let (ToClient::Grant { name, mode, .. }, Some(root)) = (&message, &tell.root) {
             log.granted(*name, self.term, root.commit);
@@ -148,7 +148,7 @@ impl Locking {
         match self.locks.handle_message(now, self.term, &message) {
             Ok(Reply::Nothing) => {}
             Ok(Reply::Batch(_)) => unreachable!("not a message of this kind"),
-            Err(violation) => log.demand(false, || format!("{message:?}: {violation:?}")),
+            Err(violation) => log.require(false, || format!("{message:?}: {violation:?}")),
         }
     }
 
@@ -161,7 +161,7 @@ impl Locking {
         log: &mut Log,
     ) {
         let reply = self.locks.handle_message(now, self.term, &ToClient::Recover { from });
-        log.demand(reply == Ok(Reply::Batch(from)), || format!("asked from {from}: {reply:?}"));
+        log.require(reply == Ok(Reply::Batch(from)), || format!("asked from {from}: {reply:?}"));
         let mut batch = [Held { name: LockName::RENAME, mode: Mode::Read }; BATCH];
         let len = self.locks.recover(from, &mut batch);
         let records: Vec<HeldRecord> = batch[..len].iter().map(Held::emit).collect();
@@ -230,30 +230,30 @@ impl Locking {
             let op = OpId(at);
             let doing = &mut self.ops[at as usize];
             match *doing {
-                Doing::Nothing { until } if until <= now && !leaving => {
+                OpState::Nothing { until } if until <= now && !leaving => {
                     let (name, mode) = choose(entropy);
                     *doing = match self.locks.acquire(now, op, name, mode, Class::Ordinary) {
                         Ok(Acquired::Held { .. }) => using(now, name, entropy),
-                        Ok(Acquired::Waiting) => Doing::Waiting { name },
-                        Err(_) => Doing::Nothing { until: now.plus(SECOND) },
+                        Ok(Acquired::Waiting) => OpState::Waiting { name },
+                        Err(_) => OpState::Nothing { until: now.plus(SECOND) },
                     };
                 }
-                Doing::Using { name, until } if until <= now => {
+                OpState::Using { name, until } if until <= now => {
                     self.locks.release(now, op, &name);
                     let pause = entropy.within(1..=200) as u32;
-                    *doing = Doing::Nothing { until: now.plus(MILLI * pause) };
+                    *doing = OpState::Nothing { until: now.plus(MILLI * pause) };
                 }
-                Doing::Nothing { .. } | Doing::Waiting { .. } | Doing::Using { .. } => {}
+                OpState::Nothing { .. } | OpState::Waiting { .. } | OpState::Using { .. } => {}
             }
         }
         while let Some((OpId(at), result)) = self.locks.poll_ready() {
             let doing = &mut self.ops[at as usize];
-            if let Doing::Waiting { name } = *doing {
+            if let OpState::Waiting { name } = *doing {
                 *doing = match result {
                     Ok(()) => using(now, name, entropy),
                     Err(_) => {
                         self.locks.release_all(now, OpId(at));
-                        Doing::Nothing { until: now.plus(SECOND) }
+                        OpState::Nothing { until: now.plus(SECOND) }
                     }
                 };
             }
@@ -267,14 +267,14 @@ impl Locking {
         entropy: &mut Rng,
         log: &mut Log,
     ) {
-        while session.can_request(Kind::LockAsk).is_ok() {
+        while session.can_request(Kind::LockRequest).is_ok() {
             let Some(message) = self.locks.poll_message(now) else { break };
             if let ToServer::Release { name, kept, .. } = message
                 && self.modes.insert(name, kept) == Some(Mode::Write)
             {
                 log.released(name, self.term);
             }
-            session.request(&ClientRequest::LockAsk(message.emit())).expect("there was room");
+            session.request(&ClientRequest::LockRequest(message.emit())).expect("there was room");
         }
         if self.renewal.is_none() && self.renew_at <= now {
             self.renew_at = now.plus(SECOND / 2);
@@ -284,7 +284,7 @@ impl Locking {
         if self.question.is_none() && self.ask_at <= now {
             self.ask_at = now.plus(SECOND * 2);
             if entropy.below(2) == 0 {
-                self.uses.insert(log.nameless(self.term));
+                self.uses.insert(log.new_orphan(self.term));
             } else {
                 self.uses.pop_first();
             }
@@ -300,16 +300,16 @@ impl Locking {
     /// The next deadline.
     pub(super) fn timeout(&self, now: Instant) -> Option<Instant> {
         let due = self.ops.iter().filter_map(|doing| match doing {
-            Doing::Nothing { until } | Doing::Using { until, .. } => Some(*until),
-            Doing::Waiting { .. } => None,
+            OpState::Nothing { until } | OpState::Using { until, .. } => Some(*until),
+            OpState::Waiting { .. } => None,
         });
         let due = due.chain([self.renew_at, self.ask_at]).chain(self.locks.poll_timeout());
         due.min().map(|at| at.max(now.plus(Duration::from_millis(5))))
     }
 }
 
-fn using(now: Instant, name: LockName, entropy: &mut Rng) -> Doing {
-    Doing::Using { name, until: now.plus(MILLI * entropy.within(1..=60) as u32) }
+fn using(now: Instant, name: LockName, entropy: &mut Rng) -> OpState {
+    OpState::Using { name, until: now.plus(MILLI * entropy.within(1..=60) as u32) }
 }
 
 fn choose(entropy: &mut Rng) -> (LockName, Mode) {

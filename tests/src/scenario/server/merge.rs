@@ -45,7 +45,7 @@ pub type Items = BTreeMap<KeyBytes, Option<Vec<u8>>>;
 
 /// A built run and its contents.
 #[derive(Debug, Clone)]
-pub struct Made {
+pub struct BuiltRun {
     /// Its manifest entry.
     pub entry: ManifestEntry,
     /// What is in it.
@@ -57,8 +57,8 @@ pub struct Made {
 /// Limits under which a few runs cause frequent compactions, and sometimes throttle transactions.
 #[must_use]
 pub fn limits(clients: u16) -> ServerLimits {
-    let merging = Policy { level_0_runs: 4, level_0_blocks: 20, small_blocks: 4, fanout: 2 };
-    ServerLimits { merging, level_0_max: 7, run_blocks: 4, ..ServerLimits::for_clients(clients) }
+    let compaction = Policy { level_0_runs: 4, level_0_blocks: 20, small_blocks: 4, fanout: 2 };
+    ServerLimits { compaction, level_0_max: 7, run_blocks: 4, ..ServerLimits::for_clients(clients) }
 }
 
 fn key(number: u64) -> KeyBytes {
@@ -71,21 +71,21 @@ fn key(number: u64) -> KeyBytes {
 }
 
 /// Makes runs, one after the other in the same memory.
-pub struct Maker {
+pub struct RunMaker {
     space: Option<BuildSpace<'static>>,
     /// A block of items, and a filter's.
     memory: Vec<&'static mut Block>,
 }
 
-impl Maker {
+impl RunMaker {
     /// Carves it.
     ///
     /// # Errors
     ///
     /// [`ArenaFull`]: the arena is too small.
-    pub fn carve(arena: &mut Arena<'static>) -> Result<Maker, ArenaFull> {
+    pub fn carve(arena: &mut Arena<'static>) -> Result<RunMaker, ArenaFull> {
         let memory = arena.slice(3, |_| Block::ZERO)?.iter_mut().collect();
-        Ok(Maker { space: Some(BuildSpace::carve(arena)?), memory })
+        Ok(RunMaker { space: Some(BuildSpace::carve(arena)?), memory })
     }
 
     fn fresh(&mut self) -> &'static mut Block {
@@ -98,7 +98,7 @@ impl Maker {
     ///
     /// Never: what is put in fits.
     #[must_use]
-    pub fn make(&mut self, run: u64, start: u64, entropy: &mut Rng) -> Made {
+    pub fn make(&mut self, run: u64, start: u64, entropy: &mut Rng) -> BuiltRun {
         let items = draw(entropy);
         let space = self.space.take().expect("one run at a time");
         let extent = Extent::new(BlockNo(start), RUN_BLOCKS);
@@ -129,7 +129,7 @@ impl Maker {
         }
         let (entry, space) = builder.entry();
         self.space = Some(space);
-        Made { entry, items: Rc::new(items), blocks: Rc::new(blocks) }
+        BuiltRun { entry, items: Rc::new(items), blocks: Rc::new(blocks) }
     }
 }
 

@@ -14,12 +14,12 @@
 
 use super::LINK;
 use crate::check::readers::Log;
-use crate::scenario::leader_link::Caller;
+use crate::scenario::leader_link::LeaderConnection;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::arena::Arena;
-use outrider_core::format::block::{self, Magic, Promise, Volume};
+use outrider_core::format::block::{self, ExpectedHeader, Magic, Volume};
 use outrider_core::format::btree::{self, BlockRef, Node as TreeNode, TreeRoot};
 use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};
 use outrider_core::format::records::ManifestEntry;
@@ -59,11 +59,11 @@ pub struct Reading {
 impl Reading {
     fn carve(&self, arena: &mut Arena<'static>, nonce: [u8; 16]) -> Reader {
         Reader {
-            caller: Caller::carve(
+            caller: LeaderConnection::carve(
                 arena,
                 &LINK,
                 &self.volume,
-                Role::Status,
+                Role::Admin,
                 nonce,
                 Machine::default(),
             ),
@@ -118,12 +118,12 @@ enum Phase {
 #[derive(Debug, Clone, Copy)]
 enum Wanted {
     Node(BlockRef),
-    Run(Promise),
+    Run(ExpectedHeader),
 }
 
 /// A reader.
 pub struct Reader {
-    caller: Caller,
+    caller: LeaderConnection,
     buffer: Option<&'static mut Block>,
     volume: Super,
     log: Rc<RefCell<Log>>,
@@ -204,7 +204,7 @@ impl Reader {
             (Err(error), _) => {
                 log.lost += 1;
                 if error != ErrorCode::NotFound {
-                    log.demand(format!("a pin that was given is refused: {error:?}"));
+                    log.fail(format!("a pin that was given is refused: {error:?}"));
                 }
                 drop(log);
                 self.start_over(now.plus(PACE));
@@ -291,7 +291,7 @@ impl Reader {
             Wanted::Run(promise) => block::open(block, &volume, &promise),
             Wanted::Node(at) => {
                 let seq = Some(at.seq());
-                let promise = Promise { magic: Magic::Btree, blkno: at.blkno(), seq };
+                let promise = ExpectedHeader { magic: Magic::Btree, blkno: at.blkno(), seq };
                 block::open(block, &volume, &promise).and_then(|()| btree::parse(block))
             }
         };
@@ -322,7 +322,7 @@ impl Reader {
                         _ => Magic::RunFilter,
                     };
                     let blkno = entry.extent().start().plus(at);
-                    Wanted::Run(Promise { magic, blkno, seq: Some(entry.run().0) })
+                    Wanted::Run(ExpectedHeader { magic, blkno, seq: Some(entry.run().0) })
                 }));
             }
         }
@@ -339,8 +339,8 @@ impl Reader {
         let mut log = self.log.borrow_mut();
         match self.wrong.take() {
             _ if self.is_superseded => log.superseded += 1,
-            Some(what) => log.demand(what),
-            None => log.whole += 1,
+            Some(what) => log.fail(what),
+            None => log.complete += 1,
         }
         drop(log);
         self.start_over(now.plus(PACE));

@@ -36,7 +36,7 @@ impl Mount {
         let mut command = Command::new(program());
         command.args(["mount", "-f"]).arg(device).arg(&at);
         let mut mount = Mount { process: Process::start(&mut command), at };
-        mount.process.hear("is mounted at");
+        mount.process.expect_line("is mounted at");
         mount
     }
 }
@@ -97,7 +97,7 @@ fn check_stopped_midway(device: &Path) -> Child {
     until("a check is stopped before it ends", midway)
 }
 
-fn go_on(check: Child) -> Output {
+fn resume(check: Child) -> Output {
     kill_process(Pid::from_child(&check), Signal::CONT).unwrap();
     check.wait_with_output().unwrap()
 }
@@ -188,7 +188,7 @@ fn volume_in_use_is_consistent_at_first_attempt() {
     let device = dir.path().join("volume");
     make(&device, 1);
     let mut server = serve(&device, "0");
-    server.hear("listens at");
+    server.expect_line("listens at");
     let mounts = ["one", "two"].map(|name| Mount::start(&device, dir.path().join(name)));
     let done = AtomicBool::new(false);
     let checked = thread::scope(|scope| {
@@ -244,7 +244,7 @@ fn a_check_outlives_its_pin_and_its_leader() {
     let device = dir.path().join("volume");
     make(&device, 2);
     let mut leader = serve(&device, "0");
-    leader.hear("listens at");
+    leader.expect_line("listens at");
     let mut next = serve(&device, "1");
     let mut mount = Mount::start(&device, dir.path().join("one"));
     let top = mount.at.join("a");
@@ -259,13 +259,13 @@ fn a_check_outlives_its_pin_and_its_leader() {
         work(1);
         thread::sleep(Duration::from_millis(200));
     }
-    is_clean(&go_on(stopped));
+    is_clean(&resume(stopped));
 
     let stopped = check_stopped_midway(&device);
     leader.kill();
-    next.hear("listens at");
+    next.expect_line("listens at");
     work(ROUNDS as usize);
-    is_clean(&go_on(stopped));
+    is_clean(&resume(stopped));
 
     mount.process.stop();
     next.stop();

@@ -26,14 +26,14 @@ fn filter_of_a_running_mount_can_be_changed_to_show_a_revocation() {
     fs::write(here.join("file"), "data").unwrap();
     assert_eq!(fs::read(there.join("file")).unwrap(), b"data");
 
-    let lines = writer.process.hear_all("DEBUG lock: release sent: lock=inodes:0 ");
+    let lines = writer.process.lines_until("DEBUG lock: release sent: lock=inodes:0 ");
     assert!(
         lines.iter().any(|line| line.contains("revoke received: lock=inodes:0 ")),
         "{lines:#?}"
     );
     assert!(lines.iter().all(|line| !line.contains("DEBUG request")), "{lines:#?}");
-    reader.process.hear("DEBUG request: request waiting for lock");
-    assert!(server.said().iter().all(|line| !line.contains("DEBUG")));
+    reader.process.expect_line("DEBUG request: request waiting for lock");
+    assert!(server.take_lines().iter().all(|line| !line.contains("DEBUG")));
 
     let shown = log_level(&volume.device(), &["warning"]);
     assert_eq!(shown.lines().filter(|line| line.ends_with(": warning")).count(), 3, "{shown}");
@@ -48,7 +48,7 @@ fn option_overrides_the_environment_and_other_users_cannot_change_the_filter() {
     let mut command = Command::new(program());
     command.args(["server", "--slot", "0", "--log-level", "net=info"]).arg(volume.device());
     let mut server = Process::start(command.env("OUTRIDER_LOG", "election=debug,net=trace"));
-    server.hear("DEBUG election: role: role=leader term=1.0");
+    server.expect_line("DEBUG election: role: role=leader term=1.0");
 
     // The other user can run the program and see the volume, but does not own the server.
     let dir = tempfile::tempdir().unwrap();

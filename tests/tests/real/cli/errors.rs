@@ -114,7 +114,7 @@ fn mount_errors_name_cause_and_use_callers_exit_code() {
     };
     mount(&["no server of", "start one with outrider server"]);
     let mut server = Process::start(&mut outrider(&["server", "--slot", "0", &volume]));
-    server.hear("listens at");
+    server.expect_line("listens at");
     server.kill();
     mount(&[&format!("127.0.0.1:{port}"), "either it is down"]);
     refused(Command::new(&helper).arg(&volume), 1, &["<DIR>"]);

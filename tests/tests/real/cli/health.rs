@@ -101,7 +101,7 @@ fn corrupt_quorum_block_is_reported() {
     block.write_all_at(&[7; 4096], at).unwrap();
     let mut server = Command::new(program());
     let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(volume.device()));
-    server.hear("no leader can be elected");
+    server.expect_line("no leader can be elected");
     await_verdict(&volume, 2, "down: no server can be elected: the quorum block of slot 1");
     server.stop();
 }
@@ -121,7 +121,7 @@ fn slow_device_is_reported() {
     assert!(mkfs.arg(&device.0).stdout(Stdio::null()).status().unwrap().success());
     let mut server = Command::new(program());
     let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(&device.0));
-    server.hear("listens at");
+    server.expect_line("listens at");
     until("it is slow", || {
         let mut status = Command::new(program());
         mount.process.signal(Signal::STOP);

@@ -100,7 +100,7 @@ fn metrics_are_served_over_http() {
         Process::start(&mut command)
     };
     let mut serves = listen();
-    serves.hear("serving metrics at http://127.0.0.1:");
+    serves.expect_line("serving metrics at http://127.0.0.1:");
     let served = answer(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(served.starts_with("HTTP/1.1 200 OK\r\n") && served.contains("\noutrider_up{"));
     for (request, status) in [
@@ -116,8 +116,8 @@ fn metrics_are_served_over_http() {
     assert_eq!(answer(port, &[0xff; 40_000]), "");
     assert!(answer(port, b"GET /metrics HTTP/1.0\n\n").contains("\noutrider_up{"));
     let mut second = listen();
-    second.hear("cannot listen on 127.0.0.1:");
-    assert_eq!(second.end().code(), Some(1));
+    second.expect_line("cannot listen on 127.0.0.1:");
+    assert_eq!(second.wait().code(), Some(1));
     serves.kill();
 }
 
@@ -128,7 +128,7 @@ fn slow_peers_delay_no_scrape_and_are_disconnected() {
     let mut command = Command::new(program());
     command.args(["metrics", "--listen", &port.to_string()]).arg(volume.device());
     let mut server = Process::start(&mut command);
-    server.hear("serving metrics at");
+    server.expect_line("serving metrics at");
     let connect = || {
         let mut peer = TcpStream::connect(("127.0.0.1", port)).unwrap();
         peer.write_all(b"GET /met").unwrap();

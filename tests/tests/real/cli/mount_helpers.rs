@@ -68,7 +68,7 @@ fn bind_mounts_unmount_at_once_and_the_last_one_waits() {
         let mut command = namespace.command(program());
         command.args(["mount", "-f", "-o", options]).arg(volume.device()).arg(volume.at("at"));
         let mut daemon = Process::start(&mut command);
-        daemon.hear("is mounted at");
+        daemon.expect_line("is mounted at");
         namespace.sh("mkdir $D/at/sub $D/dir; touch $D/at/conf $D/file");
         for (from, to) in [("at", "dir"), ("at/sub", "dir"), ("at/conf", "file")] {
             for flag in ["", "-c", "-l"] {
@@ -79,7 +79,7 @@ fn bind_mounts_unmount_at_once_and_the_last_one_waits() {
         namespace.sh("mount --bind $D/at/conf $D/file; umount $D/at; echo data > $D/file");
         namespace.sh("umount $D/file");
         assert!(!daemon.is_running(), "{options}");
-        assert!(daemon.end().success());
+        assert!(daemon.wait().success());
         server.stop();
     }
 }
@@ -108,10 +108,10 @@ fn umount_reports_a_lazily_unmounted_bind_mount_that_is_still_in_use() {
     let open = File::create(bind.join("file"));
     rustix::mount::unmount(&bind, rustix::mount::UnmountFlags::DETACH).unwrap();
     let mut umount = umount(&at);
-    umount.hear("is unmounted here, but still");
-    assert_eq!(umount.end().code(), Some(1));
+    umount.expect_line("is unmounted here, but still");
+    assert_eq!(umount.wait().code(), Some(1));
     drop(open.unwrap());
-    assert!(mount.process.end().success());
+    assert!(mount.process.wait().success());
     server.stop();
 }
 
@@ -124,9 +124,9 @@ fn umount_waits_for_a_daemon_in_another_pid_namespace() {
     command.args(["--pid", "--fork", "--kill-child"]).arg(program());
     command.args(["mount", "-f", "-o", "nofuseblk,nojournal"]).arg(volume.device()).arg(&at);
     let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.hear("is mounted at");
+    mount.process.expect_line("is mounted at");
     fs::write(at.join("file"), "old").unwrap();
-    assert!(umount(&at).end().success());
+    assert!(umount(&at).wait().success());
     // The daemon has left, so killing its namespace loses nothing.
     mount.kill();
     let (mount, at) = volume.mount("at");

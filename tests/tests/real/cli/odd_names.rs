@@ -36,12 +36,12 @@ fn names_are_escaped_in_output_logs_and_metrics() {
     shown(&["status", device]);
     let mut server =
         Process::start(Command::new(program()).args(["server", "--slot", "0", device]));
-    server.hear("listens at");
+    server.expect_line("listens at");
     let rename = r#"printf %s "$0" >/proc/sys/kernel/hostname; exec "$@""#;
     let mut host = Command::new("unshare");
     host.args(["--uts", "sh", "-c", rename, ODD]).arg(program()).args(["mount", "-f", device, at]);
     let mut mount = Mount { process: Process::start(&mut host), at: at.into() };
-    assert_text(&mount.process.hear_all("is mounted at").join("\n"));
+    assert_text(&mount.process.lines_until("is mounted at").join("\n"));
     symlink(ODD, file).unwrap();
     File::open(at).unwrap().sync_all().unwrap();
     for command in ["status", "df", "metrics"] {

@@ -206,7 +206,7 @@ fn briefly_locked_device_is_waited_for() {
     let mut server = Command::new(program());
     server.args(["server", "--slot", "0", device.name()]);
     let mut server = Process::start(&mut server);
-    server.hear("serves in term");
+    server.expect_line("serves in term");
     assert!(began.elapsed() >= MOMENT);
     refused(dir, &["mkfs", "-f", device.name()], 1, "is in use by outrider server");
     server.stop();

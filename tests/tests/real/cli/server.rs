@@ -1,7 +1,7 @@
 //! `outrider server`: serving, kills, pauses, duplicate slots, invalid traffic and invalid volumes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{PATIENCE, Process, memory_dir, program, unused_port};
+use crate::process::{Process, TIMEOUT, memory_dir, program, unused_port};
 use outrider_core::format::layout::SUPER_BLKNO;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -53,7 +53,7 @@ impl Volume {
     /// Starts a server and waits until it listens.
     fn serve(&self) -> Process {
         let mut server = self.start();
-        server.hear("listens at");
+        server.expect_line("listens at");
         server
     }
 
@@ -63,7 +63,7 @@ impl Volume {
     }
 
     fn assert_served(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let (code, status) = self.status();
             if code == 0 {
@@ -93,7 +93,7 @@ fn sd_notify_reports_readiness_and_status() {
     let volume = volume();
     let at = volume.dir.path().join("manager");
     let manager = UnixDatagram::bind(&at).unwrap();
-    manager.set_read_timeout(Some(PATIENCE)).unwrap();
+    manager.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut command = Command::new(program());
     command.args(["server", "--slot", "0", "v"]).current_dir(volume.dir.path());
     let mut server = Process::start(command.env("NOTIFY_SOCKET", &at));
@@ -109,7 +109,7 @@ fn sd_notify_reports_readiness_and_status() {
     hear("STATUS=leader in term");
     server.signal(Signal::TERM);
     hear("STATUS=shutting down");
-    assert!(server.end().success());
+    assert!(server.wait().success());
 }
 
 /// A file stands for the systemd journal. `JOURNAL_STREAM` names its device and inode.
@@ -144,14 +144,14 @@ fn busy_port_is_logged_once_and_retried() {
     let volume = volume();
     let taken = TcpListener::bind(("127.0.0.1", volume.port)).unwrap();
     let mut server = volume.start();
-    assert!(server.hear(AT).contains("the port is in use"));
+    assert!(server.expect_line(AT).contains("the port is in use"));
     // The server retries every second.
     std::thread::sleep(Duration::from_millis(2500));
-    let said = server.said();
+    let said = server.take_lines();
     assert!(said.iter().any(|line| line.contains("serves in term")), "{said:?}");
     assert!(!said.iter().any(|line| line.contains("listen")), "{said:?}");
     drop(taken);
-    let said = server.hear_all("listens at");
+    let said = server.lines_until("listens at");
     assert!(said.iter().all(|line| !line.contains(AT)), "{said:?}");
     volume.assert_served();
     server.stop();
@@ -206,7 +206,7 @@ fn inherited_ignored_signal_stays_ignored() {
     let serve = "trap '' HUP; exec \"$0\" server --slot 0 v";
     command.args(["-c", serve]).arg(program()).current_dir(volume.dir.path());
     let mut server = Process::start(&mut command);
-    server.hear("listens at");
+    server.expect_line("listens at");
     server.signal(Signal::HUP);
     std::thread::sleep(Duration::from_secs(1));
     volume.assert_served();
@@ -220,7 +220,7 @@ fn watchdog_is_disabled_by_either_flag() {
         let mut command = Command::new(program());
         command.args(["server", flag, "--slot", "0"]).arg(volume.path());
         let mut server = Process::start(&mut command);
-        server.hear("listens at");
+        server.expect_line("listens at");
         let children = format!("/proc/{0}/task/{0}/children", server.id());
         assert_eq!(std::fs::read_to_string(children).unwrap(), "", "{flag}");
         server.stop();
@@ -231,7 +231,7 @@ fn watchdog_is_disabled_by_either_flag() {
 fn running_server_excludes_second_server_and_mkfs() {
     let volume = volume();
     let mut server = volume.start();
-    server.hear("memory");
+    server.expect_line("memory");
     for (args, says) in [
         (["server", "--slot", "0", "v"].as_slice(), "slot 0 of v is in use on this host"),
         (["mkfs", "-f", "v"].as_slice(), "in use"),
@@ -249,10 +249,10 @@ fn watchdog_kills_server_paused_past_its_lease() {
     let volume = volume();
     let mut server = volume.serve();
     server.signal(Signal::STOP);
-    let status = server.end();
+    let status = server.wait();
     assert_eq!(status.signal(), Some(9));
-    server.hear("watchdog killed process");
-    server.hear("has exited, and has no I/O in flight");
+    server.expect_line("watchdog killed process");
+    server.expect_line("has exited, and has no I/O in flight");
     volume.serve().stop();
 }
 
@@ -264,8 +264,8 @@ fn server_shuts_down_cleanly_when_watchdog_exits() {
     let watchdog: i32 = std::fs::read_to_string(children).unwrap().trim().parse().unwrap();
     let watchdog = Pid::from_raw(watchdog).unwrap();
     kill_process(watchdog, Signal::KILL).unwrap();
-    server.hear("watchdog exited; restart the server");
-    assert_eq!(server.end().code(), Some(1));
+    server.expect_line("watchdog exited; restart the server");
+    assert_eq!(server.wait().code(), Some(1));
     assert_eq!(volume.status().1["voters"][0]["state"], "stopped");
 }
 
@@ -276,7 +276,7 @@ fn open_file_limit_is_raised_for_all_clients() {
     let serve = "ulimit -S -n 50; exec \"$0\" server --slot 0 v";
     command.args(["-c", serve]).arg(program()).current_dir(volume.dir.path());
     let mut server = Process::start(&mut command);
-    server.hear("listens at");
+    server.expect_line("listens at");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let files: u32 = files.split_whitespace().next().unwrap().parse().unwrap();
@@ -306,7 +306,7 @@ fn invalid_connections_do_not_disturb_the_leader() {
     }
     volume.assert_served();
     for stranger in &mut held {
-        stranger.set_read_timeout(Some(PATIENCE)).unwrap();
+        stranger.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut byte = [0; 512];
         // The server may send a rejection before it closes the connection.
         while let Ok(1..) = stranger.read(&mut byte) {}

@@ -50,7 +50,7 @@ fn read(copy: &Path, at: PathBuf) -> Mount {
     let mut command = Command::new(program());
     command.args(["mount", "-f", "-o", "snapshot"]).arg(copy).arg(&at);
     let mut mount = Mount { process: Process::start(&mut command), at };
-    mount.process.hear("is mounted at");
+    mount.process.expect_line("is mounted at");
     println!("a copy can be read after {:?}", begun.elapsed());
     mount
 }
@@ -192,7 +192,7 @@ fn snapshot_mount_fails_once_a_server_starts() {
     let mut mount = read(&volume.device(), volume.at("read"));
     assert_eq!(fs::read_to_string(mount.at.join("file")).unwrap(), "text");
     let mut server = volume.serve();
-    let said = mount.process.hear("the device is in use");
+    let said = mount.process.expect_line("the device is in use");
     assert!(said.contains("unmount the file system"), "{said}");
     assert_eq!(errno(fs::read(mount.at.join("file"))), Some(Errno::IO));
     let unmounted = outrider(&["umount"], &mount.at);

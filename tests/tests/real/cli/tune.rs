@@ -38,7 +38,7 @@ impl Volume {
 
     fn serve(&self, slot: &str) -> Process {
         let mut server = Process::start(&mut self.command(&["server", "--slot", slot, "v"]));
-        server.hear("listens at");
+        server.expect_line("listens at");
         server
     }
 

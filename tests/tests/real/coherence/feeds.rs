@@ -25,7 +25,7 @@ fn run(args: &[&str], at: &Path) -> Output {
 }
 
 /// The output of a command that must succeed.
-fn told(args: &[&str], at: &Path) -> String {
+fn output_of(args: &[&str], at: &Path) -> String {
     let output = run(args, at);
     assert!(output.status.success(), "{args:?} {}: {output:?}", at.display());
     String::from_utf8(output.stdout).unwrap()
@@ -33,7 +33,7 @@ fn told(args: &[&str], at: &Path) -> String {
 
 /// The JSON output of a command.
 fn json(args: &[&str], at: &Path) -> Value {
-    serde_json::from_str(&told(&[args, &["--json"]].concat(), at)).unwrap()
+    serde_json::from_str(&output_of(&[args, &["--json"]].concat(), at)).unwrap()
 }
 
 /// The error of a command that must fail.
@@ -47,7 +47,7 @@ fn refusal(args: &[&str], at: &Path) -> String {
 
 /// A feed's entries as (sequence number, inode), in order.
 fn walk(feed: &str, first: &str, last: &str, at: &Path) -> Vec<(u64, u64)> {
-    let text = told(&["walk-inodes", feed, first, last], at);
+    let text = output_of(&["walk-inodes", feed, first, last], at);
     let places = text.lines().map(|line| {
         let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().unwrap()).collect();
         assert_eq!((numbers.len(), numbers[1]), (3, 0), "{line}");
@@ -59,7 +59,7 @@ fn walk(feed: &str, first: &str, last: &str, at: &Path) -> Vec<(u64, u64)> {
 }
 
 fn number(field: &str, path: &Path) -> u64 {
-    told(&["stat", "-s", field], path).trim().parse().unwrap()
+    output_of(&["stat", "-s", field], path).trim().parse().unwrap()
 }
 
 fn ino(path: &Path) -> u64 {
@@ -189,7 +189,7 @@ fn ino_path_lists_all_names() {
     fs::hard_link(at_one.join("some/deep/file"), at_one.join("link")).unwrap();
     let file = ino(&at_one.join("link")).to_string();
     let paths = |ino: &str, at: &Path| -> BTreeSet<String> {
-        told(&["ino-path", ino], at).lines().map(str::to_owned).collect()
+        output_of(&["ino-path", ino], at).lines().map(str::to_owned).collect()
     };
     let both = ["link", "some/deep/file"].map(str::to_owned).into();
     for at in [&at_one, &at_two, &at_two.join("some")] {
@@ -223,18 +223,18 @@ fn mount_reports_stat_counters_and_locks() {
     fs::write(at.join("file"), vec![1; 10_000]).unwrap();
     let stat = json(&["stat"], &at.join("file"));
     assert_eq!(stat["files"][0]["online_blocks"], 3);
-    assert!(told(&["stat"], &at.join("file")).contains("\noffline_blocks   0\n"));
+    assert!(output_of(&["stat"], &at.join("file")).contains("\noffline_blocks   0\n"));
     assert!(number("data_seq", &at.join("file")) > 0);
     let counters = json(&["counters"], &at.join("file"));
     assert!(counters["fuse.query"].as_u64().unwrap() >= 3, "{counters}");
-    assert!(told(&["counters"], &at).lines().is_sorted());
+    assert!(output_of(&["counters"], &at).lines().is_sorted());
     let statfs = json(&["statfs"], &at);
     assert_eq!(statfs["total_blocks"], 65536);
     assert!(statfs["client"].as_u64().unwrap() > 0 && statfs["fsid"].is_string(), "{statfs}");
     let locks = json(&["locks"], &at);
     let locks = locks["locks"].as_array().unwrap();
     assert!(locks.iter().any(|lock| lock["kind"] == "inodes" && lock["mode"] == "write"));
-    assert_eq!(told(&["locks"], &at).lines().count(), locks.len());
+    assert_eq!(output_of(&["locks"], &at).lines().count(), locks.len());
     let foreign = Path::new(env!("CARGO_MANIFEST_DIR"));
     for args in [&["counters"][..], &["stat"], &["locks"], &["walk-inodes", "data_seq", "0", "1"]] {
         assert!(refusal(args, foreign).contains("not in a mounted Outrider volume"));

@@ -19,13 +19,13 @@ fn start(hosts: [&Path; 2], seconds: &str, cases: &[&str]) -> Process {
     Process::start(python.args(hosts).arg(seconds).args(cases).stdout(Stdio::null()))
 }
 
-fn are_right(options: [&str; 2], cases: &[&str]) {
+fn run_cases(options: [&str; 2], cases: &[&str]) {
     let Some(volume) = Volume::make("128M") else { return };
     let _server = volume.serve();
     let (one, a) = volume.mount_with("a", options[0]);
     let (other, b) = volume.mount_with("b", options[1]);
     let mut script = start([&a, &b], "0.5", cases);
-    assert!(script.end().success(), "{:#?}", script.said());
+    assert!(script.wait().success(), "{:#?}", script.take_lines());
     one.stop();
     other.stop();
     volume.check();
@@ -41,35 +41,35 @@ fn maps_shared() -> bool {
 
 #[test]
 fn pages_are_cached_until_a_write() {
-    are_right(["cache", "pagecache"], &["kept", "copied", "asynchronous", "grown"]);
+    run_cases(["cache", "pagecache"], &["kept", "copied", "asynchronous", "grown"]);
 }
 
 #[test]
 fn page_cache_serves_only_immutable_files_by_default() {
-    are_right(["cache", "cache"], &["strict"]);
+    run_cases(["cache", "cache"], &["strict"]);
 }
 
 #[test]
 fn file_size_includes_remote_appends() {
     for option in ["cache", "nopagecache"] {
-        are_right([option; 2], &["copied", "followed", "sought", "grown", "forbidden"]);
+        run_cases([option; 2], &["copied", "followed", "sought", "grown", "forbidden"]);
     }
 }
 
 #[test]
 fn remote_truncation_exposes_no_zeros() {
-    are_right(["cache", "cache"], &["rewritten", "trimmed", "rotated"]);
+    run_cases(["cache", "cache"], &["rewritten", "trimmed", "rotated"]);
 }
 
 #[test]
 fn concurrent_transfers_stay_coherent() {
-    are_right(["cache", "cache"], &["appended", "streamed"]);
+    run_cases(["cache", "cache"], &["appended", "streamed"]);
 }
 
 #[test]
 fn two_hosts_store_into_one_page_and_lose_nothing() {
     if maps_shared() {
-        are_right(["cache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
+        run_cases(["cache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
     }
 }
 
@@ -86,8 +86,8 @@ fn mount_killed_during_page_invalidation_exits() {
         all.find(|stat| stat.contains("(inval) D"))
     });
     mounts.iter().for_each(|mount| mount.process.signal(Signal::KILL));
-    mounts.iter_mut().for_each(|mount| assert!(!mount.process.end().success()));
-    assert!(!script.end().success());
+    mounts.iter_mut().for_each(|mount| assert!(!mount.process.wait().success()));
+    assert!(!script.wait().success());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn direct_read_blocked_on_server_is_killable() {
         (progress() == before).then_some(())
     });
     reader.signal(Signal::KILL);
-    assert!(!reader.end().success());
+    assert!(!reader.wait().success());
 }
 
 #[test]

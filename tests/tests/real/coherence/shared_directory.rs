@@ -6,7 +6,7 @@
 
 use crate::process::until;
 use crate::volume::Volume;
-use outrider_hosted::sys::mountinfo::READABLE;
+use outrider_hosted::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use rustix::fs::{AtFlags, StatxFlags, fgetxattr, fstat, statx};
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -211,7 +211,8 @@ fn kernel_cache_is_invalid_after_lease_expiry() {
         scope.spawn(|| until("it fails", || ask().err()));
         until("the lease is over", || {
             let mut text = [0; 8192];
-            fgetxattr(&root, format!("{READABLE}outrider.counters"), &mut text).unwrap();
+            fgetxattr(&root, format!("{UNCHECKED_XATTR_PREFIX}outrider.counters"), &mut text)
+                .unwrap();
             text.starts_with(b"state.suspended").then_some(())
         });
         thread::sleep(Duration::from_millis(600));

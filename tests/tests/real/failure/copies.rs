@@ -45,9 +45,9 @@ fn a_copy_is_not_served_by_the_server_of_its_original() {
     let in_use = copy_of(&volume, "in use");
     for copy in [in_use, at_rest] {
         let mut refused = mount(&copy, &volume.at("copy"));
-        let said = refused.hear_all(REFUSED);
+        let said = refused.lines_until(REFUSED);
         assert_eq!(said.len(), 1, "{said:?}");
-        assert!(!refused.end().success());
+        assert!(!refused.wait().success());
         fs::remove_file(copy).unwrap();
     }
     assert_eq!(clients(&volume), 1);
@@ -69,7 +69,7 @@ fn mounts_of_the_original_ignore_the_server_of_a_copy() {
     // The copy's server takes the same address and slot, like a restarted server of the original.
     let mut other =
         Process::start(Command::new(program()).args(["server", "--slot", "0"]).arg(&copy));
-    other.hear("listens at");
+    other.expect_line("listens at");
     // A separate process: a child forked while this one is blocked on the mount would block too.
     let mut writer = Command::new("sh");
     writer.args(["-c", "echo original >late && sync late"]).current_dir(&dir);
@@ -79,7 +79,7 @@ fn mounts_of_the_original_ignore_the_server_of_a_copy() {
     assert!(fenced.success());
     let at = volume.at("copy");
     let mut copied = mount(&copy, &at);
-    copied.hear("is mounted at");
+    copied.expect_line("is mounted at");
     assert_eq!(fs::read_to_string(at.join("file")).unwrap(), "original");
     write(at.join("file"), "copy");
     assert!(!at.join("late").exists());
@@ -87,7 +87,7 @@ fn mounts_of_the_original_ignore_the_server_of_a_copy() {
     assert!(writer.is_running(), "the sync completed without its server");
     other.kill();
     let mut server = volume.serve();
-    assert!(writer.end().success());
+    assert!(writer.wait().success());
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "original");
     used.stop();
     server.stop();
@@ -106,8 +106,8 @@ fn a_copy_that_is_mounted_before_its_original_is_refused_on_this_host_and_on_ano
     let early = [mount(&copies[0], &volume.at("one")), mount(&device.0, &volume.at("two"))];
     let mut server = volume.serve();
     for mut refused in early {
-        refused.hear(REFUSED);
-        assert!(!refused.end().success());
+        refused.expect_line(REFUSED);
+        assert!(!refused.wait().success());
     }
     assert_eq!(clients(&volume), 0);
     let (used, dir) = volume.mount("used");

@@ -27,7 +27,7 @@ fn dead_mount_fails_waiters_and_is_replaced() {
         assert!(String::from_utf8(told).unwrap().contains(says), "{command}");
     }
     dying.process.kill();
-    let said = waiter.hear("flock");
+    let said = waiter.expect_line("flock");
     assert!(said.contains("not connected") || !is_linux_at_least([6, 9]), "{said}");
     let (again, _) = volume.mount("at");
     File::open(at.join("file")).unwrap().lock().unwrap();

@@ -28,7 +28,7 @@ fn make(file: &Path) {
 fn serve(file: &Path) -> Process {
     let mut command = Command::new(program());
     let mut server = Process::start(command.args(["server", "--slot", "0"]).arg(file));
-    server.hear("listens at");
+    server.expect_line("listens at");
     server
 }
 
@@ -51,8 +51,8 @@ fn server_exits_without_writing_to_reformatted_device() {
         // Overwrite again, after any write that was in flight has completed.
         thread::sleep(Duration::from_millis(100));
         device.write_all_at(&new, 0).unwrap();
-        server.hear("doesn't hold the volume any more");
-        assert!(!server.end().success(), "{name}");
+        server.expect_line("doesn't hold the volume any more");
+        assert!(!server.wait().success(), "{name}");
         assert!(fs::read(&file).unwrap() == new, "{name} was written to");
         fs::remove_file(&file).unwrap();
     }
@@ -72,7 +72,7 @@ fn mount_fails_without_writing_to_reformatted_device() {
     // Overwrite again, after any write that was in flight has completed.
     thread::sleep(Duration::from_millis(100));
     device.write_all_at(&zeros, 0).unwrap();
-    mount.process.hear("the device no longer holds this volume");
+    mount.process.expect_line("the device no longer holds this volume");
     let error = file.metadata().unwrap_err();
     assert_eq!(error.raw_os_error(), Some(Errno::IO.raw_os_error()), "{error}");
     assert!(fs::read(volume.device()).unwrap() == zeros, "it was written to");
@@ -80,7 +80,7 @@ fn mount_fails_without_writing_to_reformatted_device() {
 
 /// Runs a formatting command as if on another host, with `$0` set to the device of a server and a
 /// mount.
-fn given_to(command: &str, what: &str) {
+fn reformat_with(command: &str, what: &str) {
     // The minimum size for XFS.
     let Some(volume) = Volume::make("320M") else { return };
     let Some(device) = LoopDevice::over(&volume.device()) else { return };
@@ -104,9 +104,9 @@ fn given_to(command: &str, what: &str) {
     File::open(&device.0).unwrap().sync_all().unwrap();
     server.signal(Signal::CONT);
     mount.process.signal(Signal::CONT);
-    server.hear("doesn't hold the volume any more");
-    assert!(!server.end().success());
-    mount.process.hear("the device no longer holds this volume");
+    server.expect_line("doesn't hold the volume any more");
+    assert!(!server.wait().success());
+    mount.process.expect_line("the device no longer holds this volume");
     let start = || {
         let mut bytes = vec![0; 4 << 20];
         File::open(volume.device()).unwrap().read_exact_at(&mut bytes, 0).unwrap();
@@ -143,7 +143,7 @@ fn device_with_foreign_signature_is_never_written_again() {
             (luks, "a LUKS volume"),
             (md, "a RAID member"),
         ] {
-            scope.spawn(move || given_to(command, what));
+            scope.spawn(move || reformat_with(command, what));
         }
     });
 }
@@ -187,8 +187,8 @@ fn mkfs_rejects_volume_served_by_another_host() {
     // `-ff` overwrites the volume, and the server exits.
     let made = outrider(&["mkfs", "-ff"], &device.0);
     assert!(made.status.success(), "{made:?}");
-    server.hear("doesn't hold the volume any more");
-    assert!(!server.end().success());
+    server.expect_line("doesn't hold the volume any more");
+    assert!(!server.wait().success());
     assert!(outrider(&["check"], &device.0).status.success());
 }
 
@@ -220,6 +220,6 @@ fn serverless_mount_blocks_local_mkfs_and_detects_remote_mkfs() {
     server.kill();
     assert!(!outrider(&["mkfs", "-f"], &volume.device()).status.success());
     assert!(outrider(&["mkfs", "-f"], &device.0).status.success());
-    mount.process.hear("the device no longer holds this volume");
+    mount.process.expect_line("the device no longer holds this volume");
     assert!(outrider(&["check"], &device.0).status.success());
 }

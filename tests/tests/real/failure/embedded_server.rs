@@ -43,7 +43,7 @@ fn write(at: &Path, name: &str) {
     file.sync_all().unwrap();
 }
 
-fn vote_in(volume: &Volume, slot: u8) -> (Mount, std::path::PathBuf) {
+fn mount_with_server(volume: &Volume, slot: u8) -> (Mount, std::path::PathBuf) {
     volume.mount_with(&format!("voter{slot}"), &format!("quorum_slot_nr={slot}"))
 }
 
@@ -64,7 +64,7 @@ fn server_of(mount: &Mount) -> Pid {
     })
 }
 
-fn promptly(mount: Mount) {
+fn stop_promptly(mount: Mount) {
     let begun = Instant::now();
     mount.stop();
     assert!(begun.elapsed() < PROMPT, "unmounting took {:?}", begun.elapsed());
@@ -73,11 +73,11 @@ fn promptly(mount: Mount) {
 #[test]
 fn a_mount_serves_itself_and_is_unmounted_while_it_leads() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
-    let (mount, at) = vote_in(&volume, 0);
+    let (mount, at) = mount_with_server(&volume, 0);
     await_leader(&volume, 0);
     write(&at, "one");
     assert_eq!(status(&at)["slots_here"], serde_json::json!([0]));
-    promptly(mount);
+    stop_promptly(mount);
     let after = status(&volume.device());
     assert_eq!(after["voters"][0]["state"], "stopped");
     assert_eq!(after["slots_here"], serde_json::json!([]));
@@ -119,13 +119,13 @@ fn unavailable_slot_fails_the_mount() {
 fn voters_and_others_are_unmounted_in_any_order() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
         let Some(volume) = Volume::of_voters("256M", 2, RECOVERY_MS) else { return };
-        let (zero, _) = vote_in(&volume, 0);
+        let (zero, _) = mount_with_server(&volume, 0);
         await_leader(&volume, 0);
-        let (one, _) = vote_in(&volume, 1);
+        let (one, _) = mount_with_server(&volume, 1);
         let (plain, at) = volume.mount_with("plain", "nojournal");
         let mut mounts = [Some(zero), Some(one), Some(plain)];
         for (done, which) in order.into_iter().enumerate() {
-            promptly(mounts[which].take().unwrap());
+            stop_promptly(mounts[which].take().unwrap());
             if mounts[2].is_some() {
                 // Writes work even if this is the last mount and the servers' own mounts have left.
                 write(&at, &format!("after{done}"));
@@ -150,7 +150,7 @@ fn killed_server_restarts_in_its_slot() {
     // If only the server is killed, the mount restarts it.
     let server = server_of(&mount);
     kill_process(server, Signal::KILL).unwrap();
-    mount.process.hear("embedded server exited; restarting it");
+    mount.process.expect_line("embedded server exited; restarting it");
     write(&at, "two");
     let another = server_of(&mount);
     assert_ne!(another, server);
@@ -159,27 +159,27 @@ fn killed_server_restarts_in_its_slot() {
     write(&at, "three");
     // A paused server is killed by its watchdog. The mount is not.
     kill_process(another, Signal::STOP).unwrap();
-    mount.process.hear("embedded server exited; restarting it");
+    mount.process.expect_line("embedded server exited; restarting it");
     write(&at, "four");
     // If the mount is killed, its server exits too.
     mount.kill();
-    let (mount, _) = vote_in(&volume, 0);
+    let (mount, _) = mount_with_server(&volume, 0);
     await_leader(&volume, 0);
-    promptly(mount);
+    stop_promptly(mount);
     volume.check();
 }
 
 #[test]
 fn shutdown_does_not_wait_for_remote_mounts() {
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
-    let (mut voter, at) = vote_in(&volume, 0);
+    let (mut voter, at) = mount_with_server(&volume, 0);
     await_leader(&volume, 0);
     let (others, at_others) = volume.mount("others");
     write(&at, "one");
     // Each of the host's processes gets one signal.
     kill_process(server_of(&voter), Signal::TERM).unwrap();
     voter.process.signal(Signal::TERM);
-    assert!(voter.process.end().success());
+    assert!(voter.process.wait().success());
     until("its server has ended", || {
         let status = status(&volume.device());
         (status["slots_here"] == serde_json::json!([])).then_some(())

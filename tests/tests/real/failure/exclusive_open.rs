@@ -32,7 +32,7 @@ fn outrider(args: &[&str]) -> Output {
 pub(crate) fn serve(device: &LoopDevice) -> Process {
     let mut server = Command::new(program());
     let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(&device.0));
-    server.hear("listens at");
+    server.expect_line("listens at");
     server
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn mount(device: &LoopDevice, volume: &Volume, name: &str) -> Mount {
     let mut mount = Command::new(program());
     let process = Process::start(mount.args(["mount", "-f"]).arg(&device.0).arg(&at));
     let mut mount = Mount { process, at };
-    mount.process.hear("is mounted at");
+    mount.process.expect_line("is mounted at");
     mount
 }
 
@@ -98,8 +98,8 @@ fn server_in_another_namespace_runs_with_a_warning() {
     let mut apart = Command::new("unshare");
     apart.arg("--net").arg(program()).args(["server", "--slot", "1"]).arg(&device.0);
     let mut apart = Process::start(&mut apart);
-    apart.hear("not by this process");
-    apart.hear("memory");
+    apart.expect_line("not by this process");
+    apart.expect_line("memory");
     apart.stop();
     server.stop();
 }
@@ -116,13 +116,13 @@ fn a_server_is_refused_where_another_program_has_the_device() {
     let mut shell = Command::new("sh");
     shell.args(["-c", ": >file; exec <file; echo open >&2; exec sleep 600"]).current_dir(at);
     let mut reader = Process::start(&mut shell);
-    reader.hear("open");
+    reader.expect_line("open");
     mount.process.signal(Signal::STOP);
     thread::sleep(Duration::from_millis(50));
     let mut server = Command::new(program());
     let mut refused = Process::start(server.args(["server", "--slot", "0", device.name()]));
-    refused.hear(&format!("(process {}); stop what uses it first", std::process::id()));
-    assert_eq!(refused.end().code(), Some(1));
+    refused.expect_line(&format!("(process {}); stop what uses it first", std::process::id()));
+    assert_eq!(refused.wait().code(), Some(1));
     let status = std::fs::read_to_string(format!("/proc/{}/stat", mount.process.id())).unwrap();
     assert!(status.contains(") T "), "the search blocked until the watchdog killed the mount");
     mount.kill();

@@ -22,7 +22,7 @@ impl Mount {
     /// Unmounts it.
     fn stop(mut self) {
         assert!(Command::new("umount").arg(&self.1).status().unwrap().success());
-        assert!(self.0.end().success());
+        assert!(self.0.wait().success());
     }
 }
 
@@ -64,7 +64,7 @@ impl Volume {
     fn serve(&self, more: &[&str]) -> Process {
         let mut server =
             Process::start(&mut self.command(&[&["server", "--slot", "0"], more, &["v"]].concat()));
-        server.hear("listens at");
+        server.expect_line("listens at");
         server
     }
 
@@ -79,7 +79,7 @@ impl Volume {
         fs::create_dir_all(&at).unwrap();
         let args = [&["mount", "-f"], more, &["v", name]].concat();
         let mut mount = Mount(Process::start(&mut self.command(&args)), at);
-        mount.0.hear("is mounted at");
+        mount.0.expect_line("is mounted at");
         fs::write(mount.1.join("file"), [7; 10_000]).unwrap();
         fs::File::open(mount.1.join("file")).unwrap().sync_all().unwrap();
         mount
@@ -132,14 +132,14 @@ fn fence_program_frees_the_loans_of_a_dead_client() {
     let mut mount = volume.mount();
     let client = volume.client();
     mount.0.kill();
-    server.hear(&format!("client {client} is evicted"));
-    server.hear(&format!("client {client} is not fenced"));
+    server.expect_line(&format!("client {client} is evicted"));
+    server.expect_line(&format!("client {client} is not fenced"));
     let leader = volume.leader();
     assert_eq!(leader["clients_quarantined"], 1, "{leader}");
     assert_ne!(leader["blocks_quarantined"], 0, "{leader}");
     fs::write(volume.0.path().join("looked"), "").unwrap();
-    server.hear(&format!("client {client} is fenced"));
-    server.hear(&format!("client {client} has left the volume"));
+    server.expect_line(&format!("client {client} is fenced"));
+    server.expect_line(&format!("client {client} has left the volume"));
     let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&0.into(), &0.into()));
     let asked = fs::read_to_string(volume.0.path().join("asked")).unwrap();
@@ -159,8 +159,8 @@ fn watchdog_confirms_the_death_of_a_killed_mount() {
     let other = volume.mount_with("other", &[]);
     let began = Instant::now();
     killed.0.kill();
-    server.hear(&format!("client {client} is evicted"));
-    server.hear(&format!("client {client} has left the volume"));
+    server.expect_line(&format!("client {client} is evicted"));
+    server.expect_line(&format!("client {client} has left the volume"));
     fs::write(other.1.join("file"), [8; 10_000]).unwrap();
     assert_eq!(fs::read(other.1.join("file")).unwrap(), [8; 10_000]);
     assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
@@ -175,7 +175,7 @@ fn watchdog_confirms_the_death_of_a_killed_mount() {
     server.kill();
     again.0.kill();
     let mut server = volume.serve(&[]);
-    server.hear(&format!("client {client} has left the volume"));
+    server.expect_line(&format!("client {client} has left the volume"));
     drop(again);
     server.stop();
     volume.assert_clean();

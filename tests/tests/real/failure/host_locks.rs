@@ -43,15 +43,15 @@ sys.stdin.read()
     let mut command = Command::new("setpriv");
     command.args(credentials).args(["/usr/bin/python3", "-c", BIND]).args(names);
     let mut process = Process::start(command.stdin(Stdio::piped()));
-    process.hear("bound");
+    process.expect_line("bound");
     process
 }
 
 fn assert_refused(device: &Path) {
     let mut command = Command::new(program());
     let mut second = Process::start(command.args(["server", "--slot", "0"]).arg(device));
-    second.hear("is in use on this host");
-    assert_eq!(second.end().code(), Some(1));
+    second.expect_line("is in use on this host");
+    assert_eq!(second.wait().code(), Some(1));
 }
 
 /// Whether a server can check other users' processes here.

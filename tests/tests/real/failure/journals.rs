@@ -13,13 +13,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
 
-fn said(before: &[&str], path: &Path, after: &[&str]) -> String {
+fn output_of(before: &[&str], path: &Path, after: &[&str]) -> String {
     let output = Command::new(program()).args(before).arg(path).args(after).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
 
 fn json(command: &str, path: &Path, after: &[&str]) -> Value {
-    serde_json::from_str(&said(&[command, "--json"], path, after)).unwrap()
+    serde_json::from_str(&output_of(&[command, "--json"], path, after)).unwrap()
 }
 
 /// Syncs a file on a mount, and returns whether the volume then has a journal.
@@ -62,7 +62,7 @@ fn syncs_without_server_are_reported_readable_and_replayed() {
     assert!(checked["clean"] == true && checked["entries_unreplayed"] == *entries, "{checked}");
     let printed = json("print", &device, &["journals"]);
     let run = printed["journals"][0]["unreplayed"][0]["runs"][0]["run"].to_string();
-    assert!(said(&["print"], &device, &["segment", &run]).contains("inode"));
+    assert!(output_of(&["print"], &device, &["segment", &run]).contains("inode"));
 
     let has_all = |name, options| {
         let (mount, at) = volume.mount_with(name, options);
@@ -78,7 +78,7 @@ fn syncs_without_server_are_reported_readable_and_replayed() {
     let mut fenced = Command::new(program());
     fenced.arg("fenced").arg(&device).arg(client);
     until("the manual fence is accepted", || fenced.status().unwrap().success().then_some(()));
-    server.hear("are replayed");
+    server.expect_line("are replayed");
     has_all("two", "rw");
     server.stop();
     assert_eq!(json("check", &device, &[])["entries_unreplayed"], 0);
@@ -92,7 +92,7 @@ fn journal_is_on_unless_nojournal() {
     for (options, has_one) in [("rw", true), ("nojournal", false)] {
         let (mount, at) = volume.mount_with(options, options);
         assert_eq!(has_journal(&volume, &at), has_one);
-        assert_eq!(said(&["status"], &at, &[]).contains("OLDEST UNCOMMITTED"), has_one);
+        assert_eq!(output_of(&["status"], &at, &[]).contains("OLDEST UNCOMMITTED"), has_one);
         mount.stop();
     }
     server.stop();

@@ -41,8 +41,8 @@ fn await_unmounted(at: &Path) {
 
 /// Asserts that an unmount reports lost changes and fails.
 fn assert_lost(umount: &mut Process, says: &str) {
-    umount.hear(says);
-    assert_eq!(umount.end().code(), Some(1));
+    umount.expect_line(says);
+    assert_eq!(umount.wait().code(), Some(1));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn single_shutdown_request_loses_no_changes() {
     mount.process.signal(Signal::HUP);
     thread::sleep(APART);
     let mut server = volume.serve();
-    assert!(mount.process.end().success());
+    assert!(mount.process.wait().success());
     let (mount, at) = volume.mount("at");
     assert_eq!(fs::read(at.join("file")).unwrap(), b"new");
     mount.stop();
@@ -75,7 +75,7 @@ fn umount_reports_lost_changes() {
     thread::sleep(APART);
     mount.process.signal(Signal::TERM);
     assert_lost(&mut asked, "exited before all changes were durable");
-    assert_eq!(mount.process.end().code(), Some(1));
+    assert_eq!(mount.process.wait().code(), Some(1));
 
     let (mount, at) = mount_alone(&volume);
     let mut asked = umount(&at);
@@ -92,11 +92,11 @@ fn umount_reports_eviction() {
     // This also tests `nowitness`, the old name of `nowatchdog`.
     let (mut mount, at) = volume.mount_with("at", "nowitness");
     mount.process.signal(Signal::STOP);
-    server.hear("is evicted");
+    server.expect_line("is evicted");
     mount.process.signal(Signal::CONT);
-    mount.process.hear("this client was evicted");
+    mount.process.expect_line("this client was evicted");
     assert_lost(&mut umount(&at), "this client was evicted; unsynced changes are lost");
-    assert_eq!(mount.process.end().code(), Some(1));
+    assert_eq!(mount.process.wait().code(), Some(1));
     server.stop();
 }
 
@@ -132,11 +132,11 @@ fn umount_names_processes_in_other_namespaces() {
     let (mut mount, at) = volume.mount("at");
     let mut other = Namespace::new(&volume);
     let mut asked = umount(&at);
-    let told = asked.hear("still mounted in the mount namespaces of other processes");
+    let told = asked.expect_line("still mounted in the mount namespaces of other processes");
     assert!(told.contains(&format!("{} (perl)", other.holder.id())), "{told}");
-    assert_eq!(asked.end().code(), Some(1));
+    assert_eq!(asked.wait().code(), Some(1));
     other.holder.kill();
-    assert!(mount.process.end().success());
+    assert!(mount.process.wait().success());
     server.stop();
 }
 
@@ -148,10 +148,10 @@ fn forced_umount_ignores_open_files() {
     let mut used = fs::File::create(at.join("file")).unwrap();
     used.write_all(b"new").unwrap();
     let mut refused = umount(&at);
-    refused.hear("is in use");
-    assert_eq!(refused.end().code(), Some(1));
+    refused.expect_line("is in use");
+    assert_eq!(refused.wait().code(), Some(1));
     let forced = Command::new(program()).args(["umount", "-f"]).arg(&at).status().unwrap();
-    assert!(forced.success() && mount.process.end().success());
+    assert!(forced.success() && mount.process.wait().success());
     assert!(used.write_all(b"more").is_err());
     let (mount, at) = volume.mount("at");
     assert_eq!(fs::read(at.join("file")).unwrap(), b"new");
@@ -180,8 +180,8 @@ fn a_mount_command_that_is_interrupted_leaves_nothing_behind() {
     let children = format!("/proc/{stays}/task/{stays}/children");
     until("it waits", || (!fs::read_to_string(&children).ok()?.trim().is_empty()).then_some(()));
     mount.signal(Signal::TERM);
-    assert!(!mount.end().success());
-    mount.hear("interrupted before");
+    assert!(!mount.wait().success());
+    mount.expect_line("interrupted before");
     until("nothing is left", || {
         // It may remain a zombie if no process reaps it.
         let stat = fs::read_to_string(format!("/proc/{stays}/stat")).unwrap_or_default();
@@ -208,7 +208,7 @@ fn only_fatal_signals_abort_requests() {
     let [mut stays, mut dies] = ["stays", "dies"].map(|name| {
         let mut process =
             Process::start(Command::new("perl").args(["-e", SYNCS]).arg(at.join(name)));
-        process.hear("syncs");
+        process.expect_line("syncs");
         // By then it is in fsync(2).
         thread::sleep(Duration::from_millis(100));
         process.signal(Signal::USR1);
@@ -217,10 +217,10 @@ fn only_fatal_signals_abort_requests() {
     // Longer than the delay before an interrupted request is aborted.
     thread::sleep(Duration::from_millis(1500));
     dies.signal(Signal::TERM);
-    assert!(!dies.end().success());
+    assert!(!dies.wait().success());
     let mut server = volume.serve();
-    stays.hear("synced");
-    assert!(stays.end().success());
+    stays.expect_line("synced");
+    assert!(stays.wait().success());
     mount.stop();
     server.stop();
     volume.check();
@@ -235,8 +235,8 @@ fn client_limit_is_reported_at_once() {
     let mut command = Command::new(program());
     let started = Instant::now();
     let mut other = Process::start(command.arg("mount").arg(volume.device()).arg(&at));
-    other.hear("client limit is reached");
-    assert_eq!(other.end().code(), Some(1));
+    other.expect_line("client limit is reached");
+    assert_eq!(other.wait().code(), Some(1));
     assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     // A dead client's record is released, and the new mount waits for that.
     mount.kill();

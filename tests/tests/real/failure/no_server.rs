@@ -30,7 +30,7 @@ fn command(dir: &Path, args: &[&str]) -> Command {
 
 fn serve(dir: &Path) -> Process {
     let mut server = Process::start(&mut command(dir, &["server", "--slot", "0", "v"]));
-    server.hear("listens at");
+    server.expect_line("listens at");
     server
 }
 
@@ -57,7 +57,7 @@ fn requests_time_out_without_server_and_status_explains() {
     let options = ["mount", "-f", "-o", "noserver=eio:1", "v", "at"];
     let mut mount = Process::start(&mut command(dir.path(), &options));
     let _unmount = Unmount(at.clone());
-    mount.hear("is mounted at");
+    mount.expect_line("is mounted at");
     fs::write(at.join("file"), "before").unwrap();
     symlink("at", dir.path().join("link")).unwrap();
 

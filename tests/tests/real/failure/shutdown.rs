@@ -32,16 +32,16 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     let voter = format!("0,127.0.0.1,{}", unused_port());
     assert!(command(&["mkfs", "-s", "64M", "-Q", &voter, "v"]).output().unwrap().status.success());
     let mut server = Process::start(&mut command(&["server", "--slot", "0", "v"]));
-    server.hear("listens at");
+    server.expect_line("listens at");
     let at = dir.path().join("at");
     fs::create_dir(&at).unwrap();
     // Without a journal, each sync proves that the server is running.
     let mut mount = command(&["mount", "-f", "-o", "nojournal", "v", "at"]);
     let mut mount = Process::start(mount.env("PATH", std::env::var_os("PATH").unwrap()));
-    mount.hear("is mounted at");
+    mount.expect_line("is mounted at");
 
     server.signal(Signal::TERM);
-    server.hear("serving until its mounts have left");
+    server.expect_line("serving until its mounts have left");
     fs::write(at.join("last"), "words").unwrap();
     File::open(at.join("last")).unwrap().sync_all().unwrap();
     assert!(server.is_running());
@@ -55,6 +55,6 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     open.write_all(b"still").unwrap();
     open.sync_all().unwrap();
     drop(open);
-    assert!(mount.end().success());
-    assert!(server.end().success());
+    assert!(mount.wait().success());
+    assert!(server.wait().success());
 }

@@ -8,24 +8,24 @@ use crate::beside::{self, Work};
 use crate::process::{Process, until};
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
-    Answer, Caller, Lent, Op, Place, Request, RequestId, Resume, Stretch, Valid,
+    Answer, Caller, IoRange, Op, OpBuffer, Place, ReplyTtl, Request, RequestId, Resume,
 };
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::{CommitNo, Ino, Seq};
 use outrider_core::lock::client::View;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{LockName, Mode};
 use outrider_hal::{BLOCK_BYTES, Instant};
 use outrider_hosted::fuse::{Buffer, Mount, Options};
 use outrider_hosted::mount::{
-    COUNTERS_XATTR, Core, CoreHandle, DataDevice, Facts, FrontEnd, LOCKS_XATTR, Leave, PID_XATTR,
-    Piece, STATFS_XATTR,
+    COUNTERS_XATTR, Core, CoreHandle, DataDevice, Dispatcher, IoDeadline, LOCKS_XATTR, PID_XATTR,
+    PoolBuf, STATFS_XATTR, VolumeStatus,
 };
 use outrider_hosted::platform::disk::{Access, open_file};
 use outrider_tests::model::host::Host;
-use outrider_tests::model::mount_ops::{Ended, Outside, World, memory, root_items};
-use outrider_tests::model::script::{Cast, Space};
+use outrider_tests::model::mount_ops::{Completed, FrontEndWork, World, memory, root_items};
+use outrider_tests::model::script::{Callers, Space};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, VecDeque};
@@ -49,7 +49,7 @@ const STEPS: u32 = 300;
 /// A request in progress.
 struct Active {
     id: RequestId,
-    lent: Option<Piece>,
+    lent: Option<PoolBuf>,
 }
 
 /// The clients of one simulated world, each acting as the core of a dispatcher.
@@ -59,9 +59,9 @@ struct Cores {
     /// The index of the calling mount.
     at: usize,
     active: BTreeMap<(usize, u64), Active>,
-    said: Vec<VecDeque<(RequestId, Answer<Piece>)>>,
+    answers: Vec<VecDeque<(RequestId, Answer<PoolBuf>)>>,
     /// FORGET requests, which are always accepted and run when a slot is free.
-    forgotten: VecDeque<(usize, Request<Piece>)>,
+    forgotten: VecDeque<(usize, Request<PoolBuf>)>,
     /// Every request is rejected for lack of a slot.
     full: bool,
     refused: u64,
@@ -69,23 +69,25 @@ struct Cores {
 }
 
 impl Cores {
-    fn say(&mut self, (mount, task): (usize, u64), ended: Ended) {
+    fn queue_answer(&mut self, (mount, task): (usize, u64), ended: Completed) {
         let Some(Active { id, lent }) = self.active.remove(&(mount, task)) else { return };
-        let Ended { running, result, deleted } = ended;
+        let Completed { running, result, deleted } = ended;
         assert!(!deleted);
-        let lent = lent.map(|piece| {
+        let buffer = lent.map(|piece| {
             let (bytes, len) = running.lent.expect("the request has a buffer");
             piece[..len].copy_from_slice(&bytes[..len]);
-            Lent { buf: piece, len }
+            OpBuffer { buf: piece, len }
         });
-        self.said[mount].push_back((id, Answer::Done { result, lent, valid: Valid::default() }));
+        self.answers[mount]
+            .push_back((id, Answer::Done { result, buffer, ttl: ReplyTtl::default() }));
     }
 
     fn turn(&mut self) {
-        while let Some((mount, Request { caller, now, op, lent: _ })) = self.forgotten.pop_front() {
+        while let Some((mount, Request { caller, now, op, buffer: _ })) = self.forgotten.pop_front()
+        {
             let credentials = (caller.clone(), Vec::new());
             if self.world.begin(mount, credentials, now, op.clone(), None, Vec::new()).is_none() {
-                self.forgotten.push_front((mount, Request { caller, now, op, lent: None }));
+                self.forgotten.push_front((mount, Request { caller, now, op, buffer: None }));
                 break;
             }
         }
@@ -93,23 +95,23 @@ impl Cores {
             if let Some((mount, ended)) = self.world.step()
                 && !ended.deleted
             {
-                self.say((mount, ended.running.id), ended);
+                self.queue_answer((mount, ended.running.id), ended);
             }
             while let Some((mount, task, wants)) =
-                self.world.outside.as_mut().and_then(VecDeque::pop_front)
+                self.world.front_end.as_mut().and_then(VecDeque::pop_front)
             {
                 let id = self.active.get(&(mount, task)).map(|active| active.id);
                 let answer = match (wants, id) {
-                    (Outside::Zero(stretch), _) => {
+                    (FrontEndWork::Zero(stretch), _) => {
                         zero(&self.device, &stretch);
                         self.world.transferred(mount, task, true);
                         continue;
                     }
                     (_, None) => panic!("a deletion moves no data"),
-                    (Outside::Transfer(transfer), Some(_)) => Answer::Transfer(transfer),
-                    (Outside::Ask(caller, question), Some(_)) => Answer::Ask(caller, question),
+                    (FrontEndWork::Transfer(transfer), Some(_)) => Answer::Transfer(transfer),
+                    (FrontEndWork::Ask(caller, question), Some(_)) => Answer::Ask(caller, question),
                 };
-                self.said[mount].push_back((id.expect("it is there"), answer));
+                self.answers[mount].push_back((id.expect("it is there"), answer));
             }
             if self.world.is_parked() {
                 break;
@@ -124,7 +126,7 @@ impl Cores {
 }
 
 /// Zeroes a range as a mount does, by rewriting its block.
-fn zero(device: &fs::File, stretch: &Stretch) {
+fn zero(device: &fs::File, stretch: &IoRange) {
     let Place::Blocks(block) = stretch.place else { panic!("nothing to zero") };
     let (from, at) = (stretch.at as usize % BLOCK_BYTES, block.0 * BLOCK_BYTES as u64);
     let mut bytes = Buffer::new(BLOCK_BYTES);
@@ -138,39 +140,39 @@ impl Core for Cores {
         &mut self,
         _: Instant,
         id: RequestId,
-        request: Request<Piece>,
-    ) -> Result<(), Request<Piece>> {
-        let Request { caller, now, op, lent } = request;
+        request: Request<PoolBuf>,
+    ) -> Result<(), Request<PoolBuf>> {
+        let Request { caller, now, op, buffer } = request;
         if matches!(op, Op::Forget { .. }) {
-            self.forgotten.push_back((self.at, Request { caller, now, op, lent }));
+            self.forgotten.push_back((self.at, Request { caller, now, op, buffer }));
             return Ok(());
         }
         if self.full || self.state == MountState::Left {
             self.refused += 1;
-            return Err(Request { caller, now, op, lent });
+            return Err(Request { caller, now, op, buffer });
         }
         // These cores invalidate nothing.
         let op = match op {
             Op::ReadPages { ino, handle, at, len, .. } => Op::Read { ino, handle, at, len },
             op => op,
         };
-        let copy = lent.as_ref().map(|lent| (lent.buf.to_vec(), lent.len));
+        let copy = buffer.as_ref().map(|lent| (lent.buf.to_vec(), lent.len));
         let credentials: (Caller, Vec<u32>) = (caller.clone(), Vec::new());
         let begun = self.world.begin(self.at, credentials, now, op.clone(), copy, Vec::new());
         let Some(task) = begun else {
             self.refused += 1;
-            return Err(Request { caller, now, op, lent });
+            return Err(Request { caller, now, op, buffer });
         };
-        let active = Active { id, lent: lent.map(|lent| lent.buf) };
+        let active = Active { id, lent: buffer.map(|lent| lent.buf) };
         self.active.insert((self.at, task), active);
         Ok(())
     }
 
-    fn poll_answer(&mut self) -> Option<(RequestId, Answer<Piece>)> {
-        self.said[self.at].pop_front()
+    fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)> {
+        self.answers[self.at].pop_front()
     }
 
-    fn note_behind(&mut self, behind: bool) {
+    fn note_write_behind(&mut self, behind: bool) {
         assert!(!behind, "all of a transfer is on the device when it ends");
     }
 
@@ -180,28 +182,30 @@ impl Core for Cores {
             Resume::Transferred(result) => {
                 self.world.transferred(self.at, task, result.is_ok());
             }
-            Resume::Verdict(question, verdict) => self.world.told(self.at, task, question, verdict),
+            Resume::Verdict(question, verdict) => {
+                self.world.answer_question(self.at, task, question, verdict)
+            }
             Resume::Interrupted => {
                 if let Some(ended) = self.world.interrupt(self.at, task) {
-                    self.say((self.at, task), ended);
+                    self.queue_answer((self.at, task), ended);
                 }
             }
         }
     }
 
-    fn ask_file_lock(&mut self, _: RequestId, _: Want, _: &FileLock) -> bool {
+    fn request_file_lock(&mut self, _: RequestId, _: LockCommand, _: &FileLock) -> bool {
         false
     }
 
     fn close_file_locks(&mut self, _: Ino, _: u64) {}
 
-    fn poll_recall(&mut self) -> Option<Recall> {
+    fn poll_recall(&mut self) -> Option<Invalidation> {
         None
     }
 
-    fn heard(&mut self, _now: Instant, _recall: &Recall) {}
+    fn replies_applied(&mut self, _now: Instant, _recall: &Invalidation) {}
 
-    fn forgotten(&mut self, _now: Instant, _recall: &Recall) {}
+    fn invalidated(&mut self, _now: Instant, _recall: &Invalidation) {}
 
     fn state(&self) -> MountState {
         self.state
@@ -211,8 +215,14 @@ impl Core for Cores {
         Counters { transactions_durable: self.world.counts.transactions, ..Counters::default() }
     }
 
-    fn facts(&self) -> Facts {
-        Facts { read_only: false, fsid: 0xfeed, client: None, stable: Seq(7), root: CommitNo(0) }
+    fn volume_status(&self) -> VolumeStatus {
+        VolumeStatus {
+            read_only: false,
+            fsid: 0xfeed,
+            client: None,
+            stable: Seq(7),
+            root: CommitNo(0),
+        }
     }
 
     fn locks(&self) -> Vec<View> {
@@ -266,7 +276,7 @@ impl CoreHandle for OneCore {
 
 /// Kernel mounts, and the thread that drives their cores. Dropping it unmounts them.
 struct Rig {
-    front_ends: Vec<Arc<FrontEnd<OneCore>>>,
+    front_ends: Vec<Arc<Dispatcher<OneCore>>>,
     mounts: Vec<Mount>,
     ats: Vec<PathBuf>,
     shared: Arc<(Mutex<Cores>, Condvar)>,
@@ -295,13 +305,13 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     fs::write(&volume, vec![0xee; SOILED_BYTES]).unwrap();
     fs::File::options().write(true).open(&volume).unwrap().set_len(DEVICE_BYTES).unwrap();
     let mut world = World::new(Vec::leak(memory(mounts)), mounts, seed, root_items());
-    world.outside = Some(VecDeque::new());
+    world.front_end = Some(VecDeque::new());
     let cores = Cores {
         world,
         device: open_file(&volume, Access::ReadWrite).unwrap(),
         at: 0,
         active: BTreeMap::new(),
-        said: (0..mounts).map(|_| VecDeque::new()).collect(),
+        answers: (0..mounts).map(|_| VecDeque::new()).collect(),
         forgotten: VecDeque::new(),
         full: false,
         refused: 0,
@@ -319,7 +329,7 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     for at in 0..mounts {
         let core = OneCore { at, shared: Arc::clone(&rig.shared) };
         let device = DataDevice::open(&volume, Access::ReadWrite).unwrap();
-        rig.front_ends.push(FrontEnd::new(core, device).unwrap());
+        rig.front_ends.push(Dispatcher::new(core, device).unwrap());
     }
     let (front_ends, shared, ended) =
         (rig.front_ends.clone(), Arc::clone(&rig.shared), rig.ended.clone());
@@ -339,14 +349,14 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
 
 /// Steps the world until the test ends.
 fn drive(
-    front_ends: &[Arc<FrontEnd<OneCore>>],
+    front_ends: &[Arc<Dispatcher<OneCore>>],
     shared: &(Mutex<Cores>, Condvar),
     ended: &AtomicBool,
 ) {
     while !ended.load(Ordering::SeqCst) {
         let mut cores = shared.0.lock().unwrap();
         cores.turn();
-        let said: Vec<_> = cores.said.iter_mut().map(std::mem::take).collect();
+        let said: Vec<_> = cores.answers.iter_mut().map(std::mem::take).collect();
         if said.iter().all(VecDeque::is_empty) {
             // A mount that waits for another's lock continues after the holder's idle timeout.
             let pause = if cores.world.is_parked() { 20 } else { 1 };
@@ -355,7 +365,7 @@ fn drive(
         }
         drop(cores);
         for (front_end, mut said) in front_ends.iter().zip(said) {
-            front_end.deliver(&mut said);
+            front_end.handle_answers(&mut said);
         }
     }
 }
@@ -384,9 +394,9 @@ impl Rig {
     }
 }
 
-fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
+fn compare(seed: u64, cast: Callers, space: Space, steps: usize) -> usize {
     let Some(rig) = rig(1, seed) else { return 0 };
-    let work = Work { seed, cast, space, steps, look_every: 20 };
+    let work = Work { seed, cast, space, steps, compare_every: 20 };
     beside::compare(&mut Host::new(rig.ats[0].clone()), work).unwrap_or_else(|| {
         skipped("ext4");
         0
@@ -395,7 +405,7 @@ fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
 
 #[test]
 fn mount_matches_ext4_for_root() {
-    let succeeded: usize = (0..4).map(|seed| compare(seed, Cast::Root, Space::Holes, 400)).sum();
+    let succeeded: usize = (0..4).map(|seed| compare(seed, Callers::Root, Space::Holes, 400)).sum();
     println!("{succeeded} calls succeeded");
 }
 
@@ -403,7 +413,7 @@ fn mount_matches_ext4_for_root() {
 fn mount_matches_ext4_for_all_users() {
     let seeds = 100..104;
     let succeeded: usize =
-        seeds.map(|seed| compare(seed, Cast::Everyone, Space::Reserved, 400)).sum();
+        seeds.map(|seed| compare(seed, Callers::Everyone, Space::Reserved, 400)).sum();
     println!("{succeeded} calls succeeded");
 }
 
@@ -469,7 +479,7 @@ fn concurrent_writes_to_shared_blocks_lose_nothing() {
             }
         });
     });
-    let credentialsle = (end + ROUNDS * PIECE) as usize;
+    let whole = (end + ROUNDS * PIECE) as usize;
     assert!(fs::read(rig.path("shared")).unwrap() == pattern(0, whole));
 }
 
@@ -621,20 +631,20 @@ fn transfer_waiting_for_the_lease_can_be_aborted() {
         until("it waits", || (counters(&rig)["sink.transfers"] > before).then_some(()));
         dd
     };
-    front_end.allow_transfers(Leave::Until(Instant(0)));
+    front_end.set_io_deadline(IoDeadline::Until(Instant(0)));
     for operands in [&["if=f"][..], &["if=/dev/zero", "of=f", "conv=notrunc"]] {
         let mut dd = start(operands);
         dd.signal(Signal::KILL);
-        assert_eq!(dd.end().signal(), Some(9));
+        assert_eq!(dd.wait().signal(), Some(9));
         let mut dd = start(operands);
         front_end.fail_requests(true);
-        assert_eq!(dd.end().code(), Some(1));
+        assert_eq!(dd.wait().code(), Some(1));
         front_end.fail_requests(false);
     }
     let mut patient = start(&["if=f"]);
     thread::sleep(Duration::from_millis(600));
-    front_end.allow_transfers(Leave::Until(Instant(u64::MAX)));
-    assert!(patient.end().success());
+    front_end.set_io_deadline(IoDeadline::Until(Instant(u64::MAX)));
+    assert!(patient.wait().success());
     assert!(fs::read(rig.path("f")).unwrap() == content);
 }
 

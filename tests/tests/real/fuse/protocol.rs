@@ -9,15 +9,15 @@ use outrider_core::client::op::{
     FallocateMode, NameBuf, Op, OpError, Question, Reply, Request, RequestId, Verdict,
 };
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::Want;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_hosted::fuse::{
     Buffer, Delivery, Filesystem, Mount, Notified, Options, Replies, verdict,
 };
 use outrider_tests::model::host::Host;
-use outrider_tests::model::script::{Cast, OpenArg, Space, Step, Subject, Value};
-use outrider_tests::model::{Asked, Model, ROOT, User};
+use outrider_tests::model::script::{Callers, OpenArg, Space, Step, Subject, Value};
+use outrider_tests::model::{Model, ModelRequest, ROOT, User};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
@@ -39,7 +39,7 @@ struct Served {
     model: Mutex<Model>,
     replies: Replies,
     parked: Mutex<Vec<(RequestId, Request<Buffer>)>>,
-    news: Mutex<Sender<News>>,
+    news: Mutex<Sender<ParkEvent>>,
     flushes: AtomicU32,
     links_read: AtomicU32,
     /// The connection is being aborted, so the kernel may no longer wait for a reply.
@@ -48,7 +48,7 @@ struct Served {
 
 /// An event about a parked request.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
+enum ParkEvent {
     Parked(RequestId),
     Interrupted(RequestId),
 }
@@ -60,11 +60,12 @@ impl Served {
         let groups = [1000, 2000, 3000].into_iter().filter(is_member);
         let groups = if caller.uid == 0 { Vec::new() } else { groups.collect() };
         let user = User { uid: caller.uid, gid: caller.gid, groups };
-        let (data, room) = match &request.lent {
+        let (data, reply_capacity) = match &request.buffer {
             Some(lent) => (&lent.buf[..lent.len], Some(lent.buf.len())),
             None => (&[][..], None),
         };
-        let asked = Asked { user: &user, now: request.now, op: &request.op, data, room };
+        let asked =
+            ModelRequest { user: &user, now: request.now, op: &request.op, data, reply_capacity };
         let done = self.model.lock().unwrap().execute(&asked);
         let delivered = match (&request.op, done) {
             (Op::Forget { .. }, done) => {
@@ -96,17 +97,17 @@ impl Filesystem for Served {
             Op::Lookup { name, .. } if name.bytes().starts_with(b"parked") => {
                 self.parked.lock().unwrap().push((id, request));
                 // If the receiver is gone, the test has already failed with its own message.
-                let _ = self.news.lock().unwrap().send(News::Parked(id));
+                let _ = self.news.lock().unwrap().send(ParkEvent::Parked(id));
             }
             Op::Lookup { name, .. } if name.bytes() == b"panics" => {
-                self.news.lock().unwrap().send(News::Parked(id)).unwrap();
+                self.news.lock().unwrap().send(ParkEvent::Parked(id)).unwrap();
                 panic!("the test asks for this panic");
             }
             _ => self.answer(id, &request),
         }
     }
 
-    fn handle_lock(&self, _: RequestId, _: u32, _: Want, _: &FileLock) {
+    fn handle_lock(&self, _: RequestId, _: u32, _: LockCommand, _: &FileLock) {
         unreachable!("locks of files are the kernel's");
     }
 
@@ -117,7 +118,7 @@ impl Filesystem for Served {
     fn handle_interrupt(&self, id: RequestId) -> bool {
         let parked = self.parked.lock().unwrap().iter().any(|(parked, _)| *parked == id);
         if parked {
-            let _ = self.news.lock().unwrap().send(News::Interrupted(id));
+            let _ = self.news.lock().unwrap().send(ParkEvent::Interrupted(id));
         }
         parked
     }
@@ -127,7 +128,7 @@ impl Filesystem for Served {
 struct Rig {
     mount: Mount,
     served: Arc<Served>,
-    news: Receiver<News>,
+    news: Receiver<ParkEvent>,
     at: PathBuf,
     dir: tempfile::TempDir,
 }
@@ -160,7 +161,10 @@ fn rig_with(options: &Options) -> Option<Rig> {
     Some(Rig { mount, served, news, at, dir })
 }
 
-fn serve(at: &Path, options: &Options) -> std::io::Result<(Mount, Arc<Served>, Receiver<News>)> {
+fn serve(
+    at: &Path,
+    options: &Options,
+) -> std::io::Result<(Mount, Arc<Served>, Receiver<ParkEvent>)> {
     let (sender, news) = channel();
     let mut made = None;
     let mount = Mount::new(at, options, |replies| {
@@ -188,7 +192,7 @@ impl Rig {
         self.at.join(name)
     }
 
-    fn next_news(&self) -> News {
+    fn next_news(&self) -> ParkEvent {
         self.news.recv_timeout(Duration::from_secs(10)).expect("something happens in 10 s")
     }
 
@@ -199,14 +203,14 @@ impl Rig {
     /// Executes an operation without the kernel's knowledge, as another mount would.
     fn elsewhere(&self, op: &Op, data: &[u8]) -> Reply {
         let now = Time { sec: 2, nsec: 0 };
-        let asked = Asked { user: &User::ROOT, now, op, data, room: None };
+        let asked = ModelRequest { user: &User::ROOT, now, op, data, reply_capacity: None };
         self.served.model.lock().unwrap().execute(&asked).expect("root may").reply
     }
 }
 
-fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
+fn compare(seed: u64, cast: Callers, space: Space, steps: usize) -> usize {
     let Some(rig) = rig() else { return 0 };
-    let work = Work { seed, cast, space, steps, look_every: 5 };
+    let work = Work { seed, cast, space, steps, compare_every: 5 };
     beside::compare(&mut rig.host(), work).unwrap_or_else(|| {
         skipped("ext4");
         0
@@ -215,7 +219,8 @@ fn compare(seed: u64, cast: Cast, space: Space, steps: usize) -> usize {
 
 #[test]
 fn mount_matches_ext4_for_root() {
-    let succeeded: usize = (0..10).map(|seed| compare(seed, Cast::Root, Space::Holes, 600)).sum();
+    let succeeded: usize =
+        (0..10).map(|seed| compare(seed, Callers::Root, Space::Holes, 600)).sum();
     println!("{succeeded} calls succeeded");
 }
 
@@ -223,7 +228,7 @@ fn mount_matches_ext4_for_root() {
 fn mount_matches_ext4_for_all_users() {
     let seeds = 100..114;
     let succeeded: usize =
-        seeds.map(|seed| compare(seed, Cast::Everyone, Space::Reserved, 600)).sum();
+        seeds.map(|seed| compare(seed, Callers::Everyone, Space::Reserved, 600)).sum();
     println!("{succeeded} calls succeeded");
 }
 
@@ -486,7 +491,7 @@ fn a_parked_request_is_answered_later_by_another_thread() {
     let at = rig.path("parked");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let News::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
         for _ in 0..10 {
             fs::metadata(rig.path("other")).unwrap();
         }
@@ -522,10 +527,10 @@ fn a_signal_ends_a_process_that_waits() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let News::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
         let status = Command::new("kill").args([signal, &child.id().to_string()]).status();
         assert!(status.unwrap().success());
-        assert_eq!(rig.next_news(), News::Interrupted(id));
+        assert_eq!(rig.next_news(), ParkEvent::Interrupted(id));
         assert_eq!(child.try_wait().unwrap(), None);
         drop(rig.served.take_parked(id));
         let answered = rig.mount.replies().reply(id, Err(OpError::Interrupted), &[]);
@@ -568,7 +573,7 @@ fn abort_wakes_blocked_callers() {
     let at = rig.path("parked");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let News::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
         rig.served.is_aborted.store(true, Ordering::SeqCst);
         rig.mount.abort().unwrap();
         assert!(waiter.join().unwrap().is_err());
@@ -584,7 +589,7 @@ fn panic_in_a_reader_thread_does_not_hang_unmount() {
     let at = rig.path("panics");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let News::Parked(_) = rig.next_news() else { panic!("the lookup did not arrive") };
+        let ParkEvent::Parked(_) = rig.next_news() else { panic!("the lookup did not arrive") };
         fs::metadata(rig.path("")).unwrap();
         drop(rig);
         assert!(waiter.join().unwrap().is_err());
@@ -599,11 +604,11 @@ fn notifications_report_whether_the_target_was_cached() {
     let ino = Ino(keep.metadata().unwrap().ino());
     let notifier = rig.mount.notifier();
     let known = || fs::metadata(rig.path("f")).map(|_| ()).unwrap();
-    assert_eq!(notifier.drop_attributes(ino).unwrap(), Notified::Forgotten);
-    assert_eq!(notifier.drop_range(ino, 0..u64::MAX).unwrap(), Notified::Forgotten);
-    assert_eq!(notifier.drop_range(Ino(9999), 0..u64::MAX).unwrap(), Notified::Unknown);
+    assert_eq!(notifier.invalidate_attributes(ino).unwrap(), Notified::Invalidated);
+    assert_eq!(notifier.invalidate_pages(ino, 0..u64::MAX).unwrap(), Notified::Invalidated);
+    assert_eq!(notifier.invalidate_pages(Ino(9999), 0..u64::MAX).unwrap(), Notified::Unknown);
     known();
-    assert_eq!(notifier.expire_entry(ROOT, b"f").unwrap(), Notified::Forgotten);
+    assert_eq!(notifier.expire_entry(ROOT, b"f").unwrap(), Notified::Invalidated);
     known();
     assert_eq!(notifier.expire_entry(ROOT, b"none").unwrap(), Notified::Unknown);
     known();

@@ -48,7 +48,7 @@ fn work(script: &str, at: &Path, numbers: &[u32]) -> Vec<String> {
 }
 
 /// Calls `compare` with a local directory and a mount.
-fn same_as_beside(options: &str, compare: impl FnOnce(&Path, &Path)) {
+fn with_local_and_mount(options: &str, compare: impl FnOnce(&Path, &Path)) {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount_with("at", options);
@@ -64,7 +64,7 @@ fn same_as_beside(options: &str, compare: impl FnOnce(&Path, &Path)) {
 
 #[test]
 fn root_of_a_user_namespace_owns_the_files_of_its_users() {
-    same_as_beside("rw", |peer, at| {
+    with_local_and_mount("rw", |peer, at| {
         let work = |at: &Path| work("namespaces.py", &at.join("work"), &[]);
         let (expected, found) = (work(peer), work(at));
         assert_eq!(found, expected);
@@ -77,7 +77,7 @@ fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
     if !is_linux_at_least([6, 12]) {
         return println!("skipped: needs Linux 6.12");
     }
-    same_as_beside("idmap", |peer, at| {
+    with_local_and_mount("idmap", |peer, at| {
         let mapped = |at: &Path| work("namespaces.py", &at.join("mapped"), &[1]);
         let (expected, found) = (mapped(peer), mapped(at));
         assert_eq!(found, expected);
@@ -92,7 +92,7 @@ fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
 
 #[test]
 fn acls_match_the_local_file_system() {
-    same_as_beside("rw", |peer, at| {
+    with_local_and_mount("rw", |peer, at| {
         fs::write(peer.join("probe"), "").unwrap();
         let probed =
             setxattr(peer.join("probe"), ACCESS, &shared_with_1234(4), XattrFlags::empty());

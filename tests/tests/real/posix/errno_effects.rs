@@ -98,10 +98,10 @@ fn changes_need_ownership_or_a_capability() {
          print STDERR chmod(0777, $file) ? qq(changed\n) : qq(refused\n);",
     );
     let mut owner = Process::start(owner.arg(here.join("file")).stdin(Stdio::piped()));
-    owner.hear("open");
+    owner.expect_line("open");
     chown(there.join("file"), Some(1), None).unwrap();
     owner.close_stdin();
-    owner.hear("refused");
+    owner.expect_line("refused");
     one.stop();
     two.stop();
     server.stop();
@@ -194,11 +194,11 @@ impl Writer {
         };
         let (stdin, stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
         let mut writer = Writer { process, stdin, stdout: BufReader::new(stdout) };
-        assert_eq!(writer.hear(), "open");
+        assert_eq!(writer.read_line(), "open");
         Some(writer)
     }
 
-    fn hear(&mut self) -> String {
+    fn read_line(&mut self) -> String {
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
@@ -207,7 +207,7 @@ impl Writer {
     /// Writes 4096 bytes, and returns the result.
     fn write(&mut self, order: &str) -> i64 {
         writeln!(self.stdin, "{order}").unwrap();
-        self.hear().parse().unwrap()
+        self.read_line().parse().unwrap()
     }
 }
 

@@ -233,10 +233,10 @@ fn locks_outlive_the_leader_but_not_their_mount() {
 
     // A client that is paused past the recovery window loses its locks, and its calls fail.
     other.process.signal(Signal::STOP);
-    server.hear("is evicted");
+    server.expect_line("is evicted");
     until("its lock is free", || try_whole(&alone, NonBlockingLockExclusive).then_some(()));
     other.process.signal(Signal::CONT);
-    other.process.hear("this client was evicted");
+    other.process.expect_line("this client was evicted");
     assert!((&there[0]).write_all(b"mine").is_err());
     assert_eq!(flock(&there[0], NonBlockingLockShared), Err(rustix::io::Errno::IO));
     // A mount exits only after its files are closed.

@@ -91,7 +91,7 @@ fn user_at_the_limit_of_file_locks_leaves_locks_for_other_users() {
     let many = open_as(1234, &here, "many");
     (0..LIMIT).for_each(|at| lock_byte(&many, 2 * at).unwrap());
     assert_eq!(lock_byte(&many, 2 * LIMIT), Err(Errno::ENOLCK));
-    one.process.hear("user 1234 has reached the limit of 131072 file locks");
+    one.process.expect_line("user 1234 has reached the limit of 131072 file locks");
     assert_eq!(lock_byte(&open_as(4321, &here, "other"), 0), Ok(()));
 
     // The leader takes them all when another host asks.
@@ -145,7 +145,7 @@ fn seventy_thousand_open_files_leave_the_mount_usable() {
         let mut bash = Command::new("bash");
         bash.args(["-c", HOLD]).arg(at.join("file")).stdin(Stdio::piped());
         let mut holder = Process::start(&mut bash);
-        holder.hear("holding");
+        holder.expect_line("holding");
         holder
     };
     let holders: Vec<Process> = (0..20).map(hold).collect();

@@ -30,18 +30,18 @@ fn handled_signal_does_not_fail_a_request_from_outside_the_namespace() {
     command.args(["--pid", "--fork", "--kill-child"]).arg(program());
     command.args(["mount", "-f"]).arg(volume.device()).arg(&at);
     let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.hear("is mounted at");
+    mount.process.expect_line("is mounted at");
     fs::write(at.join("file"), "").unwrap();
     let mut command = Command::new("python3");
     command.args(["-c", CHMOD_UNDER_TIMER]).arg(at.join("file")).stdin(Stdio::piped());
     let mut program = Process::start(&mut command);
-    program.hear("running");
+    program.expect_line("running");
     // Long enough for the lease to expire and for the core to cancel an interrupted request.
     server.stop();
     sleep(Duration::from_secs(4));
     let mut server = volume.serve();
     program.close_stdin();
-    assert!(program.end().success(), "{:#?}", program.said());
+    assert!(program.wait().success(), "{:#?}", program.take_lines());
     drop(mount);
     server.stop();
 }

@@ -30,7 +30,7 @@ fn mount_by(mut command: Command, volume: &Volume, options: &str) -> (Mount, Opt
     let at = volume.at("at");
     command.args(["mount", "-f", "-o", options]).arg(volume.device()).arg(&at);
     let mut mount = Mount { process: Process::start(&mut command), at };
-    let log = mount.process.hear_all("is mounted at");
+    let log = mount.process.lines_until("is mounted at");
     (mount, log.into_iter().find(|line| line.contains(WARNING)))
 }
 
@@ -78,7 +78,7 @@ fn syncfs_without_a_server_times_out_and_keeps_the_changes() {
     assert_eq!(syncfs(&file), Ok(()), "a clean mount needs no server");
     file.set_len(7).unwrap();
     assert_eq!(syncfs(&file), Err(Errno::IO));
-    mount.process.hear("sync timed out");
+    mount.process.expect_line("sync timed out");
     let mut server = volume.serve();
     until("syncfs succeeds", || syncfs(&file).ok());
     assert_eq!(file.metadata().unwrap().len(), 7);
@@ -99,9 +99,9 @@ fn umount_syscall_waits_until_the_daemon_has_committed_and_exited() {
     until("it is out of the table", || table_entry(&at).is_none().then_some(()));
     assert!(umount.is_running());
     let mut server = volume.serve();
-    assert!(umount.end().success());
+    assert!(umount.wait().success());
     assert!(!mount.process.is_running());
-    assert!(mount.process.end().success());
+    assert!(mount.process.wait().success());
     let (mount, at) = volume.mount("at");
     assert_eq!(fs::read(at.join("file")).unwrap(), b"new");
     mount.stop();
@@ -117,7 +117,7 @@ fn lazy_umount_command_does_not_wait_for_a_server() {
     server.stop();
     fs::write(at.join("file"), "new").unwrap();
     let mut umount = Process::start(Command::new(program()).args(["umount", "-l"]).arg(&at));
-    assert!(umount.end().success());
+    assert!(umount.wait().success());
     assert!(mount.process.is_running());
 }
 
@@ -129,9 +129,9 @@ fn clean_client_exits_when_no_server_is_left() {
     File::create(at.join("file")).unwrap().sync_all().unwrap();
     server.stop();
     let mut umount = Process::start(Command::new(program()).arg("umount").arg(&at));
-    assert!(umount.end().success());
-    mount.process.hear("all changes are durable");
-    assert!(mount.process.end().success());
+    assert!(umount.wait().success());
+    mount.process.expect_line("all changes are durable");
+    assert!(mount.process.wait().success());
 }
 
 #[test]
@@ -197,6 +197,6 @@ fn killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace() 
     let (mut mount, _) = mount_by(namespace.command(program()), &volume, "fuseblk,nowatchdog");
     namespace.holder.kill();
     mount.process.signal(rustix::process::Signal::KILL);
-    assert!(!mount.process.end().success());
+    assert!(!mount.process.wait().success());
     server.stop();
 }

@@ -8,8 +8,8 @@ use outrider_core::format::item::Time;
 use outrider_core::server::Server;
 use outrider_core::trace::{Filter, Level, Traced};
 use outrider_hal::Instant;
-use outrider_tests::model::{Asked, User};
-use outrider_tests::scenario::mount::{Shown, calm};
+use outrider_tests::model::{ModelRequest, User};
+use outrider_tests::scenario::mount::{MountHandle, fault_free};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use std::cell::RefCell;
@@ -19,12 +19,12 @@ use std::time::Duration;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A server on host 0, and mounts on hosts 1 and 2.
-struct Cluster([Shown; 2]);
+struct Cluster([MountHandle; 2]);
 
 impl Cluster {
     fn new() -> Cluster {
-        let world = Rc::new(RefCell::new(calm(1, 2, MountLimits::small())));
-        Cluster([1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) }))
+        let world = Rc::new(RefCell::new(fault_free(1, 2, MountLimits::small())));
+        Cluster([1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) }))
     }
 
     fn with<R>(&self, host: u16, act: impl FnOnce(&mut dyn Traced<'static>, Instant) -> R) -> R {
@@ -51,12 +51,12 @@ impl Cluster {
     }
 
     fn begin(&self, host: usize, op: &Op) -> u64 {
-        self.0[host - 1].begin(&Asked {
+        self.0[host - 1].begin(&ModelRequest {
             user: &User::ROOT,
             now: Time::default(),
             op,
             data: &[],
-            room: None,
+            reply_capacity: None,
         })
     }
 
@@ -78,7 +78,7 @@ fn mkdir() -> Op {
 fn revoke(level: Level) -> Cluster {
     let cluster = Cluster::new();
     (0..3).for_each(|host| cluster.set_level(host, level));
-    cluster.0.iter().for_each(Shown::mount);
+    cluster.0.iter().for_each(MountHandle::mount);
     cluster.call(1, &mkdir());
     cluster.call(2, &Op::Lookup { dir: ROOT, name: name() });
     cluster
@@ -142,7 +142,7 @@ fn tracing_does_not_change_the_run() {
 #[test]
 fn enabling_the_trace_lists_a_request_that_already_hangs() {
     let cluster = Cluster::new();
-    cluster.0.iter().for_each(Shown::mount);
+    cluster.0.iter().for_each(MountHandle::mount);
     cluster.call(1, &mkdir());
     cluster.0[0].world.borrow_mut().crash(HostId(1));
     let id = cluster.begin(2, &Op::Lookup { dir: ROOT, name: name() });

@@ -9,9 +9,9 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::item::Time;
 use outrider_core::format::{Ino, Seq};
-use outrider_tests::model::walk::Executes;
-use outrider_tests::model::{Asked, Done, User};
-use outrider_tests::scenario::mount::{Shown, calm};
+use outrider_tests::model::walk::Executor;
+use outrider_tests::model::{ModelRequest, OpOutput, User};
+use outrider_tests::scenario::mount::{MountHandle, fault_free};
 use outrider_tests::sim::time::SECOND;
 use outrider_tests::sim::trace::HostId;
 use std::cell::RefCell;
@@ -21,20 +21,27 @@ use zerocopy::FromBytes;
 const SERVER: HostId = HostId(0);
 
 /// Mounts of a world, all up.
-fn mounts(seed: u64, count: u16) -> Vec<Shown> {
-    let world = Rc::new(RefCell::new(calm(seed, count, MountLimits::small())));
-    let shown = (1..=count).map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
+fn mounts(seed: u64, count: u16) -> Vec<MountHandle> {
+    let world = Rc::new(RefCell::new(fault_free(seed, count, MountLimits::small())));
+    let shown =
+        (1..=count).map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     let shown: Vec<_> = shown.collect();
-    shown.iter().for_each(Shown::mount);
+    shown.iter().for_each(MountHandle::mount);
     shown
 }
 
-fn call(at: &mut Shown, op: &Op, data: &[u8]) -> Result<Done, OpError> {
-    at.execute(&Asked { user: &User::ROOT, now: Time { sec: 1, nsec: 0 }, op, data, room: None })
+fn call(at: &mut MountHandle, op: &Op, data: &[u8]) -> Result<OpOutput, OpError> {
+    at.execute(&ModelRequest {
+        user: &User::ROOT,
+        now: Time { sec: 1, nsec: 0 },
+        op,
+        data,
+        reply_capacity: None,
+    })
 }
 
 /// Creates and syncs a file. Returns its data sequence number.
-fn make(at: &mut Shown, name: &str) -> Seq {
+fn make(at: &mut MountHandle, name: &str) -> Seq {
     let name = NameBuf::parse(name.as_bytes()).unwrap();
     let mode = NewMode { permissions: 0o644, umask: 0 };
     let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
@@ -47,7 +54,7 @@ fn make(at: &mut Shown, name: &str) -> Seq {
     Seq(StatRecord::read_from_bytes(&stat.data[..]).unwrap().data_seq.get())
 }
 
-fn write(at: &mut Shown, ino: Ino, handle: Handle) {
+fn write(at: &mut MountHandle, ino: Ino, handle: Handle) {
     let (place, len) = (WriteAt::Offset(0), 4);
     call(at, &Op::Write { ino, handle, at: place, len, clear_setid: false, sync: false }, b"data")
         .unwrap();
@@ -55,7 +62,7 @@ fn write(at: &mut Shown, ino: Ino, handle: Handle) {
 }
 
 /// A feed's stable point, and the sequence numbers in it.
-fn walk(at: &mut Shown, feed: Feed) -> (Seq, Vec<Seq>) {
+fn walk(at: &mut MountHandle, feed: Feed) -> (Seq, Vec<Seq>) {
     let (mut first, mut seqs) = (Position::FIRST, Vec::new());
     loop {
         let query = Query::Walk { feed, first, last: Position::LAST };
@@ -69,13 +76,13 @@ fn walk(at: &mut Shown, feed: Feed) -> (Seq, Vec<Seq>) {
     }
 }
 
-fn wait(at: &Shown, time: std::time::Duration) {
+fn wait(at: &MountHandle, time: std::time::Duration) {
     let mut world = at.world.borrow_mut();
     let until = world.now().plus(time);
     world.run_until(time, |world| world.now() >= until).unwrap();
 }
 
-fn restart_server(at: &Shown) {
+fn restart_server(at: &MountHandle) {
     let mut world = at.world.borrow_mut();
     world.crash(SERVER);
     world.boot(SERVER);
@@ -120,8 +127,8 @@ fn idle_mounts_advance_feeds_then_stop_committing() {
     let mut mounts = mounts(3, 3);
     let seq = make(&mut mounts[0], "file");
     wait(&mounts[0], 20 * SECOND);
-    let counts = |mounts: &[Shown]| -> Vec<u64> {
-        let count = |at: &Shown| {
+    let counts = |mounts: &[MountHandle]| -> Vec<u64> {
+        let count = |at: &MountHandle| {
             let world = at.world.borrow();
             let platform = world.guest::<outrider_tests::sim::platform::Platform>(at.host).unwrap();
             platform.mount.counters().transactions

@@ -11,10 +11,10 @@ use outrider_core::format::Ino;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
-use outrider_tests::model::walk::Executes;
-use outrider_tests::model::{Asked, User};
+use outrider_tests::model::walk::Executor;
+use outrider_tests::model::{ModelRequest, User};
 use outrider_tests::scenario::full::{self, Filler, Plan};
-use outrider_tests::scenario::mount::{Shown, calm_with};
+use outrider_tests::scenario::mount::{MountHandle, fault_free_with};
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -36,16 +36,16 @@ const KEPT: u64 = 1200;
 static USER: User = User::ROOT;
 static DATA: [u8; LEN_MAX as usize] = [7; LEN_MAX as usize];
 
-fn asked(op: &Op) -> Asked<'_> {
+fn asked(op: &Op) -> ModelRequest<'_> {
     let now = Time { sec: 1_000_000, nsec: 0 };
-    Asked { user: &USER, now, op, data: &DATA, room: None }
+    ModelRequest { user: &USER, now, op, data: &DATA, reply_capacity: None }
 }
 
 fn name(number: u64) -> NameBuf {
     NameBuf::parse(format!("f{number}").as_bytes()).unwrap()
 }
 
-fn create(mount: &mut Shown, number: u64) -> Result<(Ino, Handle), OpError> {
+fn create(mount: &mut MountHandle, number: u64) -> Result<(Ino, Handle), OpError> {
     let op = Op::Create {
         dir: ROOT,
         name: name(number),
@@ -58,7 +58,7 @@ fn create(mount: &mut Shown, number: u64) -> Result<(Ino, Handle), OpError> {
 }
 
 /// Creates a file of `len` bytes. On ENOSPC the file may be shorter.
-fn make(mount: &mut Shown, number: u64, len: u64) -> Result<(), OpError> {
+fn make(mount: &mut MountHandle, number: u64, len: u64) -> Result<(), OpError> {
     let (ino, handle) = create(mount, number)?;
     let at = WriteAt::Offset(0);
     let write = Op::Write { ino, handle, at, len: len as u32, clear_setid: false, sync: false };
@@ -69,7 +69,7 @@ fn make(mount: &mut Shown, number: u64, len: u64) -> Result<(), OpError> {
     written.and(flushed)
 }
 
-fn free_blocks(mount: &Shown) -> u64 {
+fn free_blocks(mount: &MountHandle) -> u64 {
     let world = mount.world.borrow();
     world.guest::<Server<'_>>(SERVER).unwrap().store().trees.free.free_blocks()
 }
@@ -83,7 +83,7 @@ fn at_rest(world: &World) -> (u64, u64) {
 }
 
 /// Runs the world until `blocks` are free, or the time is up. Returns the free blocks.
-fn settle(mount: &Shown, blocks: u64, how_long: Duration) -> u64 {
+fn settle(mount: &MountHandle, blocks: u64, how_long: Duration) -> u64 {
     for _ in 0..how_long.as_secs() {
         mount.world.borrow_mut().run(Duration::from_secs(1)).unwrap();
         if free_blocks(mount) >= blocks {
@@ -97,10 +97,11 @@ fn settle(mount: &Shown, blocks: u64, how_long: Duration) -> u64 {
 /// free again: to the last block, once the mounts have left.
 #[test]
 fn full_volume_stays_usable_and_all_space_returns() {
-    let world = calm_with(9, 2, MountLimits::small(), BLOCKS);
+    let world = fault_free_with(9, 2, MountLimits::small(), BLOCKS);
     let world = Rc::new(RefCell::new(world));
-    let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let mut mounts =
+        [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     make(&mut mounts[0], 0, 1).unwrap();
     make(&mut mounts[1], 1, 1).unwrap();
     let fresh = settle(&mounts[0], BLOCKS, Duration::from_secs(5));
@@ -136,8 +137,8 @@ fn full_volume_stays_usable_and_all_space_returns() {
     let least = fresh - KEPT;
     let free = settle(&mounts[0], least, Duration::from_secs(60));
     assert!(free >= least, "{free} of {fresh}");
-    mounts.iter().for_each(Shown::unmount);
-    let mut new = calm_with(9, 0, MountLimits::small(), BLOCKS);
+    mounts.iter().for_each(MountHandle::unmount);
+    let mut new = fault_free_with(9, 0, MountLimits::small(), BLOCKS);
     new.run(SETTLED).unwrap();
     world.borrow_mut().run(SETTLED).unwrap();
     let ((blocks, runs), (fresh, fresh_runs)) = (at_rest(&world.borrow()), at_rest(&new));
@@ -152,7 +153,7 @@ fn full_volume_stays_usable_and_all_space_returns() {
 }
 
 /// Creates ever smaller files until ENOSPC.
-fn fill(mount: &mut Shown, made: &mut u64) {
+fn fill(mount: &mut MountHandle, made: &mut u64) {
     for len in [LEN_MAX, 4096, 1] {
         loop {
             *made += 1;
@@ -170,10 +171,11 @@ fn fill(mount: &mut Shown, made: &mut u64) {
 #[test]
 fn truncate_fsync_and_unlink_work_on_full_volume() {
     const FILES: u64 = 60;
-    let world = calm_with(12, 2, MountLimits::small(), BLOCKS);
+    let world = fault_free_with(12, 2, MountLimits::small(), BLOCKS);
     let world = Rc::new(RefCell::new(world));
-    let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let mut mounts =
+        [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     let open: Vec<_> = (0..FILES)
         .map(|number| {
             let mount = &mut mounts[(number % 2) as usize];
@@ -203,16 +205,17 @@ fn truncate_fsync_and_unlink_work_on_full_volume() {
 /// An fallocate larger than the free space fails without taking any of it.
 #[test]
 fn failed_fallocate_takes_no_space() {
-    let world = Rc::new(RefCell::new(calm_with(13, 2, MountLimits::small(), BLOCKS)));
-    let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let world = Rc::new(RefCell::new(fault_free_with(13, 2, MountLimits::small(), BLOCKS)));
+    let mut mounts =
+        [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     make(&mut mounts[1], 1000, 1).unwrap();
     let (ino, handle) = create(&mut mounts[0], 0).unwrap();
-    let reserve = |mount: &mut Shown, blocks: u64| {
+    let reserve = |mount: &mut MountHandle, blocks: u64| {
         let (len, mode) = (blocks * 4096, FallocateMode::Allocate);
         mount.execute(&asked(&Op::Fallocate { ino, handle, at: 0, len, mode })).map(drop)
     };
-    let numbers = |mount: &mut Shown| {
+    let numbers = |mount: &mut MountHandle| {
         let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs)).unwrap().reply else {
             panic!()
         };
@@ -241,9 +244,10 @@ fn failed_fallocate_takes_no_space() {
 /// many of them failed although they fit into the freed space.
 fn refused_after_a_deletion(writer: usize) -> usize {
     const FREED: u64 = 4000;
-    let world = Rc::new(RefCell::new(calm_with(14, 2, MountLimits::small(), BLOCKS)));
-    let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let world = Rc::new(RefCell::new(fault_free_with(14, 2, MountLimits::small(), BLOCKS)));
+    let mut mounts =
+        [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     let (ino, handle) = create(&mut mounts[0], 0).unwrap();
     let (len, mode) = (FREED * 4096, FallocateMode::Allocate);
     mounts[0].execute(&asked(&Op::Fallocate { ino, handle, at: 0, len, mode })).unwrap();
@@ -280,10 +284,10 @@ fn close_returns_speculative_preallocation() {
     const PIECE: u32 = 5 * 4096;
     /// For items, and nodes of trees.
     const OTHERS: u64 = 20;
-    let volume = || Rc::new(RefCell::new(calm_with(10, 1, MountLimits::small(), BLOCKS)));
+    let volume = || Rc::new(RefCell::new(fault_free_with(10, 1, MountLimits::small(), BLOCKS)));
     let taken = |files: u64, pause: Duration| {
         let world = volume();
-        let mut mount = Shown { world: Rc::clone(&world), host: HostId(1) };
+        let mut mount = MountHandle { world: Rc::clone(&world), host: HostId(1) };
         mount.mount();
         for number in 0..files {
             let (ino, handle) = create(&mut mount, number).unwrap();
@@ -317,9 +321,9 @@ fn blocks_of_idle_mounts_are_recalled_before_enospc() {
     /// Blocks that an idle mount keeps: its file, its journal, and its largest transaction.
     const KEPT_EACH: u64 = 80 + 64;
     let written = |idle: u16| {
-        let world = calm_with(11, 1 + idle, MountLimits::small(), BLOCKS);
+        let world = fault_free_with(11, 1 + idle, MountLimits::small(), BLOCKS);
         let world = Rc::new(RefCell::new(world));
-        let mount = |host| Shown { world: Rc::clone(&world), host: HostId(host) };
+        let mount = |host| MountHandle { world: Rc::clone(&world), host: HostId(host) };
         let mut mounts: Vec<_> = (1..=1 + idle).map(mount).collect();
         for (number, mount) in (0..).zip(&mut mounts) {
             mount.mount();
@@ -385,7 +389,7 @@ fn speculative_preallocation_is_reclaimed_before_enospc() {
     assert_eq!(violation(logs_after_crash()), None);
 }
 
-fn available(mount: &mut Shown) -> u64 {
+fn available(mount: &mut MountHandle) -> u64 {
     let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs)).unwrap().reply else {
         panic!()
     };
@@ -394,8 +398,8 @@ fn available(mount: &mut Shown) -> u64 {
 
 /// The largest error of statfs, in blocks, right after a file is written and after it is unlinked.
 fn statfs_error() -> u64 {
-    let world = Rc::new(RefCell::new(calm_with(15, 1, MountLimits::small(), BLOCKS)));
-    let mut mount = Shown { world: Rc::clone(&world), host: HostId(1) };
+    let world = Rc::new(RefCell::new(fault_free_with(15, 1, MountLimits::small(), BLOCKS)));
+    let mut mount = MountHandle { world: Rc::clone(&world), host: HostId(1) };
     mount.mount();
     make(&mut mount, 0, 1).unwrap();
     world.borrow_mut().run(Duration::from_secs(2)).unwrap();
@@ -424,8 +428,8 @@ fn statfs_includes_own_changes_at_once() {
 /// Blocks that fallocate(2) has reserved can be written when nothing else can.
 #[test]
 fn preallocated_blocks_can_be_written_on_a_full_volume() {
-    let world = Rc::new(RefCell::new(calm_with(16, 1, MountLimits::small(), BLOCKS)));
-    let mut mount = Shown { world, host: HostId(1) };
+    let world = Rc::new(RefCell::new(fault_free_with(16, 1, MountLimits::small(), BLOCKS)));
+    let mut mount = MountHandle { world, host: HostId(1) };
     mount.mount();
     let (ino, handle) = create(&mut mount, 0).unwrap();
     let (len, mode) = ((available(&mut mount) - 200) * 4096, FallocateMode::Allocate);

@@ -9,10 +9,12 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::{Fence, Server, ServerEvent};
-use outrider_tests::model::script::{Cast, Random, Script, Snapshot, Space, Step, Subject};
-use outrider_tests::model::walk::{Executes, Walk};
-use outrider_tests::model::{Asked, Done, User};
-use outrider_tests::scenario::mount::{SCENARIO, Shown, calm, copies, fair_weather};
+use outrider_tests::model::script::{Callers, Random, Script, Snapshot, Space, Step, Subject};
+use outrider_tests::model::walk::{Executor, Walk};
+use outrider_tests::model::{ModelRequest, OpOutput, User};
+use outrider_tests::scenario::mount::{
+    MountHandle, SCENARIO, cloned_hosts, fault_free, without_faults,
+};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -22,11 +24,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Mounts of a world, as a user sees them.
-fn mounts(seed: u64, count: u16) -> Vec<Walk<Shown>> {
-    let world = Rc::new(RefCell::new(calm(seed, count, MountLimits::small())));
-    let shown = (1..=count).map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
+fn mounts(seed: u64, count: u16) -> Vec<Walk<MountHandle>> {
+    let world = Rc::new(RefCell::new(fault_free(seed, count, MountLimits::small())));
+    let shown =
+        (1..=count).map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     let shown: Vec<_> = shown.collect();
-    shown.iter().for_each(Shown::mount);
+    shown.iter().for_each(MountHandle::mount);
     shown.into_iter().map(Walk::over).collect()
 }
 
@@ -36,7 +39,7 @@ fn play(seed: u64, count: u16, calls: usize) {
     let mut mounts = mounts(seed, count);
     let mut model = Walk::new(0o755);
     let mut random = Random::new(seed);
-    let script = Script::new(seed, Cast::Everyone, Space::Reserved);
+    let script = Script::new(seed, Callers::Everyone, Space::Reserved);
     for (at, (user, step)) in script.take(calls).enumerate() {
         // A descriptor stays with the mount that opened it.
         let drawn = random.below(count.into()) as usize;
@@ -74,7 +77,7 @@ fn slot_of(step: &Step) -> Option<usize> {
     }
 }
 
-fn compare(mount: &mut Walk<Shown>, model: &mut Walk) {
+fn compare(mount: &mut Walk<MountHandle>, model: &mut Walk) {
     let stats =
         |seen: Snapshot| seen.into_iter().map(|(path, seen)| (path, seen.stat)).collect::<Vec<_>>();
     assert_eq!(stats(mount.snapshot()), stats(model.snapshot()));
@@ -99,14 +102,14 @@ fn mount_unmount_and_remount() {
 }
 
 /// The server's events about departed clients since the last call.
-fn ends(shown: &Shown) -> Vec<&'static str> {
+fn ends(shown: &MountHandle) -> Vec<&'static str> {
     let events = shown.world.borrow_mut().with(HostId(0), |at: &mut Server<'_>, _| {
         std::iter::from_fn(|| at.poll_event()).collect::<Vec<_>>()
     });
     let ends = events.into_iter().flatten().filter_map(|event| match event {
         ServerEvent::Evicted(_) => Some("evicted"),
         ServerEvent::Left(_) => Some("left"),
-        ServerEvent::Namesakes(..) => Some("duplicate id"),
+        ServerEvent::DuplicateMachineId(..) => Some("duplicate id"),
         _ => None,
     });
     ends.collect()
@@ -130,12 +133,13 @@ fn reboot_of_host_confirms_fence() {
 /// Two hosts with one machine id mount in turn, then the first is partitioned. Returns the server's
 /// events before and after the partition.
 fn beside_a_copy() -> [Vec<&'static str>; 2] {
-    let world = Rc::new(RefCell::new(copies(13)));
-    let shown = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    shown.iter().for_each(Shown::mount);
+    let world = Rc::new(RefCell::new(cloned_hosts(13)));
+    let shown = [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    shown.iter().for_each(MountHandle::mount);
     world.borrow_mut().run(Duration::from_secs(20)).unwrap();
     let before = ends(&shown[0]);
-    let client = |at: &&Shown| world.borrow().guest::<Platform>(at.host).unwrap().mount.client();
+    let client =
+        |at: &&MountHandle| world.borrow().guest::<Platform>(at.host).unwrap().mount.client();
     let (server, original) = (HostId(0), shown.iter().min_by_key(client).unwrap().host);
     {
         let mut world = world.borrow_mut();
@@ -156,7 +160,7 @@ fn duplicate_machine_id_does_not_confirm_fence() {
 #[cfg(outrider_mutants)]
 #[test]
 fn duplicate_machine_id_mutant_is_caught() {
-    outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::NamesakeProvesGone));
+    outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::DuplicateMachineIdFences));
     let ended = beside_a_copy();
     outrider_core::mutant::activate(None);
     assert_eq!(ended, [vec![], vec!["evicted", "left"]]);
@@ -177,7 +181,7 @@ fn farewell_of_evicted_mount_frees_its_loans() {
         world.run(Duration::from_secs(15)).unwrap();
     }
     assert_eq!(ends(&shown), ["evicted"]);
-    shown.until("farewell", |at| at.mount.has_parted());
+    shown.until("farewell", |at| at.mount.is_farewell_done());
     assert_eq!(ends(&shown), ["left"]);
     assert!(matches!(shown.world.borrow().guest::<Platform>(host), Some(at)
         if at.mount.state() == MountState::Evicted));
@@ -186,7 +190,7 @@ fn farewell_of_evicted_mount_frees_its_loans() {
 }
 
 /// Waits for a fence request, and reports `is_gone` as its result. Returns the request.
-fn fence(shown: &Shown, is_gone: bool) -> Fence {
+fn fence(shown: &MountHandle, is_gone: bool) -> Fence {
     let mut asked = None;
     let mut world = shown.world.borrow_mut();
     for _ in 0..200 {
@@ -211,7 +215,7 @@ fn fence(shown: &Shown, is_gone: bool) -> Fence {
 #[test]
 fn fencing_dead_mount_frees_its_loans() {
     let shown = mounts(13, 1).remove(0).model;
-    let blocks = |shown: &Shown| {
+    let blocks = |shown: &MountHandle| {
         let counted = |at: &mut Server<'_>, _| {
             let reading = at.store().root().unwrap().fields().quarantine.node.blkno();
             (reading.0 != 0, at.counters().fences)
@@ -245,17 +249,17 @@ fn two_mounts_match_one_model() {
 
 /// A world's work counter.
 fn work(world: &World, what: &str) -> u64 {
-    let report = world.work_report();
+    let report = world.stats_report();
     report.iter().find(|(name, _)| *name == what).map_or(0, |(_, count)| *count)
 }
 
 #[test]
 fn three_mounts_see_each_others_writes() {
     for seed in 0..4 {
-        let mut world = fair_weather(seed);
+        let mut world = without_faults(seed);
         world.run(Duration::from_secs(5)).unwrap();
         world.settle(Duration::from_secs(30)).unwrap_or_else(|wrong| panic!("{seed}: {wrong}"));
-        for (what, count) in world.work_report() {
+        for (what, count) in world.stats_report() {
             println!("{count:8} {what}");
         }
         assert!(work(&world, "rounds linearizable") > 3, "processes were busy");
@@ -279,15 +283,15 @@ fn name(text: &str) -> NameBuf {
 static USER: User = User::ROOT;
 
 /// A request of root at a fixed time.
-fn asked(op: &Op) -> Asked<'_> {
+fn asked(op: &Op) -> ModelRequest<'_> {
     let now = Time { sec: 1_000_000, nsec: 0 };
-    Asked { user: &USER, now, op, data: &[7; 9000], room: None }
+    ModelRequest { user: &USER, now, op, data: &[7; 9000], reply_capacity: None }
 }
 
-const INTERRUPTED: Option<Result<Done, OpError>> = Some(Err(OpError::Interrupted));
+const INTERRUPTED: Option<Result<OpOutput, OpError>> = Some(Err(OpError::Interrupted));
 
 /// A mount, and a file that is open on it.
-fn mount_with_file(seed: u64) -> (Shown, Ino, Handle) {
+fn mount_with_file(seed: u64) -> (MountHandle, Ino, Handle) {
     let mut mount = mounts(seed, 1).remove(0).model;
     let op = Op::Create {
         dir: ROOT,
@@ -329,9 +333,9 @@ fn request_blocked_on_server_is_killable() {
 
 #[test]
 fn request_before_first_session_is_killable() {
-    let world = Rc::new(RefCell::new(calm(5, 1, MountLimits::small())));
+    let world = Rc::new(RefCell::new(fault_free(5, 1, MountLimits::small())));
     world.borrow_mut().run(Duration::from_millis(1)).unwrap();
-    let mount = Shown { world, host: HostId(1) };
+    let mount = MountHandle { world, host: HostId(1) };
     mount.until("it runs", |_| true);
     mount.world.borrow_mut().crash(HostId(0));
     let id = mount.begin(&asked(&Op::Getattr { ino: ROOT }));
@@ -353,9 +357,10 @@ fn signal_does_not_abort_short_request() {
 fn lookups_exceed_inode_table_size() {
     let limits =
         MountLimits { fs: fs::Limits { inodes: 160, handles: 16 }, ..MountLimits::small() };
-    let world = Rc::new(RefCell::new(calm(6, 2, limits)));
-    let mut mounts = [1, 2].map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let world = Rc::new(RefCell::new(fault_free(6, 2, limits)));
+    let mut mounts =
+        [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     // The kernel forgets none of them.
     let mut inos = Vec::new();
     for number in 0..400 {

@@ -14,9 +14,9 @@ use outrider_core::format::key::{self, name_hash};
 use outrider_core::format::{Ino, Seq};
 use outrider_core::lock::GROUP_KEYS;
 use outrider_tests::model::mount_ops::{
-    Counts, Ended, Running, SECRET, World, key_bytes, memory, root_items,
+    Completed, Counts, Running, SECRET, World, key_bytes, memory, root_items,
 };
-use outrider_tests::model::{Asked, Model, User};
+use outrider_tests::model::{Model, ModelRequest, User};
 use outrider_tests::sim::rng::{Chance, Rng};
 use outrider_tests::trials::trials;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -454,8 +454,13 @@ impl<'m> Play<'m> {
             true => Op::Releasedir { ino: self.inos[&ino], handle: open.model },
             false => Op::Release { ino: self.inos[&ino], handle: open.model },
         };
-        let asked =
-            Asked { user: &User::ROOT, now: Time::default(), op: &model, data: &[], room: None };
+        let asked = ModelRequest {
+            user: &User::ROOT,
+            now: Time::default(),
+            op: &model,
+            data: &[],
+            reply_capacity: None,
+        };
         self.model.execute(&asked).unwrap();
         self.alone(open.mount, &op);
     }
@@ -463,8 +468,13 @@ impl<'m> Play<'m> {
     fn forget(&mut self, mount: usize, ino: Ino) {
         let (_, lookups) = self.known[mount].remove(&ino).unwrap();
         let model = Op::Forget { ino: self.inos[&ino], lookups };
-        let asked =
-            Asked { user: &User::ROOT, now: Time::default(), op: &model, data: &[], room: None };
+        let asked = ModelRequest {
+            user: &User::ROOT,
+            now: Time::default(),
+            op: &model,
+            data: &[],
+            reply_capacity: None,
+        };
         self.model.execute(&asked).unwrap();
         self.alone(mount, &Op::Forget { ino, lookups });
     }
@@ -497,8 +507,8 @@ impl<'m> Play<'m> {
     }
 
     /// Runs the same operation on the model, and compares the results.
-    fn compare(&mut self, mount: usize, ended: Ended) {
-        let Ended { running, result, .. } = ended;
+    fn compare(&mut self, mount: usize, ended: Completed) {
+        let Completed { running, result, .. } = ended;
         if matches!(running.op, Op::Forget { .. } | Op::Release { .. } | Op::Releasedir { .. }) {
             assert_eq!(result, Ok(Reply::Empty));
             return;
@@ -527,13 +537,13 @@ impl<'m> Play<'m> {
             Some((buf, len)) if brings => &buf[..*len],
             Some(_) | None => &running.data[..],
         };
-        let mut room = lent.map(|(buf, _)| buf.len());
+        let mut reply_capacity = lent.map(|(buf, _)| buf.len());
         if let (Op::Readdir { .. }, Ok(Reply::Bytes)) = (&op, &result) {
             // A shorter listing is valid, but it must not be empty if there are entries.
             let len = lent.unwrap().1;
-            room = if len > 0 { Some(len) } else { room };
+            reply_capacity = if len > 0 { Some(len) } else { reply_capacity };
         }
-        let asked = Asked { user: &user, now: running.now, op: &op, data, room };
+        let asked = ModelRequest { user: &user, now: running.now, op: &op, data, reply_capacity };
         let done = self.model.execute(&asked);
         let context = || format!("{:?} by {user:?}", running.op);
         let (reply, done) = match (result, done) {
@@ -589,7 +599,8 @@ impl<'m> Play<'m> {
     fn may_go(&mut self, mount: usize, ino: Ino) -> bool {
         let op = Op::Getattr { ino: self.inos[&ino] };
         let user = &User::ROOT;
-        let asked = Asked { user, now: Time::default(), op: &op, data: &[], room: None };
+        let asked =
+            ModelRequest { user, now: Time::default(), op: &op, data: &[], reply_capacity: None };
         let named = match self.model.execute(&asked) {
             Ok(done) => !matches!(done.reply, Reply::Attr(attr) if attr.nlink == 0),
             Err(_) => false,
@@ -703,7 +714,7 @@ fn two_mounts_match_one_model_under_revokes() {
 }
 
 /// Runs a single request to completion.
-fn end(world: &mut World<'_>, op: Op, data: Vec<u8>) -> Ended {
+fn end(world: &mut World<'_>, op: Op, data: Vec<u8>) -> Completed {
     begin(world, op, data);
     loop {
         if let Some((_, ended)) = world.step() {
@@ -813,7 +824,7 @@ fn readers_do_not_starve_writer() {
     let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: false };
     let read = Op::Read { ino, handle, at: 0, len: 4096 };
     end(&mut world, write.clone(), vec![7; 4096]);
-    world.outside = Some(VecDeque::new());
+    world.front_end = Some(VecDeque::new());
     let ids = [read.clone(), write, read].map(|op| {
         let id = begin(&mut world, op, vec![7; 4096]);
         (0..2000).for_each(|_| assert!(world.step().is_none()));
@@ -821,7 +832,7 @@ fn readers_do_not_starve_writer() {
     });
     let mut moved = Vec::new();
     while !world.is_idle() {
-        if let Some((_, id, _)) = world.outside.as_mut().unwrap().pop_front() {
+        if let Some((_, id, _)) = world.front_end.as_mut().unwrap().pop_front() {
             moved.push(id);
             world.transferred(0, id, true);
         }
@@ -970,7 +981,7 @@ fn a_create_that_waits_long_holds_only_its_own_locks() {
     // Every commit moves to another index region, whose lock must be waited for.
     (world.inos_lent, world.seq_steps) = (2, GROUP_KEYS..=GROUP_KEYS);
     end(&mut world, create("first"), vec![]);
-    world.late = Some(begin(&mut world, create("late"), vec![]));
+    world.stalled = Some(begin(&mut world, create("late"), vec![]));
     let names = 2 * (HOLDS_MAX + 1);
     for number in 0..names {
         if number % 2 == 0 {
@@ -981,7 +992,7 @@ fn a_create_that_waits_long_holds_only_its_own_locks() {
         }
         end(&mut world, create(&format!("{number}")), vec![]);
     }
-    world.late = None;
+    world.stalled = None;
     let ended = loop {
         if let Some((_, ended)) = world.step() {
             break ended;

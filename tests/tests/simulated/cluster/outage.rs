@@ -1,21 +1,21 @@
 //! How long users wait when a leader ends, in virtual time.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use outrider_tests::scenario::outage::{End, Took, run};
+use outrider_tests::scenario::outage::{End, FailoverTimes, run};
 use std::time::Duration;
 
 const SEEDS: u64 = 8;
 
 /// Measures failovers over several seeds, and prints one line for each milestone.
-fn measure(end: End) -> Vec<Took> {
-    let all: Vec<Took> = (0..SEEDS).map(|seed| run(seed, end).unwrap()).collect();
-    let row = |what: &str, of: fn(&Took) -> Duration| {
+fn measure(end: End) -> Vec<FailoverTimes> {
+    let all: Vec<FailoverTimes> = (0..SEEDS).map(|seed| run(seed, end).unwrap()).collect();
+    let row = |what: &str, of: fn(&FailoverTimes) -> Duration| {
         let mut times: Vec<u128> = all.iter().map(|took| of(took).as_millis()).collect();
         times.sort_unstable();
         let (middle, most) = (times[times.len() / 2], times[times.len() - 1]);
         println!("{end:?}: {what:<9} {:>5} {middle:>5} {most:>5} ms", times[0]);
     };
-    row("released", |took| took.let_go);
+    row("released", |took| took.slot_released);
     row("elected", |took| took.elected);
     row("serving", |took| took.serving);
     row("first", |took| took.first);
@@ -27,7 +27,7 @@ fn measure(end: End) -> Vec<Took> {
 }
 
 #[track_caller]
-fn assert_all(took: &[Took], bound: Duration) {
+fn assert_all(took: &[FailoverTimes], bound: Duration) {
     let late = took.iter().find(|took| took.waited >= bound);
     assert!(late.is_none(), "{late:?}");
 }

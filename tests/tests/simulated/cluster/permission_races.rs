@@ -14,7 +14,7 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::{Protection, Time};
 use outrider_tests::model::User;
-use outrider_tests::scenario::mount::calm;
+use outrider_tests::scenario::mount::fault_free;
 use outrider_tests::sim::platform::{Call, Platform, Visibility};
 use outrider_tests::sim::time::MINUTE;
 use outrider_tests::sim::trace::HostId;
@@ -54,7 +54,7 @@ fn rename((dir, from): (Ino, &str), (to_dir, to): (Ino, &str), mode: RenameMode)
 
 impl Hosts {
     fn new(visibility: Visibility) -> Hosts {
-        let mut world = calm(1, 2, MountLimits::small());
+        let mut world = fault_free(1, 2, MountLimits::small());
         let is_up =
             |world: &World| [HERE, THERE].iter().all(|at| world.guest::<Platform>(*at).is_some());
         assert!(world.run_until(MINUTE, is_up).unwrap());

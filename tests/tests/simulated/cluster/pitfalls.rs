@@ -1,5 +1,5 @@
 //! Known bugs of similar cluster file systems, each as a test of real servers and mounts on
-//! simulated hosts. `docs/internals/traps.md` has the list.
+//! simulated hosts. `docs/internals/testing/pitfalls.md` has the list.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
@@ -12,9 +12,9 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
-use outrider_tests::model::walk::Executes;
-use outrider_tests::model::{Asked, Done, User};
-use outrider_tests::scenario::mount::{Mounting, Shown, calm, volume, voters};
+use outrider_tests::model::walk::Executor;
+use outrider_tests::model::{ModelRequest, OpOutput, User};
+use outrider_tests::scenario::mount::{MountHandle, MountProgram, fault_free, volume, voters};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -32,14 +32,14 @@ const START: i64 = 1_000_000;
 const MOMENT: Duration = Duration::from_micros(50);
 
 /// Two mounts of a volume with one server, which is machine 0.
-fn two(seed: u64) -> [Shown; 2] {
-    mounted(calm(seed, 2, MountLimits::small()), [1, 2])
+fn two(seed: u64) -> [MountHandle; 2] {
+    mounted(fault_free(seed, 2, MountLimits::small()), [1, 2])
 }
 
-fn mounted<const N: usize>(world: World, hosts: [u16; N]) -> [Shown; N] {
+fn mounted<const N: usize>(world: World, hosts: [u16; N]) -> [MountHandle; N] {
     let world = Rc::new(RefCell::new(world));
-    let mounts = hosts.map(|host| Shown { world: Rc::clone(&world), host: HostId(host) });
-    mounts.iter().for_each(Shown::mount);
+    let mounts = hosts.map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
+    mounts.iter().for_each(MountHandle::mount);
     mounts
 }
 
@@ -48,16 +48,22 @@ fn name(text: &str) -> NameBuf {
 }
 
 /// A request of root at this second.
-fn asked<'a>(sec: i64, op: &'a Op, data: &'a [u8]) -> Asked<'a> {
-    Asked { user: &USER, now: Time { sec, nsec: 0 }, op, data, room: Some(1 << 17) }
+fn asked<'a>(sec: i64, op: &'a Op, data: &'a [u8]) -> ModelRequest<'a> {
+    ModelRequest {
+        user: &USER,
+        now: Time { sec, nsec: 0 },
+        op,
+        data,
+        reply_capacity: Some(1 << 17),
+    }
 }
 
-fn call(on: &Shown, op: &Op) -> Result<Done> {
+fn call(on: &MountHandle, op: &Op) -> Result<OpOutput> {
     on.clone().execute(&asked(START, op, &[]))
 }
 
 /// Starts two calls `later` apart, and waits for both.
-fn both(calls: [(&Shown, &Op); 2], later: Duration) -> [Result<Done>; 2] {
+fn both(calls: [(&MountHandle, &Op); 2], later: Duration) -> [Result<OpOutput>; 2] {
     let begun = calls.map(|(on, op)| {
         let id = on.begin(&asked(START, op, &[]));
         run(on, later);
@@ -66,7 +72,7 @@ fn both(calls: [(&Shown, &Op); 2], later: Duration) -> [Result<Done>; 2] {
     begun.map(|(on, id)| on.ended_within(id, Duration::from_secs(60)).expect("it ends"))
 }
 
-fn run(on: &Shown, how_long: Duration) {
+fn run(on: &MountHandle, how_long: Duration) {
     on.world.borrow_mut().run(how_long).unwrap();
 }
 
@@ -75,14 +81,14 @@ fn create(text: &str) -> Op {
     Op::Create { dir: ROOT, name: name(text), mode: MODE, how, exclusive: true }
 }
 
-fn created(on: &Shown, text: &str) -> (Ino, Handle) {
+fn created(on: &MountHandle, text: &str) -> (Ino, Handle) {
     match call(on, &create(text)).unwrap().reply {
         Reply::Created(attr, handle) => (attr.ino, handle),
         reply => panic!("{reply:?}"),
     }
 }
 
-fn opened(on: &Shown, ino: Ino) -> Handle {
+fn opened(on: &MountHandle, ino: Ino) -> Handle {
     let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
     match call(on, &Op::Open { ino, how }).unwrap().reply {
         Reply::Opened(handle) => handle,
@@ -90,38 +96,38 @@ fn opened(on: &Shown, ino: Ino) -> Handle {
     }
 }
 
-fn lookup(on: &Shown, dir: Ino, text: &str) -> Result<Attr> {
+fn lookup(on: &MountHandle, dir: Ino, text: &str) -> Result<Attr> {
     match call(on, &Op::Lookup { dir, name: name(text) })?.reply {
         Reply::Entry(attr) => Ok(attr),
         reply => panic!("{reply:?}"),
     }
 }
 
-fn attributes(on: &Shown, ino: Ino) -> Attr {
+fn attributes(on: &MountHandle, ino: Ino) -> Attr {
     match call(on, &Op::Getattr { ino }).unwrap().reply {
         Reply::Attr(attr) => attr,
         reply => panic!("{reply:?}"),
     }
 }
 
-fn write(on: &Shown, (ino, handle): (Ino, Handle), data: &[u8]) {
+fn write(on: &MountHandle, (ino, handle): (Ino, Handle), data: &[u8]) {
     let at = WriteAt::Offset(0);
     let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
     on.clone().execute(&asked(START, &op, data)).unwrap();
 }
 
-fn fsync(on: &Shown, (ino, handle): (Ino, Handle)) {
+fn fsync(on: &MountHandle, (ino, handle): (Ino, Handle)) {
     call(on, &Op::Fsync { ino, handle, data_only: false }).unwrap();
 }
 
-fn contents(on: &Shown, ino: Ino) -> Vec<u8> {
+fn contents(on: &MountHandle, ino: Ino) -> Vec<u8> {
     let handle = opened(on, ino);
     let data = call(on, &Op::Read { ino, handle, at: 0, len: 1 << 16 }).unwrap().data;
     call(on, &Op::Release { ino, handle }).unwrap();
     data
 }
 
-fn resize(on: &Shown, ino: Ino, size: u64) {
+fn resize(on: &MountHandle, ino: Ino, size: u64) {
     let set = SetAttr { size: Some(size), ..SetAttr::default() };
     call(on, &Op::Setattr { ino, handle: None, set }).unwrap();
 }
@@ -131,19 +137,19 @@ fn unlink(text: &str) -> Op {
 }
 
 /// Transactions that a mount has sent.
-fn transactions(on: &Shown) -> u64 {
+fn transactions(on: &MountHandle) -> u64 {
     let world = on.world.borrow();
     world.guest::<Platform>(on.host).map_or(0, |at| at.mount.counters().transactions)
 }
 
 /// Inodes that a mount has deleted.
-fn deleted(on: &Shown) -> u64 {
+fn deleted(on: &MountHandle) -> u64 {
     let world = on.world.borrow();
     world.guest::<Platform>(on.host).map_or(0, |at| at.mount.counters().deleted)
 }
 
 /// Times that a mount has asked for a loan.
-fn borrowed(on: &Shown) -> u64 {
+fn borrowed(on: &MountHandle) -> u64 {
     let world = on.world.borrow();
     world.guest::<Platform>(on.host).map_or(0, |at| at.mount.counters().loans)
 }
@@ -250,12 +256,12 @@ fn failed_flush_is_reported_once_per_open_file() {
 
 #[test]
 fn read_only_mount_changes_and_blocks_nothing() {
-    let mut world = calm(6, 1, MountLimits::small());
+    let mut world = fault_free(6, 1, MountLimits::small());
     let volume = volume(world.disk().durable()).unwrap();
     let limits = MountLimits::small();
     world.add_host(
         "reader",
-        Mounting { tells_boot: true, read_only: true, ..Mounting::new(volume, limits) },
+        MountProgram { sends_boot_id: true, read_only: true, ..MountProgram::new(volume, limits) },
     );
     let [writer, reader] = mounted(world, [1, 2]);
     let files = ["used", "unused"].map(|text| (text, created(&writer, text)));
@@ -291,7 +297,7 @@ fn read_only_mount_changes_and_blocks_nothing() {
 }
 
 /// Checks that every modifying operation fails with EROFS, even if the kernel did not reject it.
-fn refuses_changes(on: &Shown, ino: Ino) {
+fn refuses_changes(on: &MountHandle, ino: Ino) {
     let how = |access, truncate| OpenHow { access, truncate, clear_setid: false };
     let name = name("kept");
     let ops = [
@@ -533,7 +539,7 @@ fn extending_fallocate_is_a_data_change() {
     let [one, _] = two(13);
     let file = created(&one, "file");
     one.until("its transaction is over", |at| at.mount.usage().dirty_items == 0);
-    let numbers = |on: &Shown| {
+    let numbers = |on: &MountHandle| {
         let done = call(on, &Op::Query(Query::Stat { ino: file.0 })).unwrap();
         let stat = StatRecord::read_from_bytes(&done.data).unwrap();
         (stat.data_seq.get(), stat.data_version.get())

@@ -8,7 +8,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
 fn locks_of_many_mounts_are_recovered_quickly() {
-    let took = Scale { mounts: 200, locks: 100 }.gather(1).run().unwrap();
+    let took = Scale { mounts: 200, locks: 100 }.build(1).run().unwrap();
     println!("{took:?}");
     assert_eq!(took.granted, took.recovered);
     assert!(took.recovery < LIMIT, "{took:?}");

@@ -4,7 +4,7 @@
 use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::server::{Counters, Server};
 use outrider_hal::Instant;
-use outrider_tests::scenario::server::{BLOCKS, SCENARIO, SERVERS, quiet, unanswered};
+use outrider_tests::scenario::server::{BLOCKS, SCENARIO, SERVERS, quiet, with_silent_compactors};
 use outrider_tests::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -47,7 +47,7 @@ fn every_commit_accounts_for_all_blocks_and_mounts_finish() {
 
 #[test]
 fn silent_compactors_do_not_stall_the_cluster() {
-    let report = SCENARIO.run(&mut unanswered(1));
+    let report = SCENARIO.run(&mut with_silent_compactors(1));
     assert_eq!(report.violation, None);
     let work: BTreeMap<&str, u64> = report.work.into_iter().collect();
     assert!(work["compactions asked for"] > 0 && work["requests held"] > 0, "{work:?}");
@@ -57,8 +57,8 @@ fn silent_compactors_do_not_stall_the_cluster() {
 /// Counters of work that a server starts by itself: compactions, their blocks, remote compaction
 /// requests, and evictions.
 fn begun(server: &Server<'_>) -> [u64; 4] {
-    let Counters { merging, evictions, .. } = server.counters();
-    [merging.merges, merging.blocks, merging.asked, evictions]
+    let Counters { compaction, evictions, .. } = server.counters();
+    [compaction.merges, compaction.blocks, compaction.asked, evictions]
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn shutdown_releases_slot_and_another_server_leads() {
         let servers = || (0..SERVERS).map(HostId);
         // A server that has compacted will have more to compact.
         let is_busy = |world: &World, host| {
-            let merged = |server: &Server<'_>| server.counters().merging.merges > 0;
+            let merged = |server: &Server<'_>| server.counters().compaction.merges > 0;
             serves(world, host) && world.guest::<Server<'_>>(host).is_some_and(merged)
         };
         let any = |world: &World| servers().any(|host| is_busy(world, host));

@@ -146,8 +146,9 @@ fn tie_in_reachability_keeps_leader() {
     let other = HostId(1 - first.0);
     let lost = cluster.mounts().next().unwrap();
     cluster.cut(first, lost, MINUTE);
-    cluster
-        .until("it probes the other voter", |cluster| cluster.server(other).counters().knocks > 0);
+    cluster.until("it probes the other voter", |cluster| {
+        cluster.server(other).counters().reach_probes > 0
+    });
     cluster.run(SECOND * 20);
     assert_eq!(cluster.leader(), Some((first, term)));
 }
@@ -157,14 +158,15 @@ fn voter_without_disk_does_not_depose_leader() {
     let mut cluster = Cluster::new(8, 2, 2);
     let (first, term) = cluster.leader().unwrap();
     let other = HostId(1 - first.0);
-    cluster.world.cut_disk(other);
+    cluster.world.fail_disk_path(other);
     cluster.run(SECOND * 5);
     let mounts: Vec<HostId> = cluster.mounts().collect();
     for mount in &mounts {
         cluster.cut(first, *mount, SECOND * 30);
     }
-    cluster
-        .until("they probe the other voter", |cluster| cluster.server(other).counters().knocks > 0);
+    cluster.until("they probe the other voter", |cluster| {
+        cluster.server(other).counters().reach_probes > 0
+    });
     cluster.run(SECOND * 20);
     assert_eq!(cluster.leader(), Some((first, term)), "no other voter could lead");
 }
@@ -173,14 +175,14 @@ fn voter_without_disk_does_not_depose_leader() {
 fn leader_without_disk_is_replaced_and_still_answers_probes() {
     let mut cluster = Cluster::new(9, 2, 2);
     let (first, term) = cluster.leader().unwrap();
-    cluster.world.cut_disk(first);
+    cluster.world.fail_disk_path(first);
     let mounts: Vec<HostId> = cluster.mounts().collect();
     cluster.until("another leads", |cluster| {
         cluster.leader().is_some_and(|(host, later)| host != first && later > term)
     });
     cluster
         .until("the mounts work again", |cluster| mounts.iter().all(|mount| cluster.works(*mount)));
-    assert!(cluster.server(first).counters().knocks > 0);
+    assert!(cluster.server(first).counters().reach_probes > 0);
 }
 
 #[test]

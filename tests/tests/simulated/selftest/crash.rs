@@ -10,7 +10,7 @@ use crate::fake_nodes::{fake_nodes, finish, with_node};
 use outrider_core::crc32c::crc32c;
 use outrider_hal::{BLOCK_BYTES, Block};
 use outrider_tests::crash::{Bounds, Counts, Cut, Recording, Step, explore};
-use outrider_tests::sim::disk_image::Image;
+use outrider_tests::sim::disk_image::DiskImage;
 
 const ENTRIES: u64 = 4;
 
@@ -33,7 +33,7 @@ fn commit_block(number: u64, data: u8) -> Block {
 }
 
 fn record(fault: Fault) -> Recording {
-    let mut disk = Recording::new(Image::new(64));
+    let mut disk = Recording::new(DiskImage::new(64));
     for number in 1..=ENTRIES {
         let data = 100 + number as u8;
         disk.write(2 * number + 1, Block([data; BLOCK_BYTES]));
@@ -50,7 +50,7 @@ fn record(fault: Fault) -> Recording {
 }
 
 /// Recovers, and checks that committed entries are intact and acknowledged ones are committed.
-fn recover(cut: &Cut, image: &Image, fault: Fault) -> Result<(), String> {
+fn recover(cut: &Cut, image: &DiskImage, fault: Fault) -> Result<(), String> {
     for number in 1..=ENTRIES {
         let commit = &image.block(2 * number + 2).0;
         let (body, crc) = commit.split_at(BLOCK_BYTES - 4);
@@ -111,7 +111,7 @@ fn missing_checksum_is_detected() {
 
 #[test]
 fn every_subset_of_the_open_writes_is_seen_once() {
-    let mut recording = Recording::new(Image::new(64));
+    let mut recording = Recording::new(DiskImage::new(64));
     recording.write(1, Block([1; BLOCK_BYTES]));
     recording.flush();
     (2..8).for_each(|blkno| recording.write(blkno, Block([1; BLOCK_BYTES])));
@@ -129,7 +129,7 @@ fn every_subset_of_the_open_writes_is_seen_once() {
 
 #[test]
 fn later_writes_of_a_block_win_and_covered_ones_stay() {
-    let mut recording = Recording::new(Image::new(64));
+    let mut recording = Recording::new(DiskImage::new(64));
     recording.write(1, Block([1; BLOCK_BYTES]));
     recording.write(1, Block([2; BLOCK_BYTES]));
     recording.flush();
@@ -165,7 +165,7 @@ fn a_node_in_the_simulator_is_recorded() {
         Step::Write { .. } | Step::Mark(_) => None,
     });
     assert_eq!(covers.collect::<Vec<usize>>(), [1, 1, 1]);
-    let check = |cut: &Cut, image: Image| {
+    let check = |cut: &Cut, image: DiskImage| {
         let there = |number: &&u64| image.block(**number).0[9] == **number as u8;
         let lost = cut.acknowledged.iter().find(|number| !there(number));
         lost.map_or(Ok(()), |number| Err(format!("{number} is gone")))

@@ -6,7 +6,7 @@ use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Instant, StreamId, Tag};
 use outrider_tests::check::Checker;
 use outrider_tests::scenario::{ALL, Scenario};
-use outrider_tests::sim::disk_image::Image;
+use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::faults::{Coverage, Fault, FaultSet};
 use outrider_tests::sim::node::{Boot, Guest, Program};
 use outrider_tests::sim::time::{MILLI, SECOND};
@@ -73,8 +73,8 @@ fn every_fault_happens() {
 }
 
 /// A node that wakes every millisecond and misbehaves in one way.
-struct Misfit {
-    how: How,
+struct FaultyNode {
+    how: Misbehaviour,
     map: HashMap<u64, u64>,
     buffer: Option<&'static mut Block>,
     next_at: Instant,
@@ -82,7 +82,7 @@ struct Misfit {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum How {
+enum Misbehaviour {
     /// No misbehaviour.
     Well,
     /// Does things in the order of a hash map.
@@ -99,16 +99,16 @@ enum How {
     WakesInThePast,
 }
 
-struct Misfits(How);
+struct FaultyProgram(Misbehaviour);
 
-impl Program for Misfits {
+impl Program for FaultyProgram {
     fn region_bytes(&self) -> usize {
         size_of::<Block>()
     }
 
     fn start(&self, boot: Boot) -> Box<dyn Guest> {
         let mut arena = outrider_core::arena::Arena::new(boot.region).unwrap();
-        Box::new(Misfit {
+        Box::new(FaultyNode {
             how: self.0,
             map: (0..20).map(|number| (number, number)).collect(),
             buffer: arena.one(Block::ZERO).unwrap(),
@@ -118,7 +118,7 @@ impl Program for Misfits {
     }
 }
 
-impl Node<'static> for Misfit {
+impl Node<'static> for FaultyNode {
     fn handle(&mut self, _now: Instant, event: Event<'static>) {
         if let Event::Completed(done) = event
             && let BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) = done.op
@@ -128,11 +128,11 @@ impl Node<'static> for Misfit {
     }
 
     fn step(&mut self, now: Instant) -> More {
-        if self.next_at <= now && !(self.how == How::Hangs && self.ticks >= 50) {
+        if self.next_at <= now && !(self.how == Misbehaviour::Hangs && self.ticks >= 50) {
             self.ticks += 1;
             self.next_at = now.plus(MILLI);
         }
-        if self.how == How::Spins { More::Yes } else { More::No }
+        if self.how == Misbehaviour::Spins { More::Yes } else { More::No }
     }
 
     fn poll_action(&mut self) -> Option<Action<'static>> {
@@ -141,13 +141,16 @@ impl Node<'static> for Misfit {
         }
         let buffer = self.buffer.take()?;
         let number = match self.how {
-            How::HashOrder => *self.map.keys().next().expect("there are twenty"),
-            How::Address => buffer.0.as_ptr().addr() as u64 / 4096 % 4096,
-            How::WallClock => {
+            Misbehaviour::HashOrder => *self.map.keys().next().expect("there are twenty"),
+            Misbehaviour::Address => buffer.0.as_ptr().addr() as u64 / 4096 % 4096,
+            Misbehaviour::WallClock => {
                 let since = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
                 u64::from(since.subsec_nanos())
             }
-            How::Well | How::Hangs | How::Spins | How::WakesInThePast => 3,
+            Misbehaviour::Well
+            | Misbehaviour::Hangs
+            | Misbehaviour::Spins
+            | Misbehaviour::WakesInThePast => 3,
         };
         buffer.0[..8].copy_from_slice(&number.to_le_bytes());
         let op = BlockOp::Write(BlockNo(1), buffer);
@@ -156,8 +159,8 @@ impl Node<'static> for Misfit {
 
     fn poll_timeout(&self) -> Option<Instant> {
         match self.how {
-            How::WakesInThePast => Some(Instant(0)),
-            How::Hangs if self.ticks >= 50 => None,
+            Misbehaviour::WakesInThePast => Some(Instant(0)),
+            Misbehaviour::Hangs if self.ticks >= 50 => None,
             _ => Some(self.next_at),
         }
     }
@@ -180,21 +183,21 @@ impl Checker for HundredTicks {
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
-        let ticks = world.guest::<Misfit>(HostId(0)).map_or(0, |node| node.ticks);
+        let ticks = world.guest::<FaultyNode>(HostId(0)).map_or(0, |node| node.ticks);
         (ticks < 100).then(|| format!("{ticks} ticks"))
     }
 }
 
-fn misfit(how: How) -> World {
-    let mut world = World::calm(1, Image::new(8));
-    world.add_host("misfit", Misfits(how));
+fn faulty_world(how: Misbehaviour) -> World {
+    let mut world = World::fault_free(1, DiskImage::new(8));
+    world.add_host("misfit", FaultyProgram(how));
     world.add_checker(HundredTicks);
     world
 }
 
 /// Runs the same world again and again until two runs differ, at most sixteen times.
-fn differs(how: How) -> bool {
-    let mut worlds: Vec<World> = (0..16).map(|_| misfit(how)).collect();
+fn differs(how: Misbehaviour) -> bool {
+    let mut worlds: Vec<World> = (0..16).map(|_| faulty_world(how)).collect();
     let hash = |world: &mut World| {
         world.settle(SECOND * 10).unwrap();
         world.trace().hash()
@@ -205,24 +208,24 @@ fn differs(how: How) -> bool {
 
 #[test]
 fn leaks_of_nondeterminism_show_in_the_trace() {
-    assert!(!differs(How::Well));
-    for how in [How::HashOrder, How::Address, How::WallClock] {
+    assert!(!differs(Misbehaviour::Well));
+    for how in [Misbehaviour::HashOrder, Misbehaviour::Address, Misbehaviour::WallClock] {
         assert!(differs(how), "{how:?}");
     }
 }
 
 #[test]
 fn a_node_that_hangs_is_found() {
-    assert_eq!(misfit(How::Well).settle(10 * SECOND), Ok(()));
-    let violation = misfit(How::Hangs).settle(10 * SECOND).unwrap_err();
+    assert_eq!(faulty_world(Misbehaviour::Well).settle(10 * SECOND), Ok(()));
+    let violation = faulty_world(Misbehaviour::Hangs).settle(10 * SECOND).unwrap_err();
     assert_eq!(violation.what, "hangs: 50 ticks");
     assert_eq!(violation.checker, "ticks");
 }
 
 #[test]
 fn busy_node_does_not_stop_time() {
-    for how in [How::Spins, How::WakesInThePast] {
-        let mut world = misfit(how);
+    for how in [Misbehaviour::Spins, Misbehaviour::WakesInThePast] {
+        let mut world = faulty_world(how);
         assert_eq!(world.settle(10 * SECOND), Ok(()), "{how:?}");
     }
 }
@@ -242,7 +245,7 @@ impl Checker for Waiting {
 
 #[test]
 fn livelock_of_node_is_detected() {
-    let mut world = misfit(How::Spins);
+    let mut world = faulty_world(Misbehaviour::Spins);
     world.add_checker(Waiting);
     world.limit_turns(100_000);
     let violation = world.settle(10_000 * SECOND).unwrap_err();
@@ -258,14 +261,14 @@ impl Checker for Failing {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let ticks = world.guest::<Misfit>(host).map_or(0, |node| node.ticks);
+        let ticks = world.guest::<FaultyNode>(host).map_or(0, |node| node.ticks);
         if ticks == 7 { Err("seven".to_owned()) } else { Ok(()) }
     }
 }
 
 #[test]
 fn violation_ends_run_at_once() {
-    let mut world = misfit(How::Well);
+    let mut world = faulty_world(Misbehaviour::Well);
     world.add_checker(Failing);
     let violation = world.run(10 * SECOND).unwrap_err();
     assert_eq!((violation.checker, violation.what.as_str()), ("failing", "seven"));
@@ -277,7 +280,7 @@ struct Nudging(u32);
 
 impl Workload for Nudging {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        world.with(HostId(0), |node: &mut Misfit, _| node.ticks += 1);
+        world.with(HostId(0), |node: &mut FaultyNode, _| node.ticks += 1);
         self.0 -= 1;
         (self.0 > 0).then_some(SECOND)
     }
@@ -285,9 +288,9 @@ impl Workload for Nudging {
 
 #[test]
 fn a_workload_reaches_the_nodes() {
-    let mut world = misfit(How::Hangs);
+    let mut world = faulty_world(Misbehaviour::Hangs);
     world.run_until(2 * SECOND, |_| false).unwrap();
     world.set_workload(Nudging(3));
     world.run_until(10 * SECOND, |_| false).unwrap();
-    assert_eq!(world.guest::<Misfit>(HostId(0)).unwrap().ticks, 50 + 3);
+    assert_eq!(world.guest::<FaultyNode>(HostId(0)).unwrap().ticks, 50 + 3);
 }

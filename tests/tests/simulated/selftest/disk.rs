@@ -3,7 +3,7 @@
 
 use crate::fake_nodes::{BLOCKS, fake_nodes, finish, node, wait, with_node};
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
-use outrider_tests::sim::fake_node::Seen;
+use outrider_tests::sim::fake_node::FakeEvent;
 use outrider_tests::sim::faults::{Coverage, Fault};
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::time::{MILLI, MINUTE, SECOND};
@@ -106,8 +106,8 @@ fn every_host_sees_every_completed_write() {
     for host in 1..3 {
         with_node(&mut world, host, |node| node.read(2, 9));
         assert!(finish(&mut world, host, 2));
-        let last = node(&world, host).seen.last().unwrap().1;
-        assert_eq!(last, Seen::Completed(outrider_hal::Tag(2), Ok(()), Some(42)));
+        let last = node(&world, host).events.last().unwrap().1;
+        assert_eq!(last, FakeEvent::Completed(outrider_hal::Tag(2), Ok(()), Some(42)));
     }
 }
 
@@ -121,11 +121,11 @@ fn a_request_past_the_end_fails() {
 
 /// Tags in the order in which their requests finished.
 fn finished(world: &World, host: u16) -> Vec<u64> {
-    let tag = |seen: &Seen| match seen {
-        Seen::Completed(tag, ..) => Some(tag.0),
+    let tag = |seen: &FakeEvent| match seen {
+        FakeEvent::Completed(tag, ..) => Some(tag.0),
         _ => None,
     };
-    node(world, host).seen.iter().filter_map(|(_, seen)| tag(seen)).collect()
+    node(world, host).events.iter().filter_map(|(_, seen)| tag(seen)).collect()
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn late_write_lands_after_node_crash() {
         assert!(landed >= crashed + MILLI.as_nanos() as u64);
         late_by_minutes += u32::from(landed > crashed + 60_000_000_000);
         assert_eq!(world.coverage().count(Fault::DiskLateWrite), 1);
-        assert!(node(&world, 0).seen.is_empty(), "the new boot gets no completion");
+        assert!(node(&world, 0).events.is_empty(), "the new boot gets no completion");
     }
     assert!(late_by_minutes > 0);
 }
@@ -189,7 +189,7 @@ fn queued_writes_of_a_paused_node_land_after_it_has_resumed() {
     assert!(landed > paused + 100_000_000_000 && world.is_running(HostId(0)));
     assert!(finish(&mut world, 0, 1), "the node gets the completion");
     assert_eq!(world.coverage().count(Fault::DiskHeldWrite), 1);
-    assert_eq!((world.work().wakeups, world.work().zombies), (1, 1));
+    assert_eq!((world.stats().resumes, world.stats().resumes_with_writes), (1, 1));
 }
 
 #[test]
@@ -238,9 +238,9 @@ fn corruption_stays_within_fault_budget() {
                 _ => node.read(tag, blkno),
             });
             finish(&mut world, 0, tag);
-            assert!(world.atlas().damaged().len() <= 4);
+            assert!(world.injector().corrupt_blocks().len() <= 4);
             for blkno in 16..BLOCKS {
-                let strayed = world.atlas().damaged().contains(&blkno);
+                let strayed = world.injector().corrupt_blocks().contains(&blkno);
                 let content = world.disk().content(BlockNo(blkno));
                 assert!(strayed || content.0 == [0; BLOCK_BYTES]);
             }

@@ -4,7 +4,7 @@
 use crate::fake_nodes::{closed, connect, dial, endpoint, fake_nodes, node, wait, with_node};
 use outrider_core::node::Action;
 use outrider_hal::StreamId;
-use outrider_tests::sim::fake_node::Seen;
+use outrider_tests::sim::fake_node::FakeEvent;
 use outrider_tests::sim::faults::{Coverage, Fault};
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::time::{MINUTE, SECOND};
@@ -35,10 +35,11 @@ fn everything_arrives_once_and_in_order() {
         let mut world = fake_nodes(seed, 2, &UNRELIABLE[..5], 4);
         let (here, there) = connect(&mut world, 0, 1);
         let (out, back) = (noise(seed, 5000), noise(seed + 1, 3000));
-        with_node(&mut world, 0, |node| node.say(here, &out));
-        with_node(&mut world, 1, |node| node.say(there, &back));
+        with_node(&mut world, 0, |node| node.send(here, &out));
+        with_node(&mut world, 1, |node| node.send(there, &back));
         wait(&mut world, |world| {
-            let (got_out, got_back) = (node(world, 1).heard(there), node(world, 0).heard(here));
+            let (got_out, got_back) =
+                (node(world, 1).received(there), node(world, 0).received(here));
             assert!(out.starts_with(got_out) && back.starts_with(got_back));
             got_out.len() == out.len() && got_back.len() == back.len()
         });
@@ -58,11 +59,11 @@ fn a_cut_leaves_a_prefix_of_any_length() {
         let mut world = fake_nodes(seed, 2, &faults, 10);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 4000);
-        with_node(&mut world, 0, |node| node.say(here, &out));
+        with_node(&mut world, 0, |node| node.send(here, &out));
         world.run(5 * SECOND).unwrap();
         world.crash(HostId(0));
         world.run_until(5 * MINUTE, |world| closed(world, 1, there)).unwrap();
-        let got = node(&world, 1).heard(there).to_vec();
+        let got = node(&world, 1).received(there).to_vec();
         assert!(out.starts_with(&got));
         lens.insert(got.len());
         resets += world.coverage().count(Fault::NetReset);
@@ -77,11 +78,11 @@ fn data_sent_before_close_arrives() {
     let mut world = fake_nodes(5, 2, &[Fault::NetDelay, Fault::NetPartialRecv], 10);
     let (here, there) = connect(&mut world, 0, 1);
     let out = noise(1, 50);
-    with_node(&mut world, 0, |node| node.say(here, &out));
+    with_node(&mut world, 0, |node| node.send(here, &out));
     wait(&mut world, |world| node(world, 0).unsent(here) == 0);
     with_node(&mut world, 0, |node| node.act(Action::Close(here)));
     wait(&mut world, |world| closed(world, 1, there));
-    assert_eq!(node(&world, 1).heard(there), out);
+    assert_eq!(node(&world, 1).received(there), out);
     assert!(!closed(&world, 0, here), "the closing side gets no event");
 }
 
@@ -93,12 +94,12 @@ fn reset_may_truncate_data_at_any_byte() {
         let mut world = fake_nodes(seed, 2, &[Fault::NetReset], 1000);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 60);
-        with_node(&mut world, 0, |node| node.say(here, &out));
+        with_node(&mut world, 0, |node| node.send(here, &out));
         wait(&mut world, |world| node(world, 0).unsent(here) == 0);
         with_node(&mut world, 0, |node| node.act(Action::Close(here)));
         wait(&mut world, |world| closed(world, 1, there));
-        assert!(out.starts_with(node(&world, 1).heard(there)));
-        lens.insert(node(&world, 1).heard(there).len());
+        assert!(out.starts_with(node(&world, 1).received(there)));
+        lens.insert(node(&world, 1).received(there).len());
     }
     assert!(lens.len() > 10, "only these lengths: {lens:?}");
 }
@@ -109,15 +110,15 @@ fn a_reader_that_does_not_read_stops_its_writer() {
         let mut world = fake_nodes(seed, 2, &[], 1);
         let (here, there) = connect(&mut world, 0, 1);
         let out = noise(seed, 1 << 18);
-        with_node(&mut world, 1, |node| node.turn_deaf(there, true));
-        with_node(&mut world, 0, |node| node.say(here, &out));
+        with_node(&mut world, 1, |node| node.block_recv(there, true));
+        with_node(&mut world, 0, |node| node.send(here, &out));
         world.run_until(MINUTE, |_| false).unwrap();
         let unsent = node(&world, 0).unsent(here);
         assert!(unsent >= (1 << 18) - (1 << 17), "a window of {} bytes", (1 << 18) - unsent);
-        assert!(node(&world, 1).heard(there).is_empty());
-        with_node(&mut world, 1, |node| node.turn_deaf(there, false));
-        wait(&mut world, |world| node(world, 1).heard(there).len() == out.len());
-        assert_eq!(node(&world, 1).heard(there), out);
+        assert!(node(&world, 1).received(there).is_empty());
+        with_node(&mut world, 1, |node| node.block_recv(there, false));
+        wait(&mut world, |world| node(world, 1).received(there).len() == out.len());
+        assert_eq!(node(&world, 1).received(there), out);
     }
 }
 
@@ -128,12 +129,12 @@ fn refused_connection_differs_from_timeout() {
     world.run_until(SECOND, |_| false).unwrap();
     let start = world.now();
     dial(&mut world, 0, 1);
-    wait(&mut world, |world| node(world, 0).has_seen(Seen::ConnectFailed(1)));
+    wait(&mut world, |world| node(world, 0).has_event(FakeEvent::ConnectFailed(1)));
     assert!(world.now().since(start) < SECOND, "refused at once");
     world.crash(HostId(2));
     let (start, to) = (world.now(), endpoint(2));
     with_node(&mut world, 0, |node| node.act(Action::Connect { attempt: 2, to }));
-    wait(&mut world, |world| node(world, 0).has_seen(Seen::ConnectFailed(2)));
+    wait(&mut world, |world| node(world, 0).has_event(FakeEvent::ConnectFailed(2)));
     assert!(world.now().since(start) > SECOND, "fails only by timeout");
 }
 
@@ -145,9 +146,9 @@ fn a_half_open_peer_is_found_by_sending() {
     world.boot(HostId(1));
     world.run_until(10 * MINUTE, |_| false).unwrap();
     assert!(!closed(&world, 0, here), "the peer's crash is not signalled");
-    with_node(&mut world, 0, |node| node.say(here, b"are you there?"));
+    with_node(&mut world, 0, |node| node.send(here, b"are you there?"));
     wait(&mut world, |world| closed(world, 0, here));
-    assert!(node(&world, 1).seen.is_empty(), "the new boot never had that stream");
+    assert!(node(&world, 1).events.is_empty(), "the new boot never had that stream");
 }
 
 #[test]
@@ -156,11 +157,11 @@ fn a_one_way_cut_lets_the_other_way_through() {
     let (here, there) = connect(&mut world, 0, 1);
     world.block(HostId(0), HostId(1), 8 * SECOND);
     let start = world.now();
-    with_node(&mut world, 0, |node| node.say(here, b"ping"));
-    with_node(&mut world, 1, |node| node.say(there, b"pong"));
-    wait(&mut world, |world| node(world, 0).heard(here) == b"pong");
+    with_node(&mut world, 0, |node| node.send(here, b"ping"));
+    with_node(&mut world, 1, |node| node.send(there, b"pong"));
+    wait(&mut world, |world| node(world, 0).received(here) == b"pong");
     assert!(world.now().since(start) < SECOND);
-    wait(&mut world, |world| node(world, 1).heard(there) == b"ping");
+    wait(&mut world, |world| node(world, 1).received(there) == b"ping");
     assert!(world.now().since(start) >= 8 * SECOND);
 }
 
@@ -171,7 +172,7 @@ fn sender_times_out_in_long_partition() {
         let mut world = fake_nodes(seed, 2, &[], 1);
         let (here, there) = connect(&mut world, 0, 1);
         world.block(HostId(0), HostId(1), 10 * MINUTE);
-        with_node(&mut world, 0, |node| node.say(here, b"ping"));
+        with_node(&mut world, 0, |node| node.send(here, b"ping"));
         world.run_until(9 * MINUTE, |_| false).unwrap();
         timed_out += u32::from(closed(&world, 0, here));
         assert!(!closed(&world, 1, there), "that can't have come through");
@@ -191,12 +192,12 @@ fn a_stream_ends_once_and_ids_are_never_used_again() {
         let mut begun = std::collections::BTreeSet::<StreamId>::new();
         for host in 0..2 {
             let mut open = std::collections::BTreeSet::new();
-            for (_, seen) in &node(&world, host).seen {
+            for (_, seen) in &node(&world, host).events {
                 match seen {
-                    Seen::Accepted(stream) | Seen::Connected(_, stream) => {
+                    FakeEvent::Accepted(stream) | FakeEvent::Connected(_, stream) => {
                         assert!(begun.insert(*stream) && open.insert(*stream));
                     }
-                    Seen::Closed(stream) => assert!(open.remove(stream)),
+                    FakeEvent::Closed(stream) => assert!(open.remove(stream)),
                     _ => {}
                 }
             }

@@ -3,7 +3,7 @@
 
 use crate::fake_nodes::{fake_nodes, finish, node, wait, with_node};
 use outrider_hal::BlockNo;
-use outrider_tests::sim::fake_node::Seen;
+use outrider_tests::sim::fake_node::FakeEvent;
 use outrider_tests::sim::faults::Fault;
 use outrider_tests::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_tests::sim::trace::HostId;
@@ -14,13 +14,13 @@ fn each_boot_starts_fresh_in_same_memory() {
     let mut world = fake_nodes(0, 2, &late, 1);
     for life in 1..500 {
         assert_eq!(world.boots(HostId(0)), life);
-        assert!(node(&world, 0).seen.is_empty());
+        assert!(node(&world, 0).events.is_empty());
         with_node(&mut world, 0, |node| (0..32).for_each(|tag| node.write(tag, tag, 7)));
         with_node(&mut world, 0, |node| node.flush(99));
         // Some requests are in flight, some have undelivered completions, and some are queued.
         world.run_until(MILLI / 2, |_| false).unwrap();
         world.crash(HostId(0));
-        assert!(world.guest::<outrider_tests::sim::fake_node::Puppet>(HostId(0)).is_none());
+        assert!(world.guest::<outrider_tests::sim::fake_node::FakeNode>(HostId(0)).is_none());
         world.boot(HostId(0));
     }
 }
@@ -33,10 +33,10 @@ fn paused_node_gets_events_after_resume() {
     world.pause(HostId(0), MINUTE);
     let before = world.clock(HostId(0));
     world.run_until(MINUTE - SECOND, |_| false).unwrap();
-    assert!(node(&world, 0).seen.is_empty());
+    assert!(node(&world, 0).events.is_empty());
     assert_eq!(world.disk().content(BlockNo(3)).0[0], 1, "the disk has gone on");
     assert!(finish(&mut world, 0, 1));
-    let (delivered_at, _) = node(&world, 0).seen[0];
+    let (delivered_at, _) = node(&world, 0).events[0];
     assert!(delivered_at.since(before) >= MINUTE, "its clock has gone on");
 }
 
@@ -70,7 +70,7 @@ fn action_decided_before_pause_runs_after_it() {
         assert_eq!(world.disk().content(BlockNo(3)).0[0], 0);
         let paused_at = world.clock(HostId(0));
         assert!(finish(&mut world, 0, 1));
-        let (delivered_at, _) = node(&world, 0).seen[0];
+        let (delivered_at, _) = node(&world, 0).events[0];
         assert!(delivered_at > paused_at);
     }
     assert!(caught > 10, "{caught}");
@@ -103,8 +103,8 @@ fn timers_go_off_on_the_clock_of_the_node() {
         let start = world.now();
         let deadline = world.clock(HostId(0)).plus(1000 * SECOND);
         with_node(&mut world, 0, |node| node.set_timer(deadline));
-        wait(&mut world, |world| node(world, 0).has_seen(Seen::Timer));
-        let (at, _) = node(&world, 0).seen[0];
+        wait(&mut world, |world| node(world, 0).has_event(FakeEvent::Timer));
+        let (at, _) = node(&world, 0).events[0];
         assert!(at >= deadline && at.since(deadline) < MILLI);
         let took = world.now().since(start);
         assert!(
@@ -121,7 +121,7 @@ fn a_clock_jump_makes_a_timer_due() {
     with_node(&mut world, 0, |node| node.set_timer(deadline));
     let start = world.now();
     world.run(5 * MINUTE).unwrap();
-    assert!(node(&world, 0).has_seen(Seen::Timer));
+    assert!(node(&world, 0).has_event(FakeEvent::Timer));
     assert!(world.now().since(start) <= 5 * MINUTE);
     assert!(world.coverage().count(Fault::NodeClockJump) > 0);
 }

@@ -16,43 +16,43 @@ use outrider_core::format::root::RootBlock;
 use outrider_core::format::{ClientId, Ino, Seq};
 use outrider_hal::{Block, BlockNo};
 use outrider_tests::fixtures::volumes::{
-    Checks, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
+    CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
 };
-use outrider_tests::sim::disk_image::Image;
+use outrider_tests::sim::disk_image::DiskImage;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// A function that injects a defect.
-enum Plant {
+enum Defect {
     /// Changes items or client records.
     Draft(fn(&mut Draft)),
     /// Records, the root, or blocks of runs.
     Layout(fn(&mut Layout)),
     /// Bytes on the device.
-    Image(fn(&mut Image)),
+    Image(fn(&mut DiskImage)),
 }
 
 /// The expected finding, and the findings that it implies.
 struct Case {
     id: Id,
     implied: &'static [Id],
-    plant: Plant,
+    defect: Defect,
 }
 
 fn draft(id: Id, implied: &'static [Id], plant: fn(&mut Draft)) -> Case {
-    Case { id, implied, plant: Plant::Draft(plant) }
+    Case { id, implied, defect: Defect::Draft(plant) }
 }
 
 fn layout(id: Id, implied: &'static [Id], plant: fn(&mut Layout)) -> Case {
-    Case { id, implied, plant: Plant::Layout(plant) }
+    Case { id, implied, defect: Defect::Layout(plant) }
 }
 
-fn image(id: Id, implied: &'static [Id], plant: fn(&mut Image)) -> Case {
-    Case { id, implied, plant: Plant::Image(plant) }
+fn image(id: Id, implied: &'static [Id], plant: fn(&mut DiskImage)) -> Case {
+    Case { id, implied, defect: Defect::Image(plant) }
 }
 
-fn flip(image: &mut Image, blkno: BlockNo, byte: usize) {
+fn flip(image: &mut DiskImage, blkno: BlockNo, byte: usize) {
     let mut block = (**image.block(blkno.0)).clone();
     block.0[byte] ^= 4;
     image.write(blkno.0, Rc::new(block));
@@ -167,7 +167,7 @@ fn blocks() -> Vec<Case> {
 }
 
 /// The last block of a kind among the runs.
-fn last_of_run(image: &Image, magic: [u8; 4]) -> BlockNo {
+fn last_of_run(image: &DiskImage, magic: [u8; 4]) -> BlockNo {
     let is_so = |at: &u64| image.block(*at).0[4..8] == magic;
     BlockNo((512..700).rev().find(is_so).unwrap())
 }
@@ -374,17 +374,17 @@ fn inodes() -> Vec<Case> {
     ]
 }
 
-fn planted(plant: &Plant) -> (Layout, Image) {
-    let mut draft = Draft::whole();
-    if let Plant::Draft(plant) = plant {
+fn with_defect(plant: &Defect) -> (Layout, DiskImage) {
+    let mut draft = Draft::consistent();
+    if let Defect::Draft(plant) = plant {
         plant(&mut draft);
     }
     let mut layout = draft.lay_out();
-    if let Plant::Layout(plant) = plant {
+    if let Defect::Layout(plant) = plant {
         plant(&mut layout);
     }
     let mut image = layout.image();
-    if let Plant::Image(plant) = plant {
+    if let Defect::Image(plant) = plant {
         plant(&mut image);
     }
     (layout, image)
@@ -400,14 +400,14 @@ fn found(report: &Report) -> BTreeSet<&'static str> {
 
 #[test]
 fn consistent_volume_has_no_findings() {
-    let layout = Draft::whole().lay_out();
-    let mut checks = Checks::new(&layout.volume);
+    let layout = Draft::consistent().lay_out();
+    let mut checks = CheckRunner::new(&layout.volume);
     let report = checks.check(&layout.image());
     assert_eq!(report.findings, []);
     assert!(report.are_items_compared && !report.is_busy && report.attempts == 1);
     let counts = report.counts;
     assert_eq!((counts.inodes, counts.directories, counts.nodes), (11, 5, 8));
-    assert_eq!(counts.items_newest, Draft::whole().items.len() as u64);
+    assert_eq!(counts.items_newest, Draft::consistent().items.len() as u64);
     assert!(counts.runs >= 8 && counts.items > counts.items_newest);
     assert_eq!(counts.blocks.iter().sum::<u64>(), VOLUME_BLOCKS - 256 - 1);
     assert!(Holder::ALL.iter().all(|holder| counts.blocks[*holder as usize] > 0));
@@ -415,10 +415,10 @@ fn consistent_volume_has_no_findings() {
 
 #[test]
 fn each_defect_gives_exactly_its_findings() {
-    let mut checks = Checks::new(&Draft::whole().volume);
+    let mut checks = CheckRunner::new(&Draft::consistent().volume);
     let mut wrong = Vec::new();
     for (at, case) in cases().iter().enumerate() {
-        let report = checks.check(&planted(&case.plant).1);
+        let report = checks.check(&with_defect(&case.defect).1);
         let expected = names(case.implied.iter().copied().chain([case.id]));
         if found(&report) != expected || report.is_busy {
             wrong.push(format!("case {at}: {expected:?} expected, {:?}", report.findings));
@@ -445,9 +445,9 @@ fn the_document_has_every_finding_and_no_other() {
 
 #[test]
 fn findings_have_the_address_and_the_key() {
-    let mut checks = Checks::new(&Draft::whole().volume);
+    let mut checks = CheckRunner::new(&Draft::consistent().volume);
     for case in entries().into_iter().chain(inodes()) {
-        let (layout, image) = planted(&case.plant);
+        let (layout, image) = with_defect(&case.defect);
         for finding in checks.check(&image).findings.iter().filter(|of| of.id == case.id) {
             let (Some(key), id) = (finding.key, finding.id.name()) else {
                 assert_eq!(finding.id, Id::Unnamed);
@@ -468,8 +468,8 @@ fn findings_have_the_address_and_the_key() {
 
 #[test]
 fn corrupt_block_hides_only_dependent_findings() {
-    let mut checks = Checks::new(&Draft::whole().volume);
-    let mut draft = Draft::whole();
+    let mut checks = CheckRunner::new(&Draft::consistent().volume);
+    let mut draft = Draft::consistent();
     draft.change(3, |inode| inode.nlink = 7);
     draft.clients[0].open_seqs.clear();
     let mut image = draft.lay_out().image();
@@ -481,8 +481,8 @@ fn corrupt_block_hides_only_dependent_findings() {
 
 #[test]
 fn changing_volume_is_rechecked_or_reported_busy() {
-    let layout = Draft::whole().lay_out();
-    let mut checks = Checks::new(&layout.volume);
+    let layout = Draft::consistent().lay_out();
+    let mut checks = CheckRunner::new(&layout.volume);
     let whole = layout.image();
     let mut corrupt = whole.clone();
     flip(&mut corrupt, BlockNo(512), 60);
@@ -523,8 +523,8 @@ fn newer(layout: &Layout, times: u64) -> Rc<Block> {
 
 #[test]
 fn no_change_of_an_item_or_record_makes_it_panic_or_loop() {
-    let mut checks = Checks::new(&Draft::whole().volume);
-    let whole = Draft::whole();
+    let mut checks = CheckRunner::new(&Draft::consistent().volume);
+    let whole = Draft::consistent();
     let mut detected = 0;
     let mut seed = 5u64;
     let mut random = |end: usize| {

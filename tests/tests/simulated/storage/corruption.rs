@@ -8,26 +8,26 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use crate::process::{program, until};
-use outrider_core::check::{Finding, Id, Wrong};
+use outrider_core::check::{Finding, Id, Problem};
 use outrider_core::client::op::{RenameMode, XattrMode};
 use outrider_core::error::Corruption;
-use outrider_core::format::block::{Magic, Promise, header, open, seal};
+use outrider_core::format::block::{ExpectedHeader, Magic, header, open, seal};
 use outrider_core::format::item::FileKind;
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
-use outrider_core::format::quorum::{Ballot, Slot, parse};
+use outrider_core::format::quorum::{Slot, SlotRecord, parse};
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{BLOCK_BYTES, Block, CommitNo, Term};
 use outrider_core::quorum::{Refusal, Role};
 use outrider_core::server::Server;
-use outrider_core::tune::{forget_commits, stopped_ballot};
+use outrider_core::tune::{forget_commits, stopped_record};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::{check, tree as files};
-use outrider_tests::crash::volume::{Cluster, SPINS, Tree, made};
+use outrider_tests::crash::volume::{Cluster, LIVELOCK, Tree, empty_volume};
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
-use outrider_tests::sim::disk_image::Image;
+use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ use zerocopy::FromBytes;
 
 /// A volume that lost power while it was in use.
 struct Sample {
-    image: Image,
+    image: DiskImage,
     volume: Super,
     places: Vec<Place>,
     /// Its files.
@@ -78,7 +78,7 @@ fn populate(mount: &mut Walk<Cluster>, number: usize) {
 }
 
 /// Whether the newest root is the last confirmed commit according to quorum slot 0.
-fn is_confirmed(image: &Image, volume: &Super) -> bool {
+fn is_confirmed(image: &DiskImage, volume: &Super) -> bool {
     let slot = Slot::new(0).unwrap();
     let block = image.block(slot.blkno(QUORUM_BLKNO).0);
     let said = parse(block, &volume.volume(), QUORUM_BLKNO, slot).unwrap().unwrap();
@@ -88,14 +88,14 @@ fn is_confirmed(image: &Image, volume: &Super) -> bool {
 }
 
 /// The term and the number of a root's commit.
-fn rank(image: &Image, root: &Place) -> (Term, CommitNo) {
+fn rank(image: &DiskImage, root: &Place) -> (Term, CommitNo) {
     let block = image.block(root.blkno.0);
     let term = RootBlock::ref_from_bytes(&block.0).unwrap().term.into();
     (term, CommitNo(header(block).seq.get()))
 }
 
 fn sample() -> Sample {
-    let (mut image, volume) = made();
+    let (mut image, volume) = empty_volume();
     for power in 1..4 {
         let cluster = Cluster::new(image, volume, power);
         cluster.mount().unwrap();
@@ -107,7 +107,7 @@ fn sample() -> Sample {
             cluster.idle().unwrap();
         }
         image = loop {
-            cluster.rest().unwrap();
+            cluster.quiesce().unwrap();
             let image = cluster.world().borrow().disk().image();
             // A commit may just have begun again.
             if is_confirmed(&image, &volume) {
@@ -123,16 +123,16 @@ fn sample() -> Sample {
 }
 
 /// Marks quorum slot 0 as stopped, with this confirmed commit or none.
-fn set_confirmed(image: &mut Image, volume: &Super, confirmed: Option<(Term, CommitNo)>) {
+fn set_confirmed(image: &mut DiskImage, volume: &Super, confirmed: Option<(Term, CommitNo)>) {
     let (slot, key) = (Slot::new(0).unwrap(), volume.volume());
     let blkno = slot.blkno(QUORUM_BLKNO);
     let said = parse(image.block(blkno.0), &key, QUORUM_BLKNO, slot);
     let last = said.unwrap().unwrap();
-    let stopped = stopped_ballot(slot, said, last.host, &[]).unwrap().unwrap_or(last);
+    let stopped = stopped_record(slot, said, last.host, &[]).unwrap().unwrap_or(last);
     let ballot = match confirmed {
         Some(confirmed) => {
             let highest_round = stopped.highest_round.max(confirmed.0.round());
-            Ballot { confirmed, highest_round, ..stopped }
+            SlotRecord { confirmed, highest_round, ..stopped }
         }
         None => forget_commits(stopped),
     };
@@ -142,7 +142,7 @@ fn set_confirmed(image: &mut Image, volume: &Super, confirmed: Option<(Term, Com
 }
 
 /// Why a server on this image refuses to run, if it does so within a minute.
-fn refusal(image: &Image, volume: &Super) -> Option<Refusal> {
+fn refusal(image: &DiskImage, volume: &Super) -> Option<Refusal> {
     let cluster = Cluster::new(image.clone(), *volume, 9);
     let mut refusal = None;
     cluster
@@ -170,7 +170,7 @@ impl Sample {
         all.into_values().collect()
     }
 
-    fn corrupted(&self, place: &Place, change: impl FnOnce(&mut Block)) -> Image {
+    fn corrupted(&self, place: &Place, change: impl FnOnce(&mut Block)) -> DiskImage {
         let mut image = self.image.clone();
         let mut block = Block(image.block(place.blkno.0).0);
         change(&mut block);
@@ -179,9 +179,9 @@ impl Sample {
     }
 
     /// Whether `check` reports this corruption for the block.
-    fn is_found(&self, image: &Image, place: &Place, what: Option<Corruption>) -> bool {
+    fn is_found(&self, image: &DiskImage, place: &Place, what: Option<Corruption>) -> bool {
         let says = |finding: &Finding| {
-            let Wrong::Corrupt(wrong) = finding.wrong else { return false };
+            let Problem::Corrupt(wrong) = finding.wrong else { return false };
             let first = matches!(place.part, Part::Super | Part::Spare);
             finding.blkno == place.blkno && (first || what.is_none_or(|what| what == wrong))
         };
@@ -190,7 +190,7 @@ impl Sample {
 
     /// Whether a server and a mount fail on this image. Otherwise they must see the original files,
     /// and the corrupt block must not be the newest root.
-    fn is_refused(&self, image: Image, place: &Place, context: &str) -> bool {
+    fn is_refused(&self, image: DiskImage, place: &Place, context: &str) -> bool {
         match files(image, &self.volume, 9) {
             Ok(found) => {
                 assert!(place.part != Part::Root, "{context}: it is not missed");
@@ -198,7 +198,7 @@ impl Sample {
                 false
             }
             Err(what) => {
-                assert!(!what.starts_with(SPINS), "{context}: {what}");
+                assert!(!what.starts_with(LIVELOCK), "{context}: {what}");
                 true
             }
         }
@@ -244,7 +244,7 @@ fn every_flipped_byte_fails_block_verification() {
         let block = sample.image.block(place.blkno.0);
         let (part, blkno) = (place.part, place.blkno);
         let seq = part.has_version().then(|| header(block).seq.get());
-        let promise = Promise { magic: part.magic(), blkno, seq };
+        let promise = ExpectedHeader { magic: part.magic(), blkno, seq };
         let volume = part.volume(&sample.volume);
         assert_eq!(open(block, &volume, &promise), Ok(()), "{place:?}");
         for byte in 0..BLOCK_BYTES {
@@ -287,7 +287,7 @@ fn flipped_bytes_are_detected_by_readers() {
 fn misdirected_stale_and_foreign_blocks_are_detected() {
     let sample = sample();
     let mut outcomes = Outcomes::default();
-    let mut found = |place: &Place, image: Image, what: Option<Corruption>, context: &str| {
+    let mut found = |place: &Place, image: DiskImage, what: Option<Corruption>, context: &str| {
         let context = format!("{context}: {place:?}");
         assert!(sample.is_found(&image, place, what), "{context}: {what:?}");
         let refused = sample.is_refused(image, place, &context);
@@ -360,7 +360,8 @@ fn forged_blocks_cause_no_panic_or_hang() {
             let mut image = sample.image.clone();
             place.forge(&mut image, &sample.volume, |block| forge(block, byte, turn));
             let context = format!("byte {byte} of {place:?}, change {turn}");
-            let found = survives(&context, || look(&image, &sample.volume, turn.is_multiple_of(8)));
+            let found =
+                survives(&context, || read_image(&image, &sample.volume, turn.is_multiple_of(8)));
             outcomes.add(place.part, found);
         }
     }
@@ -378,7 +379,7 @@ fn corrupt_volume_can_be_printed() {
     let (dir, path) = (tempfile::tempdir().unwrap(), "volume");
     let file = File::create(dir.path().join(path)).unwrap();
     file.set_len(sample.volume.blocks() * BLOCK_BYTES as u64).unwrap();
-    let write = |image: &Image, blkno: u64| {
+    let write = |image: &DiskImage, blkno: u64| {
         file.write_all_at(&image.block(blkno).0, blkno * BLOCK_BYTES as u64).unwrap();
     };
     sample.places.iter().for_each(|place| write(&sample.image, place.blkno.0));
@@ -443,7 +444,7 @@ fn wrong_free_block_count_causes_no_panic() {
             RootBlock::mut_from_bytes(&mut block.0).unwrap().free_blocks = claimed.into();
         });
         let context = format!("{claimed} free blocks");
-        let seen = survives(&context, || look(&image, &sample.volume, true));
+        let seen = survives(&context, || read_image(&image, &sample.volume, true));
         assert_eq!(seen[1], 1, "{context}: the check finds it");
         outcomes.add(root.part, seen);
     }
@@ -451,7 +452,7 @@ fn wrong_free_block_count_causes_no_panic() {
 }
 
 fn is_stale(finding: &Finding) -> bool {
-    (finding.id, finding.wrong) == (Id::Root, Wrong::Corrupt(Corruption::Stale))
+    (finding.id, finding.wrong) == (Id::Root, Problem::Corrupt(Corruption::Stale))
 }
 
 /// `check` and the server report a lost newest root. The server continues from the previous root
@@ -509,7 +510,7 @@ fn forge(block: &mut Block, byte: usize, turn: usize) {
 }
 
 /// Runs `check` on an image and, if `start`, a server and a mount. Returns the outcome counts.
-fn look(image: &Image, volume: &Super, start: bool) -> [u64; 4] {
+fn read_image(image: &DiskImage, volume: &Super, start: bool) -> [u64; 4] {
     let read = Unverified::new(image.block(SUPER_BLKNO.0)).verify(SUPER_BLKNO, volume.blocks());
     let volume = read.as_ref().unwrap_or(volume);
     let found = !check(image, volume).is_empty() || read.is_err();
@@ -519,7 +520,7 @@ fn look(image: &Image, volume: &Super, start: bool) -> [u64; 4] {
     let refused = match files(image.clone(), volume, 9) {
         Ok(_) => false,
         Err(what) => {
-            assert!(!what.starts_with(SPINS), "{what}");
+            assert!(!what.starts_with(LIVELOCK), "{what}");
             true
         }
     };

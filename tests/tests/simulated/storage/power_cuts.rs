@@ -2,8 +2,8 @@
 //! and `check` is clean.
 
 use outrider_tests::crash::Bounds;
-use outrider_tests::crash::cuts::Cuts;
-use outrider_tests::crash::workload::{Act, all};
+use outrider_tests::crash::cuts::CrashTester;
+use outrider_tests::crash::workload::{WorkloadOp, all};
 
 /// The stride through the workloads of three operations; `cargo xtask crash` tries all. It is
 /// coprime to the number of operations, or some would never come last.
@@ -12,7 +12,7 @@ const EVERY: usize = 11;
 const FEW_TEARS: Bounds = Bounds { tears: &[0x01, 0xfe], ..Bounds::USUAL };
 
 /// Prints the totals.
-fn print_totals(cuts: &Cuts) {
+fn print_totals(cuts: &CrashTester) {
     let totals = cuts.totals().to_string();
     totals
         .lines()
@@ -22,8 +22,8 @@ fn print_totals(cuts: &Cuts) {
 
 #[test]
 fn power_cut_in_workload_keeps_durable_data() {
-    let mut cuts = Cuts::new().expect("nothing fails");
-    let of_three: Vec<Vec<Act>> = all(3).into_iter().step_by(EVERY).collect();
+    let mut cuts = CrashTester::new().expect("nothing fails");
+    let of_three: Vec<Vec<WorkloadOp>> = all(3).into_iter().step_by(EVERY).collect();
     for last in all(2) {
         assert!(of_three.iter().any(|acts| acts.ends_with(&last)), "none ends with {last:?}");
     }
@@ -36,7 +36,7 @@ fn power_cut_in_workload_keeps_durable_data() {
 
 #[test]
 fn power_cut_in_recovery_keeps_durable_data() {
-    let mut cuts = Cuts::new().expect("nothing fails");
+    let mut cuts = CrashTester::new().expect("nothing fails");
     for acts in all(1) {
         cuts.of_recoveries(&acts, &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
     }
@@ -45,32 +45,47 @@ fn power_cut_in_recovery_keeps_durable_data() {
 }
 
 /// Workloads that write several journal entries before any server receives them.
-const LOGGED: [&[Act]; 3] = [
+const LOGGED: [&[WorkloadOp]; 3] = [
     // So much that the second entry has two runs, and more than one sector.
     &[
-        Act::Create,
-        Act::Mkdir,
-        Act::Create,
-        Act::Mkdir,
-        Act::Link,
-        Act::Link,
-        Act::RenameOver,
-        Act::Rmdir,
-        Act::Fsync,
-        Act::Append,
-        Act::Fsync,
+        WorkloadOp::Create,
+        WorkloadOp::Mkdir,
+        WorkloadOp::Create,
+        WorkloadOp::Mkdir,
+        WorkloadOp::Link,
+        WorkloadOp::Link,
+        WorkloadOp::RenameOver,
+        WorkloadOp::Rmdir,
+        WorkloadOp::Fsync,
+        WorkloadOp::Append,
+        WorkloadOp::Fsync,
     ],
-    &[Act::Create, Act::Append, Act::Fsync, Act::Write, Act::Fsync, Act::Truncate, Act::Fsync],
-    &[Act::Append, Act::Fsync, Act::RenameOver, Act::Fsync, Act::Unlink, Act::FsyncOther],
+    &[
+        WorkloadOp::Create,
+        WorkloadOp::Append,
+        WorkloadOp::Fsync,
+        WorkloadOp::Write,
+        WorkloadOp::Fsync,
+        WorkloadOp::Truncate,
+        WorkloadOp::Fsync,
+    ],
+    &[
+        WorkloadOp::Append,
+        WorkloadOp::Fsync,
+        WorkloadOp::RenameOver,
+        WorkloadOp::Fsync,
+        WorkloadOp::Unlink,
+        WorkloadOp::FsyncOther,
+    ],
 ];
 
 #[test]
 fn power_cut_in_journal_or_replay_keeps_synced_data() {
-    let mut cuts = Cuts::new().expect("nothing fails");
+    let mut cuts = CrashTester::new().expect("nothing fails");
     for acts in LOGGED {
         cuts.of_workload(acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
-    cuts.of_recoveries(&[Act::Append, Act::Fsync], &FEW_TEARS)
+    cuts.of_recoveries(&[WorkloadOp::Append, WorkloadOp::Fsync], &FEW_TEARS)
         .unwrap_or_else(|what| panic!("{what}"));
     print_totals(&cuts);
 }
@@ -80,8 +95,9 @@ fn power_cut_in_journal_or_replay_keeps_synced_data() {
 /// that time, in case a power cut undoes the truncation.
 #[test]
 fn bytes_past_eof_are_never_exposed() {
-    let mut cuts = Cuts::new().expect("nothing fails");
-    for acts in [[Act::Fsync, Act::Append], [Act::Fsync, Act::Truncate]] {
+    let mut cuts = CrashTester::new().expect("nothing fails");
+    for acts in [[WorkloadOp::Fsync, WorkloadOp::Append], [WorkloadOp::Fsync, WorkloadOp::Truncate]]
+    {
         cuts.of_workload(&acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
 }
@@ -92,7 +108,7 @@ fn bytes_past_eof_are_never_exposed() {
 fn missing_flush_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
     for mutant in [Mutant::RootBeforeFlush, Mutant::TransactionBeforeFlush] {
-        let mut cuts = Cuts::new().expect("nothing fails");
+        let mut cuts = CrashTester::new().expect("nothing fails");
         activate(Some(mutant));
         let found = all(2).iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
         activate(None);
@@ -109,9 +125,9 @@ fn journal_entry_mutants_are_caught() {
         Mutant::EntryBeforeFlush,
         Mutant::LoggedBeforeFlush,
         Mutant::EntryInPlace,
-        Mutant::FrozenWithoutJournals,
+        Mutant::SnapshotWithoutJournals,
     ] {
-        let mut cuts = Cuts::new().expect("nothing fails");
+        let mut cuts = CrashTester::new().expect("nothing fails");
         activate(Some(mutant));
         let found = LOGGED.iter().find_map(|acts| cuts.of_workload(acts, &Bounds::USUAL).err());
         activate(None);

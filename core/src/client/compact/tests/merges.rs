@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::vec::Vec;
 
 /// A compaction request, and its model.
-struct Asked {
+struct Case {
     uppers: Vec<CompactRunRecord>,
     lowers: Vec<CompactRunRecord>,
     spaces: Vec<CompactSpaceRecord>,
@@ -34,10 +34,10 @@ struct Asked {
     newest: Items,
 }
 
-impl Asked {
+impl Case {
     /// A random valid request: several runs of level 0 or one of another level, over zero or more
     /// runs of the next level; or an intra-L0 compaction.
-    fn any(rig: &mut Rig) -> Asked {
+    fn any(rig: &mut Rig) -> Case {
         let joins = rig.rng.one_in(4);
         let target = if joins { 0 } else { 1 + rig.rng.below(3) as u8 };
         let mut newest = Items::new();
@@ -61,7 +61,7 @@ impl Asked {
             CompactSpaceRecord::new(RunId(1000 + piece as u64), extent)
         });
         let spaces = spaces.take((4 * SEGMENT_BLOCKS / blocks) as usize).collect();
-        Asked { uppers, lowers, spaces, target, tail_after, drop_tombstones, order, newest }
+        Case { uppers, lowers, spaces, target, tail_after, drop_tombstones, order, newest }
     }
 
     fn message(&self) -> Compact<'_> {
@@ -103,7 +103,7 @@ fn lowers(rig: &mut Rig, newest: &mut Items) -> Vec<CompactRunRecord> {
 }
 
 /// The runs and blocks that a local compaction of the same inputs produces.
-fn by_itself(rig: &Rig, choice: &Choice, asked: &Asked) -> (Vec<Run>, BTreeMap<u64, Block>) {
+fn compact_locally(rig: &Rig, choice: &Choice, asked: &Case) -> (Vec<Run>, BTreeMap<u64, Block>) {
     let (of, filter_key) = (volume().volume(), volume().fields().name_key);
     let limits = LIMITS.cache();
     let mut cache = carve(|arena| Cache::carve(arena, &limits, of));
@@ -169,9 +169,9 @@ fn remote_compaction_matches_model_and_local_compaction() {
     let (mut tails, mut drops, mut several) = (0, 0, 0);
     for seed in 0..120 {
         let mut rig = Rig::new(seed);
-        let asked = Asked::any(&mut rig);
+        let asked = Case::any(&mut rig);
         let choice = choice(&asked.message(), volume().blocks()).unwrap();
-        let (runs, blocks) = by_itself(&rig, &choice, &asked);
+        let (runs, blocks) = compact_locally(&rig, &choice, &asked);
         rig.compactor.handle_compact(&asked.message()).unwrap();
         while !rig.compactor.has_result() {
             assert!(rig.turn() || rig.compactor.has_result(), "no progress");

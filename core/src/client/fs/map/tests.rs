@@ -50,8 +50,8 @@ fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
     match (change, mapping) {
         (Change::Free, _) => None,
         (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(at)),
-        (Change::Blank, Mapping::Data(at)) => Some(Mapping::Reserved(at)),
-        (Change::Write | Change::Blank | Change::Fill(_), mapping) => Some(mapping),
+        (Change::Unwrite, Mapping::Data(at)) => Some(Mapping::Reserved(at)),
+        (Change::Write | Change::Unwrite | Change::Fill(_), mapping) => Some(mapping),
     }
 }
 
@@ -97,7 +97,7 @@ proptest! {
         old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..3,
     ) {
         let last = first + len - 1;
-        let change = [Change::Write, Change::Blank, Change::Free][change];
+        let change = [Change::Write, Change::Unwrite, Change::Free][change];
         let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change);
         let mapped = blocks(&old);
         let expected = mapped.iter().filter_map(|(&block, &mapping)| {

@@ -109,9 +109,9 @@ impl Admission {
     }
 
     /// Records that a loan request was sent.
-    pub fn on_asked(&mut self) {
-        self.grow.on_asked();
-        self.convert.on_asked();
+    pub fn on_requested(&mut self) {
+        self.grow.on_requested();
+        self.convert.on_requested();
     }
 
     /// Blocks were lent for changes of this effect. Changes that still need more register again.

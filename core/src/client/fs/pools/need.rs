@@ -32,7 +32,7 @@ pub type Since = Option<u64>;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Need {
     /// Number of loan requests sent.
-    made: u64,
+    requests: u64,
     /// Tasks that free their partial allocation if they fail.
     holders: Waiting,
     others: Waiting,
@@ -42,7 +42,7 @@ impl Need {
     /// Registers a task that found the pool empty. Returns whether it must fail. `holds` means that
     /// the task frees its allocation if it fails.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
-        let came = *since.get_or_insert(self.made);
+        let came = *since.get_or_insert(self.requests);
         let of = if holds { &mut self.holders } else { &mut self.others };
         if of.refused > came || (is_active(Mutant::RefusalRemembered) && of.refused > 0) {
             *since = None;
@@ -54,7 +54,7 @@ impl Need {
 
     /// Whether a task has started to wait since the last loan.
     #[must_use]
-    pub fn is_there(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         self.holders.since.is_some() || self.others.since.is_some()
     }
 
@@ -65,16 +65,16 @@ impl Need {
     }
 
     /// Records that a loan request was sent.
-    pub fn on_asked(&mut self) {
-        self.made += 1;
+    pub fn on_requested(&mut self) {
+        self.requests += 1;
     }
 
     /// Records that the last request was refused.
     pub fn refuse(&mut self) {
-        let gives_back = self.holders.since.take().is_some_and(|since| since < self.made);
-        self.holders.refused = self.made;
+        let gives_back = self.holders.since.take().is_some_and(|since| since < self.requests);
+        self.holders.refused = self.requests;
         if !gives_back {
-            self.others.refused = self.made;
+            self.others.refused = self.requests;
         }
     }
 
@@ -94,7 +94,7 @@ mod tests {
         let mut need = Need::default();
         let mut early = None;
         assert!(!need.want(&mut early, false) && need.is_unanswered());
-        need.on_asked();
+        need.on_requested();
         need.refuse();
         let (mut late, is_refused) = (None, need.want(&mut early, false));
         assert!(is_refused && !need.is_unanswered());
@@ -115,12 +115,12 @@ mod tests {
     fn holder_of_partial_allocation_fails_first() {
         let (mut need, mut large, mut small) = (Need::default(), None, None);
         assert!(!need.want(&mut large, true) && !need.want(&mut small, false));
-        need.on_asked();
+        need.on_requested();
         need.refuse();
         assert!(need.want(&mut large, true) && !need.want(&mut small, false));
         assert!(need.is_unanswered());
         // The blocks that the holder freed were not enough.
-        need.on_asked();
+        need.on_requested();
         need.refuse();
         assert!(need.want(&mut small, false));
         assert!(!need.is_unanswered());
@@ -129,11 +129,11 @@ mod tests {
     #[test]
     fn refusal_of_earlier_request_does_not_fail_waiter() {
         let (mut need, mut since) = (Need::default(), None);
-        need.on_asked();
+        need.on_requested();
         assert!(!need.want(&mut since, false));
         need.refuse();
         assert!(!need.want(&mut since, false) && need.is_unanswered());
-        need.on_asked();
+        need.on_requested();
         need.on_lent();
         // The loan was small, and other tasks took it.
         assert!(!need.want(&mut since, false) && need.is_unanswered());

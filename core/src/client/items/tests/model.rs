@@ -8,8 +8,8 @@ use super::{Region, SplitMix};
 use crate::arena::Arena;
 use crate::client::items::key::{FIRST, Key};
 use crate::client::items::{
-    Counters, Edit, FillEnd, FillId, FillRefused, Generation, ItemCache, Limits, Needs, NotNow,
-    Range, Stop, VALUE_BYTES_MAX, Wait,
+    Counters, Edit, FillEnd, FillId, FillRefused, Generation, ItemCache, Limits, Needs, Range,
+    SnapshotRefused, Stop, VALUE_BYTES_MAX, Wait,
 };
 use crate::error::Error;
 use crate::format::CommitNo;
@@ -124,7 +124,7 @@ fn limits() -> impl Strategy<Value = Limits> {
             dirty_items: least.dirty_items + extra[1],
             dirty_chunks: least.dirty_chunks + 9 * extra[1],
             ranges: least.ranges + extra[4],
-            ghosts: 3 * extra[0],
+            evicted_names: 3 * extra[0],
             fills: least.fills + fills,
             change,
         }
@@ -472,11 +472,11 @@ impl Model {
                 self.phase = Phase::Copying(snapshot);
                 self.copies.clear();
             }
-            Err(NotNow::Clean) => {
+            Err(SnapshotRefused::Clean) => {
                 prop_assert_eq!(self.phase, Phase::Idle);
                 prop_assert!(self.open.is_empty());
             }
-            Err(NotNow::Busy) => prop_assert_ne!(self.phase, Phase::Idle),
+            Err(SnapshotRefused::Busy) => prop_assert_ne!(self.phase, Phase::Idle),
         }
         Ok(())
     }
@@ -651,7 +651,7 @@ fn sum(total: &mut Counters, run: &Counters) {
     let pairs = [
         (&mut total.hits, run.hits),
         (&mut total.negative_hits, run.negative_hits),
-        (&mut total.ghost_hits, run.ghost_hits),
+        (&mut total.filter_hits, run.filter_hits),
         (&mut total.misses, run.misses),
         (&mut total.fills, run.fills),
         (&mut total.fills_stale, run.fills_stale),
@@ -659,7 +659,7 @@ fn sum(total: &mut Counters, run: &Counters) {
         (&mut total.items_refused, run.items_refused),
         (&mut total.items_evicted, run.items_evicted),
         (&mut total.items_invalidated, run.items_invalidated),
-        (&mut total.ranges_forgotten, run.ranges_forgotten),
+        (&mut total.ranges_evicted, run.ranges_evicted),
         (&mut total.edits, run.edits),
         (&mut total.snapshots, run.snapshots),
         (&mut total.snapshots_failed, run.snapshots_failed),
@@ -680,9 +680,9 @@ fn every_lookup_matches_model_or_misses() {
     result.unwrap();
     // Coverage: each of these cases must have occurred.
     assert!(total.hits > 0 && total.negative_hits > 0 && total.misses > 0);
-    assert!(total.ghost_hits > 0);
+    assert!(total.filter_hits > 0);
     assert!(total.fills > 0 && total.fills_stale > 0 && total.items_refused > 0);
-    assert!(total.items_evicted > 0 && total.ranges_forgotten > 0 && total.items_invalidated > 0);
+    assert!(total.items_evicted > 0 && total.ranges_evicted > 0 && total.items_invalidated > 0);
     assert!(total.snapshots > 0 && total.snapshots_failed > 0);
 }
 
@@ -705,10 +705,10 @@ fn fill_under_old_root_caught() {
 
 #[test]
 fn evicted_name_missing_from_filter_caught() {
-    assert!(is_caught(Mutant::GhostForgotten));
+    assert!(is_caught(Mutant::EvictedNameNotFiltered));
 }
 
 #[test]
 fn name_filter_outliving_lock_caught() {
-    assert!(is_caught(Mutant::GhostsOutliveLock));
+    assert!(is_caught(Mutant::NameFilterOutlivesLock));
 }

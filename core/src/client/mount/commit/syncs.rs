@@ -12,9 +12,9 @@
 //!   last change. An unmounting client that has no server does the same.
 
 use crate::client::mount::ops::slots::Park;
-use crate::client::mount::{Life, Mount};
+use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::OpError;
-use crate::format::journal::Author;
+use crate::format::journal::JournalOwner;
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::time::Duration;
@@ -28,7 +28,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(30);
 
 /// State of sync scheduling.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Company {
+pub(super) struct GroupCommit {
     /// When the last entry was started.
     began: Instant,
     /// Number of syncs that were waiting when it completed.
@@ -63,7 +63,7 @@ impl<'m> Mount<'m> {
     /// [`Counters::flushes_failed`](crate::client::mount::Counters::flushes_failed).
     #[must_use]
     pub fn poll_sync(&self, ticket: u64) -> Option<Result<(), OpError>> {
-        if matches!(self.life, Life::Evicted | Life::Refused) {
+        if matches!(self.lifecycle, Lifecycle::Evicted | Lifecycle::Refused) {
             return Some(Err(OpError::Io));
         }
         let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.journal.is_writing();
@@ -116,7 +116,7 @@ impl<'m> Mount<'m> {
 
     /// When the next idle sync starts, unless another change comes first.
     fn idle_timeout(&self) -> Option<Instant> {
-        let is_stranded = self.life == Life::Leaving
+        let is_stranded = self.lifecycle == Lifecycle::Leaving
             && !self.link.is_up()
             && !is_active(Mutant::UnmountNotLogged);
         let edits = self.items.edits();
@@ -147,20 +147,20 @@ impl<'m> Mount<'m> {
     /// Passes the journal's loan to the journal, once there is one.
     pub(in crate::client::mount) fn lend_journal(&mut self) {
         if let (Some(loan), Some(client)) = (self.loans.journal(), self.client()) {
-            self.journal.lend(loan, Author { client, nonce: self.config.nonce });
+            self.journal.lend(loan, JournalOwner { client, nonce: self.config.nonce });
         }
     }
 
     /// Closes the journal's open transaction, whose commit has just begun.
     pub(super) fn close_journal(&mut self, now: Instant) {
-        let (named, since_ms) = (self.transactions.named(), self.dirty_since_ms(now));
+        let (named, since_ms) = (self.transactions.used_and_freed(), self.dirty_since_ms(now));
         let entries = self.journal.close(&mut self.items, named, since_ms);
-        self.transactions.void(entries);
+        self.transactions.set_voided_entries(entries);
     }
 
     /// Voids the committed transaction's entries, and wakes its waiters.
     pub(super) fn void_journal(&mut self) {
-        self.journal.on_recorded();
+        self.journal.on_committed();
         self.ops.resume_walks(self.journal.recorded());
         self.ops.slots.wake(syncs);
     }

@@ -23,8 +23,8 @@
 //! for longer extents, which a fragmented volume may not have.
 
 use crate::client::mount::ops::slots::Park;
-use crate::client::mount::{Life, Mount, Violation};
-use crate::client::transaction::{Durable, NotNow};
+use crate::client::mount::{Lifecycle, Mount, Violation};
+use crate::client::transaction::{BeginError, Durable};
 use crate::format::wire::message::ClientRequest;
 use crate::format::wire::{ErrorCode, Kind};
 use crate::node::More;
@@ -35,13 +35,13 @@ use outrider_hal::Instant;
 /// free space within a second.
 const SPACE_AGE: Duration = Duration::from_millis(600);
 /// Threshold for [`SPACE_AGE`], in blocks: 1 MiB.
-const SPACE_MUCH: u64 = 256;
+const SPACE_THRESHOLD: u64 = 256;
 /// Items copied for a snapshot, or cleaned after one, per step.
 const COPY_BUDGET: u32 = 512;
 
 /// Triggers and delays of the next transaction.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Due {
+pub(super) struct CommitSchedule {
     /// When the oldest uncommitted change was made.
     pub(super) dirty_since: Option<Instant>,
     /// A revoke waits for a commit.
@@ -50,22 +50,22 @@ pub(super) struct Due {
     /// refused.
     not_before: Instant,
     /// The last transaction lacked run blocks. None begins before this time, unless a loan arrives.
-    pub(super) room_at: Instant,
+    pub(super) loan_retry_at: Instant,
     /// Until this time, freed blocks are committed at once because a request waits for them.
-    pub(super) hurries_until: Instant,
+    pub(super) expedite_until: Instant,
 }
 
-impl Due {
+impl CommitSchedule {
     /// The earliest time at which a transaction may begin.
     fn begins_at(&self) -> Instant {
-        self.not_before.max(self.room_at)
+        self.not_before.max(self.loan_retry_at)
     }
 }
 
 impl Mount<'_> {
     /// Updates the failure delay, the dirty age and the dirty budget. Returns true if more budget
     /// is available than when `before` items were dirty.
-    fn has_more_budget(&mut self, now: Instant, before: u32) -> bool {
+    fn update_dirty_budget(&mut self, now: Instant, before: u32) -> bool {
         while self.transactions.poll_failure().is_some() {
             self.journal.on_failed();
             self.commit.schedule.not_before = now.plus(self.config.timing.retry);
@@ -92,15 +92,15 @@ impl Mount<'_> {
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || self.loans.is_transaction_wanted()
-            || (self.commit.schedule.hurries_until > now && self.loans.blocks.freed.count() > 0)
+            || (self.commit.schedule.expedite_until > now && self.loans.blocks.freed.count() > 0)
             || self.dirty_until().is_some_and(|at| at <= now)
-            || self.pass_time().is_some_and(|at| at <= now)
-            || (self.life == Life::Leaving && usage.dirty_items > 0)
+            || self.empty_commit_time().is_some_and(|at| at <= now)
+            || (self.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0)
     }
 
     fn is_transaction_awaited(&self) -> bool {
         self.commit.schedule.for_lock
-            || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Recorded { .. }))
+            || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
             || self.syncs_need_server()
     }
 
@@ -108,7 +108,7 @@ impl Mount<'_> {
     fn dirty_until(&self) -> Option<Instant> {
         let blocks = &self.loans.blocks;
         let age = match blocks.freed.count().max(blocks.used.count()) {
-            SPACE_MUCH.. => self.config.timing.dirty_age.min(SPACE_AGE),
+            SPACE_THRESHOLD.. => self.config.timing.dirty_age.min(SPACE_AGE),
             _ => self.config.timing.dirty_age,
         };
         self.commit.schedule.dirty_since.map(|since| since.plus(age))
@@ -116,7 +116,7 @@ impl Mount<'_> {
 
     /// When the next transaction begins without a new trigger, or a refused one is resent.
     pub(in crate::client::mount) fn transaction_timeout(&self) -> Option<Instant> {
-        if !self.works() || self.link.lease.is_expired() {
+        if !self.is_operating() || self.link.lease.is_expired() {
             return None;
         }
         if !self.transactions.is_idle() {
@@ -126,7 +126,7 @@ impl Mount<'_> {
             return None;
         }
         let asked = self.is_transaction_awaited();
-        let times = [self.dirty_until(), self.pass_time()];
+        let times = [self.dirty_until(), self.empty_commit_time()];
         let at = if asked { Some(Instant(0)) } else { times.into_iter().flatten().min() };
         at.map(|at| at.max(self.commit.schedule.begins_at()))
     }
@@ -146,7 +146,7 @@ impl Mount<'_> {
         let dirty = self.items.usage().dirty_items;
         let mut more = self.transactions.step(&mut self.items, &mut self.loans, COPY_BUDGET);
         let is_drained = more == More::No;
-        if self.has_more_budget(now, dirty) {
+        if self.update_dirty_budget(now, dirty) {
             self.ops.slots.wake(|park| *park == Park::Durable);
             more = More::Yes;
         }
@@ -168,15 +168,15 @@ impl Mount<'_> {
                 self.close_journal(now);
                 self.commit.schedule.for_lock = false;
                 self.commit.schedule.dirty_since = None;
-                self.ops.feed.passes(now, begun.is_none());
+                self.ops.feed.on_transaction_begun(now, begun.is_none());
                 if begun.is_none() {
                     self.on_durable(now);
                 }
                 More::Yes
             }
-            Err(NotNow::Closed | NotNow::Busy) => More::No,
-            Err(NotNow::Loan) => {
-                self.commit.schedule.room_at = now.plus(self.config.timing.retry);
+            Err(BeginError::Closed | BeginError::Busy) => More::No,
+            Err(BeginError::Loan) => {
+                self.commit.schedule.loan_retry_at = now.plus(self.config.timing.retry);
                 More::No
             }
         }
@@ -186,7 +186,7 @@ impl Mount<'_> {
     fn can_send_transaction(&self) -> bool {
         self.transactions.is_unsent()
             && !self.link.lease.is_expired()
-            && !self.ending.quiescing
+            && !self.shutdown.quiescing
             && self.link.is_up()
             && self.link.can_send(Kind::Transaction)
     }
@@ -216,8 +216,8 @@ impl Mount<'_> {
         self.void_journal();
         self.note_transaction_done();
         self.note_root(&done.root)?;
-        self.ops.feed.learn(done.stable);
-        self.ops.feed.passed(&done.root);
+        self.ops.feed.note_stable(done.stable);
+        self.ops.feed.on_committed(&done.root);
         self.on_durable(now);
         Ok(())
     }

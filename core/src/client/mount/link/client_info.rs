@@ -8,28 +8,28 @@
 use super::Link;
 use crate::client::mount::Mount;
 use crate::format::wire::Kind;
-use crate::format::wire::greeting::FEATURE_CARDS;
-use crate::format::wire::message::{Card, ClientRequest};
+use crate::format::wire::greeting::FEATURE_CLIENT_INFO;
+use crate::format::wire::message::{ClientInfo, ClientRequest};
 use outrider_hal::Instant;
 
 /// The client information, and whether the leader has it.
 #[derive(Default)]
-pub(super) struct Introduction {
+pub(super) struct ClientInfoState {
     /// When it was set, and its value then.
-    card: Option<(Instant, Card)>,
+    info: Option<(Instant, ClientInfo)>,
     is_sent: bool,
 }
 
-impl Introduction {
+impl ClientInfoState {
     /// The host's wall clock in milliseconds since 1970; 0 if unknown.
     pub(super) fn clock_ms(&self, now: Instant) -> u64 {
-        self.card
+        self.info
             .as_ref()
             .map_or(0, |(given_at, card)| card.after(now.since(*given_at)).clock_ms.get())
     }
 
     /// Marks it as unsent, for a new session.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn mark_unsent(&mut self) {
         self.is_sent = false;
     }
 }
@@ -37,20 +37,20 @@ impl Introduction {
 impl Link<'_> {
     /// Sends the client information if the leader supports it and does not have it.
     pub(super) fn send_client_info(&mut self, now: Instant) {
-        let Some((given_at, card)) = self.client_info.card else { return };
+        let Some((given_at, card)) = self.client_info.info else { return };
         let session = &mut self.leader.session;
-        let can = session.is_up() && session.has(FEATURE_CARDS);
-        if self.client_info.is_sent || !can || session.can_request(Kind::Introduce).is_err() {
+        let can = session.is_up() && session.has_features(FEATURE_CLIENT_INFO);
+        if self.client_info.is_sent || !can || session.can_request(Kind::SetClientInfo).is_err() {
             return;
         }
         let card = card.after(now.since(given_at));
-        self.client_info.is_sent = session.request(&ClientRequest::Introduce(card)).is_ok();
+        self.client_info.is_sent = session.request(&ClientRequest::SetClientInfo(card)).is_ok();
     }
 }
 
 impl Mount<'_> {
     /// Sets the client information.
-    pub fn introduce(&mut self, now: Instant, card: &Card) {
-        self.link.client_info = Introduction { card: Some((now, *card)), is_sent: false };
+    pub fn set_client_info(&mut self, now: Instant, card: &ClientInfo) {
+        self.link.client_info = ClientInfoState { info: Some((now, *card)), is_sent: false };
     }
 }

@@ -12,8 +12,8 @@
 //! # Invariants
 //!
 //! * The lease ends at most one lease period after the leader was last seen to write to the
-//!   client's device: see [`proven_at`](Looks::proven_at). So a replacement, even a copy of the
-//!   volume, is written to for no longer than that.
+//!   client's device: see [`proven_at`](DeviceCheck::proven_at). So a replacement, even a copy of
+//!   the volume, is written to for no longer than that.
 //! * A failed read does not suspend the mount: a device that cannot be read cannot be written
 //!   either.
 //! * The mount fails only after two reads show that the device holds something else.
@@ -38,7 +38,7 @@ use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant, Tag};
 const PER_LEASE: u32 = 4;
 
 /// State of the device check.
-pub(in crate::client::mount) struct Looks<'m> {
+pub(in crate::client::mount) struct DeviceCheck<'m> {
     volume: Volume,
     tag: u64,
     period: Duration,
@@ -77,16 +77,16 @@ enum Next {
 
 /// The result of one read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shown {
+enum Finding {
     /// Nothing new.
     Nothing,
     /// The leader writes to this device.
     Written,
     /// The device holds something else.
-    Gone,
+    Replaced,
 }
 
-impl<'m> Looks<'m> {
+impl<'m> DeviceCheck<'m> {
     /// Number of block request tags.
     pub(in crate::client::mount) const TAGS: u64 = 1;
 
@@ -95,8 +95,8 @@ impl<'m> Looks<'m> {
         volume: Volume,
         lease: Duration,
         tag: u64,
-    ) -> Result<Looks<'m>, ArenaFull> {
-        Ok(Looks {
+    ) -> Result<DeviceCheck<'m>, ArenaFull> {
+        Ok(DeviceCheck {
             volume,
             tag,
             period: lease / PER_LEASE,
@@ -120,7 +120,7 @@ impl<'m> Looks<'m> {
     }
 
     /// Handles admission by a leader that was seen to write, and was greeted at `greeted_at`.
-    pub(super) fn welcomed(&mut self, leader: Option<Leader>, greeted_at: Instant) {
+    pub(super) fn on_admitted(&mut self, leader: Option<Leader>, greeted_at: Instant) {
         self.proven_at = self.proven_at.max(greeted_at);
         self.due = greeted_at.plus(self.period);
         if let Some(leader) = leader {
@@ -154,7 +154,7 @@ impl<'m> Looks<'m> {
         Some(BlockRequest { tag: Tag(self.tag), op: BlockOp::Read(blkno, block) })
     }
 
-    fn handle_completion(&mut self, done: Completion<'m>, writes: bool) -> Shown {
+    fn handle_completion(&mut self, done: Completion<'m>, writes: bool) -> Finding {
         let BlockOp::Read(blkno, block) = done.op else {
             unreachable!("the device check only reads")
         };
@@ -166,21 +166,21 @@ impl<'m> Looks<'m> {
         let (shown, next) = match (self.next, done.result) {
             (Next::Quorum | Next::Super, Err(_)) => {
                 self.proven_at = self.proven_at.max(self.began);
-                (Shown::Written, Next::Quorum)
+                (Finding::Written, Next::Quorum)
             }
             (Next::Quorum, Ok(())) if header(block).fsid.get() != fsid => {
-                (Shown::Nothing, Next::Super)
+                (Finding::Nothing, Next::Super)
             }
-            (Next::Quorum, Ok(())) => (self.look_at(block), head(0)),
-            (Next::Super, Ok(())) if is_super_of(block, fsid) => (Shown::Nothing, head(0)),
-            (Next::Super, Ok(())) => (Shown::Gone, Next::Quorum),
-            (Next::Head { nth, is_doubtful }, Ok(())) if self.head.shows_taken(blkno, block) => {
+            (Next::Quorum, Ok(())) => (self.check_quorum_block(block), head(0)),
+            (Next::Super, Ok(())) if is_super_of(block, fsid) => (Finding::Nothing, head(0)),
+            (Next::Super, Ok(())) => (Finding::Replaced, Next::Quorum),
+            (Next::Head { nth, is_doubtful }, Ok(())) if self.head.shows_reuse(blkno, block) => {
                 match is_doubtful {
-                    true => (Shown::Gone, Next::Quorum),
-                    false => (Shown::Nothing, Next::Head { nth, is_doubtful: true }),
+                    true => (Finding::Replaced, Next::Quorum),
+                    false => (Finding::Nothing, Next::Head { nth, is_doubtful: true }),
                 }
             }
-            (Next::Head { nth, .. }, _) => (Shown::Nothing, head(nth + 1)),
+            (Next::Head { nth, .. }, _) => (Finding::Nothing, head(nth + 1)),
         };
         self.next = next;
         self.due = if next == Next::Quorum { self.began.plus(self.period) } else { self.began };
@@ -189,19 +189,19 @@ impl<'m> Looks<'m> {
     }
 
     /// Examines the quorum block of the leader's slot.
-    fn look_at(&mut self, block: &Block) -> Shown {
+    fn check_quorum_block(&mut self, block: &Block) -> Finding {
         let slot = self.slot.expect("a leader is known");
         let seq = match parse(block, &self.volume, QUORUM_BLKNO, slot) {
             Ok(Some(ballot)) if ballot.incarnation == self.leader => ballot.seq,
             // The leader did not write this block.
-            Ok(_) | Err(_) => return Shown::Nothing,
+            Ok(_) | Err(_) => return Finding::Nothing,
         };
         let is_written = seq != self.seq;
         if is_written {
             self.proven_at = self.proven_at.max(self.seen_at);
         }
         (self.seq, self.seen_at) = (seq, self.began);
-        if is_written { Shown::Written } else { Shown::Nothing }
+        if is_written { Finding::Written } else { Finding::Nothing }
     }
 }
 
@@ -220,7 +220,7 @@ impl Link<'_> {
             self.device_check.due = self.device_check.due.min(now);
         }
         let is_unseen = self.device_check.proven_at().plus(lease) <= now;
-        let is_unseen = is_unseen && !is_active(Mutant::MountWithoutLook);
+        let is_unseen = is_unseen && !is_active(Mutant::MountWithoutDeviceCheck);
         if is_operating && self.is_up() && is_unseen {
             self.leader.session.disconnect();
         }
@@ -229,22 +229,25 @@ impl Link<'_> {
 
 impl<'m> Mount<'m> {
     /// Handles the completion of a device check's read.
-    pub(in crate::client::mount) fn on_look(&mut self, now: Instant, done: Completion<'m>) {
+    pub(in crate::client::mount) fn on_device_check(&mut self, now: Instant, done: Completion<'m>) {
         match self.link.device_check.handle_completion(done, !self.config.read_only) {
-            _ if self.has_ended() || is_active(Mutant::MountWithoutLook) => {}
-            Shown::Nothing => {}
-            Shown::Written => self.extend_lease(now),
-            Shown::Gone => self.refuse(now, Refusal::VolumeGone),
+            _ if self.has_ended() || is_active(Mutant::MountWithoutDeviceCheck) => {}
+            Finding::Nothing => {}
+            Finding::Written => self.extend_lease(now),
+            Finding::Replaced => self.refuse(now, Refusal::VolumeGone),
         }
     }
 
     /// The device check's next read, unless the mount has ended.
-    pub(in crate::client::mount) fn poll_look(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
+    pub(in crate::client::mount) fn poll_device_check(
+        &mut self,
+        now: Instant,
+    ) -> Option<BlockRequest<'m>> {
         if self.has_ended() { None } else { self.link.device_check.poll_request(now) }
     }
 
     /// When the next device check is due.
-    pub(in crate::client::mount) fn look_timeout(&self) -> Option<Instant> {
+    pub(in crate::client::mount) fn device_check_timeout(&self) -> Option<Instant> {
         if self.has_ended() { None } else { self.link.device_check.poll_timeout() }
     }
 }

@@ -36,7 +36,7 @@
 //! If so, and no leader is active on this device, one device is a copy of the other. Only an
 //! operator can tell which.
 
-use super::reach_probe::{Claim, Knocks};
+use super::reach_probe::{Claim, ReachProbes};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::mount::MountConfig;
 #[cfg(test)]
@@ -64,21 +64,21 @@ struct Attempt {
 }
 
 /// The connection to the leader, and the search for one.
-pub(in crate::client::mount) struct Way<'m> {
+pub(in crate::client::mount) struct LeaderLink<'m> {
     pub(in crate::client::mount) session: ClientSession<'m>,
     pub(in crate::client::mount) watcher: Watcher<'m>,
-    knocks: Knocks<'m>,
+    probes: ReachProbes<'m>,
     secret: [u8; 32],
     draws: u64,
     redial: Duration,
     redial_max: Duration,
-    patience: Duration,
+    connect_timeout: Duration,
     attempt: Option<Attempt>,
     attempts: u32,
     /// The leader that was last connected to, and its block as it was then.
     tried: Option<Leader>,
     /// A leader that rejected the incarnation in its block, and when.
-    mistaken: Option<(Leader, Instant)>,
+    mismatched: Option<(Leader, Instant)>,
     /// Consecutive failures.
     failures: u32,
     dial_at: Instant,
@@ -89,17 +89,17 @@ pub(in crate::client::mount) struct Way<'m> {
     /// Connections to be closed.
     closes: heapless::Deque<StreamId, 4>,
     /// The link is shut down.
-    over: bool,
+    is_ended: bool,
 }
 
-impl<'m> Way<'m> {
+impl<'m> LeaderLink<'m> {
     /// Allocates the link. Returns `None` if the timeouts are inconsistent.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         limits: &ClientSessionLimits,
         config: &MountConfig,
         tag_base: u64,
-    ) -> Result<Option<Way<'m>>, ArenaFull> {
+    ) -> Result<Option<LeaderLink<'m>>, ArenaFull> {
         let volume = &config.volume;
         let session = ClientSessionConfig {
             cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
@@ -114,26 +114,26 @@ impl<'m> Way<'m> {
         let (area, voters) = (volume.volume(), Slots::of(volume));
         let watcher = Watcher::new(area, QUORUM_BLKNO, voters, config.quorum, tag_base, blocks);
         let Ok(watcher) = watcher else { return Ok(None) };
-        let knocks = Knocks::carve(arena, config)?;
-        Ok(Some(Way {
+        let probes = ReachProbes::carve(arena, config)?;
+        Ok(Some(LeaderLink {
             session,
             watcher,
-            knocks,
+            probes,
             secret: config.secret,
             draws: 0,
             redial: config.timing.redial,
             redial_max: config.timing.redial_max,
-            patience: config.net.greeting,
+            connect_timeout: config.net.greeting,
             attempt: None,
             attempts: 0,
             tried: None,
-            mistaken: None,
+            mismatched: None,
             failures: 0,
             dial_at: Instant(0),
             greeted_at: Instant(0),
             admission_error: None,
             closes: heapless::Deque::new(),
-            over: false,
+            is_ended: false,
         }))
     }
 
@@ -148,52 +148,52 @@ impl<'m> Way<'m> {
     }
 
     /// The error from the last server that refused the client, if none has admitted it since.
-    pub(in crate::client::mount) fn turned_away(&self) -> Option<ErrorCode> {
+    pub(in crate::client::mount) fn admission_error(&self) -> Option<ErrorCode> {
         self.admission_error
     }
 
     /// Handles admission by a leader: stops the search.
-    pub(super) fn welcomed(&mut self) {
+    pub(super) fn on_admitted(&mut self) {
         self.admission_error = None;
         if self.session.is_up() {
-            self.watcher.rest();
+            self.watcher.stop_polling();
         }
     }
 
     /// Resets the backoff, because the server has answered.
-    pub(super) fn proven(&mut self) {
+    pub(super) fn reset_backoff(&mut self) {
         self.failures = 0;
     }
 
     /// Closes all connections and stops the search.
     pub(in crate::client::mount) fn end(&mut self) {
-        self.over = true;
-        self.watcher.rest();
+        self.is_ended = true;
+        self.watcher.stop_polling();
         self.session.disconnect();
-        self.knocks.end();
+        self.probes.end();
     }
 
     /// Makes no connections, but keeps reading the quorum blocks.
     pub(super) fn only_watch(&mut self) {
         self.end();
-        self.watcher.look();
+        self.watcher.start_polling();
     }
 
     /// Resumes the search after [`end`](Self::end).
-    pub(in crate::client::mount) fn begin_again(&mut self) {
-        self.over = false;
-        self.watcher.look();
+    pub(in crate::client::mount) fn restart(&mut self) {
+        self.is_ended = false;
+        self.watcher.start_polling();
     }
 
     /// Searches for another leader while the current one is unresponsive, and disconnects from a
     /// superseded one.
     pub(super) fn step(&mut self, now: Instant) {
-        match self.session.doubt_at() {
-            Some(at) if at <= now && !self.over => self.watcher.look(),
-            Some(_) => self.watcher.rest(),
+        match self.session.suspect_at() {
+            Some(at) if at <= now && !self.is_ended => self.watcher.start_polling(),
+            Some(_) => self.watcher.stop_polling(),
             None => {}
         }
-        if self.is_overtaken() {
+        if self.is_superseded() {
             self.attempt = None;
             self.session.disconnect();
         }
@@ -205,20 +205,20 @@ impl<'m> Way<'m> {
             Event::Accepted(stream) => self.close(stream),
             Event::Connected { attempt, stream } => self.on_connected(now, attempt, stream),
             Event::ConnectFailed { attempt } => {
-                self.knocks.connect_failed(attempt);
+                self.probes.connect_failed(attempt);
                 if self.attempt.take_if(|at| at.number == attempt).is_some() {
                     self.on_lost(now);
                 }
             }
-            Event::Received { stream, len } => match self.knocks.find_mut(stream) {
+            Event::Received { stream, len } => match self.probes.find_mut(stream) {
                 Some(probe) => probe.received(now, stream, len),
                 None => self.session.received(now, stream, len),
             },
-            Event::Sent { stream, len } => match self.knocks.find_mut(stream) {
+            Event::Sent { stream, len } => match self.probes.find_mut(stream) {
                 Some(probe) => probe.sent(stream, len),
                 None => self.session.sent(stream, len),
             },
-            Event::Closed(stream) => match self.knocks.find_mut(stream) {
+            Event::Closed(stream) => match self.probes.find_mut(stream) {
                 Some(probe) => probe.closed(stream),
                 None => self.session.closed(stream),
             },
@@ -227,17 +227,17 @@ impl<'m> Way<'m> {
     }
 
     fn on_connected(&mut self, now: Instant, attempt: u32, stream: StreamId) {
-        let random = self.draw();
-        if self.knocks.connected(now, attempt, stream, self.session.term(), random) {
+        let random = self.random_bytes();
+        if self.probes.connected(now, attempt, stream, self.session.term(), random) {
             return;
         }
         let awaited = self.attempt.take_if(|at| at.number == attempt).is_some();
-        if !awaited || self.over || !self.session.is_idle() {
+        if !awaited || self.is_ended || !self.session.is_idle() {
             return self.close(stream);
         }
         self.greeted_at = now;
         if let Some(leader) = self.tried {
-            self.session.has_read(leader.incarnation);
+            self.session.set_server_incarnation(leader.incarnation);
         }
         self.session.connect(now, stream, random);
     }
@@ -245,10 +245,10 @@ impl<'m> Way<'m> {
     /// Greets the peer of `stream` if a server is wanted now. Returns whether one was.
     #[cfg(test)]
     pub(in crate::client::mount) fn greet(&mut self, now: Instant, stream: StreamId) -> bool {
-        if self.over || !self.session.is_idle() || self.dial_at > now {
+        if self.is_ended || !self.session.is_idle() || self.dial_at > now {
             return false;
         }
-        let random = self.draw();
+        let random = self.random_bytes();
         self.greeted_at = now;
         self.tried = Some(tests::LEADER);
         self.session.connect(now, stream, random);
@@ -264,8 +264,8 @@ impl<'m> Way<'m> {
         let pause = self.redial.saturating_mul(1 << self.failures.min(16));
         self.dial_at = now.plus(pause.min(self.redial_max));
         self.failures = self.failures.saturating_add(1);
-        if !self.over {
-            self.watcher.look();
+        if !self.is_ended {
+            self.watcher.start_polling();
         }
     }
 
@@ -278,20 +278,20 @@ impl<'m> Way<'m> {
         let error = ErrorCode::BadMac;
         let is_mistaken =
             end == End::Refusing(error) || end == End::Refused { error, proven: false };
-        self.mistaken = self.tried.filter(|_| is_mistaken).map(|leader| (leader, now));
+        self.mismatched = self.tried.filter(|_| is_mistaken).map(|leader| (leader, now));
         match end {
             End::Closed => {}
             End::Record(_)
             | End::Malformed(_)
-            | End::Breach(_)
-            | End::Silent
-            | End::Late
+            | End::Violation(_)
+            | End::IdleTimeout
+            | End::GreetingTimeout
             | End::Refused { .. }
             | End::Refusing(_)
             | End::OldTerm(_)
             | End::Replaced
             | End::Farewell
-            | End::Knocked
+            | End::ProbeAnswered
             | End::Dropped => self.close(stream),
         }
         self.on_lost(now);
@@ -300,14 +300,14 @@ impl<'m> Way<'m> {
 
     /// The next connect or close action.
     pub(in crate::client::mount) fn poll_action(&mut self, now: Instant) -> Option<Action<'m>> {
-        let is_lost = !self.over && !self.session.is_up();
+        let is_lost = !self.is_ended && !self.session.is_up();
         let unseen = self.watcher.leader().filter(|leader| !self.watcher.has_written(leader));
         let unseen = unseen.and_then(|leader| Slot::new(leader.term.slot()));
-        self.knocks.step(now, is_lost, self.session.client().is_some(), unseen);
-        if let Some(stream) = self.closes.pop_front().or_else(|| self.knocks.poll_close(now)) {
+        self.probes.step(now, is_lost, self.session.client().is_some(), unseen);
+        if let Some(stream) = self.closes.pop_front().or_else(|| self.probes.poll_close(now)) {
             return Some(Action::Close(stream));
         }
-        if let Some(to) = self.knocks.poll_connect(now, self.attempts.wrapping_add(1)) {
+        if let Some(to) = self.probes.poll_connect(now, self.attempts.wrapping_add(1)) {
             self.attempts = self.attempts.wrapping_add(1);
             return Some(Action::Connect { attempt: self.attempts, to });
         }
@@ -315,14 +315,18 @@ impl<'m> Way<'m> {
             self.attempt = None;
             self.on_lost(now);
         }
-        if self.over || self.attempt.is_some() || !self.session.is_idle() || self.dial_at() > now {
+        if self.is_ended
+            || self.attempt.is_some()
+            || !self.session.is_idle()
+            || self.dial_at() > now
+        {
             return None;
         }
         let leader = self.next_leader()?;
         self.tried = Some(leader);
         self.attempts = self.attempts.wrapping_add(1);
         let number = self.attempts;
-        self.attempt = Some(Attempt { number, deadline: now.plus(self.patience) });
+        self.attempt = Some(Attempt { number, deadline: now.plus(self.connect_timeout) });
         Some(Action::Connect { attempt: number, to: leader.endpoint })
     }
 
@@ -335,12 +339,12 @@ impl<'m> Way<'m> {
 
     /// The address of a server that is proven to lead this volume on another device, if no
     /// reachable server leads it on this one.
-    pub(in crate::client::mount) fn stranger(&self) -> Option<Endpoint> {
+    pub(in crate::client::mount) fn foreign_leader(&self) -> Option<Endpoint> {
         if self.session.is_up() {
             return None;
         }
         if Slot::ALL.iter().any(|slot| self.watcher.is_written(*slot)) {
-            let (leader, at) = self.mistaken?;
+            let (leader, at) = self.mismatched?;
             let named = self.watcher.leader().map(|leader| leader.incarnation);
             let is_same = named == Some(leader.incarnation) && self.watcher.has_read_since(at);
             return is_same.then_some(leader.endpoint);
@@ -349,12 +353,12 @@ impl<'m> Way<'m> {
             self.watcher.has_read_since(claim.until)
                 && self.watcher.is_unchanged_since(claim.slot, claim.since)
         };
-        self.knocks.claims().find(is_elsewhere).map(|claim| claim.at)
+        self.probes.claims().find(is_elsewhere).map(|claim| claim.at)
     }
 
     /// Whether a later term leads than the one last connected to. The old leader's host may be
     /// dead, so it is not waited for.
-    fn is_overtaken(&self) -> bool {
+    fn is_superseded(&self) -> bool {
         let tried = self.tried.map(|tried| tried.term);
         let current = if self.session.is_up() { Some(self.session.term()) } else { tried };
         let leads = self.watcher.leader().map(|leader| leader.term);
@@ -369,7 +373,7 @@ impl<'m> Way<'m> {
 
     /// Where the next bytes received from a connection go.
     pub(in crate::client::mount) fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
-        match self.knocks.find_mut(stream) {
+        match self.probes.find_mut(stream) {
             Some(probe) => probe.recv_space(stream),
             None => self.session.recv_space(stream),
         }
@@ -377,7 +381,7 @@ impl<'m> Way<'m> {
 
     /// The next bytes to send on a connection.
     pub(in crate::client::mount) fn send_bytes(&self, stream: StreamId) -> &[u8] {
-        match self.knocks.find(stream) {
+        match self.probes.find(stream) {
             Some(probe) => probe.send_bytes(stream),
             None => self.session.send_bytes(stream),
         }
@@ -385,22 +389,22 @@ impl<'m> Way<'m> {
 
     /// The next timer.
     pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
-        let idle = self.session.is_idle() && self.attempt.is_none() && !self.over;
+        let idle = self.session.is_idle() && self.attempt.is_none() && !self.is_ended;
         // Without a leader, the next event is a completion of the watcher.
         let dial = (idle && self.next_leader().is_some()).then_some(self.dial_at());
         let times = [
             dial,
             self.attempt.map(|at| at.deadline),
             self.session.poll_timeout(),
-            self.session.doubt_at().filter(|_| !self.watcher.is_looking()),
+            self.session.suspect_at().filter(|_| !self.watcher.is_polling()),
             self.watcher.poll_timeout(),
-            self.knocks.poll_timeout(),
+            self.probes.poll_timeout(),
         ];
         times.into_iter().flatten().min()
     }
 
     /// Unpredictable bytes, derived from the secret.
-    fn draw(&mut self) -> [u8; RANDOM_BYTES] {
+    fn random_bytes(&mut self) -> [u8; RANDOM_BYTES] {
         self.draws += 1;
         let mut hash = Blake2s256::new();
         hash.update(self.secret);

@@ -10,7 +10,7 @@
 //!   write to the device: see [`device_check`](super::device_check). A snapshot mount is exempt.
 //! * At most one root request is outstanding.
 
-use crate::client::mount::{Life, Mount, Violation};
+use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::format::Seq;
 use crate::format::wire::message::{ClientRequest, RootNow};
 use crate::mutant::{Mutant, is_active};
@@ -105,7 +105,7 @@ impl Mount<'_> {
     /// Extends the lease as far as the last renewal and the device check allow.
     pub(super) fn extend_lease(&mut self, now: Instant) {
         let lease = &mut self.link.lease;
-        let from = if is_active(Mutant::MountWithoutLook) {
+        let from = if is_active(Mutant::MountWithoutDeviceCheck) {
             lease.renewed_at
         } else {
             lease.renewed_at.min(self.link.device_check.proven_at())
@@ -121,7 +121,7 @@ impl Mount<'_> {
         let due = request_at <= now || is_root_wanted || self.ops.wants_feed();
         if due && request.is_none() && self.link.send(&ClientRequest::Root) {
             self.counters.roots += 1;
-            self.ops.feed.asked();
+            self.ops.feed.on_root_requested();
             self.link.lease.request = Some(RootRequest { at: now, wanted: is_root_wanted });
             self.link.lease.request_at = now.plus(self.config.timing.renew);
         }
@@ -131,7 +131,7 @@ impl Mount<'_> {
     pub(super) fn on_root(&mut self, now: Instant, answer: &RootNow) -> Result<(), Violation> {
         let Some(request) = self.link.lease.request.take() else { return Err(Violation) };
         self.note_root(&answer.root)?;
-        self.ops.feed.learn(answer.seq_stable);
+        self.ops.feed.note_stable(answer.seq_stable);
         self.ops.feed.answered();
         if request.wanted {
             self.link.lease.is_root_wanted = false;
@@ -139,14 +139,14 @@ impl Mount<'_> {
         }
         self.link.lease.renew(request.at);
         self.extend_lease(now);
-        self.link.leader.proven();
+        self.link.leader.reset_backoff();
         if self.transactions.seq().is_none() {
             if answer.seq_open == Seq(0) {
                 return Err(Violation);
             }
             self.transactions.open(answer.seq_open);
-            if self.life == Life::Joining {
-                self.life = Life::Mounted;
+            if self.lifecycle == Lifecycle::Joining {
+                self.lifecycle = Lifecycle::Mounted;
             }
         }
         Ok(())

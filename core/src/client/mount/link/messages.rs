@@ -6,12 +6,12 @@
 //!   capacity may be queued after it.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
-use crate::client::mount::{Life, Mount, Violation};
+use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::client::transaction::Durable;
 use crate::format::Term;
 use crate::format::key::Key;
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockTell,
+    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
     ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs,
 };
 use crate::format::wire::{ErrorCode, Kind};
@@ -25,22 +25,22 @@ use outrider_hal::Instant;
 const MESSAGES_PER_STEP: u32 = 64;
 
 /// The work that remains for a message after the session's buffer is released.
-enum Taken {
+enum Received {
     /// An answer that needs nothing more.
-    Recorded,
+    Handled,
     /// An answer to a loan request.
     Lent,
     /// An answer to a transaction; `None` for a duplicate.
     Durable(Option<Durable>),
     Root(RootNow),
-    Numbers(Statfs),
+    Statfs(Statfs),
     Failed(ErrorCode),
     /// An acknowledgement of a compaction message.
     Compaction,
     /// A request, and its answer.
     Answer(Answer),
     /// A lock grant, revoke or refusal.
-    Told(LockTell),
+    Lock(LockNotify),
 }
 
 /// The answer to a request from the server.
@@ -50,26 +50,26 @@ enum Answer {
     InUse(InoSet),
     Compact(Result<(), ErrorCode>),
     /// An acknowledgement.
-    FileLockTell,
+    FileLockNotify,
     /// The held locks, from this key on.
     Recover(Key),
 }
 
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
-    pub(in crate::client::mount) fn step_talk(&mut self, now: Instant) {
+    pub(in crate::client::mount) fn step_messages(&mut self, now: Instant) {
         self.link.leader.session.step(now);
         self.link.leader.step(now);
         while let Some(end) = self.link.leader.poll_lost(now) {
             self.on_lost(now, end);
         }
-        self.judge_device(now);
-        self.link.check_leader_writes(now, self.config.timing.lease, self.works());
+        self.check_foreign_leader(now);
+        self.link.check_leader_writes(now, self.config.timing.lease, self.is_operating());
         while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
-                        self.space.compactor.handle_server();
+                        self.space.compactor.handle_new_leader();
                         self.begin_file_locks();
                     }
                     self.on_up(now, term);
@@ -81,7 +81,7 @@ impl<'m> Mount<'m> {
             match self.take_message(now) {
                 Ok(true) => {}
                 Ok(false) => break,
-                Err(Violation) => self.break_off(),
+                Err(Violation) => self.on_violation(),
             }
         }
     }
@@ -90,19 +90,19 @@ impl<'m> Mount<'m> {
     fn on_up(&mut self, now: Instant, term: Term) {
         self.counters.greetings += 1;
         self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
-        if self.life == Life::Evicted {
+        if self.lifecycle == Lifecycle::Evicted {
             // An evicted client has no locks, and only sends its farewell.
-            return self.link.leader.welcomed();
+            return self.link.leader.on_admitted();
         }
         if self.locks.handle_greeting(term, true).is_err() {
-            return self.break_off();
+            return self.on_violation();
         }
         self.link.on_admitted(now);
         self.extend_lease(now);
     }
 
     /// Disconnects after a protocol violation.
-    pub(in crate::client::mount) fn break_off(&mut self) {
+    pub(in crate::client::mount) fn on_violation(&mut self) {
         self.counters.violations += 1;
         self.link.leader.session.disconnect();
     }
@@ -111,18 +111,18 @@ impl<'m> Mount<'m> {
         self.emit(now, TraceEvent::SessionLost { reason: end });
         match end {
             End::Refused { error: ErrorCode::Evicted, proven: true } => self.on_evicted(now),
-            End::Farewell => self.on_parted(),
+            End::Farewell => self.on_farewell_done(),
             End::Closed
             | End::Record(_)
             | End::Malformed(_)
-            | End::Breach(_)
-            | End::Silent
-            | End::Late
+            | End::Violation(_)
+            | End::IdleTimeout
+            | End::GreetingTimeout
             | End::Refused { .. }
             | End::Refusing(_)
             | End::OldTerm(_)
             | End::Replaced
-            | End::Knocked
+            | End::ProbeAnswered
             | End::Dropped => {}
         }
     }
@@ -134,36 +134,36 @@ impl<'m> Mount<'m> {
             Some(Incoming::Answer(_, Outcome::Done(answer))) => {
                 match answer {
                     ServerAnswer::Orphans(unused) => {
-                        self.space.orphans.answered(|at| unused.contains(at));
-                        Taken::Recorded
+                        self.space.orphans.on_answered(|at| unused.contains(at));
+                        Received::Handled
                     }
-                    ServerAnswer::Transaction(done) => Taken::Durable(
+                    ServerAnswer::Transaction(done) => Received::Durable(
                         self.transactions.handle_done(&mut self.items, &mut self.loans, &done),
                     ),
                     ServerAnswer::Loan(loan) => {
                         self.loans.handle_loan(&loan);
-                        Taken::Lent
+                        Received::Lent
                     }
                     ServerAnswer::FileLocks(list) => {
                         self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
-                        Taken::Recorded
+                        Received::Handled
                     }
-                    ServerAnswer::Root(now) => Taken::Root(now),
-                    ServerAnswer::Statfs(numbers) => Taken::Numbers(numbers),
-                    ServerAnswer::CompactReady | ServerAnswer::Compacted => Taken::Compaction,
+                    ServerAnswer::Root(now) => Received::Root(now),
+                    ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
+                    ServerAnswer::CompactReady | ServerAnswer::Compacted => Received::Compaction,
                     // A plain acknowledgement, or an answer to a request that clients never send.
-                    _ => Taken::Recorded,
+                    _ => Received::Handled,
                 }
             }
-            Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Taken::Failed(error),
+            Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Received::Failed(error),
             Some(Incoming::Request(request)) => match request {
-                ServerRequest::LockTell(tell) => Taken::Told(tell),
-                ServerRequest::FileLockTell(list) => {
+                ServerRequest::LockNotify(tell) => Received::Lock(tell),
+                ServerRequest::FileLockNotify(list) => {
                     self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
-                    Taken::Answer(Answer::FileLockTell)
+                    Received::Answer(Answer::FileLockNotify)
                 }
-                ServerRequest::Recover(from) => Taken::Answer(Answer::Recover(from.into())),
-                ServerRequest::Recall => Taken::Answer(Answer::Recall(self.on_recall(now))),
+                ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
+                ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
                 ServerRequest::InUse(inos) => {
                     let mut used = InoSet::default();
                     for (at, ino) in inos.iter().enumerate() {
@@ -171,30 +171,30 @@ impl<'m> Mount<'m> {
                             used.insert(at);
                         }
                     }
-                    Taken::Answer(Answer::InUse(used))
+                    Received::Answer(Answer::InUse(used))
                 }
                 ServerRequest::Compact(asked) => {
                     let begun = self.space.compactor.handle_compact(&asked);
-                    Taken::Answer(Answer::Compact(begun))
+                    Received::Answer(Answer::Compact(begun))
                 }
             },
         };
         let Some(ticket) = self.link.leader.session.take(now) else { return Ok(false) };
         match taken {
-            Taken::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
-            Taken::Told(tell) => {
-                self.on_told(now, &tell)?;
-                let done = Outcome::Done(ClientAnswer::LockTell);
+            Received::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
+            Received::Lock(tell) => {
+                self.on_lock_message(now, &tell)?;
+                let done = Outcome::Done(ClientAnswer::LockNotify);
                 let _ = self.link.leader.session.answer(ticket, &done);
                 return Ok(true);
             }
-            Taken::Recorded => {}
-            Taken::Lent => self.on_lent(),
-            Taken::Durable(done) => self.on_transaction_done(now, done)?,
-            Taken::Root(root) => self.on_root(now, &root)?,
-            Taken::Numbers(numbers) => self.space.statfs.learn(now, &numbers),
-            Taken::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
-            Taken::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
+            Received::Handled => {}
+            Received::Lent => self.on_lent(),
+            Received::Durable(done) => self.on_transaction_done(now, done)?,
+            Received::Root(root) => self.on_root(now, &root)?,
+            Received::Statfs(numbers) => self.space.statfs.update(now, &numbers),
+            Received::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
+            Received::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
         }
         self.link.leader.session.recorded(ticket);
         Ok(true)
@@ -207,7 +207,7 @@ impl<'m> Mount<'m> {
             Answer::Recall(blocks) => ClientAnswer::Recall(*blocks),
             Answer::InUse(used) => ClientAnswer::InUse(*used),
             Answer::Compact(Ok(())) => ClientAnswer::Compact,
-            Answer::FileLockTell => ClientAnswer::FileLockTell,
+            Answer::FileLockNotify => ClientAnswer::FileLockNotify,
             Answer::Compact(Err(error)) => {
                 let _ = self.link.leader.session.answer(ticket, &Outcome::Failed(*error, None));
                 return Ok(());
@@ -232,10 +232,10 @@ impl<'m> Mount<'m> {
     }
 
     /// Handles a lock message. A grant's root is recorded before the grant takes effect.
-    fn on_told(&mut self, now: Instant, tell: &LockTell) -> Result<(), Violation> {
+    fn on_lock_message(&mut self, now: Instant, tell: &LockNotify) -> Result<(), Violation> {
         let message = ToClient::parse(&tell.lock).map_err(|_| Violation)?;
         self.trace_lock_received(now, &message);
-        if self.ending.quiescing {
+        if self.shutdown.quiescing {
             // The farewell releases all locks.
             return Ok(());
         }
@@ -265,9 +265,9 @@ impl<'m> Mount<'m> {
         let later = now.plus(self.config.timing.retry);
         match kind {
             Kind::Orphans => {
-                self.space.orphans.unanswered();
-                self.space.orphans.ask_later(later);
-                if self.life == Life::Leaving {
+                self.space.orphans.on_failed();
+                self.space.orphans.delay_until(later);
+                if self.lifecycle == Lifecycle::Leaving {
                     self.space.orphans.abandon();
                 }
             }
@@ -288,27 +288,27 @@ impl<'m> Mount<'m> {
     }
 
     /// Sends the requests that are due.
-    pub(in crate::client::mount) fn step_questions(&mut self, now: Instant) {
+    pub(in crate::client::mount) fn step_requests(&mut self, now: Instant) {
         if !self.link.is_up() {
             return;
         }
-        if self.ending.quiescing {
+        if self.shutdown.quiescing {
             return;
         }
         self.send_lock_messages(now);
         self.send_file_locks();
-        if self.life == Life::Mounted {
+        if self.lifecycle == Lifecycle::Mounted {
             self.link.send_client_info(now);
         }
         self.request_root(now);
-        self.ask_numbers(now);
-        self.ask_about_orphans(now);
+        self.request_statfs(now);
+        self.send_orphan_query(now);
     }
 
     fn send_lock_messages(&mut self, now: Instant) {
-        while self.link.can_send(Kind::LockAsk) {
+        while self.link.can_send(Kind::LockRequest) {
             let Some(message) = self.locks.poll_message(now) else { return };
-            let sent = self.link.send(&ClientRequest::LockAsk(message.emit()));
+            let sent = self.link.send(&ClientRequest::LockRequest(message.emit()));
             assert!(sent, "can_request was checked");
             self.counters.lock_messages += 1;
             self.trace_lock_sent(now, &message);

@@ -14,21 +14,21 @@ use crate::client::mount::MountConfig;
 use crate::format::Term;
 use crate::format::quorum::{SLOTS, Slot};
 use crate::format::wire::greeting::RANDOM_BYTES;
-use crate::net::{Cluster, ClusterKey, Knock, KnockConfig};
+use crate::net::{Cluster, ClusterKey, ReachProbe, ReachProbeConfig};
 use core::time::Duration;
 use outrider_hal::{Endpoint, Instant, StreamId};
 
 /// A voter's address, and the state of its probe.
-struct Door<'m> {
+struct Target<'m> {
     slot: Slot,
     at: Endpoint,
-    knock: Knock<'m>,
+    probe: ReachProbe<'m>,
     /// The outstanding connection attempt.
     attempt: Option<u32>,
     /// No new attempt starts before this time.
     due: Instant,
     /// When the last probe was sent.
-    knocked_at: Instant,
+    probed_at: Instant,
     /// The voter's answer, if it is the leader.
     claim: Option<Claim>,
 }
@@ -47,8 +47,8 @@ pub(super) struct Claim {
 }
 
 /// The probes of all voters.
-pub(super) struct Knocks<'m> {
-    targets: [Option<Door<'m>>; SLOTS],
+pub(super) struct ReachProbes<'m> {
+    targets: [Option<Target<'m>>; SLOTS],
     period: Duration,
     /// When probing starts; `None` while no probe is needed.
     from: Option<Instant>,
@@ -56,14 +56,14 @@ pub(super) struct Knocks<'m> {
     unseen: Option<Slot>,
 }
 
-impl<'m> Knocks<'m> {
+impl<'m> ReachProbes<'m> {
     /// Allocates a probe for each of the volume's voters.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         config: &MountConfig,
-    ) -> Result<Knocks<'m>, ArenaFull> {
+    ) -> Result<ReachProbes<'m>, ArenaFull> {
         let volume = &config.volume;
-        let probe_config = KnockConfig {
+        let probe_config = ReachProbeConfig {
             cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
             timing: config.net,
             nonce: config.nonce,
@@ -72,18 +72,23 @@ impl<'m> Knocks<'m> {
         let mut targets = [const { None }; SLOTS];
         for slot in Slot::ALL {
             let Some(at) = volume.voter(slot.number()) else { continue };
-            let knock = Knock::carve(arena, probe_config)?;
-            targets[slot.index()] = Some(Door {
+            let probe = ReachProbe::carve(arena, probe_config)?;
+            targets[slot.index()] = Some(Target {
                 slot,
                 at,
-                knock,
+                probe,
                 attempt: None,
                 due: Instant(0),
-                knocked_at: Instant(0),
+                probed_at: Instant(0),
                 claim: None,
             });
         }
-        Ok(Knocks { targets, period: config.quorum.knock(), from: None, unseen: None })
+        Ok(ReachProbes {
+            targets,
+            period: config.quorum.probe_interval(),
+            from: None,
+            unseen: None,
+        })
     }
 
     /// Updates whether the client lacks a server, whether it was ever admitted, and the slot of a
@@ -107,7 +112,7 @@ impl<'m> Knocks<'m> {
                 // A hung attempt must not block the probe after the next lost server.
                 (target.attempt, target.claim) = (None, None);
             }
-            target.knock.step(now);
+            target.probe.step(now);
         }
     }
 
@@ -116,7 +121,7 @@ impl<'m> Knocks<'m> {
         (self.from, self.unseen) = (None, None);
         for target in self.targets.iter_mut().flatten() {
             target.attempt = None;
-            target.knock.disconnect();
+            target.probe.disconnect();
         }
     }
 
@@ -132,8 +137,8 @@ impl<'m> Knocks<'m> {
     ) -> bool {
         let Some(target) = self.attempted(attempt) else { return false };
         target.attempt = None;
-        target.knocked_at = now;
-        target.knock.knock(now, stream, lost, random);
+        target.probed_at = now;
+        target.probe.start(now, stream, lost, random);
         true
     }
 
@@ -144,30 +149,30 @@ impl<'m> Knocks<'m> {
         }
     }
 
-    fn attempted(&mut self, attempt: u32) -> Option<&mut Door<'m>> {
+    fn attempted(&mut self, attempt: u32) -> Option<&mut Target<'m>> {
         self.targets.iter_mut().flatten().find(|target| target.attempt == Some(attempt))
     }
 
     /// The probe that owns this connection.
-    pub(super) fn find(&self, stream: StreamId) -> Option<&Knock<'m>> {
-        self.targets.iter().flatten().map(|target| &target.knock).find(|probe| probe.has(stream))
+    pub(super) fn find(&self, stream: StreamId) -> Option<&ReachProbe<'m>> {
+        self.targets.iter().flatten().map(|target| &target.probe).find(|probe| probe.has(stream))
     }
 
     /// Like `find`, mutably.
-    pub(super) fn find_mut(&mut self, stream: StreamId) -> Option<&mut Knock<'m>> {
+    pub(super) fn find_mut(&mut self, stream: StreamId) -> Option<&mut ReachProbe<'m>> {
         self.targets
             .iter_mut()
             .flatten()
-            .map(|target| &mut target.knock)
+            .map(|target| &mut target.probe)
             .find(|probe| probe.has(stream))
     }
 
     /// A connection to be closed.
     pub(super) fn poll_close(&mut self, now: Instant) -> Option<StreamId> {
         self.targets.iter_mut().flatten().find_map(|target| {
-            let (stream, _) = target.knock.poll_close()?;
-            let slot = target.knock.leads().and_then(|term| Slot::new(term.slot()));
-            let (at, since) = (target.at, target.knocked_at);
+            let (stream, _) = target.probe.poll_close()?;
+            let slot = target.probe.leader_term().and_then(|term| Slot::new(term.slot()));
+            let (at, since) = (target.at, target.probed_at);
             target.claim = slot.map(|slot| Claim { slot, at, since, until: now });
             Some(stream)
         })
@@ -181,7 +186,7 @@ impl<'m> Knocks<'m> {
     /// The next address to connect to, as attempt `number`.
     pub(super) fn poll_connect(&mut self, now: Instant, number: u32) -> Option<Endpoint> {
         let (from, unseen) = (self.from?, self.unseen);
-        let due = |target: &&mut Door<'_>| target.is_free() && target.due_at(from, unseen) <= now;
+        let due = |target: &&mut Target<'_>| target.is_free() && target.due_at(from, unseen) <= now;
         let target = self.targets.iter_mut().flatten().find(due)?;
         target.attempt = Some(number);
         target.due = now.plus(self.period);
@@ -194,19 +199,19 @@ impl<'m> Knocks<'m> {
         let times = targets.filter_map(|target| match (self.from, target.is_free()) {
             (Some(from), true) => Some(target.due_at(from, self.unseen)),
             (None, true) => None,
-            (_, false) => target.knock.poll_timeout(),
+            (_, false) => target.probe.poll_timeout(),
         });
         times.min()
     }
 }
 
-impl Door<'_> {
+impl Target<'_> {
     /// When its next probe is due. Probing starts at `from`, except for the `unseen` leader.
     fn due_at(&self, from: Instant, unseen: Option<Slot>) -> Instant {
         if unseen == Some(self.slot) { self.due } else { self.due.max(from) }
     }
 
     fn is_free(&self) -> bool {
-        self.attempt.is_none() && self.knock.is_idle()
+        self.attempt.is_none() && self.probe.is_idle()
     }
 }

@@ -10,10 +10,10 @@
 //! * If the client loses its file locks, the mount has ended: all pending and later requests fail.
 
 use super::Locking;
-use crate::client::mount::ops::slots::{Park, Say, Stage};
-use crate::client::mount::{Life, Mount};
+use crate::client::mount::ops::slots::{Park, PendingAnswer, Stage};
+use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::{Handle, OpError, Reply, RequestId};
-use crate::file_locks::client::{AskId, NoPlace, Outcome, Tables, Violation, Want};
+use crate::file_locks::client::{CallId, LockCommand, Outcome, RequestsFull, Tables, Violation};
 use crate::file_locks::{FileLock, Message};
 use crate::format::wire::Kind;
 use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_LARGE_LOCK_TABLES};
@@ -39,24 +39,26 @@ impl Mount<'_> {
     /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
     /// time limit; a test gets [`Reply::FileLock`]. It counts against the quotas of the user that
     /// opened the file.
-    pub fn ask_file_lock(
+    pub fn submit_file_lock(
         &mut self,
         id: RequestId,
-        want: Want,
+        want: LockCommand,
         lock: &FileLock,
-    ) -> Result<(), NoPlace> {
+    ) -> Result<(), RequestsFull> {
         let user = self.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
-        self.locking.file_locks.begin(AskId(id.0), user, want, lock)?;
-        match self.life {
-            Life::Joining | Life::Mounted | Life::Leaving => {}
-            Life::Left | Life::Evicted | Life::Refused => self.locking.file_locks.lose(),
+        self.locking.file_locks.begin(CallId(id.0), user, want, lock)?;
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {}
+            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
+                self.locking.file_locks.handle_eviction()
+            }
         }
         Ok(())
     }
 
     /// Interrupts a waiting lock request. Its answer follows soon.
     pub(in crate::client::mount) fn cancel_file_lock(&mut self, id: RequestId) {
-        self.locking.file_locks.cancel(AskId(id.0), self.link.reaches_leader());
+        self.locking.file_locks.cancel(CallId(id.0), self.link.reaches_leader());
     }
 
     /// Releases a process's fcntl(2) locks on a file, because it has closed a descriptor. The
@@ -70,7 +72,7 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn poll_file_lock(
         &mut self,
     ) -> Option<(RequestId, Result<Reply, OpError>)> {
-        let (AskId(id), outcome) = self.locking.file_locks.poll_answer(self.may_submit())?;
+        let (CallId(id), outcome) = self.locking.file_locks.poll_answer(self.may_submit())?;
         let result = match outcome {
             Outcome::Done => Ok(Reply::Empty),
             Outcome::Free => Ok(Reply::FileLock(None)),
@@ -92,14 +94,16 @@ impl Mount<'_> {
     /// Whether the last leader supports file locks. Otherwise programs get no new ones.
     #[must_use]
     pub fn has_file_locks(&self) -> bool {
-        self.link.leader.session.has(FEATURE_FILE_LOCKS)
+        self.link.leader.session.has_features(FEATURE_FILE_LOCKS)
     }
 
     /// Starts file lock recovery with a new leader.
     pub(in crate::client::mount) fn begin_file_locks(&mut self) {
         let tables = match self.has_file_locks() {
             false => Tables::None,
-            true if self.link.leader.session.has(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
+            true if self.link.leader.session.has_features(FEATURE_LARGE_LOCK_TABLES) => {
+                Tables::Large
+            }
             true => Tables::Small,
         };
         self.locking.file_locks.handle_leader(tables);
@@ -127,9 +131,9 @@ impl Mount<'_> {
             if self.link.lease.is_expired() && !self.has_ended() {
                 // Do not wait for the next lease: this reply does not depend on one.
                 self.ops.slots.body(at).unleased = true;
-                self.ops.set_answer(at, Say::Done(Ok(Reply::Empty)));
+                self.ops.set_answer(at, PendingAnswer::Done(Ok(Reply::Empty)));
             } else {
-                self.ops.slots.stand(at, Stage::Ready);
+                self.ops.slots.set_stage(at, Stage::Ready);
             }
         }
     }

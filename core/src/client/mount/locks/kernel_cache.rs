@@ -25,10 +25,10 @@ use crate::client::acl::AclKind;
 use crate::client::fs::Context;
 use crate::client::mount::ops::slots::{Body, Park, Stage};
 use crate::client::mount::{Mount, context};
-use crate::client::op::{EntryReader, Op, OpError, Reply, Request, Valid, WriteAt};
+use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, Request, WriteAt};
 use crate::format::Ino;
 use crate::lock::LockName;
-use crate::lock::client::kernel_cache::{BRIEF, Recall};
+use crate::lock::client::kernel_cache::{BRIEF, Invalidation};
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
@@ -36,44 +36,44 @@ use heapless::Deque;
 use outrider_hal::Instant;
 
 /// A thread that has not retried its call within this time never will.
-const REPEATED_IN: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The directories in which an operation changes names.
 type Dirs = [Option<Ino>; 2];
 
 /// Threads whose call failed with ESTALE, and that have used their one retry.
 #[derive(Debug, Default)]
-pub(super) struct TurnedBack(Deque<Turned, 64>);
+pub(super) struct StaleRetries(Deque<StaleRetry, 64>);
 
 #[derive(Debug)]
-struct Turned {
+struct StaleRetry {
     pid: u32,
     at: Instant,
     /// The call's directories, until the thread's next request.
     from: Option<Dirs>,
 }
 
-impl TurnedBack {
+impl StaleRetries {
     fn has(&self, pid: u32) -> bool {
         self.0.iter().any(|retry| retry.pid == pid)
     }
 
-    fn forget_old(&mut self, now: Instant) {
-        while self.0.front().is_some_and(|retry| retry.at.plus(REPEATED_IN) <= now) {
+    fn expire(&mut self, now: Instant) {
+        while self.0.front().is_some_and(|retry| retry.at.plus(RETRY_TIMEOUT) <= now) {
             self.0.pop_front();
         }
     }
 }
 
-fn is_recalled(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
-    dirs.iter().flatten().any(|dir| locks.is_recalled(now, &LockName::inode(*dir)))
+fn is_invalidating(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
+    dirs.iter().flatten().any(|dir| locks.is_invalidating_entries(now, &LockName::inode(*dir)))
 }
 
 impl Locking<'_> {
     /// Records that the thread's call has used its one retry.
     pub(in crate::client::mount) fn expect_retry(&mut self, now: Instant, pid: u32) {
         // While the list is full, every request counts as a possible retry.
-        let _ = self.retries.0.push_back(Turned { pid, at: now, from: None });
+        let _ = self.retries.0.push_back(StaleRetry { pid, at: now, from: None });
     }
 
     /// Handles a finished request. If it was a retry, its thread may get ESTALE again.
@@ -91,41 +91,46 @@ impl Locking<'_> {
 impl Mount<'_> {
     /// Whether a page invalidation may wait for this operation: it writes pages back, or the kernel
     /// blocks write-back during it. It never waits for its inode's lock.
-    pub(in crate::client::mount) fn frees_pages(&self, op: &Op) -> bool {
+    pub(in crate::client::mount) fn blocks_page_invalidation(&self, op: &Op) -> bool {
         let ino = match op {
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => ino,
             Op::Setattr { ino, set, .. } if set.size.is_some() => ino,
             _ => return false,
         };
-        self.locks.has_stores(&LockName::inode(*ino)) && !is_active(Mutant::NoSlotForPages)
+        self.locks.may_have_dirty_pages(&LockName::inode(*ino))
+            && !is_active(Mutant::NoSlotForPages)
     }
 
     /// Fails with ESTALE the operations that an invalidation would wait for, and that may in turn
     /// wait for it.
-    pub(in crate::client::mount) fn turn_back(&mut self, now: Instant) {
-        self.locking.retries.forget_old(now);
+    pub(in crate::client::mount) fn step_stale_retries(&mut self, now: Instant) {
+        self.locking.retries.expire(now);
         let locks = &self.locks;
-        self.ops
-            .slots
-            .wake(|park| matches!(park, Park::Recall(dirs) if !is_recalled(locks, now, dirs)));
-        if is_active(Mutant::StaleNotAnswered) || !self.locks.is_recalling(now) {
+        self.ops.slots.wake(
+            |park| matches!(park, Park::Invalidation(dirs) if !is_invalidating(locks, now, dirs)),
+        );
+        if is_active(Mutant::StaleNotAnswered) || !self.locks.is_invalidating_any_entries(now) {
             return;
         }
         while !self.locking.retries.0.is_full()
-            && let Some(at) = self.ops.slots.waits_for_lock(|body| self.is_in_way(now, body))
+            && let Some(at) =
+                self.ops.slots.waits_for_lock(|body| self.blocks_invalidation(now, body))
         {
             let request = &self.ops.slots.body(at).request;
-            let retry =
-                Turned { pid: request.caller.pid, at: now, from: Some(request.op.changed_dirs()) };
+            let retry = StaleRetry {
+                pid: request.caller.pid,
+                at: now,
+                from: Some(request.op.changed_dirs()),
+            };
             let mut cx = context!(self, now, at as u32);
-            self.fs.give_up(&mut cx, &mut self.ops.slots.body(at).task);
+            self.fs.end_task(&mut cx, &mut self.ops.slots.body(at).task);
             self.finish(at, Err(OpError::Stale));
             self.locking.retries.0.push_back(retry).expect("the queue is not full");
         }
     }
 
     /// Parks a new request if it starts the path walk of an ESTALE retry.
-    pub(in crate::client::mount) fn hold_back(&mut self, at: usize) {
+    pub(in crate::client::mount) fn delay_retry(&mut self, at: usize) {
         let Body { request, task, .. } = self.ops.slots.body(at);
         let pid = request.caller.pid;
         if pid != 0 && !self.locking.retries.has(pid) && !self.locking.retries.0.is_full() {
@@ -135,14 +140,14 @@ impl Mount<'_> {
         let retry = self.locking.retries.0.iter_mut().find(|at| at.pid == request.caller.pid);
         if let Some(dirs) = retry.and_then(|retry| retry.from.take())
             && walks
-            && !is_active(Mutant::RepeatedInRecall)
+            && !is_active(Mutant::RetriedInInvalidation)
         {
-            self.ops.slots.stand(at, Stage::Parked(Park::Recall(dirs)));
+            self.ops.slots.set_stage(at, Stage::Parked(Park::Invalidation(dirs)));
         }
     }
 
     /// The thread whose name-changing call the kernel will retry after this result.
-    pub(in crate::client::mount) fn retrier(
+    pub(in crate::client::mount) fn retrying_thread(
         &mut self,
         at: usize,
         result: &Result<Reply, OpError>,
@@ -152,10 +157,10 @@ impl Mount<'_> {
         (is_repeated && request.caller.pid != 0).then_some(request.caller.pid)
     }
 
-    fn is_in_way(&self, now: Instant, body: &Body<'_>) -> bool {
+    fn blocks_invalidation(&self, now: Instant, body: &Body<'_>) -> bool {
         body.deletes.is_none()
-            && is_recalled(&self.locks, now, &body.request.op.changed_dirs())
-            && body.task.ending(&body.request.op, false) == Some(Err(OpError::Interrupted))
+            && is_invalidating(&self.locks, now, &body.request.op.changed_dirs())
+            && body.task.abort_result(&body.request.op, false) == Some(Err(OpError::Interrupted))
             // Threads that the platform cannot identify share pid 0, so one of them could be
             // refused twice. The invalidation then waits for the TTL instead.
             && body.request.caller.pid != 0
@@ -164,36 +169,36 @@ impl Mount<'_> {
 
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
     /// [`poll_answer`](Self::poll_answer).
-    pub fn poll_recall(&mut self) -> Option<Recall> {
-        self.locks.poll_recall().inspect(|recall| self.trace_invalidation_started(recall))
+    pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
+        self.locks.poll_invalidation().inspect(|recall| self.trace_invalidation_started(recall))
     }
 
     /// Reports that all threads have applied the replies that this invalidation covers.
-    pub fn heard(&mut self, now: Instant, recall: &Recall) {
-        self.locks.heard(now, recall);
+    pub fn replies_applied(&mut self, now: Instant, recall: &Invalidation) {
+        self.locks.replies_applied(now, recall);
     }
 
     /// Completes an invalidation.
-    pub fn forgotten(&mut self, now: Instant, recall: &Recall) {
+    pub fn invalidated(&mut self, now: Instant, recall: &Invalidation) {
         self.trace_invalidation_finished(now, recall);
-        self.locks.forgotten(now, recall);
+        self.locks.invalidated(now, recall);
     }
 
     /// Reports that the kernel caches nothing, because the file system is unmounted.
-    pub fn all_forgotten(&mut self, now: Instant) {
-        self.locks.all_forgotten(now);
+    pub fn all_invalidated(&mut self, now: Instant) {
+        self.locks.all_invalidated(now);
     }
 
     /// The TTLs for the result of the attempt that has just ended.
-    pub(in crate::client::mount) fn valid(
+    pub(in crate::client::mount) fn reply_ttl(
         &mut self,
         now: Instant,
         at: usize,
         result: &Result<Reply, OpError>,
-    ) -> Valid {
-        let recalled = Some(self.locks.recalled());
+    ) -> ReplyTtl {
+        let invalidations = Some(self.locks.invalidations());
         let locks = &mut self.locks;
-        let mut may = |ino: Ino| locks.believe(now, &LockName::inode(ino));
+        let mut may = |ino: Ino| locks.grant_ttl(now, &LockName::inode(ino));
         let body = self.ops.slots.body(at);
         let (names, attributes) = match (&body.request.op, result) {
             (
@@ -214,7 +219,7 @@ impl Mount<'_> {
                 (Duration::ZERO, may(attr.ino))
             }
             (Op::Readdir { ino, plus: true, .. }, Ok(Reply::Bytes)) => {
-                let lent = body.request.lent.as_ref();
+                let lent = body.request.buffer.as_ref();
                 let list = lent.map_or(&[][..], |lent| &lent.buf[..lent.len]);
                 let (mut group, mut all) = (None, may(*ino));
                 for entry in EntryReader::new(list) {
@@ -243,6 +248,13 @@ impl Mount<'_> {
         };
         let grant = epochs.map(|epochs| epochs.since).unwrap_or_default();
         let is_prompt = epochs.is_some() && !body.has_awaited_lock;
-        Valid { names, attributes, recalled, grant, is_prompt, seen: body.task.seen() }
+        ReplyTtl {
+            names,
+            attributes,
+            invalidations,
+            grant,
+            is_prompt,
+            file_state: body.task.file_state(),
+        }
     }
 }

@@ -16,7 +16,7 @@ const DROPS_PER_STEP: u32 = 256;
 
 impl Mount<'_> {
     /// Carries out the lock client's actions, dropping one lock's items at a time.
-    pub(in crate::client::mount) fn step_locks(&mut self, now: Instant) -> More {
+    pub(in crate::client::mount) fn step_revokes(&mut self, now: Instant) -> More {
         self.locks.handle_timeout(now);
         loop {
             if let Some((name, to)) = self.locking.dropping {

@@ -1,6 +1,6 @@
 //! Aborting operations: on a signal, on an error, or when the mount ends.
 
-use super::slots::{Park, Say, Stage};
+use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::fs::Context;
 use crate::client::mount::{Mount, context};
 use crate::client::op::OpError;
@@ -18,16 +18,16 @@ impl Mount<'_> {
         while let Some(at) = self
             .ops
             .slots
-            .overdue(now, |body| body.task.ending(&body.request.op, is_stalled).is_some())
+            .overdue(now, |body| body.task.abort_result(&body.request.op, is_stalled).is_some())
         {
             let mut cx = context!(self, now, at as u32);
             let body = self.ops.slots.body(at);
-            let ending = body.task.ending(&body.request.op, is_stalled);
+            let ending = body.task.abort_result(&body.request.op, is_stalled);
             let result = ending.expect("overdue checked this");
-            self.fs.give_up(&mut cx, &mut body.task);
+            self.fs.end_task(&mut cx, &mut body.task);
             body.unleased = true;
             self.wake_busy(at, None);
-            self.ops.set_answer(at, Say::Done(result));
+            self.ops.set_answer(at, PendingAnswer::Done(result));
         }
     }
 
@@ -40,9 +40,9 @@ impl Mount<'_> {
         body.failures += u8::from(error == OpError::Io);
         if body.task.has_changed() && body.failures < FAILURES_MAX {
             let later = now.plus(self.config.timing.retry);
-            return self.ops.slots.stand(at, Stage::Parked(Park::Until(later)));
+            return self.ops.slots.set_stage(at, Stage::Parked(Park::Until(later)));
         }
-        self.fs.give_up(&mut cx, &mut body.task);
+        self.fs.end_task(&mut cx, &mut body.task);
         self.finish(at, Err(error));
     }
 
@@ -53,19 +53,19 @@ impl Mount<'_> {
         self.end_zeroing();
         while let Some(at) = self.ops.slots.next_to_zero() {
             self.ops.slots.body(at).zero = None;
-            self.ops.slots.stand(at, Stage::Ready);
+            self.ops.slots.set_stage(at, Stage::Ready);
         }
         while let Some(at) = self.ops.slots.oldest(|stage| match stage {
-            Stage::Free | Stage::Said | Stage::Moving | Stage::Asking => false,
+            Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
             Stage::Parked(park) => *park != Park::Zeroing,
             Stage::Ready => true,
         }) {
             let mut cx = context!(self, now, at as u32);
             let body = self.ops.slots.body(at);
-            self.fs.give_up(&mut cx, &mut body.task);
+            self.fs.end_task(&mut cx, &mut body.task);
             match body.deletes {
                 Some(_) => _ = self.ops.slots.end(at),
-                None => self.ops.set_answer(at, Say::Done(Err(OpError::Io))),
+                None => self.ops.set_answer(at, PendingAnswer::Done(Err(OpError::Io))),
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Operation attempts: runs each ready operation until it finishes or has to wait.
 
 use super::Ops;
-use super::slots::{Park, Say, Stage};
+use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::fs::{Context, Step, Wait};
 use crate::client::mount::{Mount, context};
 use crate::client::op::query::Query;
@@ -13,13 +13,13 @@ use crate::node::More;
 use outrider_hal::Instant;
 
 /// Operation attempts per step.
-const RUNS_PER_STEP: u32 = 64;
+const ATTEMPTS_PER_STEP: u32 = 64;
 
 impl Ops<'_> {
     /// Queues an operation's answer for the platform.
-    pub(in crate::client::mount) fn set_answer(&mut self, at: usize, say: Say) {
-        self.slots.body(at).say = Some(say);
-        self.slots.stand(at, Stage::Said);
+    pub(in crate::client::mount) fn set_answer(&mut self, at: usize, say: PendingAnswer) {
+        self.slots.body(at).answer = Some(say);
+        self.slots.set_stage(at, Stage::Answering);
     }
 
     fn park(&mut self, at: usize, wait: Wait) {
@@ -37,19 +37,19 @@ impl Ops<'_> {
             Wait::Blocks => Park::Blocks,
             Wait::Space(_) => unreachable!("handled by await_space"),
         };
-        self.slots.stand(at, Stage::Parked(park));
+        self.slots.set_stage(at, Stage::Parked(park));
     }
 }
 
 impl Mount<'_> {
     /// Runs the ready operations. If any ran, another step is needed: it may wait for another
     /// component, or have released something that one waits for.
-    pub(in crate::client::mount) fn step_work(&mut self, now: Instant) -> More {
-        self.step_ready(now);
+    pub(in crate::client::mount) fn step_operations(&mut self, now: Instant) -> More {
+        self.step_lock_waiters(now);
         self.step_zeroing();
         self.ops.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
         let mut more = More::No;
-        for _ in 0..RUNS_PER_STEP {
+        for _ in 0..ATTEMPTS_PER_STEP {
             let Some(at) = self.ops.slots.start_oldest_ready() else { break };
             self.run(now, at);
             self.trace_wait(now, at);
@@ -78,18 +78,18 @@ impl Mount<'_> {
         self.wake_busy(at, if let Step::Wait(Wait::Busy(ino)) = step { Some(ino) } else { None });
         match step {
             Step::Done(result) => {
-                self.ops.slots.body(at).valid = self.valid(now, at, &result);
-                let retrier = self.retrier(at, &result);
+                self.ops.slots.body(at).ttl = self.reply_ttl(now, at, &result);
+                let retrier = self.retrying_thread(at, &result);
                 self.finish(at, result);
                 retrier.into_iter().for_each(|pid| self.locking.expect_retry(now, pid));
             }
             Step::Wait(Wait::Space(blocks)) => self.await_space(now, at, blocks),
             Step::Wait(wait) => self.ops.park(at, wait),
-            Step::Transfer(transfer) => self.ops.set_answer(at, Say::Transfer(transfer)),
-            Step::Ask(question) => self.ops.set_answer(at, Say::Ask(question)),
+            Step::Transfer(transfer) => self.ops.set_answer(at, PendingAnswer::Transfer(transfer)),
+            Step::Ask(question) => self.ops.set_answer(at, PendingAnswer::Ask(question)),
             Step::Zero(extent) => {
                 self.ops.slots.body(at).zero = Some(extent);
-                self.ops.slots.stand(at, Stage::Parked(Park::Zeroing));
+                self.ops.slots.set_stage(at, Stage::Parked(Park::Zeroing));
             }
         }
     }
@@ -106,7 +106,7 @@ impl Mount<'_> {
         }
         if let Some((ino, age)) = self.ops.slots.take_baton(at)
             && !(blocked_on == Some(ino) && self.fs.is_claimed(ino))
-            && !is_active(Mutant::BatonDropped)
+            && !is_active(Mutant::WakeupNotPassedOn)
         {
             self.ops.slots.wake_busy(ino, age);
         }
@@ -121,7 +121,7 @@ impl Mount<'_> {
         self.locking.end_retry(&self.ops.slots.body(at).request);
         self.wake_busy(at, None);
         match self.ops.slots.body(at).deletes {
-            None => self.ops.set_answer(at, Say::Done(result)),
+            None => self.ops.set_answer(at, PendingAnswer::Done(result)),
             // If the deletion has failed, the orphan scan will find the inode.
             Some(_) => {
                 self.ops.slots.end(at);
@@ -131,14 +131,14 @@ impl Mount<'_> {
     }
 
     /// Wakes or fails the operations whose lock waits have ended.
-    fn step_ready(&mut self, now: Instant) {
+    fn step_lock_waiters(&mut self, now: Instant) {
         while let Some((op, result)) = self.locks.poll_ready() {
             let at = op.0 as usize;
             if !matches!(self.ops.slots.stage(at), Stage::Parked(Park::Lock)) {
                 continue;
             }
             match result {
-                Ok(()) => self.ops.slots.stand(at, Stage::Ready),
+                Ok(()) => self.ops.slots.set_stage(at, Stage::Ready),
                 Err(_) => self.fail(now, at, OpError::Again),
             }
         }

@@ -22,9 +22,9 @@
 //! server less than a busy one, and only feed readers wait for stability; they lag by at most two
 //! intervals.
 //!
-//! A client stops after [`CALM`] consecutive answers with the same manifest. The second of them
-//! opened a number above every change in that manifest, and the third closed it. An empty
-//! transaction does not change the manifest, so all clients stop together.
+//! A client stops after [`SAME_MANIFESTS_MAX`] consecutive answers with the same manifest. The
+//! second of them opened a number above every change in that manifest, and the third closed it. An
+//! empty transaction does not change the manifest, so all clients stop together.
 //!
 //! # Invariants
 //!
@@ -35,7 +35,7 @@ use super::Ops;
 use super::slots::{Park, Stage};
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
-use crate::client::mount::{Life, Mount};
+use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::query::{Feed, PageWriter, Position, Query};
 use crate::client::op::{Op, OpError, Reply};
 use crate::error::Error;
@@ -45,15 +45,15 @@ use crate::format::{BlockNo, CommitNo, Ino, Seq};
 use outrider_hal::Instant;
 
 /// Consecutive answers with the same manifest after which empty transactions stop.
-const CALM: u8 = 3;
+const SAME_MANIFESTS_MAX: u8 = 3;
 /// Maximum doublings of the interval between empty transactions.
 const DOUBLINGS_MAX: u8 = 2;
 
 /// State of the change feeds.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::client::mount) struct Changes {
+pub(in crate::client::mount) struct FeedState {
     /// Number of root requests sent, and the last one answered.
-    questions: u64,
+    requested: u64,
     answered: u64,
     /// Changes up to this number are all in the newest root.
     stable: Seq,
@@ -63,7 +63,7 @@ pub(in crate::client::mount) struct Changes {
     root: CommitNo,
     manifest: (BlockNo, u64),
     /// Consecutive answers with this manifest.
-    calm: u8,
+    same_manifests: u8,
     /// When the last transaction began, and whether it was empty.
     last: Instant,
     was_empty: bool,
@@ -77,9 +77,9 @@ struct Reading {
     last: Position,
 }
 
-impl Changes {
+impl FeedState {
     /// Records a stable number, whose root is already known.
-    pub(in crate::client::mount) fn learn(&mut self, stable: Seq) {
+    pub(in crate::client::mount) fn note_stable(&mut self, stable: Seq) {
         // The order of arrival is irrelevant: a stable number stays stable.
         self.stable = self.stable.max(stable);
     }
@@ -90,13 +90,13 @@ impl Changes {
     }
 
     /// Records that a root request was sent.
-    pub(in crate::client::mount) fn asked(&mut self) {
-        self.questions += 1;
+    pub(in crate::client::mount) fn on_root_requested(&mut self) {
+        self.requested += 1;
     }
 
     /// Records its answer, after the root has been noted.
     pub(in crate::client::mount) fn answered(&mut self) {
-        self.answered = self.questions;
+        self.answered = self.requested;
     }
 
     /// Records a root.
@@ -107,21 +107,21 @@ impl Changes {
         self.root = root.commit;
         let manifest = (root.blkno, root.seq);
         if manifest != self.manifest {
-            (self.manifest, self.calm) = (manifest, 0);
+            (self.manifest, self.same_manifests) = (manifest, 0);
         }
     }
 
     /// Records the start of a transaction.
-    pub(in crate::client::mount) fn passes(&mut self, now: Instant, is_empty: bool) {
+    pub(in crate::client::mount) fn on_transaction_begun(&mut self, now: Instant, is_empty: bool) {
         (self.last, self.was_empty) = (now, is_empty);
     }
 
     /// Records a commit, after its root has been noted.
-    pub(in crate::client::mount) fn passed(&mut self, root: &ManifestRoot) {
+    pub(in crate::client::mount) fn on_committed(&mut self, root: &ManifestRoot) {
         if (root.blkno, root.seq) == self.manifest {
-            self.calm = self.calm.saturating_add(1);
+            self.same_manifests = self.same_manifests.saturating_add(1);
         }
-        self.doublings = match self.was_empty && self.calm <= 1 {
+        self.doublings = match self.was_empty && self.same_manifests <= 1 {
             true => (self.doublings + 1).min(DOUBLINGS_MAX),
             false => 0,
         };
@@ -133,33 +133,34 @@ impl Ops<'_> {
     /// `committed` are committed.
     fn walk_waits_for(&self, edits: u64, committed: u64) -> Park {
         match edits > committed {
-            true => Park::Recorded { edits },
-            false => Park::Feed { question: self.feed.questions + 1 },
+            true => Park::Committed { edits },
+            false => Park::Feed { question: self.feed.requested + 1 },
         }
     }
 
     /// Resumes the walks that waited for the commit of at most `recorded` edits.
     pub(in crate::client::mount) fn resume_walks(&mut self, recorded: u64) {
         let is_recorded =
-            |park: &Park| matches!(park, Park::Recorded { edits } if *edits <= recorded);
+            |park: &Park| matches!(park, Park::Committed { edits } if *edits <= recorded);
         while let Some(at) = self.slots.oldest_parked(is_recorded) {
-            self.slots.stand(at, Stage::Parked(self.walk_waits_for(recorded, recorded)));
+            self.slots.set_stage(at, Stage::Parked(self.walk_waits_for(recorded, recorded)));
         }
     }
 
     /// Whether a walk waits for a root that has not been requested yet.
     pub(in crate::client::mount) fn wants_feed(&self) -> bool {
-        let asked = self.feed.questions;
+        let asked = self.feed.requested;
         self.slots.waits(|park| matches!(park, Park::Feed { question } if *question > asked))
     }
 }
 
 impl Mount<'_> {
     /// When an empty transaction is due, if this client stays idle.
-    pub(in crate::client::mount) fn pass_time(&self) -> Option<Instant> {
-        let waits =
-            self.life == Life::Mounted && self.ops.feed.calm < CALM && self.frozen.is_none();
-        let pause = self.config.timing.pass.saturating_mul(1 << self.ops.feed.doublings);
+    pub(in crate::client::mount) fn empty_commit_time(&self) -> Option<Instant> {
+        let waits = self.lifecycle == Lifecycle::Mounted
+            && self.ops.feed.same_manifests < SAME_MANIFESTS_MAX
+            && self.snapshot.is_none();
+        let pause = self.config.timing.empty_commit.saturating_mul(1 << self.ops.feed.doublings);
         (waits && self.items.usage().dirty_items == 0).then(|| self.ops.feed.last.plus(pause))
     }
 
@@ -167,9 +168,9 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
         let park = self.ops.walk_waits_for(self.journal.synced().data, self.journal.recorded());
         let request = &mut self.ops.slots.body(at).request;
-        let room = request.lent.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
+        let room = request.buffer.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
         match (request.caller.uid, room) {
-            (0, Some(true)) => self.ops.slots.stand(at, Stage::Parked(park)),
+            (0, Some(true)) => self.ops.slots.set_stage(at, Stage::Parked(park)),
             (0, Some(false)) => self.finish(at, Err(OpError::Range)),
             (0, None) => self.finish(at, Err(OpError::Invalid)),
             (1.., _) => self.finish(at, Err(OpError::NotPermitted)),
@@ -178,13 +179,13 @@ impl Mount<'_> {
 
     /// Starts the read of the next awaited page.
     pub(in crate::client::mount) fn step_feed(&mut self) {
-        let Changes { answered, stable, .. } = self.ops.feed;
+        let FeedState { answered, stable, .. } = self.ops.feed;
         let is_answered =
             |park: &Park| matches!(park, Park::Feed { question } if *question <= answered);
         while let Some(at) = self.ops.slots.oldest_parked(is_answered) {
             let request = &mut self.ops.slots.body(at).request;
             let (Op::Query(Query::Walk { feed, first, last }), Some(lent)) =
-                (&request.op, &mut request.lent)
+                (&request.op, &mut request.buffer)
             else {
                 return;
             };
@@ -200,7 +201,7 @@ impl Mount<'_> {
                 return;
             }
             self.ops.feed.reading = Some((at, Reading { stable, last }));
-            self.ops.slots.stand(at, Stage::Parked(Park::Reading));
+            self.ops.slots.set_stage(at, Stage::Parked(Park::Reading));
         }
     }
 
@@ -210,7 +211,7 @@ impl Mount<'_> {
         let waits = |at: &usize| self.ops.slots.stage(*at) == Stage::Parked(Park::Reading);
         if let Some((at, reading)) = reading.filter(|(at, _)| waits(at)) {
             match result {
-                Ok(()) => self.show(at, &reading),
+                Ok(()) => self.fill_page(at, &reading),
                 Err(_) => self.finish(at, Err(OpError::Io)),
             }
         }
@@ -219,10 +220,10 @@ impl Mount<'_> {
     }
 
     /// Copies the entries that were read into the request's page.
-    fn show(&mut self, at: usize, reading: &Reading) {
+    fn fill_page(&mut self, at: usize, reading: &Reading) {
         let request = &mut self.ops.slots.body(at).request;
         let (Op::Query(Query::Walk { first, .. }), Some(lent)) =
-            (&mut request.op, &mut request.lent)
+            (&mut request.op, &mut request.buffer)
         else {
             return;
         };
@@ -242,7 +243,7 @@ impl Mount<'_> {
         if let (true, false, Some(next)) = (writer.is_empty(), is_end, through.next()) {
             *first = next;
             let known = Park::Feed { question: self.ops.feed.answered };
-            return self.ops.slots.stand(at, Stage::Parked(known));
+            return self.ops.slots.set_stage(at, Stage::Parked(known));
         }
         lent.len = writer.finish(reading.stable, through, is_end);
         self.finish(at, Ok(Reply::Bytes));

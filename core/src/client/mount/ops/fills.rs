@@ -20,11 +20,11 @@ impl Mount<'_> {
             let Stage::Parked(Park::Fill { at: key, range, .. }) = self.ops.slots.stage(at) else {
                 break;
             };
-            if self.reader.want(&mut self.items, key, range).is_err() {
+            if self.reader.request_fill(&mut self.items, key, range).is_err() {
                 break;
             }
             let asked = Park::Fill { at: key, range, asked: true };
-            self.ops.slots.stand(at, Stage::Parked(asked));
+            self.ops.slots.set_stage(at, Stage::Parked(asked));
         }
         self.step_feed();
         let more = self.reader.step(&mut self.items, READER_BUDGET);

@@ -29,9 +29,9 @@ use crate::client::fs::Task;
 use crate::client::items::{Key, Range};
 use crate::client::mount::MountLimits;
 use crate::client::op::{
-    self, Caller, Lent, Op, OpError, Reply, Request, Stretch, Transfer, Valid,
+    self, Caller, IoRange, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, Transfer,
 };
-use crate::file_locks::client::Closing;
+use crate::file_locks::client::CloseBarrier;
 use crate::format::Ino;
 use crate::format::item::Time;
 use crate::indexed::{Indexed, Record};
@@ -54,9 +54,9 @@ pub(in crate::client::mount) enum Park {
     /// A lock.
     Lock,
     /// The invalidation of the dentries in these directories.
-    Recall([Option<Ino>; 2]),
+    Invalidation([Option<Ino>; 2]),
     /// The leader's acknowledgement that a close has released file locks.
-    Closing(Closing),
+    Closing(CloseBarrier),
     /// Another operation to release an inode: see [`Slots::park_busy`].
     Busy,
     /// Inode numbers.
@@ -70,7 +70,7 @@ pub(in crate::client::mount) enum Park {
     /// The zeroing of part of a block.
     Zeroing,
     /// The commit of `edits` edits that are only in the journal, before a feed walk.
-    Recorded { edits: u64 },
+    Committed { edits: u64 },
     /// The answer to this root request, and then the read of a feed page.
     Feed { question: u64 },
     /// The read of a feed page, which is in progress.
@@ -110,18 +110,18 @@ pub(in crate::client::mount) enum Stage {
     Free,
     Ready,
     Parked(Park),
-    /// An answer for the platform is pending in [`Body::say`].
-    Said,
+    /// An answer for the platform is pending in [`Body::answer`].
+    Answering,
     /// The platform is transferring data.
-    Moving,
+    Transferring,
     /// The platform is checking the caller's permissions.
-    Asking,
+    CheckingAccess,
 }
 
 /// An answer that the platform has not polled yet.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
-pub(in crate::client::mount) enum Say {
+pub(in crate::client::mount) enum PendingAnswer {
     Done(Result<Reply, OpError>),
     Transfer(Transfer),
     Ask(op::Question),
@@ -131,7 +131,7 @@ pub(in crate::client::mount) enum Say {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Signal {
     /// Its delay has expired: it ends as soon as it can.
-    Over,
+    Expired,
     /// It may continue until this time.
     Due(Instant),
 }
@@ -158,7 +158,7 @@ enum Queue {
     Running,
     /// Ready, but not active yet.
     Backlog,
-    Said,
+    Answering,
     /// Waiting for the platform.
     Away,
     /// Parked for this reason of [`QUEUED`].
@@ -211,8 +211,8 @@ impl State {
         match &self.stage {
             Stage::Ready if self.is_active => Queue::Running,
             Stage::Ready => Queue::Backlog,
-            Stage::Said => Queue::Said,
-            Stage::Free | Stage::Moving | Stage::Asking => Queue::Away,
+            Stage::Answering => Queue::Answering,
+            Stage::Free | Stage::Transferring | Stage::CheckingAccess => Queue::Away,
             Stage::Parked(park) => {
                 let queued = QUEUED.iter().position(|queued| queued == park);
                 queued.map_or(Queue::Mixed, |at| Queue::Parked(at as u8))
@@ -245,16 +245,16 @@ const DELETIONS: RangeInclusive<Lookup> = Lookup::Request(None)..=Lookup::Reques
 pub(in crate::client::mount) struct Body<'m> {
     pub(in crate::client::mount) request: Request<&'m mut [u8]>,
     pub(in crate::client::mount) task: Task,
-    pub(in crate::client::mount) say: Option<Say>,
+    pub(in crate::client::mount) answer: Option<PendingAnswer>,
     /// Its answer needs no lease: it was interrupted, or returns data that no lock covers.
     pub(in crate::client::mount) unleased: bool,
     /// The TTLs of its reply.
-    pub(in crate::client::mount) valid: Valid,
+    pub(in crate::client::mount) ttl: ReplyTtl,
     pub(in crate::client::mount) has_awaited_lock: bool,
     /// The inode, if this is a deletion.
     pub(in crate::client::mount) deletes: Option<Ino>,
     /// The range to be zeroed on the device.
-    pub(in crate::client::mount) zero: Option<Stretch>,
+    pub(in crate::client::mount) zero: Option<IoRange>,
     /// Number of read failures so far.
     pub(in crate::client::mount) failures: u8,
 }
@@ -262,13 +262,13 @@ pub(in crate::client::mount) struct Body<'m> {
 impl Body<'_> {
     fn idle() -> Self {
         let (caller, now) = (Caller::new(0, 0, 0), Time::default());
-        let request = Request { caller, now, op: Op::Statfs, lent: None };
+        let request = Request { caller, now, op: Op::Statfs, buffer: None };
         Body {
             request,
-            task: Task::answer(),
-            say: None,
+            task: Task::for_request(),
+            answer: None,
             unleased: false,
-            valid: Valid::default(),
+            ttl: ReplyTtl::default(),
             has_awaited_lock: false,
             deletes: None,
             zero: None,
@@ -398,12 +398,12 @@ impl<'m> Slots<'m> {
     }
 
     /// Frees a slot, and returns its request's buffer.
-    pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<Lent<&'m mut [u8]>> {
+    pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<OpBuffer<&'m mut [u8]>> {
         let state = self.states.remove(at as u32);
         self.deletions -= u32::from(state.request.is_none());
         self.active -= u32::from(state.is_active);
         self.mixed -= u32::from(state.queue() == Queue::Mixed);
-        self.bodies[at].request.lent.take()
+        self.bodies[at].request.buffer.take()
     }
 
     /// Interrupts a request: it must end by `due`, unless it was interrupted earlier.
@@ -441,8 +441,9 @@ impl<'m> Slots<'m> {
     }
 
     /// Moves an operation to a stage other than [`Stage::Free`].
-    pub(in crate::client::mount) fn stand(&mut self, at: usize, stage: Stage) {
-        let is_over = stage == Stage::Said && matches!(self.bodies[at].say, Some(Say::Done(_)));
+    pub(in crate::client::mount) fn set_stage(&mut self, at: usize, stage: Stage) {
+        let is_over = stage == Stage::Answering
+            && matches!(self.bodies[at].answer, Some(PendingAnswer::Done(_)));
         let rests = is_over || matches!(stage, Stage::Parked(park) if !park.is_local());
         self.update(at, |state| {
             (state.stage, state.is_active) = (stage, state.is_active && !rests);
@@ -452,7 +453,7 @@ impl<'m> Slots<'m> {
     /// Parks an operation until another releases this inode.
     pub(in crate::client::mount) fn park_busy(&mut self, at: usize, ino: Ino) {
         self.update(at, |state| state.awaited = ino);
-        self.stand(at, Stage::Parked(Park::Busy));
+        self.set_stage(at, Stage::Parked(Park::Busy));
     }
 
     /// Wakes the oldest operation from this age on that waits for an inode, and hands it the baton.
@@ -501,7 +502,8 @@ impl<'m> Slots<'m> {
     /// The oldest operation whose stage matches `sort`; but see
     /// [`oldest_parked`](Self::oldest_parked).
     pub(in crate::client::mount) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
-        let heads = [Queue::Running, Queue::Backlog, Queue::Said].map(|queue| self.first(queue));
+        let heads =
+            [Queue::Running, Queue::Backlog, Queue::Answering].map(|queue| self.first(queue));
         let others = heads.into_iter().flatten().chain(self.slots(all_of(Queue::Away)));
         let parked = self.oldest_parked(|park| sort(&Stage::Parked(*park)));
         self.oldest_of(others.filter(|at| sort(&self.state(*at).stage)).chain(parked))
@@ -521,8 +523,8 @@ impl<'m> Slots<'m> {
     }
 
     /// The oldest operation with a pending answer.
-    pub(in crate::client::mount) fn oldest_said(&self) -> Option<usize> {
-        self.first(Queue::Said)
+    pub(in crate::client::mount) fn oldest_answering(&self) -> Option<usize> {
+        self.first(Queue::Answering)
     }
 
     /// The oldest operation whose wait matches `sort`. Of those that wait for a lock or an inode,
@@ -537,7 +539,7 @@ impl<'m> Slots<'m> {
 
     /// The oldest operation with a pending answer that needs no lease.
     pub(in crate::client::mount) fn oldest_unleased(&self) -> Option<usize> {
-        self.slots(all_of(Queue::Said)).find(|at| self.bodies[*at].unleased)
+        self.slots(all_of(Queue::Answering)).find(|at| self.bodies[*at].unleased)
     }
 
     /// An interrupted request whose delay has expired and that can end, because it has no platform
@@ -553,19 +555,19 @@ impl<'m> Slots<'m> {
             let rests = match slots.state(at).stage {
                 Stage::Ready => true,
                 Stage::Parked(park) => park != Park::Zeroing,
-                Stage::Said => !matches!(body.say, Some(Say::Done(_))),
-                Stage::Free | Stage::Moving | Stage::Asking => false,
+                Stage::Answering => !matches!(body.answer, Some(PendingAnswer::Done(_))),
+                Stage::Free | Stage::Transferring | Stage::CheckingAccess => false,
             };
             rests && ends(body)
         };
         // New ones come first, so that ending many in a row does not pass the others each time.
         while let Some(slot) = self.states.first(due(Instant(0))..=due(now)) {
-            self.states.update(slot, |state| state.signal = Some(Signal::Over));
+            self.states.update(slot, |state| state.signal = Some(Signal::Expired));
             if can_end(self, slot as usize) {
                 return Some(slot as usize);
             }
         }
-        let over = Lookup::Signal(Signal::Over);
+        let over = Lookup::Signal(Signal::Expired);
         self.slots(over..=over).find(|at| can_end(self, *at))
     }
 
@@ -574,7 +576,7 @@ impl<'m> Slots<'m> {
         let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
         match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {
             Signal::Due(due) => Some(due),
-            Signal::Over => None,
+            Signal::Expired => None,
         }
     }
 
@@ -587,7 +589,7 @@ impl<'m> Slots<'m> {
     pub(in crate::client::mount) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
         for queue in queues_of(&sort) {
             while let Some(at) = self.first(queue) {
-                self.stand(at, Stage::Ready);
+                self.set_stage(at, Stage::Ready);
             }
         }
         let mut age = 0;
@@ -595,7 +597,7 @@ impl<'m> Slots<'m> {
             let Some(slot) = self.states.first(group_of(Queue::Mixed, 0, age)) else { break };
             age = self.states[slot].age + 1;
             if self.states[slot].is_parked(&sort) {
-                self.stand(slot as usize, Stage::Ready);
+                self.set_stage(slot as usize, Stage::Ready);
             }
         }
     }

@@ -14,7 +14,7 @@
 use super::slots;
 use crate::arena::{Arena, ArenaFull};
 use crate::client::mount::Mount;
-use crate::client::op::{Place, Stretch};
+use crate::client::op::{IoRange, Place};
 use crate::format::BLOCK_BYTES;
 use core::ops::Range;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
@@ -68,7 +68,7 @@ impl<'m> Zeroing<'m> {
     }
 
     /// Starts to zero a range within one block. A job must be free.
-    pub(in crate::client::mount) fn begin(&mut self, slot: usize, stretch: &Stretch) {
+    pub(in crate::client::mount) fn begin(&mut self, slot: usize, stretch: &IoRange) {
         let idle = self.jobs.iter_mut().find(|job| job.stage == Stage::Idle);
         let job = idle.expect("has_room was checked");
         let start = (stretch.at % BLOCK_BYTES as u64) as usize;
@@ -79,7 +79,7 @@ impl<'m> Zeroing<'m> {
                 job.blkno = blkno;
                 job.stage = Stage::ToRead;
             }
-            Place::Blocks(_) | Place::Fresh(_) | Place::Hole => {
+            Place::Blocks(_) | Place::Unwritten(_) | Place::Hole => {
                 unreachable!("a zeroed range lies within one data block")
             }
         }
@@ -162,9 +162,9 @@ impl Mount<'_> {
     /// Wakes the operations whose zeroing has succeeded or failed.
     pub(in crate::client::mount) fn end_zeroing(&mut self) {
         while let Some((at, ok)) = self.ops.zeroing.poll_ended() {
-            self.locks.outdate_copies();
+            self.locks.invalidate_copies();
             self.ops.slots.body(at).task.transferred(ok);
-            self.ops.slots.stand(at, slots::Stage::Ready);
+            self.ops.slots.set_stage(at, slots::Stage::Ready);
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use super::Space;
 use crate::client::mount::link::Link;
-use crate::client::mount::{Life, Mount, Violation};
+use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::format::wire::message::ClientRequest;
 use crate::format::wire::{ErrorCode, Kind};
 use crate::node::More;
@@ -33,14 +33,14 @@ impl Space<'_> {
 impl Mount<'_> {
     /// Advances the compactions, and reports their results.
     pub(in crate::client::mount) fn step_compaction(&mut self, now: Instant) -> More {
-        match self.life {
-            Life::Joining | Life::Mounted => {}
-            Life::Leaving | Life::Left | Life::Evicted | Life::Refused => {
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted => {}
+            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
                 self.space.compactor.close()
             }
         }
         let more = if self.may_submit() { self.space.compactor.step() } else { More::No };
-        if self.link.is_up() && !self.ending.quiescing && self.space.compact_at <= now {
+        if self.link.is_up() && !self.shutdown.quiescing && self.space.compact_at <= now {
             self.space.send_compaction_messages(&mut self.link);
         }
         more
@@ -52,7 +52,7 @@ impl Mount<'_> {
         let can = |kind| self.link.can_send(kind);
         let waits = self.space.compactor.ready().is_some() && can(Kind::CompactReady)
             || self.space.compactor.has_result() && can(Kind::Compacted);
-        (waits && self.link.is_up() && !self.ending.quiescing).then_some(self.space.compact_at)
+        (waits && self.link.is_up() && !self.shutdown.quiescing).then_some(self.space.compact_at)
     }
 
     /// Handles the answer to a compaction message.

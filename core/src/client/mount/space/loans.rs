@@ -12,7 +12,7 @@
 use crate::client::budget::DirtyBudget;
 use crate::client::loans::Counters;
 use crate::client::mount::ops::slots::Park;
-use crate::client::mount::{Life, Mount};
+use crate::client::mount::{Lifecycle, Mount};
 use crate::format::Ino;
 use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
 use crate::format::wire::message::{ClientRequest, LoanPurpose};
@@ -25,13 +25,13 @@ use outrider_hal::Instant;
 /// How long a request that needs space waits for what this mount is freeing.
 pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
 /// How long freed blocks are committed at once after a recall.
-const HURRY: Duration = Duration::from_secs(1);
+const EXPEDITE_TIME: Duration = Duration::from_secs(1);
 /// The least time between two scans of all inodes for abandoned preallocation.
 const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The timers of loan requests.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pauses {
+pub(super) struct LoanTimers {
     /// Since when the server has lent less than was requested.
     since: Instant,
     /// Until when requests wait for what is being freed, if any do.
@@ -53,7 +53,7 @@ impl Mount<'_> {
         if !self.loans.is_short() {
             self.space.timers.since = now;
         }
-        self.loans.keep_data(self.behind && !is_active(Mutant::GivenBackUnwritten));
+        self.loans.keep_data(self.has_write_behind && !is_active(Mutant::ReturnedUnwritten));
         self.note_dirty();
         self.loans.step();
         let is_wider = self.narrow_dirty_budget();
@@ -62,7 +62,7 @@ impl Mount<'_> {
             self.commit.on_loans_changed(now);
             more = More::Yes;
         }
-        if self.link.is_up() && !self.ending.quiescing && self.journal.is_ready() {
+        if self.link.is_up() && !self.shutdown.quiescing && self.journal.is_ready() {
             self.send_loan_request();
         }
         more
@@ -74,7 +74,7 @@ impl Mount<'_> {
             && session.can_request(Kind::Loan).is_ok()
             && let Some(mut request) = self.loans.request()
         {
-            if !session.has(FEATURE_LOAN_PURPOSE) {
+            if !session.has_features(FEATURE_LOAN_PURPOSE) {
                 request.purpose = LoanPurpose::Unstated;
             }
             if session.request(&ClientRequest::Loan(request)).is_ok() {
@@ -90,7 +90,7 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn narrow_dirty_budget(&mut self) -> bool {
         let max = self.loans.fitting();
         let least = if is_active(Mutant::DirtyWithoutBlocks) { 1024 } else { 0 };
-        self.items.narrow(max.dirty_items.max(least), max.dirty_chunks.max(least))
+        self.items.set_dirty_max(max.dirty_items.max(least), max.dirty_chunks.max(least))
     }
 
     fn note_dirty(&mut self) {
@@ -103,14 +103,14 @@ impl Mount<'_> {
     /// Starts the next trim or scan.
     fn step_reclaim(&mut self, now: Instant) -> More {
         if self.space.timers.recall_pending {
-            self.commit.expedite_frees(now.plus(HURRY));
+            self.commit.expedite_frees(now.plus(EXPEDITE_TIME));
             if !self.fs.is_trimming() && self.ops.slots.deleting().all(|ino| ino == Ino(0)) {
                 // Trimmed blocks that no transaction had reported are back in the pool.
                 self.loans.handle_recall();
                 self.space.timers.recall_pending = false;
             }
         }
-        if self.life == Life::Mounted
+        if self.lifecycle == Lifecycle::Mounted
             && (self.fs.is_trimming() || self.fs.is_scanning())
             && self.ops.slots.has_room_for_deletion()
             && let Some((ino, task)) = self.fs.poll_reclaim()
@@ -133,14 +133,15 @@ impl Mount<'_> {
 
     /// When the request is retried after a shortage.
     pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
-        let due = self.space.timers.since.plus(self.config.timing.retry * self.loans.patience());
+        let due =
+            self.space.timers.since.plus(self.config.timing.retry * self.loans.backoff_factor());
         self.loans.needs_retry().then_some(due)
     }
 
     /// Whether files are being deleted or trimmed.
     pub(super) fn is_deleting(&self) -> bool {
         !self.space.orphans.is_empty()
-            || (self.life == Life::Mounted && self.fs.is_trimming())
+            || (self.lifecycle == Lifecycle::Mounted && self.fs.is_trimming())
             || self.ops.slots.deleting().any(|ino| ino != Ino(0))
     }
 
@@ -163,11 +164,12 @@ impl Mount<'_> {
         self.note_dirty();
         let spare = self.loans.handle_recall();
         self.fs.trim_all();
-        self.space.timers.recall_pending |= self.life == Life::Mounted && self.fs.is_trimming();
+        self.space.timers.recall_pending |=
+            self.lifecycle == Lifecycle::Mounted && self.fs.is_trimming();
         if !self.is_freeing() {
             return spare;
         }
-        self.commit.expedite_frees(now.plus(HURRY));
+        self.commit.expedite_frees(now.plus(EXPEDITE_TIME));
         // The size of what is still to be deleted or trimmed is not known.
         spare + self.loans.blocks.freed.count().max(1)
     }
@@ -200,7 +202,7 @@ impl Mount<'_> {
         let is_early = is_needed && (spare > 0 || self.expects_space(now)) && now < until;
         if is_early && !is_active(Mutant::FreeingIgnored) {
             self.space.timers.freeing_until = Some(until);
-            self.loans.handle_too_early();
+            self.loans.handle_refused_while_freeing();
         } else {
             self.space.timers.freeing_until = None;
             self.loans.handle_refused(error);

@@ -17,7 +17,7 @@
 
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Range};
-use crate::client::mount::{Life, Mount};
+use crate::client::mount::{Lifecycle, Mount};
 use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
@@ -29,21 +29,21 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
 /// Maximum inodes in one query.
-const ASKED_MAX: usize = 64;
+const QUERY_MAX: usize = 64;
 /// How long the first inode waits for others.
 const GATHER: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Waiting,
-    Asked,
+    Queried,
     Unused,
 }
 
 /// The orphans that wait for a query, its answer or deletion.
 #[derive(Default)]
 pub(in crate::client::mount) struct Orphans {
-    all: Vec<(Ino, Stage), ASKED_MAX>,
+    all: Vec<(Ino, Stage), QUERY_MAX>,
     ask_at: Instant,
     /// A query that is not full is not sent before this time.
     gather_until: Instant,
@@ -69,7 +69,7 @@ impl Orphans {
     }
 
     /// The inodes to query now.
-    fn question(&self, now: Instant) -> Vec<Ino, ASKED_MAX> {
+    fn due_query(&self, now: Instant) -> Vec<Ino, QUERY_MAX> {
         if now < self.due_at() || self.is_asking() {
             return Vec::new();
         }
@@ -81,30 +81,30 @@ impl Orphans {
     }
 
     fn is_asking(&self) -> bool {
-        self.of(Stage::Asked).next().is_some()
+        self.of(Stage::Queried).next().is_some()
     }
 
     fn of(&self, stage: Stage) -> impl Iterator<Item = Ino> + '_ {
         self.all.iter().filter(move |(_, at)| *at == stage).map(|(ino, _)| *ino)
     }
 
-    fn turn(&mut self, from: Stage, to: Stage) {
+    fn advance_all(&mut self, from: Stage, to: Stage) {
         for (_, stage) in self.all.iter_mut().filter(|(_, stage)| *stage == from) {
             *stage = to;
         }
     }
 
     /// Records that the query was sent.
-    fn asked(&mut self) {
-        self.turn(Stage::Waiting, Stage::Asked);
+    fn on_sent(&mut self) {
+        self.advance_all(Stage::Waiting, Stage::Queried);
     }
 
     /// Handles the answer. `unused` takes an inode's position in the query.
-    pub(in crate::client::mount) fn answered(&mut self, unused: impl Fn(usize) -> bool) {
+    pub(in crate::client::mount) fn on_answered(&mut self, unused: impl Fn(usize) -> bool) {
         let mut at = 0;
         self.all.retain_mut(|(_, stage)| match stage {
             Stage::Waiting | Stage::Unused => true,
-            Stage::Asked => {
+            Stage::Queried => {
                 let keep = unused(at);
                 at += 1;
                 *stage = Stage::Unused;
@@ -114,17 +114,17 @@ impl Orphans {
     }
 
     /// Handles a failed query, which can be repeated.
-    pub(in crate::client::mount) fn unanswered(&mut self) {
-        self.turn(Stage::Asked, Stage::Waiting);
+    pub(in crate::client::mount) fn on_failed(&mut self) {
+        self.advance_all(Stage::Queried, Stage::Waiting);
     }
 
     /// The next query does not wait for more inodes.
-    pub(in crate::client::mount) fn hurry(&mut self) {
+    pub(in crate::client::mount) fn expedite(&mut self) {
         self.gather_until = Instant(0);
     }
 
     /// Delays the next query until `at`.
-    pub(in crate::client::mount) fn ask_later(&mut self, at: Instant) {
+    pub(in crate::client::mount) fn delay_until(&mut self, at: Instant) {
         self.ask_at = self.ask_at.max(at);
     }
 
@@ -166,7 +166,7 @@ pub(in crate::client::mount) type Found = Result<Option<items::Key>, Error>;
 impl Mount<'_> {
     /// Collects orphans, begins to delete the unused ones, and continues the scan.
     pub(in crate::client::mount) fn step_orphans(&mut self, now: Instant) {
-        if !self.works() || self.config.read_only {
+        if !self.is_operating() || self.config.read_only {
             return;
         }
         while !self.space.orphans.is_full()
@@ -191,7 +191,7 @@ impl Mount<'_> {
 
     /// When the scan continues.
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
-        let searches = self.life == Life::Mounted && !self.config.read_only;
+        let searches = self.lifecycle == Lifecycle::Mounted && !self.config.read_only;
         let scans = searches && !self.space.scan.searching && !self.space.orphans.is_full();
         scans.then_some(self.space.scan.at)
     }
@@ -203,7 +203,7 @@ impl Mount<'_> {
         let key = key.and_then(|key| KeyBytes::read_from_bytes(&key).ok().map(Key::from));
         match key.map(|key| ItemKey::parse(&key)) {
             Some(Ok(ItemKey::Orphan(ino))) => {
-                self.fs.sight(ino);
+                self.fs.note_orphan_scan(ino);
                 if !self.fs.uses(ino) && self.ops.slots.deleting().all(|at| at != ino) {
                     self.space.orphans.add(now, ino);
                 }
@@ -217,16 +217,16 @@ impl Mount<'_> {
     }
 
     /// Sends the orphan query, if one is due.
-    pub(in crate::client::mount) fn ask_about_orphans(&mut self, now: Instant) {
-        let question = self.space.orphans.question(now);
+    pub(in crate::client::mount) fn send_orphan_query(&mut self, now: Instant) {
+        let question = self.space.orphans.due_query(now);
         if question.is_empty() {
             return;
         }
-        let records: Vec<_, ASKED_MAX> = question.iter().map(|ino| U64::new(ino.0)).collect();
+        let records: Vec<_, QUERY_MAX> = question.iter().map(|ino| U64::new(ino.0)).collect();
         let Ok(inos) = Inos::new(&records) else { return self.space.orphans.abandon() };
         if self.link.send(&ClientRequest::Orphans(inos)) {
             self.counters.orphan_questions += 1;
-            self.space.orphans.asked();
+            self.space.orphans.on_sent();
         }
     }
 }

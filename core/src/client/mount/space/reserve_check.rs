@@ -30,26 +30,27 @@ impl Mount<'_> {
         let until = now.plus(OTHERS_MAX);
         match self.has_space(now, blocks, until) {
             Some(is_free) => {
-                self.ops.slots.body(at).task.tell_space(is_free);
-                self.ops.slots.stand(at, Stage::Ready);
+                self.ops.slots.body(at).task.set_has_space(is_free);
+                self.ops.slots.set_stage(at, Stage::Ready);
             }
             None => {
                 if self.space.statfs.volume.blocks_available < blocks {
                     self.reclaim_preallocation(now);
                 }
-                self.ops.slots.stand(at, Stage::Parked(Park::Space { blocks, until }));
+                self.ops.slots.set_stage(at, Stage::Parked(Park::Space { blocks, until }));
             }
         }
     }
 
     /// Completes the checks that can be decided.
     pub(in crate::client::mount) fn step_space(&mut self, now: Instant) {
-        while let Some(at) = self.ops.slots.oldest_parked(|park| self.judge(now, park).is_some())
+        while let Some(at) =
+            self.ops.slots.oldest_parked(|park| self.parked_space_check(now, park).is_some())
             && let Stage::Parked(park) = self.ops.slots.stage(at)
         {
-            let is_free = self.judge(now, &park) == Some(true);
-            self.ops.slots.body(at).task.tell_space(is_free);
-            self.ops.slots.stand(at, Stage::Ready);
+            let is_free = self.parked_space_check(now, &park) == Some(true);
+            self.ops.slots.body(at).task.set_has_space(is_free);
+            self.ops.slots.set_stage(at, Stage::Ready);
         }
         if self.ops.slots.waits(|park| matches!(park, Park::Space { .. })) {
             self.commit.expedite_frees(now.plus(self.config.timing.statfs_age * 2));
@@ -57,7 +58,7 @@ impl Mount<'_> {
     }
 
     /// The result for a parked check, if it can be decided.
-    fn judge(&self, now: Instant, park: &Park) -> Option<bool> {
+    fn parked_space_check(&self, now: Instant, park: &Park) -> Option<bool> {
         let Park::Space { blocks, until } = park else { return None };
         self.has_space(now, *blocks, *until)
     }
@@ -70,10 +71,10 @@ impl Mount<'_> {
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
         // With a wide margin, older figures suffice.
         let is_ample = free >= wanted.saturating_add(numbers.blocks / 8);
-        if is_ample && self.space.statfs.are_good(now, age * 10, is_up) {
+        if is_ample && self.space.statfs.is_usable(now, age * 10, is_up) {
             return Some(true);
         }
-        if !self.space.statfs.are_good(now, age, is_up) {
+        if !self.space.statfs.is_usable(now, age, is_up) {
             return None;
         }
         let until = if self.expects_space(now) { until.plus(FREEING_MAX) } else { until };

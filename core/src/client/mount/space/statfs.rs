@@ -69,7 +69,7 @@ impl StatfsCache {
     }
 
     /// Whether the numbers may be used: they are recent, or there is no server to ask.
-    pub(in crate::client::mount) fn are_good(
+    pub(in crate::client::mount) fn is_usable(
         &self,
         now: Instant,
         age: Duration,
@@ -79,7 +79,7 @@ impl StatfsCache {
     }
 
     /// Records the server's answer.
-    pub(in crate::client::mount) fn learn(&mut self, now: Instant, answer: &Statfs) {
+    pub(in crate::client::mount) fn update(&mut self, now: Instant, answer: &Statfs) {
         // Blocks run out long before inode numbers do.
         let inodes = u64::MAX >> 1;
         self.volume = op::Statfs {
@@ -115,7 +115,7 @@ impl StatfsCache {
 impl Mount<'_> {
     /// When to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
-    pub(in crate::client::mount) fn numbers_due(&self) -> Option<Instant> {
+    pub(in crate::client::mount) fn statfs_due(&self) -> Option<Instant> {
         let StatfsCache { at, asked, is_stale, retry_at, .. } = self.space.statfs;
         let is_awaited =
             self.ops.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
@@ -125,8 +125,8 @@ impl Mount<'_> {
     }
 
     /// Requests the figures, if that is due.
-    pub(in crate::client::mount) fn ask_numbers(&mut self, now: Instant) {
-        if self.numbers_due().is_none_or(|due| due > now) {
+    pub(in crate::client::mount) fn request_statfs(&mut self, now: Instant) {
+        if self.statfs_due().is_none_or(|due| due > now) {
             return;
         }
         let (used, freed) = (&self.loans.blocks.used, &self.loans.blocks.freed);
@@ -147,7 +147,7 @@ impl Mount<'_> {
 
     /// Answers statfs(2). Without a server or a lease it uses the last numbers, since umount(8)
     /// calls it before it unmounts.
-    pub(in crate::client::mount) fn step_numbers(&mut self, now: Instant) {
+    pub(in crate::client::mount) fn step_statfs(&mut self, now: Instant) {
         if !is_active(Mutant::StatfsOmitsOwnChanges) {
             let blocks = &self.loans.blocks;
             self.space
@@ -162,12 +162,12 @@ impl Mount<'_> {
         let until = self.space.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
         if is_up && self.may_submit() && now < until {
             self.step_orphans(now);
-            self.space.orphans.hurry();
+            self.space.orphans.expedite();
             if self.is_deleting() {
                 return;
             }
         }
-        if !self.space.statfs.are_good(now, self.config.timing.statfs_age, is_up) {
+        if !self.space.statfs.is_usable(now, self.config.timing.statfs_age, is_up) {
             return;
         }
         self.space.statfs.waiting_since = None;

@@ -88,7 +88,7 @@ fn killed_waiter_for_an_inode_wakes_the_next() {
 fn mutants_of_waiting_requests_caught() {
     let checks: [(Mutant, fn() -> bool); 2] = [
         (Mutant::WaiterStaysActive, waiters_stall_nothing),
-        (Mutant::BatonDropped, killed_waiter_wakes_next),
+        (Mutant::WakeupNotPassedOn, killed_waiter_wakes_next),
     ];
     for (mutant, check) in checks {
         activate(Some(mutant));
@@ -103,7 +103,7 @@ fn user_whose_requests_all_wait_leaves_slots_for_other_users() {
     let mut rig = rig();
     let mut submit = |id, user, ino| {
         let (caller, op) = (Caller::new(user, 0, 0), Op::Getattr { ino });
-        let request = Request { caller, now: Time::default(), op, lent: None };
+        let request = Request { caller, now: Time::default(), op, buffer: None };
         rig.mount.submit(rig.now, RequestId(id), request).is_ok()
     };
     assert_eq!((100..1000).filter(|id| submit(*id, 7, Ino(2 << 10))).count(), 640);

@@ -8,10 +8,10 @@ use crate::block::Chaos;
 use crate::btree::rig::Rng;
 use crate::client::items::key::successor;
 use crate::client::items::{self, Edit, Key, Limits, Miss, Needs, Range, Stop};
-use crate::client::reader::{Busy, Counters, Now, ReaderEvent, ReaderLimits};
+use crate::client::reader::{Busy, Counters, FillStatus, ReaderEvent, ReaderLimits};
 use crate::error::Error;
 use crate::format::key::{Key as Fields, KeyBytes};
-use crate::lsm::picker::Chooser;
+use crate::lsm::picker::Picker;
 use crate::lsm::tests::{Items, KEYS, Model, compact, key, random_policy};
 use crate::lsm::window::WindowLimits;
 use crate::node::More;
@@ -98,8 +98,8 @@ impl Mount {
         let reader = if tight { ReaderLimits::LEAST } else { ROOMY };
         let window = WindowLimits { items: 1 + rng.below(12) as u32, ..reader.window };
         let window = if rng.one_in(2) { window } else { reader.window };
-        let ahead = [0, 3, 40][seed as usize % 3];
-        let limits = ReaderLimits { fills: 1 + rng.below(4) as u32, window, ahead, ..reader };
+        let prefetch = [0, 3, 40][seed as usize % 3];
+        let limits = ReaderLimits { fills: 1 + rng.below(4) as u32, window, prefetch, ..reader };
         let least = Limits::least(Needs { items: 4, value_bytes: 4 * 512 });
         let room = if rng.one_in(2) { 0 } else { rng.below(200) as u32 };
         let items = Limits {
@@ -115,7 +115,7 @@ impl Mount {
         bench.reader.inject(rng.one_in(2).then(|| Chaos::new(rng.next(), 12)));
         bench.read_errors = [0, 0, 20][rng.below(3) as usize];
         bench.story.shared.segment.set([3, 5, 9][rng.below(3) as usize]);
-        *bench.story.shared.chooser.borrow_mut() = Chooser::new(random_policy(&mut rng));
+        *bench.story.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
         Mount {
             bench,
             truth: Model::new(),
@@ -220,16 +220,16 @@ impl Mount {
             Range { first: miss.gap.first.max(lock.first), last: miss.gap.last.min(lock.last) };
         let (reader, items) = (&mut self.bench.reader, &mut self.bench.items);
         let wanted = match self.bench.rng.one_in(2) {
-            true => reader.want_now(items, miss.at, range),
-            false => reader.want(items, miss.at, range).map(|()| Now::Wanted),
+            true => reader.request_fill_now(items, miss.at, range),
+            false => reader.request_fill(items, miss.at, range).map(|()| FillStatus::Pending),
         };
         match wanted {
-            Ok(Now::Filled) => {
+            Ok(FillStatus::Filled) => {
                 // No request that waits for an event may be left without one.
                 assert!(!self.wanted.contains(&miss.at));
                 Wait::Ready
             }
-            Ok(Now::Wanted) => {
+            Ok(FillStatus::Pending) => {
                 self.wanted.insert(miss.at);
                 Wait::Fill(miss.at)
             }

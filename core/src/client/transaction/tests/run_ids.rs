@@ -1,6 +1,7 @@
 //! The dirty budget of a mount that holds fragments for its runs, and few run ids.
 
 use super::*;
+use crate::format::wire::message::RUNS_MAX;
 use crate::mutant::{Mutant, activate};
 
 /// Whether a transaction can begin when the whole dirty budget is used.
@@ -12,7 +13,7 @@ fn budget_can_be_written(ids: u32) -> bool {
     world.loans.accept(&PoolParts::new(&lent).unwrap());
     let budget = world.loans.fitting();
     assert!(budget.dirty_items > 0);
-    world.loans.reserve(budget.share()).is_some()
+    world.loans.reserve(budget.unassigned()).is_some()
 }
 
 #[test]

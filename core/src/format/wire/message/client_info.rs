@@ -3,9 +3,10 @@
 //! It is only displayed; no decision depends on it.
 //!
 //! Version 0.1 rejects non-zero reserved bytes in every record, but it ignores and forwards the
-//! bytes after a string's NUL. The [`Program`] is therefore stored at the end of [`Card::at`].
+//! bytes after a string's NUL. The [`Program`] is therefore stored at the end of
+//! [`ClientInfo::at`].
 
-use super::super::{Malformed, whole};
+use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::format::super_block::INCOMPAT_KNOWN;
 use crate::record;
@@ -16,7 +17,7 @@ use zerocopy::little_endian::U64;
 record! {
     /// Client information for status reports. Each string ends at its first NUL or at the end of
     /// its field.
-    pub struct Card [256] {
+    pub struct ClientInfo [256] {
         /// The client ID; zero when a client sends its own information, and in the leader's entry.
         client: U64,
         /// The host's wall clock in milliseconds since the Unix epoch; zero if it has none.
@@ -29,10 +30,10 @@ record! {
     }
 }
 
-/// Maximum number of entries in a [`CardList`].
-pub const CARDS_MAX: usize = 16;
+/// Maximum number of entries in a [`ClientInfoList`].
+pub const CLIENT_INFOS_MAX: usize = 16;
 
-/// Maximum length of the path in [`Card::at`] if a [`Program`] follows it.
+/// Maximum length of the path in [`ClientInfo::at`] if a [`Program`] follows it.
 const PATH_BYTES_MAX: usize = 164;
 
 /// The version and the supported volume features of a node's program.
@@ -63,12 +64,12 @@ const fn version_number(digits: &str) -> u8 {
     }
 }
 
-impl Card {
+impl ClientInfo {
     /// Builds the information that a node sends about itself, including [`Program::CURRENT`].
     #[must_use]
-    pub fn new(host: &[u8], at: &[u8], clock_ms: u64) -> Card {
+    pub fn new(host: &[u8], at: &[u8], clock_ms: u64) -> ClientInfo {
         let mut info =
-            Card { client: 0.into(), clock_ms: clock_ms.into(), host: [0; 64], at: [0; 176] };
+            ClientInfo { client: 0.into(), clock_ms: clock_ms.into(), host: [0; 64], at: [0; 176] };
         let host = &host[..host.len().min(info.host.len())];
         info.host[..host.len()].copy_from_slice(host);
         let at = &at[at.len().saturating_sub(PATH_BYTES_MAX)..];
@@ -92,13 +93,13 @@ impl Card {
 
     /// Returns a copy with the clock advanced by `since`.
     #[must_use]
-    pub fn after(&self, since: Duration) -> Card {
+    pub fn after(&self, since: Duration) -> ClientInfo {
         let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         let clock_ms = match self.clock_ms.get() {
             0 => 0,
             then => then.saturating_add(since),
         };
-        Card { clock_ms: clock_ms.into(), ..*self }
+        ClientInfo { clock_ms: clock_ms.into(), ..*self }
     }
 
     /// The host name as the client sent it.
@@ -118,12 +119,12 @@ fn text(field: &[u8]) -> &[u8] {
     field.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-impl Content<'_> for Card {
-    const BYTES: Bytes = Bytes::of::<Card>();
-    const RECORDS: &'static [Structure] = &[Structure::of::<Card>()];
+impl Content<'_> for ClientInfo {
+    const BYTES: Bytes = Bytes::of::<ClientInfo>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<ClientInfo>()];
 
-    fn parse(payload: &[u8]) -> Result<Card, Malformed> {
-        let info: &Card = whole(payload)?;
+    fn parse(payload: &[u8]) -> Result<ClientInfo, Malformed> {
+        let info: &ClientInfo = exact(payload)?;
         if info.client.get() != 0 {
             return Err(Malformed::Range);
         }
@@ -137,30 +138,30 @@ impl Content<'_> for Card {
 
 /// A list of client information, ordered by client ID. An entry with ID 0 describes the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CardList<'p>(&'p [Card]);
+pub struct ClientInfoList<'p>(&'p [ClientInfo]);
 
-impl<'p> CardList<'p> {
+impl<'p> ClientInfoList<'p> {
     /// Returns [`None`] if the entries are too many or out of order.
     #[must_use]
-    pub fn new(entries: &'p [Card]) -> Option<CardList<'p>> {
+    pub fn new(entries: &'p [ClientInfo]) -> Option<ClientInfoList<'p>> {
         let is_ordered = entries.is_sorted_by(|a, b| a.client.get() < b.client.get());
-        (entries.len() <= CARDS_MAX && is_ordered).then_some(CardList(entries))
+        (entries.len() <= CLIENT_INFOS_MAX && is_ordered).then_some(ClientInfoList(entries))
     }
 
     /// The entries.
     #[must_use]
-    pub fn cards(&self) -> &'p [Card] {
+    pub fn entries(&self) -> &'p [ClientInfo] {
         self.0
     }
 }
 
-impl<'p> Content<'p> for CardList<'p> {
-    const BYTES: Bytes = Bytes::NONE.and::<Card>(0, CARDS_MAX);
-    const RECORDS: &'static [Structure] = &[Structure::of::<Card>()];
+impl<'p> Content<'p> for ClientInfoList<'p> {
+    const BYTES: Bytes = Bytes::NONE.and::<ClientInfo>(0, CLIENT_INFOS_MAX);
+    const RECORDS: &'static [Structure] = &[Structure::of::<ClientInfo>()];
 
-    fn parse(payload: &'p [u8]) -> Result<CardList<'p>, Malformed> {
-        let entries = <[Card]>::ref_from_bytes(payload).map_err(|_| Malformed::Length)?;
-        CardList::new(entries).ok_or(Malformed::Range)
+    fn parse(payload: &'p [u8]) -> Result<ClientInfoList<'p>, Malformed> {
+        let entries = <[ClientInfo]>::ref_from_bytes(payload).map_err(|_| Malformed::Length)?;
+        ClientInfoList::new(entries).ok_or(Malformed::Range)
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -170,8 +171,8 @@ impl<'p> Content<'p> for CardList<'p> {
 
 /// Sample values for the golden test vectors.
 #[cfg(test)]
-impl Card {
-    pub(in crate::format::wire) const SAMPLE: Card = Card {
+impl ClientInfo {
+    pub(in crate::format::wire) const SAMPLE: ClientInfo = ClientInfo {
         client: U64::new(0x1235),
         clock_ms: U64::new(1_700_000_000_000),
         host: [b'h'; 64],
@@ -181,14 +182,14 @@ impl Card {
 
 #[cfg(test)]
 mod tests {
-    use super::{Card, CardList, Content, Program};
+    use super::{ClientInfo, ClientInfoList, Content, Program};
     use zerocopy::{FromZeros, IntoBytes};
 
     #[test]
     fn program_follows_path_of_any_length() {
         for len in 0..200 {
             let path = &[b'p'; 200][..len];
-            let info = Card::parse(Card::new(b"web1", path, 1).as_bytes()).unwrap();
+            let info = ClientInfo::parse(ClientInfo::new(b"web1", path, 1).as_bytes()).unwrap();
             assert_eq!(info.program(), Some(Program::CURRENT), "{len}");
             // Version 0.1 reads the path in the same way: up to the first NUL.
             assert_eq!(info.at(), &path[..len.min(164)]);
@@ -198,7 +199,7 @@ mod tests {
     #[test]
     fn version_0_1_path_is_never_taken_for_a_program() {
         for len in 0..=176 {
-            let mut info = Card::new_zeroed();
+            let mut info = ClientInfo::new_zeroed();
             info.at[..len].fill(b'p');
             assert_eq!((info.program(), info.at().len()), (None, len));
         }
@@ -206,7 +207,7 @@ mod tests {
 
     #[test]
     fn program_has_fixed_encoding() {
-        let mut info = Card::new_zeroed();
+        let mut info = ClientInfo::new_zeroed();
         info.at[164..].copy_from_slice(&[0, 1, 2, 3, 0x11, 0, 0, 0, 0, 0, 0, 0x80]);
         let expected = Program { version: [1, 2, 3], incompat: 1 << 63 | 0x11 };
         assert_eq!(info.program(), Some(expected));
@@ -214,17 +215,17 @@ mod tests {
 
     #[test]
     fn list_may_start_with_leader_entry() {
-        let entries = [Card::new(b"", b"", 0), Card::SAMPLE];
-        assert_eq!(CardList::parse(entries.as_bytes()).unwrap().cards(), entries);
+        let entries = [ClientInfo::new(b"", b"", 0), ClientInfo::SAMPLE];
+        assert_eq!(ClientInfoList::parse(entries.as_bytes()).unwrap().entries(), entries);
     }
 
     #[test]
     fn long_host_name_keeps_head_and_long_path_keeps_tail() {
         let (host, at) = ([b'h'; 100], [&b"/first"[..], &[b'a'; 170], b"/last"].concat());
-        let info = Card::new(&host, &at, 1);
+        let info = ClientInfo::new(&host, &at, 1);
         assert_eq!(info.host(), &host[..64]);
         assert!(info.at().len() == 164 && info.at().ends_with(b"/last"));
-        let info = Card::new(b"web1", b"/data", 1);
+        let info = ClientInfo::new(b"web1", b"/data", 1);
         assert_eq!((info.host(), info.at()), (&b"web1"[..], &b"/data"[..]));
     }
 }

@@ -1,8 +1,8 @@
 //! Payloads for remote compaction, in which a client merges runs for the server.
 
-use super::super::{ErrorCode, Malformed, named, reserved, take, whole};
+use super::super::{ErrorCode, Malformed, exact, nonzero, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
-use super::space::{RunRecord, end, extends, run_entry, take_slice};
+use super::space::{RunRecord, check_end, check_extent, run_entry, take_slice};
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::records::ManifestEntry;
@@ -133,8 +133,8 @@ impl CompactSpaceRecord {
 
     fn check(&self) -> Result<(), Malformed> {
         reserved(&self.reserved)?;
-        named(self.run)?;
-        extends(self.start.get(), self.count.get())
+        nonzero(self.run)?;
+        check_extent(self.start.get(), self.count.get())
     }
 }
 
@@ -230,7 +230,7 @@ impl<'p> Content<'p> for Compact<'p> {
         let (uppers, rest) = take_slice(rest, record.uppers, COMPACT_UPPERS_MAX)?;
         let (lowers, rest) = take_slice(rest, record.lowers, COMPACT_LOWERS_MAX)?;
         let (spaces, rest) = take_slice(rest, record.spaces, COMPACT_CHANGE_MAX)?;
-        end(rest)?;
+        check_end(rest)?;
         let drops = record.flags & COMPACT_DROP_TOMBSTONES != 0;
         let fixed = Compact::fixed(record.id.get(), record.target, drops, tail_after);
         Compact::new(fixed, uppers, lowers, spaces)
@@ -299,8 +299,8 @@ impl<'p> Content<'p> for Compacted<'p> {
         let (record, rest) = take::<CompactedRecord>(payload)?;
         reserved(&record.reserved)?;
         let (runs, rest) = take_slice(rest, record.runs, OUTPUTS_MAX)?;
-        end(rest)?;
-        let id = named(record.id)?;
+        check_end(rest)?;
+        let id = nonzero(record.id)?;
         match ErrorCode::from_wire(record.error) {
             None => Compacted::new(id, runs),
             Some(error) if runs.is_empty() => Ok(Compacted::failed(id, error)),
@@ -332,7 +332,7 @@ impl Content<'_> for CompactReady {
     const RECORDS: &'static [Structure] = &[Structure::of::<CompactReadyRecord>()];
 
     fn parse(payload: &[u8]) -> Result<CompactReady, Malformed> {
-        let record: &CompactReadyRecord = whole(payload)?;
+        let record: &CompactReadyRecord = exact(payload)?;
         reserved(&record.reserved)?;
         match record.at_once <= AT_ONCE_MAX {
             true => Ok(CompactReady { at_once: record.at_once }),

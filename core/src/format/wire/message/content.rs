@@ -1,6 +1,6 @@
 //! The interface of payload types: size bounds, structure descriptions, parsing and encoding.
 
-use super::super::{Malformed, whole};
+use super::super::{Malformed, exact};
 use crate::format::key::KeyBytes;
 use crate::format::{ClientId, Field, Record};
 use zerocopy::little_endian::U64;
@@ -110,7 +110,7 @@ impl Content<'_> for u64 {
     const BYTES: Bytes = Bytes::of::<U64>();
 
     fn parse(payload: &[u8]) -> Result<u64, Malformed> {
-        Ok(whole::<U64>(payload)?.get())
+        Ok(exact::<U64>(payload)?.get())
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -134,7 +134,7 @@ impl Content<'_> for KeyBytes {
     const BYTES: Bytes = Bytes::of::<KeyBytes>();
 
     fn parse(payload: &[u8]) -> Result<KeyBytes, Malformed> {
-        whole(payload).copied()
+        exact(payload).copied()
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {

@@ -1,6 +1,6 @@
 //! Fence confirmation: an external report that a client can no longer write.
 
-use super::super::{Malformed, whole};
+use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::format::ClientId;
 use crate::record;
@@ -8,7 +8,7 @@ use zerocopy::little_endian::U64;
 
 record! {
     /// Identifies a fenced client.
-    pub struct GoneRecord [24] {
+    pub struct FenceRecord [24] {
         /// The client.
         client: U64,
         /// The client's nonce if its watchdog, which knows the nonce, sends the confirmation; 0 for
@@ -19,7 +19,7 @@ record! {
 
 /// A fence confirmation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gone {
+pub struct FenceConfirmation {
     /// The client.
     pub client: ClientId,
     /// If present, the nonce that the client's record must have. It excludes a client with the same
@@ -27,26 +27,26 @@ pub struct Gone {
     pub nonce: Option<[u8; 16]>,
 }
 
-impl Content<'_> for Gone {
-    const BYTES: Bytes = Bytes::of::<GoneRecord>();
-    const RECORDS: &'static [Structure] = &[Structure::of::<GoneRecord>()];
+impl Content<'_> for FenceConfirmation {
+    const BYTES: Bytes = Bytes::of::<FenceRecord>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<FenceRecord>()];
 
-    fn parse(payload: &[u8]) -> Result<Gone, Malformed> {
-        let record: &GoneRecord = whole(payload)?;
+    fn parse(payload: &[u8]) -> Result<FenceConfirmation, Malformed> {
+        let record: &FenceRecord = exact(payload)?;
         let nonce = Some(record.nonce).filter(|nonce| *nonce != [0; 16]);
-        Ok(Gone { client: record.client.into(), nonce })
+        Ok(FenceConfirmation { client: record.client.into(), nonce })
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
         let nonce = self.nonce.unwrap_or_default();
-        to.put(&GoneRecord { client: self.client.into(), nonce });
+        to.put(&FenceRecord { client: self.client.into(), nonce });
     }
 }
 
 /// Sample values for the golden test vectors.
 #[cfg(test)]
-impl Gone {
-    pub(in crate::format::wire) fn sample(nonce: Option<[u8; 16]>) -> Gone {
-        Gone { client: ClientId(0x1234), nonce }
+impl FenceConfirmation {
+    pub(in crate::format::wire) fn sample(nonce: Option<[u8; 16]>) -> FenceConfirmation {
+        FenceConfirmation { client: ClientId(0x1234), nonce }
     }
 }

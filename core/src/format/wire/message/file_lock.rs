@@ -1,6 +1,6 @@
 //! Payloads for file locks, which carry batches of messages.
 
-use super::super::{Malformed, whole};
+use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::record;
 use zerocopy::FromBytes;
@@ -51,7 +51,7 @@ impl Content<'_> for HoldersRecord {
     const RECORDS: &'static [Structure] = &[Structure::of::<HoldersRecord>()];
 
     fn parse(payload: &[u8]) -> Result<HoldersRecord, Malformed> {
-        whole(payload).copied()
+        exact(payload).copied()
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {

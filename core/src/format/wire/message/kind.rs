@@ -85,7 +85,7 @@ macro_rules! messages {
 
             /// The party that sends requests of this kind.
             #[must_use]
-            pub const fn asker(self) -> Party {
+            pub const fn sender(self) -> Party {
                 match self { $($( Kind::$name => Party::$sender, )*)* }
             }
 
@@ -96,19 +96,19 @@ macro_rules! messages {
             /// The size bounds of a request's payload.
             #[must_use]
             pub const fn request_bytes(self) -> Bytes {
-                match self.asker() { $( Party::$sender => $Requests::bytes(self), )* }
+                match self.sender() { $( Party::$sender => $Requests::bytes(self), )* }
             }
 
             /// The size bounds of a reply's payload.
             #[must_use]
             pub const fn answer_bytes(self) -> Bytes {
-                match self.asker() { $( Party::$sender => $Answers::bytes(self), )* }
+                match self.sender() { $( Party::$sender => $Answers::bytes(self), )* }
             }
 
             /// The structures in requests of this kind, and in their replies.
             #[must_use]
             pub const fn records(self) -> [&'static [Structure]; 2] {
-                match self.asker() {
+                match self.sender() {
                     $( Party::$sender => [$Requests::records(self), $Answers::records(self)], )*
                 }
             }

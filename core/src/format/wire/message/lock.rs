@@ -7,7 +7,7 @@
 //!
 //! Lock names, modes and generations are validated by the `lock` module, not here.
 
-use super::super::{Malformed, reserved, take, whole};
+use super::super::{Malformed, exact, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
 use super::space::{ManifestRoot, RootRecord};
 use crate::format::key::KeyBytes;
@@ -69,7 +69,7 @@ impl Content<'_> for LockRecord {
     const RECORDS: &'static [Structure] = &[Structure::of::<LockRecord>()];
 
     fn parse(payload: &[u8]) -> Result<LockRecord, Malformed> {
-        whole(payload).copied()
+        exact(payload).copied()
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -87,7 +87,7 @@ impl LockRecord {
 
 /// A lock notification from the server: a grant, revoke or refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LockTell {
+pub struct LockNotify {
     /// The message.
     pub lock: LockRecord,
     /// The newest durable manifest, present if and only if the message is a grant. The client must
@@ -95,19 +95,19 @@ pub struct LockTell {
     pub root: Option<ManifestRoot>,
 }
 
-impl Content<'_> for LockTell {
+impl Content<'_> for LockNotify {
     const BYTES: Bytes = Bytes::of::<LockRecord>().and::<RootRecord>(0, 1);
     const RECORDS: &'static [Structure] =
         &[Structure::of::<LockRecord>(), Structure::of::<RootRecord>()];
 
-    fn parse(payload: &[u8]) -> Result<LockTell, Malformed> {
+    fn parse(payload: &[u8]) -> Result<LockNotify, Malformed> {
         let (lock, rest) = take::<LockRecord>(payload)?;
         let root = match lock.kind {
-            LockRecord::GRANT => Some(ManifestRoot::parse(whole(rest)?)?),
+            LockRecord::GRANT => Some(ManifestRoot::parse(exact(rest)?)?),
             _ if rest.is_empty() => None,
             _ => return Err(Malformed::Length),
         };
-        Ok(LockTell { lock: *lock, root })
+        Ok(LockNotify { lock: *lock, root })
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -120,10 +120,10 @@ impl Content<'_> for LockTell {
 
 /// Sample values for the golden test vectors.
 #[cfg(test)]
-impl LockTell {
-    pub(in crate::format::wire) fn sample(kind: u8, name: KeyBytes) -> LockTell {
+impl LockNotify {
+    pub(in crate::format::wire) fn sample(kind: u8, name: KeyBytes) -> LockNotify {
         let root = (kind == LockRecord::GRANT).then(ManifestRoot::sample);
-        LockTell { lock: LockRecord::sample(kind, name), root }
+        LockNotify { lock: LockRecord::sample(kind, name), root }
     }
 }
 

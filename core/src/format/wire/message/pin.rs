@@ -6,7 +6,7 @@
 //!                       picks a root
 //! ```
 
-use super::super::{Malformed, named, reserved, whole};
+use super::super::{Malformed, exact, nonzero, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::format::{CommitNo, Term};
 use crate::record;
@@ -77,7 +77,7 @@ impl Content<'_> for PinRequest {
     const RECORDS: &'static [Structure] = &[Structure::of::<PinRequestRecord>()];
 
     fn parse(payload: &[u8]) -> Result<PinRequest, Malformed> {
-        let record: &PinRequestRecord = whole(payload)?;
+        let record: &PinRequestRecord = exact(payload)?;
         reserved(&record.reserved)?;
         let commit = Some(CommitNo(record.commit.get())).filter(|commit| commit.0 != 0);
         if record.number == U64::ZERO {
@@ -137,12 +137,12 @@ impl Content<'_> for Pin {
     const RECORDS: &'static [Structure] = &[Structure::of::<PinRecord>()];
 
     fn parse(payload: &[u8]) -> Result<Pin, Malformed> {
-        let record: &PinRecord = whole(payload)?;
+        let record: &PinRecord = exact(payload)?;
         reserved(&record.reserved)?;
         Ok(Pin {
             term: term(record.term)?,
-            number: named(record.number)?,
-            commit: CommitNo(named(record.commit)?),
+            number: nonzero(record.number)?,
+            commit: CommitNo(nonzero(record.commit)?),
             lease_ms: record.lease_ms.get(),
         })
     }
@@ -167,6 +167,6 @@ impl Pin {
 }
 
 fn term(number: U64) -> Result<Term, Malformed> {
-    named(number)?;
+    nonzero(number)?;
     Ok(number.into())
 }

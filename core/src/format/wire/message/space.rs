@@ -1,6 +1,6 @@
 //! Payloads for transactions, runs and loans.
 
-use super::super::{Malformed, named, reserved, take, whole};
+use super::super::{Malformed, exact, nonzero, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::error::Corruption;
 use crate::format::layout::BLOCKS_MAX;
@@ -203,7 +203,7 @@ impl Content<'_> for RootNow {
     const RECORDS: &'static [Structure] = &[Structure::of::<RootNowRecord>()];
 
     fn parse(payload: &[u8]) -> Result<RootNow, Malformed> {
-        let record: &RootNowRecord = whole(payload)?;
+        let record: &RootNowRecord = exact(payload)?;
         let root = ManifestRoot::parse(&record.root)?;
         let (seq_stable, seq_open) = (record.seq_stable.into(), record.seq_open.into());
         Ok(RootNow { root, seq_stable, seq_open })
@@ -253,7 +253,7 @@ impl PoolPartRecord {
         reserved(&self.reserved)?;
         let part =
             PoolPart { pool: pool(self.pool)?, start: self.start.get(), count: self.count.get() };
-        extends(part.start, part.count)?;
+        check_extent(part.start, part.count)?;
         Ok(part)
     }
 }
@@ -393,7 +393,7 @@ impl<'p> Content<'p> for Transaction<'p> {
         let (runs, rest) = take_slice(rest, record.runs, RUNS_MAX)?;
         let (used, rest) = PoolParts::take(rest, record.used, USED_MAX)?;
         let (freed, rest) = PoolParts::take(rest, record.freed, FREED_MAX)?;
-        end(rest)?;
+        check_end(rest)?;
         let (seq, root_commit) = (record.seq.into(), record.root_commit.into());
         let made = Transaction::new(record.number.get(), seq, root_commit, runs, used, freed)?;
         Ok(Transaction { entries: record.entries.get(), ..made })
@@ -433,10 +433,10 @@ impl Content<'_> for TransactionDone {
     const RECORDS: &'static [Structure] = &[Structure::of::<TransactionDoneRecord>()];
 
     fn parse(payload: &[u8]) -> Result<TransactionDone, Malformed> {
-        let record: &TransactionDoneRecord = whole(payload)?;
+        let record: &TransactionDoneRecord = exact(payload)?;
         Ok(TransactionDone {
-            number: named(record.number)?,
-            seq_next: Seq(named(record.seq_next)?),
+            number: nonzero(record.number)?,
+            seq_next: Seq(nonzero(record.seq_next)?),
             seq_stable: record.seq_stable.into(),
             root: ManifestRoot::parse(&record.root)?,
         })
@@ -523,9 +523,9 @@ impl<'p> Content<'p> for LoanRequest<'p> {
         let (record, rest) = take::<LoanRequestRecord>(payload)?;
         reserved(&record.reserved)?;
         let (returned, rest) = PoolParts::take(rest, record.returned, RETURNED_MAX)?;
-        end(rest)?;
+        check_end(rest)?;
         Ok(LoanRequest {
-            number: named(record.number)?,
+            number: nonzero(record.number)?,
             data_blocks: record.data_blocks.get(),
             run_blocks: record.run_blocks.get(),
             inodes: record.inodes.get(),
@@ -587,8 +587,8 @@ impl<'p> Content<'p> for Loan<'p> {
         let (record, rest) = take::<LoanRecord>(payload)?;
         reserved(&record.reserved)?;
         let (lent, rest) = PoolParts::take(rest, record.extents, LOAN_EXTENTS_MAX)?;
-        end(rest)?;
-        Ok(Loan { number: named(record.number)?, lent })
+        check_end(rest)?;
+        Ok(Loan { number: nonzero(record.number)?, lent })
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
@@ -623,12 +623,12 @@ pub(super) fn take_slice<T: FromBytes + KnownLayout + Immutable>(
 }
 
 /// Checks that nothing follows.
-pub(super) fn end(rest: &[u8]) -> Result<(), Malformed> {
+pub(super) fn check_end(rest: &[u8]) -> Result<(), Malformed> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed::Length) }
 }
 
 /// Checks that an extent is not empty and that its last number does not overflow.
-pub(super) fn extends(start: u64, count: u32) -> Result<(), Malformed> {
+pub(super) fn check_extent(start: u64, count: u32) -> Result<(), Malformed> {
     match count.checked_sub(1).and_then(|more| start.checked_add(more.into())) {
         Some(_) => Ok(()),
         None => Err(Malformed::Range),

@@ -1,6 +1,6 @@
 //! Payloads for status reports.
 
-use super::super::{Malformed, reserved, whole};
+use super::super::{Malformed, exact, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::format::key::KeyBytes;
 use crate::format::{CommitNo, Ino, Term};
@@ -62,7 +62,7 @@ record! {
         locked_ms: U32,
         /// Number of failed attempts to fence the client in this term.
         fences_failed: U16,
-        /// A [`ClientStanding`].
+        /// A [`ClientLifecycle`].
         standing: u8,
         /// Bit 0: connected. Bit 1: its locks are still to be recovered.
         flags: u8,
@@ -98,7 +98,7 @@ pub const LIST_RECORDS_MAX: usize = 16;
 /// The lifecycle state of a client, as reported in status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum ClientStanding {
+pub enum ClientLifecycle {
     /// The client's record is being created.
     Greeting = 1,
     /// The client is mounted.
@@ -111,16 +111,16 @@ pub enum ClientStanding {
     Evicted = 5,
 }
 
-impl ClientStanding {
+impl ClientLifecycle {
     /// Decodes the wire value.
     #[must_use]
-    pub fn parse(number: u8) -> Option<ClientStanding> {
+    pub fn parse(number: u8) -> Option<ClientLifecycle> {
         Some(match number {
-            1 => ClientStanding::Greeting,
-            2 => ClientStanding::Mounted,
-            3 => ClientStanding::Leaving,
-            4 => ClientStanding::Evicting,
-            5 => ClientStanding::Evicted,
+            1 => ClientLifecycle::Greeting,
+            2 => ClientLifecycle::Mounted,
+            3 => ClientLifecycle::Leaving,
+            4 => ClientLifecycle::Evicting,
+            5 => ClientLifecycle::Evicted,
             _ => return None,
         })
     }
@@ -140,8 +140,8 @@ impl ClientStatusRecord {
 
     /// Whether the client is evicted or being evicted.
     #[must_use]
-    pub fn is_out(&self) -> bool {
-        [ClientStanding::Evicting as u8, ClientStanding::Evicted as u8].contains(&self.standing)
+    pub fn is_evicted(&self) -> bool {
+        [ClientLifecycle::Evicting as u8, ClientLifecycle::Evicted as u8].contains(&self.standing)
     }
 }
 
@@ -156,7 +156,7 @@ impl ClientStatusRecord {
         awaited_ms: U32::new(29_000),
         locked_ms: U32::new(59_000),
         fences_failed: U16::new(3),
-        standing: ClientStanding::Evicted as u8,
+        standing: ClientLifecycle::Evicted as u8,
         flags: ClientStatusRecord::RECOVERING,
         reserved: [0; 4],
     };
@@ -164,7 +164,7 @@ impl ClientStatusRecord {
 
 impl LockWaitRecord {
     /// In `flags`: the holder was evicted, and may still write.
-    pub const GHOST: u8 = 1;
+    pub const HOLDER_EVICTED: u8 = 1;
 }
 
 /// Sample values for the golden test vectors.
@@ -177,7 +177,7 @@ impl LockWaitRecord {
         name: KeyBytes::ZERO,
         wanted: 2,
         held: 1,
-        flags: LockWaitRecord::GHOST,
+        flags: LockWaitRecord::HOLDER_EVICTED,
         reserved: [0; 14],
     };
 }
@@ -195,7 +195,7 @@ impl<'p> ClientList<'p> {
     #[must_use]
     pub fn new(records: &'p [ClientStatusRecord]) -> Option<ClientList<'p>> {
         let sane = |record: &ClientStatusRecord| {
-            ClientStanding::parse(record.standing).is_some()
+            ClientLifecycle::parse(record.standing).is_some()
                 && record.flags & !(ClientStatusRecord::CONNECTED | ClientStatusRecord::RECOVERING)
                     == 0
                 && record.reserved == [0; 4]
@@ -233,7 +233,7 @@ impl<'p> WaitList<'p> {
         let sane = |record: &LockWaitRecord| {
             (1..=3).contains(&record.wanted)
                 && record.held <= 3
-                && record.flags & !LockWaitRecord::GHOST == 0
+                && record.flags & !LockWaitRecord::HOLDER_EVICTED == 0
                 && record.reserved == [0; 14]
         };
         let valid = records.len() <= LIST_RECORDS_MAX && records.iter().all(sane);
@@ -277,7 +277,7 @@ impl Content<'_> for Statfs {
     const RECORDS: &'static [Structure] = &[Structure::of::<StatfsRecord>()];
 
     fn parse(payload: &[u8]) -> Result<Statfs, Malformed> {
-        let record: &StatfsRecord = whole(payload)?;
+        let record: &StatfsRecord = exact(payload)?;
         if record.blocks_free > record.blocks {
             return Err(Malformed::Range);
         }
@@ -335,7 +335,7 @@ impl Content<'_> for Status {
     const RECORDS: &'static [Structure] = &[Structure::of::<StatusRecord>()];
 
     fn parse(payload: &[u8]) -> Result<Status, Malformed> {
-        let record: &StatusRecord = whole(payload)?;
+        let record: &StatusRecord = exact(payload)?;
         reserved(&record.reserved)?;
         Ok(Status {
             term: record.term.into(),

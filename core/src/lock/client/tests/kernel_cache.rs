@@ -1,18 +1,18 @@
 //! Unit tests of kernel cache TTLs and invalidation under contended locks.
 
 use super::*;
-use crate::lock::client::kernel_cache::{BRIEF, CALM};
+use crate::lock::client::kernel_cache::{BRIEF, HOLD_TIME_MIN};
 
 const VALID: Duration = Duration::from_millis(1000);
 
 /// A client with an idle read lock, and the time from which dentries may be cached under it.
-fn calm() -> (LockClient<'static>, Instant) {
-    let mut client = new_client(&Limits { valid: VALID, ..LIMITS });
+fn settled_client() -> (LockClient<'static>, Instant) {
+    let mut client = new_client(&Limits { ttl: VALID, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Read);
     client.release_all(START, OpId(0));
-    (client, START.plus(CALM))
+    (client, START.plus(HOLD_TIME_MIN))
 }
 
 /// Advances time until an action is due, or until `until`.
@@ -32,60 +32,63 @@ fn pass(client: &mut LockClient<'_>, until: Instant) -> (Instant, Option<Action>
 
 #[test]
 fn ttl_is_brief_under_new_lock_and_zero_without_lock() {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(START, &name()), BRIEF);
-    assert_eq!(client.believe(now, &group(7)), Duration::ZERO);
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(START, &name()), BRIEF);
+    assert_eq!(client.grant_ttl(now, &group(7)), Duration::ZERO);
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     client.handle_lease(now, now);
-    let mut lapsed = new_client(&Limits { valid: VALID, ..LIMITS });
-    assert_eq!(lapsed.believe(now, &name()), Duration::ZERO);
+    let mut lapsed = new_client(&Limits { ttl: VALID, ..LIMITS });
+    assert_eq!(lapsed.grant_ttl(now, &name()), Duration::ZERO);
 }
 
 #[test]
 fn lock_serves_readers_until_invalidation_completes() {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    let recall = client.poll_recall().expect("an invalidation is due");
-    assert_eq!((recall.name, client.poll_recall()), (name(), None));
+    let recall = client.poll_invalidation().expect("an invalidation is due");
+    assert_eq!((recall.name, client.poll_invalidation()), (name(), None));
     let soon = now.plus(VALID / 2);
     assert_eq!(pass(&mut client, soon), (soon, None));
     let asked = client.acquire(soon, OpId(1), name(), Mode::Read, Class::Ordinary);
     assert!(matches!(asked, Ok(Acquired::Held { .. })), "the invalidation may wait for it");
-    let ttl = client.believe(soon, &name());
+    let ttl = client.grant_ttl(soon, &name());
     assert_eq!(ttl, Duration::ZERO, "the lock is contended");
-    client.forgotten(soon, &recall);
-    assert_eq!(client.poll_recall(), None, "a user is left");
+    client.invalidated(soon, &recall);
+    assert_eq!(client.poll_invalidation(), None, "a user is left");
     client.release_all(soon, OpId(1));
-    let last = client.poll_recall().filter(|last| !last.names).expect("attributes are cached");
+    let last =
+        client.poll_invalidation().filter(|last| !last.names).expect("attributes are cached");
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, None);
-    client.forgotten(soon, &last);
+    client.invalidated(soon, &last);
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, drops(Mode::Null, 0));
 }
 
 #[test]
 fn brief_attributes_are_invalidated_without_estale_retry() {
-    let (mut client, _) = calm();
-    assert_eq!(client.believe(START, &name()), BRIEF);
+    let (mut client, _) = settled_client();
+    assert_eq!(client.grant_ttl(START, &name()), BRIEF);
     revoke(&mut client, START, 5, Mode::Null);
     let now = START.plus(LIMITS.grace);
     client.handle_timeout(now);
-    let recall = client.poll_recall().expect("an invalidation is due");
-    assert!(!client.is_recalling(now) && !client.is_recalled(now, &name()));
+    let recall = client.poll_invalidation().expect("an invalidation is due");
+    assert!(
+        !client.is_invalidating_any_entries(now) && !client.is_invalidating_entries(now, &name())
+    );
     assert_eq!(pass(&mut client, now).1, None);
-    client.forgotten(now, &recall);
+    client.invalidated(now, &recall);
     assert_eq!(pass(&mut client, now).1, drops(Mode::Null, 0));
 }
 
 #[test]
 fn dentry_caching_backs_off_exponentially() {
-    let (mut client, mut now) = calm();
+    let (mut client, mut now) = settled_client();
     let mut waited = Vec::new();
     for generation in 5..10 {
-        assert_eq!(client.believe(now, &name()), VALID);
+        assert_eq!(client.grant_ttl(now, &name()), VALID);
         revoke(&mut client, now, generation, Mode::Null);
-        while let Some(recall) = client.poll_recall() {
-            client.forgotten(now, &recall);
+        while let Some(recall) = client.poll_invalidation() {
+            client.invalidated(now, &recall);
         }
         assert_eq!(pass(&mut client, now).1, drops(Mode::Null, 0));
         client.caches_dropped(now, &name());
@@ -99,8 +102,8 @@ fn dentry_caching_backs_off_exponentially() {
         assert_eq!(client.handle_message(now, TERM, &message), Ok(Reply::Nothing));
         client.release_all(now, OpId(0));
         let granted = now;
-        while client.believe(now, &name) < VALID {
-            now = now.plus(CALM);
+        while client.grant_ttl(now, &name) < VALID {
+            now = now.plus(HOLD_TIME_MIN);
         }
         waited.push(now.since(granted).as_millis());
     }
@@ -109,20 +112,20 @@ fn dentry_caching_backs_off_exponentially() {
 
 #[test]
 fn hung_invalidation_sets_maximum_backoff() {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    assert!(client.poll_recall().is_some());
+    assert!(client.poll_invalidation().is_some());
     let (at, _) = pass(&mut client, FOREVER);
-    assert_eq!(client.unrest.calm(at, &name()), LIMITS.calm_max);
+    assert_eq!(client.backoff.hold_time(at, &name()), LIMITS.backoff_max);
 }
 
 #[test]
 fn hung_invalidation_delays_release_only_until_ttl() {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    let recall = client.poll_recall().unwrap();
+    let recall = client.poll_invalidation().unwrap();
     let (at, action) = pass(&mut client, FOREVER);
     assert_eq!((at, action), (now.plus(VALID + VALID / 2), drops(Mode::Null, 0)));
     client.caches_dropped(at, &name());
@@ -130,52 +133,52 @@ fn hung_invalidation_delays_release_only_until_ttl() {
     // A late completion of the old invalidation does not complete the new one.
     hold(&mut client, 0, name(), 6, Mode::Read);
     client.release_all(at, OpId(0));
-    let now = at.plus(LIMITS.calm_max);
-    assert_eq!(client.believe(now, &name()), VALID);
+    let now = at.plus(LIMITS.backoff_max);
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 6, Mode::Null);
-    assert!(client.poll_recall().is_some());
-    client.forgotten(now, &recall);
+    assert!(client.poll_invalidation().is_some());
+    client.invalidated(now, &recall);
     assert_eq!(pass(&mut client, now.plus(VALID)).1, None);
 }
 
 #[test]
 fn acl_invalidation_has_no_time_limit() {
-    let (mut client, now) = calm();
+    let (mut client, now) = settled_client();
     client.cache_acl(now, &name());
     let now = now.plus(10 * VALID);
     revoke(&mut client, now, 5, Mode::Null);
     assert_eq!(pass(&mut client, FOREVER), (FOREVER, None));
     let recall =
-        client.poll_recall().filter(|recall| !recall.names).expect("the ACL is invalidated");
-    client.forgotten(now, &recall);
+        client.poll_invalidation().filter(|recall| !recall.names).expect("the ACL is invalidated");
+    client.invalidated(now, &recall);
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
 }
 
 #[test]
 fn downgrade_to_read_needs_no_invalidation() {
-    let mut client = new_client(&Limits { valid: VALID, ..LIMITS });
+    let mut client = new_client(&Limits { ttl: VALID, ..LIMITS });
     client.handle_greeting(TERM, false).unwrap();
     client.handle_lease(START, FOREVER);
     hold(&mut client, 0, name(), 5, Mode::Write);
     client.release_all(START, OpId(0));
-    let now = START.plus(CALM);
-    assert_eq!(client.believe(now, &name()), VALID);
+    let now = START.plus(HOLD_TIME_MIN);
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Read);
-    assert_eq!(client.poll_recall(), None);
+    assert_eq!(client.poll_invalidation(), None);
     assert_eq!(pass(&mut client, now.plus(LIMITS.grace)).1, drops(Mode::Read, 0));
 }
 
 /// Renames a dentry during an invalidation. Returns true if a second invalidation follows.
 fn rename_during_revoke_is_invalidated() -> bool {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
-    let first = client.poll_recall().unwrap();
-    client.believe_moved(now, &name(), &name());
-    client.forgotten(now, &first);
-    let Some(second) = client.poll_recall() else { return false };
+    let first = client.poll_invalidation().unwrap();
+    client.move_ttl(now, &name(), &name());
+    client.invalidated(now, &first);
+    let Some(second) = client.poll_invalidation() else { return false };
     assert_eq!(pass(&mut client, now.plus(VALID)).1, None);
-    client.forgotten(now, &second);
+    client.invalidated(now, &second);
     assert_eq!(pass(&mut client, now.plus(VALID)).1, drops(Mode::Null, 0));
     true
 }
@@ -192,13 +195,13 @@ fn renamed_dentry_keeps_its_ttl() {
 /// A process reads under a lock during its invalidation. Returns true if the kernel still caches
 /// something when the lock is released.
 fn is_released_while_cached() -> bool {
-    let (mut client, now) = calm();
-    assert_eq!(client.believe(now, &name()), VALID);
+    let (mut client, now) = settled_client();
+    assert_eq!(client.grant_ttl(now, &name()), VALID);
     revoke(&mut client, now, 5, Mode::Null);
     let mut is_cached = true;
-    if let Some(recall) = client.poll_recall() {
-        is_cached = !client.believe(now, &name()).is_zero();
-        client.forgotten(now, &recall);
+    if let Some(recall) = client.poll_invalidation() {
+        is_cached = !client.grant_ttl(now, &name()).is_zero();
+        client.invalidated(now, &recall);
     }
     pass(&mut client, now.plus(VALID / 2)).1.is_some() && is_cached
 }
@@ -210,7 +213,7 @@ fn nothing_is_cached_under_a_revoked_lock() {
 
 #[test]
 fn early_release_and_ttl_during_revoke_caught() {
-    for mutant in [Mutant::ValidityInRevoke, Mutant::ReleaseWhileBelieved] {
+    for mutant in [Mutant::TtlInRevoke, Mutant::ReleaseWhileKernelCached] {
         activate(Some(mutant));
         let is_stale = is_released_while_cached();
         activate(None);

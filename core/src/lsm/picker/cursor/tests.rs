@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::{Contest, LOOKS_MAX, TURN, Turns, Verdict};
+use super::{CANDIDATES_MAX, Candidates, Cursors, ROUND_ROBIN_PERIOD, Verdict};
 use crate::format::Ino;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::records::ManifestEntry;
@@ -41,7 +41,7 @@ impl ModelRun {
 
 /// Makes one pick, as the picker does. Returns the candidates examined, with the selected one last.
 fn choose(
-    turns: &mut Turns,
+    turns: &mut Cursors,
     runs: &[ModelRun],
     idle: impl Fn(usize) -> bool,
 ) -> Option<Vec<usize>> {
@@ -50,7 +50,7 @@ fn choose(
     let mut seen = Vec::new();
     for at in (start..runs.len()).chain(0..start).filter(|at| idle(*at)) {
         seen.push(at);
-        match contest.weigh(&runs[at].run, runs[at].below) {
+        match contest.score(&runs[at].run, runs[at].below) {
             Verdict::Next => {}
             Verdict::Take => break,
             Verdict::Before => return Some(end(turns, &contest, runs, seen)),
@@ -60,8 +60,13 @@ fn choose(
 }
 
 /// Advances the cursor, and moves the selected run to the end of `seen`.
-fn end(turns: &mut Turns, contest: &Contest, runs: &[ModelRun], seen: Vec<usize>) -> Vec<usize> {
-    turns.taken(contest);
+fn end(
+    turns: &mut Cursors,
+    contest: &Candidates,
+    runs: &[ModelRun],
+    seen: Vec<usize>,
+) -> Vec<usize> {
+    turns.advance(contest);
     let best = contest.best().unwrap();
     let at = runs.iter().position(|model| model.run == best).unwrap();
     let others = seen.into_iter().filter(|other| *other != at);
@@ -84,17 +89,17 @@ proptest! {
         runs in level(),
         busy in any::<u64>(),
     ) {
-        let mut turns = Turns::new();
+        let mut turns = Cursors::new();
         let idle = |at: usize| busy >> (at % 64) & 1 == 0;
         let all = (0..runs.len()).filter(|at| idle(*at)).count();
         let mut last = BTreeMap::new();
-        for choice in 0..3 * all * usize::from(TURN) {
+        for choice in 0..3 * all * usize::from(ROUND_ROBIN_PERIOD) {
             let Some(mut others) = choose(&mut turns, &runs, idle) else {
                 panic!("of {all} none was taken");
             };
             let taken = others.pop().unwrap();
-            prop_assert!(idle(taken) && others.len() < LOOKS_MAX as usize);
-            let is_turn = (choice + 1) % usize::from(TURN) == 0;
+            prop_assert!(idle(taken) && others.len() < CANDIDATES_MAX as usize);
+            let is_turn = (choice + 1) % usize::from(ROUND_ROBIN_PERIOD) == 0;
             prop_assert!(!is_turn || others.is_empty());
             for other in others {
                 prop_assert!(!runs[other].is_cheaper(&runs[taken]));
@@ -106,14 +111,14 @@ proptest! {
         }
         // Of three round-robin cycles, the last two select each run at least once.
         prop_assert_eq!(last.len(), all);
-        prop_assert!(last.values().all(|choice| *choice >= all * usize::from(TURN)));
+        prop_assert!(last.values().all(|choice| *choice >= all * usize::from(ROUND_ROBIN_PERIOD)));
     }
 }
 
 #[test]
 fn run_without_overlap_is_picked_immediately() {
     let runs = [ModelRun::new(0, 9, 90), ModelRun::new(1, 1, 0), ModelRun::new(2, 9, 0)];
-    let mut turns = Turns::new();
+    let mut turns = Cursors::new();
     assert_eq!(choose(&mut turns, &runs, |_| true), Some(std::vec![0, 1]));
     // The next pick starts after it.
     assert_eq!(choose(&mut turns, &runs, |_| true), Some(std::vec![2]));
@@ -121,9 +126,9 @@ fn run_without_overlap_is_picked_immediately() {
 
 #[test]
 fn restarted_pick_examines_same_runs() {
-    let turns = Turns::new();
+    let turns = Cursors::new();
     let (mut contest, from) = turns.begin(LEVEL);
     let model = ModelRun::new(4, 9, 90);
-    assert_eq!(contest.weigh(&model.run, model.below), Verdict::Next);
+    assert_eq!(contest.score(&model.run, model.below), Verdict::Next);
     assert_eq!(turns.begin(LEVEL).1, from);
 }

@@ -3,7 +3,7 @@
 extern crate std;
 
 use super::super::UPPERS_DOWN_MAX;
-use super::{Join, find};
+use super::{IntraL0, find};
 use crate::format::Ino;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::records::ManifestEntry;
@@ -62,7 +62,7 @@ fn feed(sizes: impl Iterator<Item = u32>) -> Cost {
         while level.len() as u64 >= POLICY.level_0_runs {
             let first = &level[..UPPERS_DOWN_MAX.min(level.len())];
             let join = find(&level, &POLICY, |_| true);
-            let Some(Join { from, count, balanced, .. }) =
+            let Some(IntraL0 { from, count, balanced, .. }) =
                 join.filter(|_| blocks(first) < POLICY.level_0_blocks)
             else {
                 level.drain(..first.len());

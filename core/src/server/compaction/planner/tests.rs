@@ -9,7 +9,7 @@ use crate::format::root::LEVELS;
 use crate::lsm::manifest::Run;
 use crate::lsm::picker::{Choice, Policy};
 use crate::server::limits::ServerLimits;
-use crate::server::timers::{HELPER_LATE, MERGE_HOLD};
+use crate::server::timers::{REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
 use core::time::Duration;
 use outrider_hal::Instant;
 use zerocopy::FromZeros;
@@ -18,8 +18,8 @@ use zerocopy::FromZeros;
 const LIMIT: u64 = 8;
 
 fn planner() -> Planner<'static> {
-    let merging = Policy { level_0_runs: 4, ..ServerLimits::for_clients(1).merging };
-    let limits = ServerLimits { merging, level_0_max: LIMIT, ..ServerLimits::for_clients(1) };
+    let compaction = Policy { level_0_runs: 4, ..ServerLimits::for_clients(1).compaction };
+    let limits = ServerLimits { compaction, level_0_max: LIMIT, ..ServerLimits::for_clients(1) };
     carve(|arena| Planner::carve(arena, &limits))
 }
 
@@ -41,15 +41,15 @@ fn level_0(runs: u64) -> [u64; LEVELS] {
 fn slow_remote_compaction_stops_throttling_writes() {
     let planner = planner();
     let asked_at = Instant(0).plus(Duration::from_secs(100));
-    assert!(planner.is_pressed(&level_0(LIMIT), false), "a compaction is about to start");
-    assert!(!planner.is_pressed(&level_0(LIMIT - 1), true));
+    assert!(planner.throttles_writes(&level_0(LIMIT), false), "a compaction is about to start");
+    assert!(!planner.throttles_writes(&level_0(LIMIT - 1), true));
     let choice = Some(choice(LIMIT));
     planner.jobs[0] = Job { client: ClientId(1), id: 1, choice, asked_at, ..Job::NONE };
-    assert!(planner.is_pressed(&level_0(LIMIT), false));
-    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(MERGE_HOLD)));
+    assert!(planner.throttles_writes(&level_0(LIMIT), false));
+    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(THROTTLE_TIMEOUT)));
     planner.jobs[0].is_slow = true;
-    assert!(!planner.is_pressed(&level_0(LIMIT), false), "the slow job has all the runs");
-    assert!(planner.is_pressed(&level_0(LIMIT), true), "a local compaction is running");
-    assert!(planner.is_pressed(&level_0(2 * LIMIT), false), "other runs can be compacted");
-    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(HELPER_LATE)));
+    assert!(!planner.throttles_writes(&level_0(LIMIT), false), "the slow job has all the runs");
+    assert!(planner.throttles_writes(&level_0(LIMIT), true), "a local compaction is running");
+    assert!(planner.throttles_writes(&level_0(2 * LIMIT), false), "other runs can be compacted");
+    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(REMOTE_RESULT_TIMEOUT)));
 }

@@ -1,13 +1,13 @@
 //! Verdicts for healthy and unhealthy volumes.
 
-use super::{Picture, State, judge, unserved};
-use crate::admin::leader_status::Answer;
-use crate::admin::local_mounts::{Answers, Here};
+use super::{Observations, State, judge, why_no_leader};
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::status::names::Names;
-use crate::volume::servers::{Standing, Voter};
+use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
-    Card, ClientStanding, ClientStatusRecord, LockWaitRecord, Statfs, Status,
+    ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs, Status,
 };
 use outrider_core::format::{CommitNo, Ino, Term};
 use outrider_hal::Endpoint;
@@ -23,7 +23,7 @@ fn client(number: u64) -> ClientStatusRecord {
     let mut client = ClientStatusRecord::new_zeroed();
     client.client = number.into();
     client.host_id = HERE;
-    client.standing = ClientStanding::Mounted as u8;
+    client.standing = ClientLifecycle::Mounted as u8;
     client.flags = ClientStatusRecord::CONNECTED;
     client
 }
@@ -37,7 +37,7 @@ fn wait(waiter: u64, holder: u64, seconds: u32) -> LockWaitRecord {
 }
 
 /// The status of a half-full 1 GiB volume with two clients.
-fn answer() -> Answer {
+fn answer() -> LeaderStatus {
     let status = Status {
         term: Term::new(3, 0),
         commit: CommitNo(9),
@@ -51,31 +51,32 @@ fn answer() -> Answer {
         blocks_quarantined: 0,
     };
     let space = Statfs { blocks: 1 << 18, blocks_free: 1 << 17, ino_next: Ino(100) };
-    Answer {
+    LeaderStatus {
         status,
         space,
         clients: vec![client(4), client(5)],
         waits: Vec::new(),
-        cards: Vec::new(),
+        client_infos: Vec::new(),
     }
 }
 
-fn voter(slot: u8, standing: Standing) -> Voter {
+fn voter(slot: u8, state: SlotState) -> ServerSlot {
     let at = Endpoint { addr: [0; 16].into(), port: 7000 + u16::from(slot) };
-    Voter { slot: Slot::new(slot).unwrap(), at, standing }
+    ServerSlot { slot: Slot::new(slot).unwrap(), at, state }
 }
 
 /// The state, and the first reason.
 fn verdict(
-    leader: Result<&Answer, &str>,
-    voters: &[Voter],
+    leader: Result<&LeaderStatus, &str>,
+    voters: &[ServerSlot],
     slowest_read: Duration,
 ) -> (State, String) {
-    let cards = leader.map_or(Vec::new(), |answer| answer.cards.clone());
-    let names = Names { here: vec![HostId(HERE)], cards };
+    let client_infos = leader.map_or(Vec::new(), |answer| answer.client_infos.clone());
+    let names = Names { here: vec![HostId(HERE)], client_infos };
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
-    let picture = Picture { device, leader, voters, mounts_here, slowest_read, names, clock_ms };
+    let picture =
+        Observations { device, leader, voters, mounts_here, slowest_read, names, clock_ms };
     let verdict = judge(&picture);
     (verdict.state, verdict.reasons[0].clone())
 }
@@ -89,8 +90,8 @@ fn assert_verdict(found: &(State, String), state: State, words: &[&str]) {
     }
 }
 
-fn of(answer: &Answer) -> (State, String) {
-    verdict(Ok(answer), &[voter(0, Standing::Runs)], Duration::ZERO)
+fn of(answer: &LeaderStatus) -> (State, String) {
+    verdict(Ok(answer), &[voter(0, SlotState::Running)], Duration::ZERO)
 }
 
 #[test]
@@ -99,47 +100,52 @@ fn volume_without_long_waits_is_healthy() {
     // Short lock waits are normal.
     answer.waits.push(wait(4, 5, 1));
     assert_verdict(&of(&answer), State::Healthy, &["2 clients active", "50% of 1 GiB"]);
-    let voters = [voter(0, Standing::Runs), voter(1, Standing::Stopped), voter(2, Standing::New)];
+    let voters =
+        [voter(0, SlotState::Running), voter(1, SlotState::Stopped), voter(2, SlotState::New)];
     let found = verdict(Ok(&answer), &voters, Duration::ZERO);
     assert_verdict(&found, State::Healthy, &["2 clients"]);
 }
 
 #[test]
 fn volume_without_leader_is_down() {
-    let voters = [voter(0, Standing::Silent)];
+    let voters = [voter(0, SlotState::Down)];
     let found = verdict(Err("no server is running"), &voters, Duration::ZERO);
     assert_verdict(&found, State::Down, &["no server is running"]);
 }
 
 #[test]
 fn missing_leader_names_server_to_start() {
-    let check = |standings: [Standing; 2], has_led, words: &[&str]| {
+    let check = |standings: [SlotState; 2], has_led, words: &[&str]| {
         let voters = [voter(0, standings[0]), voter(1, standings[1])];
-        let why = unserved("/dev/sdb", &voters, has_led);
+        let why = why_no_leader("/dev/sdb", &voters, has_led);
         words.iter().for_each(|word| assert!(why.contains(word), "{word:?} is not in {why:?}"));
         why
     };
     let start = "`outrider server --slot 1 /dev/sdb`";
-    let why = check([Standing::Stopped, Standing::Silent], false, &["no server is running", start]);
+    let why = check([SlotState::Stopped, SlotState::Down], false, &["no server is running", start]);
     assert!(!why.contains("copy"));
-    check([Standing::New, Standing::Silent], true, &[start, "copy"]);
-    check([Standing::Stopped, Standing::New], false, &["`outrider server --slot 0 /dev/sdb`"]);
-    check([Standing::Runs, Standing::Silent], true, &["there is no leader", "slot 0 is running"]);
+    check([SlotState::New, SlotState::Down], true, &[start, "copy"]);
+    check([SlotState::Stopped, SlotState::New], false, &["`outrider server --slot 0 /dev/sdb`"]);
+    check(
+        [SlotState::Running, SlotState::Down],
+        true,
+        &["there is no leader", "slot 0 is running"],
+    );
     let rewrite = "`outrider server --slot 1 --fenced any /dev/sdb`";
-    check([Standing::Runs, Standing::Damaged], false, &["can be elected", "slot 1", rewrite]);
+    check([SlotState::Running, SlotState::Corrupt], false, &["can be elected", "slot 1", rewrite]);
     // The leader keeps running, but confirms no commit.
-    let voters = [voter(0, Standing::Runs), voter(1, Standing::Damaged)];
+    let voters = [voter(0, SlotState::Running), voter(1, SlotState::Corrupt)];
     let found = verdict(Ok(&answer()), &voters, Duration::ZERO);
     assert_verdict(&found, State::Down, &["cannot become durable", "slot 1", rewrite]);
 }
 
 #[test]
 fn broken_local_mounts_are_reported() {
-    let (answer, voters) = (answer(), [voter(0, Standing::Runs)]);
-    let check = |answers, words: &[&str]| {
-        let mounts_here = &[Here { at: "/data".into(), answers }];
-        let names = Names { here: vec![HostId(HERE)], cards: Vec::new() };
-        let verdict = judge(&Picture {
+    let (answer, voters) = (answer(), [voter(0, SlotState::Running)]);
+    let check = |health, words: &[&str]| {
+        let mounts_here = &[LocalMount { at: "/data".into(), health }];
+        let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
+        let verdict = judge(&Observations {
             device: "/dev/sdb",
             leader: Ok(&answer),
             voters: &voters,
@@ -150,10 +156,10 @@ fn broken_local_mounts_are_reported() {
         });
         assert_verdict(&(verdict.state, verdict.reasons[0].clone()), State::Degraded, words);
     };
-    check(Answers::Dead, &["/data is dead", "`umount -l /data`"]);
-    check(Answers::Errors, &["/data was evicted", "unmount it"]);
-    check(Answers::Late(Vec::new()), &["/data is hung", "`umount -f /data`"]);
-    check(Answers::Late(vec![7, 9]), &["/data is hung", "`kill -CONT 7 9`"]);
+    check(MountHealth::Dead, &["/data is dead", "`umount -l /data`"]);
+    check(MountHealth::Evicted, &["/data was evicted", "unmount it"]);
+    check(MountHealth::Hung(Vec::new()), &["/data is hung", "`umount -f /data`"]);
+    check(MountHealth::Hung(vec![7, 9]), &["/data is hung", "`kill -CONT 7 9`"]);
 }
 
 #[test]
@@ -172,7 +178,7 @@ fn blocking_client_is_reported() {
     answer.waits = vec![wait(4, 5, 9), wait(6, 5, 34), wait(7, 5, 1), wait(5, 0, 40)];
     let words = ["client 5 on host abababab", "2 requests", "34 s", "its host"];
     assert_verdict(&of(&answer), State::Degraded, &words);
-    answer.waits[0].flags = LockWaitRecord::GHOST;
+    answer.waits[0].flags = LockWaitRecord::HOLDER_EVICTED;
     assert_verdict(&of(&answer), State::Degraded, &["is evicted", "until it is fenced"]);
 }
 
@@ -182,7 +188,7 @@ fn unresponsive_and_evicted_clients_are_reported() {
     answer.clients[0].flags = 0;
     answer.clients[0].awaited_ms = 25_000.into();
     assert_verdict(&of(&answer), State::Degraded, &["client 4", "unresponsive", "25 s"]);
-    answer.clients[0].standing = ClientStanding::Evicted as u8;
+    answer.clients[0].standing = ClientLifecycle::Evicted as u8;
     answer.clients[0].blocks_quarantined = 256.into();
     answer.clients[0].fences_failed = 2.into();
     let words = ["1 MiB", "`outrider fenced /dev/sdb 4`", "program has failed 2 times"];
@@ -205,11 +211,11 @@ fn full_volume_is_reported() {
 #[test]
 fn host_names_are_escaped_and_clock_skew_is_reported() {
     let mut answer = answer();
-    let card = |client: u64, clock_ms| Card {
+    let card = |client: u64, clock_ms| ClientInfo {
         client: client.into(),
-        ..Card::new(b"web1\x1b[2J", b"/data", clock_ms)
+        ..ClientInfo::new(b"web1\x1b[2J", b"/data", clock_ms)
     };
-    answer.cards = vec![card(4, NOON + 4000), card(5, NOON - 7_200_000)];
+    answer.client_infos = vec![card(4, NOON + 4000), card(5, NOON - 7_200_000)];
     let words = ["web1\\u001b[2J is 2 h 0 min behind this host's", "NTP"];
     assert_verdict(&of(&answer), State::Degraded, &words);
     answer.waits.push(wait(5, 4, 9));
@@ -218,7 +224,7 @@ fn host_names_are_escaped_and_clock_skew_is_reported() {
 
 #[test]
 fn dead_server_and_slow_device_are_reported() {
-    let voters = [voter(0, Standing::Runs), voter(1, Standing::Silent)];
+    let voters = [voter(0, SlotState::Running), voter(1, SlotState::Down)];
     let found = verdict(Ok(&answer()), &voters, Duration::ZERO);
     assert_verdict(&found, State::Degraded, &["slot 1", "`outrider server --slot 1 /dev/sdb`"]);
     let found = verdict(Ok(&answer()), &voters[..1], Duration::from_secs(3));

@@ -6,7 +6,7 @@ use crate::mount::coherence::{Task, Work};
 use outrider_core::client::op::{Caller, Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::lock::client::kernel_cache::Recall;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{LockName, Mode};
 
 const FILE: Ino = Ino(2000);
@@ -15,12 +15,12 @@ const READER: u32 = 77;
 const CHUNK: u64 = 1 << 16;
 
 fn open(pages: &mut Pages, handle: u64, access: OpenAccess) -> Caching {
-    pages.open((FILE, Handle(handle)), access, Caching::Reads)
+    pages.open((FILE, Handle(handle)), access, Caching::ReadThrough)
 }
 
 fn enqueue(pages: &mut Pages, id: u64, op: Op) -> Vec<Action> {
     let (caller, now) = (Caller::new(0, 0, READER), Time::default());
-    pages.enqueue(FILE, RequestId(id), Request { caller, now, op, lent: None })
+    pages.enqueue(FILE, RequestId(id), Request { caller, now, op, buffer: None })
 }
 
 fn read(pages: &mut Pages, id: u64, chunk: u64) -> Vec<Action> {
@@ -35,7 +35,7 @@ fn complete(pages: &mut Pages, id: u64) -> Vec<Action> {
 
 fn recall(pages: &mut Pages, kept: Mode) -> Action {
     let name = LockName::inode(FILE);
-    pages.recall(Recall { name, number: 0, names: false, pages: Some(kept) }, kept)
+    pages.recall(Invalidation { name, number: 0, names: false, pages: Some(kept) }, kept)
 }
 
 fn attempted(next: &[Action]) -> InvalidationId {
@@ -48,7 +48,7 @@ fn attempted(next: &[Action]) -> InvalidationId {
 #[test]
 fn recall_skips_blocked_reads_and_completes_once() {
     let pages = &mut Pages::default();
-    assert_eq!(open(pages, 1, OpenAccess::Read), Caching::Reads);
+    assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
     read(pages, 1, 0);
     complete(pages, 1);
     assert!(matches!(recall(pages, Mode::Read), Action::Invalidated(_)), "nothing was stored");
@@ -69,7 +69,7 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
     let pages = &mut Pages::default();
     open(pages, 1, OpenAccess::Read);
     open(pages, 2, OpenAccess::Write);
-    assert_eq!(open(pages, 3, OpenAccess::Read), Caching::Keeps, "beside a writer");
+    assert_eq!(open(pages, 3, OpenAccess::Read), Caching::Bypass, "beside a writer");
     read(pages, 1, 0);
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
     let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: false };
@@ -83,7 +83,7 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
 #[test]
 fn dirty_pages_are_recalled_for_a_reader_and_kept_in_an_outage() {
     let pages = &mut Pages::default();
-    assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::Drops);
+    assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::DropAndBypass);
     read(pages, 1, 0);
     complete(pages, 1);
     pages.close(FILE, Handle(1));

@@ -7,7 +7,7 @@
 //!   little and then syncs loses no time.
 
 use crate::fuse::Buffer;
-use outrider_core::client::op::{Place, Stretch};
+use outrider_core::client::op::{IoRange, Place};
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -19,16 +19,16 @@ const BURST: u32 = 8;
 
 /// A pending write to consecutive blocks.
 #[derive(Debug)]
-pub(super) struct Patch {
+pub(super) struct SmallWrite {
     first: BlockNo,
     blocks: Buffer,
     /// The bytes to write. The others keep their contents on the device.
     dirty: Range<usize>,
 }
 
-impl Patch {
+impl SmallWrite {
     /// Copies a write. `None` for a hole.
-    pub(super) fn new(range: &Stretch, data: &[u8]) -> Option<Patch> {
+    pub(super) fn new(range: &IoRange, data: &[u8]) -> Option<SmallWrite> {
         let start = (range.at % BLOCK_BYTES as u64) as usize;
         let len = range.blocks() as usize * BLOCK_BYTES;
         let blocks = if data.len() == len {
@@ -39,16 +39,16 @@ impl Patch {
             blocks
         };
         let (first, dirty) = match range.place {
-            Place::Fresh(first) => (first, 0..blocks.len()),
+            Place::Unwritten(first) => (first, 0..blocks.len()),
             Place::Blocks(first) => (first, start..start + data.len()),
             Place::Hole => return None,
         };
-        Some(Patch { first, blocks, dirty })
+        Some(SmallWrite { first, blocks, dirty })
     }
 
     /// Merges a later write that lies within these blocks and leaves no gap. Returns whether it
     /// did.
-    pub(super) fn absorb(&mut self, later: &Patch) -> bool {
+    pub(super) fn absorb(&mut self, later: &SmallWrite) -> bool {
         let count = (self.blocks.len() / BLOCK_BYTES) as u64;
         let Some(skip) = later.first.0.checked_sub(self.first.0).filter(|at| *at < count) else {
             return false;
@@ -69,21 +69,21 @@ impl Patch {
     }
 
     /// The range and the bytes to write.
-    pub(super) fn written(&self) -> (Stretch, &[u8]) {
+    pub(super) fn written(&self) -> (IoRange, &[u8]) {
         let (at, len) = (self.dirty.start as u64, self.dirty.len() as u32);
-        (Stretch { at, len, place: Place::Blocks(self.first) }, &self.blocks[self.dirty.clone()])
+        (IoRange { at, len, place: Place::Blocks(self.first) }, &self.blocks[self.dirty.clone()])
     }
 }
 
 /// The timer that delays small writes during a burst.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct CoalesceTimer {
     last: Option<Instant>,
     burst: u32,
     until: Option<Instant>,
 }
 
-impl Pace {
+impl CoalesceTimer {
     /// Records a small write. Only the first in the queue can start a delay.
     pub(super) fn note_write(&mut self, is_first: bool) {
         let now = Instant::now();
@@ -95,17 +95,17 @@ impl Pace {
     }
 
     /// Ends the delay.
-    pub(super) fn go(&mut self) {
+    pub(super) fn end_delay(&mut self) {
         self.until = None;
     }
 
     /// Ends the delay and the burst, because a thread waits for the writes.
-    pub(super) fn hurry(&mut self) {
-        *self = Pace::default();
+    pub(super) fn reset(&mut self) {
+        *self = CoalesceTimer::default();
     }
 
     /// The remaining delay.
-    pub(super) fn left(&self) -> Option<Duration> {
+    pub(super) fn remaining(&self) -> Option<Duration> {
         self.until?.checked_duration_since(Instant::now())
     }
 }

@@ -12,7 +12,7 @@ use super::{Data, Job};
 use crate::mount::io::transfer::DataDevice;
 use crate::platform::clock::BootClock;
 use crate::platform::disk::open_ring;
-use crate::platform::wait::{Bell, wait};
+use crate::platform::wait::{Waker, wait};
 use crate::sync::locked;
 use io_uring::{opcode, types};
 use outrider_hal::Clock;
@@ -38,7 +38,7 @@ struct Read {
 struct Queue {
     waiting: Vec<Read>,
     /// Wakes the ring's thread. `None` without a ring.
-    waker: Option<Bell>,
+    waker: Option<Waker>,
     is_asleep: bool,
     is_closed: bool,
 }
@@ -61,7 +61,7 @@ impl Ring {
         queue.waiting.push(Read { job, at, len });
         if std::mem::take(&mut queue.is_asleep) {
             drop(queue);
-            waker.ring();
+            waker.wake();
         }
         None
     }
@@ -70,12 +70,12 @@ impl Ring {
     pub(super) fn close(&self) {
         let mut queue = self.queue();
         queue.is_closed = true;
-        queue.waker.iter().for_each(Bell::ring);
+        queue.waker.iter().for_each(Waker::wake);
     }
 
     /// The thread's main loop. Calls `on_done` for each read, with whether it was read in full.
     pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Job, bool)) {
-        let opened = open_ring(&device.file, device.blocks, DEPTH as u32).zip(Bell::new().ok());
+        let opened = open_ring(&device.file, device.blocks, DEPTH as u32).zip(Waker::new().ok());
         let Some(((mut ring, readiness), waker)) = opened else { return };
         self.queue().waker = Some(waker.clone());
         let mut in_flight = BTreeMap::new();
@@ -83,7 +83,7 @@ impl Ring {
             let mut queue = self.queue();
             let count = queue.waiting.len().min(DEPTH - in_flight.len());
             for mut read in queue.waiting.drain(..count) {
-                let Data::Room(buf) = &mut read.job.data else { unreachable!("the job is a read") };
+                let Data::Read(buf) = &mut read.job.data else { unreachable!("the job is a read") };
                 let (file, buf) = (types::Fd(device.file.as_raw_fd()), &mut buf[..read.len]);
                 let entry = opcode::Read::new(file, buf.as_mut_ptr(), buf.len() as u32);
                 let entry = entry.offset(read.at).build().user_data(read.job.id.0);

@@ -1,8 +1,8 @@
 //! Linearizable and non-linearizable histories.
 
 use super::{Operation, Outcome, Verdict, check};
-use crate::model::Done;
-use crate::model::kernel::history::{DIR_PERMISSIONS, Life};
+use crate::model::OpOutput;
+use crate::model::kernel::history::{DIR_PERMISSIONS, MountInstance};
 use crate::sim::trace::HostId;
 use outrider_core::client::op::{
     Attr, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
@@ -43,7 +43,7 @@ fn file(size: u64, changed: i64) -> Attr {
 
 /// An operation over an interval of logical time. Its timestamp is the interval's start.
 fn operation(host: u16, op: Op, (begun, ended): (u64, u64), outcome: Outcome) -> Operation {
-    let mount = Life { host: HostId(host), number: 1 };
+    let mount = MountInstance { host: HostId(host), number: 1 };
     let (now, data) = (at(begun as i64), b"data".to_vec());
     Operation {
         mount,
@@ -51,7 +51,7 @@ fn operation(host: u16, op: Op, (begun, ended): (u64, u64), outcome: Outcome) ->
         op,
         data,
         now,
-        room: None,
+        reply_capacity: None,
         begun,
         ended,
         outcome,
@@ -59,7 +59,7 @@ fn operation(host: u16, op: Op, (begun, ended): (u64, u64), outcome: Outcome) ->
 }
 
 fn known(reply: Reply) -> Outcome {
-    Outcome::Known(Ok(Done { reply, data: Vec::new() }))
+    Outcome::Known(Ok(OpOutput { reply, data: Vec::new() }))
 }
 
 fn failed(error: OpError) -> Outcome {
@@ -97,7 +97,7 @@ fn unlink(host: u16, span: (u64, u64), outcome: Outcome) -> Operation {
 
 fn read(span: (u64, u64), bytes: &[u8]) -> Operation {
     let reply = Reply::Count(bytes.len() as u32);
-    let outcome = Outcome::Known(Ok(Done { reply, data: bytes.to_vec() }));
+    let outcome = Outcome::Known(Ok(OpOutput { reply, data: bytes.to_vec() }));
     let op = Op::Read { ino: FILE, handle: Handle(5), at: 0, len: 100 };
     operation(1, op, span, outcome)
 }
@@ -113,7 +113,7 @@ fn verdict(operations: &[Operation]) -> Verdict {
 fn is_linearizable(operations: &[Operation]) -> bool {
     match verdict(operations) {
         Verdict::Linearizable => true,
-        Verdict::Not(_) => false,
+        Verdict::NotLinearizable(_) => false,
         Verdict::Undecided => panic!("undecided"),
     }
 }
@@ -224,7 +224,7 @@ fn estale_requires_unlinked_and_closed_inode() {
 #[test]
 fn handles_do_not_survive_remount() {
     let next = |operation: Operation| {
-        let mount = Life { number: 2, ..operation.mount };
+        let mount = MountInstance { number: 2, ..operation.mount };
         Operation { mount, ..operation }
     };
     let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };

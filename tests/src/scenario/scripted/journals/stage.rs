@@ -2,18 +2,18 @@
 //!
 //! # Invariants
 //!
-//! * [`Stage::synced`] records everything that was reported durable to the writer. At the end the
+//! * [`Fixture::synced`] records everything that was reported durable to the writer. At the end the
 //!   other mount must find it.
 
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
 use super::super::partition;
 use crate::check::Violation;
-use crate::crash::recovery::first_wrong;
+use crate::crash::recovery::first_corruption;
 use crate::fixtures::journals::{self, Journal};
 use crate::scenario::leader;
-use crate::scenario::mount::{Mounting, Serving, formatted};
-use crate::scenario::operator::{Operator, Word};
-use crate::sim::faults::{Atlas, Fault, FaultSet, Promise};
+use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::scenario::operator::{ManualFence, Operator};
+use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
@@ -32,7 +32,7 @@ const SERVERS: u16 = 2;
 pub(super) const WRITER: HostId = HostId(SERVERS);
 pub(super) const OTHER: HostId = HostId(SERVERS + 1);
 
-pub(super) struct Stage {
+pub(super) struct Fixture {
     pub(super) world: World,
     volume: Super,
     /// The expected contents of each file; `None` if it must not exist.
@@ -53,26 +53,26 @@ pub(super) fn writer(world: &World) -> &Mount<'static> {
     &world.guest::<Platform>(WRITER).expect("it runs").mount
 }
 
-impl Stage {
+impl Fixture {
     /// Starts all hosts. The given faults occur at every opportunity.
-    pub(super) fn new(faults: &[Fault]) -> Result<Stage, Violation> {
-        Stage::with_limits(faults, MountLimits::small())
+    pub(super) fn new(faults: &[Fault]) -> Result<Fixture, Violation> {
+        Fixture::with_limits(faults, MountLimits::small())
     }
 
     /// As [`new`](Self::new), with these limits for both mounts.
-    pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Stage, Violation> {
+    pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Fixture, Violation> {
         let ((image, volume), root, survives) =
             (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
-        let promise = Promise { survives, hosts_impaired_max: 3, ..Promise::nothing() };
-        let atlas = Atlas::fixed(&root, promise, survives, 1_000_000);
-        let mut world = World::with_atlas(&root, atlas, image);
+        let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
+        let atlas = FaultInjector::fixed(&root, promise, survives, 1_000_000);
+        let mut world = World::with_injector(&root, atlas, image);
         for me in 0..SERVERS {
-            world.add_host("server", Serving::new(me, volume));
+            world.add_host("server", ServerProgram::new(me, volume));
         }
         for _ in [WRITER, OTHER] {
-            world.add_host("mount", Mounting::new(volume, limits));
+            world.add_host("mount", MountProgram::new(volume, limits));
         }
-        let mut stage = Stage { world, volume, synced: BTreeMap::new() };
+        let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
         stage.boot()?;
         Ok(stage)
     }
@@ -86,7 +86,7 @@ impl Stage {
         })
     }
 
-    pub(super) fn demand(&self, what: &str, is_so: bool) -> Result<(), Violation> {
+    pub(super) fn require(&self, what: &str, is_so: bool) -> Result<(), Violation> {
         let (at, what) = (self.world.now(), format!("expectation failed: {what}"));
         if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
     }
@@ -97,7 +97,7 @@ impl Stage {
         so: impl FnMut(&World) -> bool,
     ) -> Result<(), Violation> {
         let is_so = self.world.run_until(MINUTE, so)?;
-        self.demand(what, is_so)
+        self.require(what, is_so)
     }
 
     pub(super) fn leader(&self) -> HostId {
@@ -135,11 +135,11 @@ impl Stage {
     pub(super) fn sync(&mut self, name: &str) -> Result<File, Violation> {
         let file = self.put(name)?;
         call(&mut self.world, WRITER, fsync(file))?;
-        self.promise(name, name.as_bytes());
+        self.expect_file(name, name.as_bytes());
         Ok(file)
     }
 
-    pub(super) fn promise(&mut self, name: &str, data: &[u8]) {
+    pub(super) fn expect_file(&mut self, name: &str, data: &[u8]) {
         self.synced.insert(name.to_owned(), Some(data.to_vec()));
     }
 
@@ -152,7 +152,7 @@ impl Stage {
     ) -> Result<bool, Violation> {
         let is_synced = matches!(outcome(&mut self.world, WRITER, call, how_long)?, Some(Ok(_)));
         if is_synced {
-            self.promise(name, name.as_bytes());
+            self.expect_file(name, name.as_bytes());
         }
         Ok(is_synced)
     }
@@ -164,10 +164,10 @@ impl Stage {
     }
 
     /// Fences the client manually, and waits until the leader has accepted that.
-    pub(super) fn say_gone(&mut self, client: ClientId) -> Result<(), Violation> {
-        let host = self.world.add_host("operator", Word { volume: self.volume, client });
+    pub(super) fn fence_manually(&mut self, client: ClientId) -> Result<(), Violation> {
+        let host = self.world.add_host("operator", ManualFence { volume: self.volume, client });
         self.until("the manual fence is accepted", |world| {
-            world.guest(host).is_some_and(|at: &Operator| at.is_heard)
+            world.guest(host).is_some_and(|at: &Operator| at.is_accepted)
         })
     }
 
@@ -175,7 +175,7 @@ impl Stage {
     pub(super) fn open(&mut self, host: HostId, file: &str) -> Result<Option<File>, Violation> {
         let lookup = begin(&mut self.world, host, Op::Lookup { dir: ROOT, name: name(file) });
         let found = outcome(&mut self.world, host, lookup, MINUTE)?;
-        self.demand("a lookup ends", found.is_some())?;
+        self.require("a lookup ends", found.is_some())?;
         let Some(Ok(Reply::Entry(attr))) = found.map(|found| found.map(|done| done.reply)) else {
             return Ok(None);
         };
@@ -195,10 +195,10 @@ impl Stage {
                 found = Some(call(&mut self.world, OTHER, read)?.data);
                 call(&mut self.world, OTHER, Op::Release { ino, handle })?;
             }
-            self.demand(&format!("the file {name:?} is as it was synced"), found == synced)?;
+            self.require(&format!("the file {name:?} is as it was synced"), found == synced)?;
         }
-        let wrong = first_wrong(&self.world.disk().image(), &self.volume);
-        self.demand(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())
+        let wrong = first_corruption(&self.world.disk().image(), &self.volume);
+        self.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())
     }
 
     /// Crashes the writer, and checks that nothing is lost.

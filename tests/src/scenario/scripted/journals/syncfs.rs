@@ -1,7 +1,7 @@
 //! Scripted scenarios for whole-mount syncs: syncfs, idle sync, and unmount without a server.
 
 use super::super::{Script, run};
-use super::stage::{Stage, WRITER, writer};
+use super::stage::{Fixture, WRITER, writer};
 use crate::check::Violation;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
@@ -10,25 +10,25 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::OpError;
 
 /// One cluster with journals and one without. A power loss drops unflushed writes in both.
-fn stages() -> impl Iterator<Item = Result<Stage, Violation>> {
+fn stages() -> impl Iterator<Item = Result<Fixture, Violation>> {
     let limits = [MountLimits::small(), MountLimits { journal_blocks: 0, ..MountLimits::small() }];
-    limits.into_iter().map(|limits| Stage::with_limits(&[Fault::DiskLost], limits))
+    limits.into_iter().map(|limits| Fixture::with_limits(&[Fault::DiskLost], limits))
 }
 
 /// Writes five files without fsync. The audit will expect them.
-fn write_files(stage: &mut Stage) -> Result<(), Violation> {
+fn write_files(stage: &mut Fixture) -> Result<(), Violation> {
     for name in ["a", "b", "c", "d", "e"] {
         stage.put(name)?;
-        stage.promise(name, name.as_bytes());
+        stage.expect_file(name, name.as_bytes());
     }
     Ok(())
 }
 
-fn begin_sync(stage: &mut Stage) -> u64 {
+fn begin_sync(stage: &mut Fixture) -> u64 {
     stage.world.with(WRITER, |at: &mut Platform, _| at.mount.begin_sync()).expect("it runs")
 }
 
-fn lose_power_and_audit(stage: &mut Stage) -> Result<(), Violation> {
+fn lose_power_and_audit(stage: &mut Fixture) -> Result<(), Violation> {
     stage.world.lose_power();
     stage.boot()?;
     stage.audit()
@@ -46,7 +46,7 @@ fn syncfs_then_power_loss() -> Result<(), Violation> {
         // Sooner than the periodic commit.
         let is_done = |world: &_| writer(world).poll_sync(ticket) == Some(Ok(()));
         let is_done = stage.world.run_until(MILLI * 300, is_done)?;
-        stage.demand("syncfs starts a write", is_done)?;
+        stage.require("syncfs starts a write", is_done)?;
         lose_power_and_audit(&mut stage)?;
     }
     Ok(())
@@ -57,7 +57,7 @@ pub const IN_OUTAGE: Script = Script { name: "syncfs in an outage", run: syncfs_
 
 fn syncfs_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
-        let mut stage = Stage::new(&[])?;
+        let mut stage = Fixture::new(&[])?;
         stage.sync("first")?;
         stage.partition(SECOND * 20);
         if is_dirty {
@@ -67,10 +67,10 @@ fn syncfs_in_outage() -> Result<(), Violation> {
         let ticket = begin_sync(&mut stage);
         run(&mut stage.world, MILLI * 100)?;
         let result = writer(&stage.world).poll_sync(ticket);
-        stage.demand("only a clean mount syncs", result == (!is_dirty).then_some(Ok(())))?;
+        stage.require("only a clean mount syncs", result == (!is_dirty).then_some(Ok(())))?;
         stage.until("it is evicted", |world| writer(world).state() == MountState::Evicted)?;
         let result = writer(&stage.world).poll_sync(ticket);
-        stage.demand("syncfs fails after eviction", result == Some(Err(OpError::Io)))?;
+        stage.require("syncfs fails after eviction", result == Some(Err(OpError::Io)))?;
     }
     Ok(())
 }
@@ -84,13 +84,13 @@ fn idle_then_power_loss() -> Result<(), Violation> {
         stage.world.with(WRITER, |at: &mut Platform, _| at.mount.sync_when_idle());
         write_files(&mut stage)?;
         run(&mut stage.world, MILLI * 200)?;
-        let writes = |stage: &Stage| {
+        let writes = |stage: &Fixture| {
             let counters = writer(&stage.world).counters();
             counters.journal.flushes + counters.transactions
         };
         let before = writes(&stage);
         run(&mut stage.world, MILLI * 100)?;
-        stage.demand("an idle mount syncs only once", writes(&stage) == before)?;
+        stage.require("an idle mount syncs only once", writes(&stage) == before)?;
         lose_power_and_audit(&mut stage)?;
     }
     Ok(())
@@ -102,7 +102,7 @@ pub const UNMOUNT_IN_OUTAGE: Script =
 
 fn unmount_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
-        let mut stage = Stage::new(&[Fault::DiskLost])?;
+        let mut stage = Fixture::new(&[Fault::DiskLost])?;
         stage.sync("first")?;
         run(&mut stage.world, SECOND * 3)?;
         stage.stop_servers();
@@ -112,7 +112,7 @@ fn unmount_in_outage() -> Result<(), Violation> {
         stage.world.with(WRITER, |at: &mut Platform, now| at.mount.leave(now));
         run(&mut stage.world, MINUTE / 2)?;
         let may_exit = writer(&stage.world).lacks_only_farewell();
-        stage.demand("only a client with nothing to commit may exit", may_exit != is_dirty)?;
+        stage.require("only a client with nothing to commit may exit", may_exit != is_dirty)?;
         lose_power_and_audit(&mut stage)?;
     }
     Ok(())
