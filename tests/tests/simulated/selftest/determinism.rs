@@ -5,7 +5,7 @@
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Instant, StreamId, Tag};
 use outrider_tests::check::Checker;
-use outrider_tests::scenario::{ALL, Scenario};
+use outrider_tests::scenario::{ALL, Report, Scenario};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::faults::{Coverage, Fault, FaultSet};
 use outrider_tests::sim::node::{Boot, Guest, Program};
@@ -13,32 +13,42 @@ use outrider_tests::sim::time::{MILLI, SECOND};
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::{Workload, World};
 use std::collections::HashMap;
+use std::sync::OnceLock;
 use std::time::Duration;
+
+/// Two runs of each of a scenario's first seeds. Both tests below use them, since they take long.
+fn first_runs(index: usize) -> &'static [[Report; 2]] {
+    static RUNS: [OnceLock<Vec<[Report; 2]>>; ALL.len()] = [const { OnceLock::new() }; ALL.len()];
+    let scenario = &ALL[index];
+    // A run of whole clusters takes a hundred times as long as one of the small scenarios.
+    let seeds = match scenario.name {
+        "counter" | "scrub" => 40,
+        "full" => 1,
+        _ => 2,
+    };
+    let run_twice = |seed| {
+        // Both worlds exist at once, so their addresses differ.
+        let (mut one, mut two) = ((scenario.world)(seed), (scenario.world)(seed));
+        // Keeping the text must not matter.
+        if seed % 4 == 0 {
+            two.trace_mut().keep_lines();
+        }
+        [scenario.run(&mut one), scenario.run(&mut two)]
+    };
+    RUNS[index].get_or_init(|| (0..seeds).map(run_twice).collect())
+}
 
 #[test]
 fn run_is_a_function_of_its_seed() {
-    for scenario in ALL {
-        // A run of whole clusters takes a hundred times as long as one of the small scenarios.
-        let seeds = match scenario.name {
-            "counter" | "scrub" => 40,
-            "full" => 1,
-            _ => 2,
-        };
+    // In reverse, so that this test and the next do not wait for each other.
+    for (index, scenario) in ALL.iter().enumerate().rev() {
         let mut hashes = std::collections::BTreeSet::new();
-        for seed in 0..seeds {
-            // Both worlds exist at once, so their addresses differ.
-            let (mut one, mut two) = ((scenario.world)(seed), (scenario.world)(seed));
-            // Keeping the text must not matter.
-            if seed % 4 == 0 {
-                two.trace_mut().keep_lines();
-            }
-            let (one, two) = (scenario.run(&mut one), scenario.run(&mut two));
+        for (seed, [one, two]) in first_runs(index).iter().enumerate() {
             assert_eq!(one.violation, None);
             assert_eq!(one.hash, two.hash, "{} seed {seed}", scenario.name);
             assert_eq!(one.coverage, two.coverage);
-            hashes.insert(one.hash);
+            assert!(hashes.insert(one.hash), "{} seed {seed} repeats a run", scenario.name);
         }
-        assert_eq!(hashes.len() as u64, seeds);
     }
 }
 
@@ -53,11 +63,14 @@ fn every_fault_happens() {
         "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
         _ => FaultSet::of(&[Fault::NetReorder]),
     };
-    for scenario in ALL {
+    for (index, scenario) in ALL.iter().enumerate() {
         let mut coverage = Coverage::new();
         let required_faults = (scenario.required_faults)().without(rare(scenario));
         for seed in 0..seeds(scenario) {
-            let report = scenario.run(&mut (scenario.world)(seed));
+            let report = match first_runs(index).get(seed as usize) {
+                Some([report, _]) => report.clone(),
+                None => scenario.run(&mut (scenario.world)(seed)),
+            };
             assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
             coverage.add(&report.coverage);
             // `counter` runs all its seeds, to cover the rare faults.
