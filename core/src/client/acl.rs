@@ -144,7 +144,7 @@ impl Acl {
         if let Some(((_, may), _)) = entries().find(|((tag, _), id)| *tag == USER && *id == uid) {
             return Ok(masked(may).into());
         }
-        // Whether the caller is in a group tagse entry grants the access, or in one that does not.
+        // Whether the caller is in a group whose entry grants the access, or in one that does not.
         let mut is_in_any = |granting: bool| {
             let mut found = Verdict::No;
             for ((tag, may), id) in entries() {

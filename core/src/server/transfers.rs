@@ -70,7 +70,7 @@ impl<'m> Server<'m> {
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
-        let request = self.poll_bulletin(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
+        let request = self.poll_epoch_write(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
         let request = request.or_else(|| self.store.poll_request());
         let request =
             request.or_else(|| self.leader.compactions.local.poll_request(TAG_COMPACTION))?;
@@ -86,7 +86,7 @@ impl<'m> Server<'m> {
             self.on_flushed(now, &done);
         } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
-            self.on_bulletin(now, done);
+            self.on_epoch_written(now, done);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
             self.voter.handle_completion(now, done);
         } else if done.result.is_err()

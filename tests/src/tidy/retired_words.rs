@@ -36,6 +36,7 @@ const ALLOWED: &[&str] = &[
     "believed-ms",
     "\"cut_off\"",
     "`cut_off`",
+    "cut_off (evicted)",
     "\"damaged\"",
     "`damaged`",
     "`nobody`",

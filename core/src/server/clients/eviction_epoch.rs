@@ -48,7 +48,7 @@ impl Member {
 
 impl<'m> Server<'m> {
     /// Returns the next write of the eviction epoch block, if an eviction needs one.
-    pub(in crate::server) fn poll_bulletin(&mut self, now: Instant) -> Option<BlockOp<'m>> {
+    pub(in crate::server) fn poll_epoch_write(&mut self, now: Instant) -> Option<BlockOp<'m>> {
         let term = self.serving()?;
         let mut members = self.leader.clients.members.all_mut().iter_mut();
         let member =
@@ -70,7 +70,7 @@ impl<'m> Server<'m> {
     }
 
     /// Handles the completion of that write. No other term can have begun meanwhile.
-    pub(in crate::server) fn on_bulletin(&mut self, now: Instant, done: Completion<'m>) {
+    pub(in crate::server) fn on_epoch_written(&mut self, now: Instant, done: Completion<'m>) {
         let BlockOp::Write(_, block) = done.op else { unreachable!("the block is only written") };
         self.leader.clients.epoch_writer.block = Some(block);
         let client = self.leader.clients.epoch_writer.client;
