@@ -104,8 +104,7 @@ record! {
         /// The recovery window: how long a listening leader waits for an unresponsive client before
         /// evicting it, in milliseconds.
         recovery_ms: U32,
-        /// How long an evicted client's file ranges stay locked unless it is fenced, in
-        /// milliseconds.
+        /// How long an evicted client keeps its write locks unless it is fenced, in milliseconds.
         io_lifetime_ms: U32,
         /// Zero.
         reserved: [u8; 8],
@@ -234,7 +233,7 @@ pub enum SuperError {
         lease_ms: u32,
         /// The recovery window, in milliseconds.
         recovery_ms: u32,
-        /// How long an evicted client's file ranges stay locked, in milliseconds.
+        /// How long an evicted client keeps its write locks, in milliseconds.
         io_lifetime_ms: u32,
     },
 }
@@ -326,7 +325,7 @@ pub struct Changes {
     pub lease_ms: Option<u32>,
     /// The recovery window, in milliseconds.
     pub recovery_ms: Option<u32>,
-    /// How long an evicted client's file ranges stay locked unless it is fenced, in milliseconds.
+    /// How long an evicted client keeps its write locks unless it is fenced, in milliseconds.
     pub io_lifetime_ms: Option<u32>,
     /// Enables access control lists.
     pub acls: bool,

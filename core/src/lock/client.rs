@@ -1,7 +1,7 @@
 //! The lock client: the locks granted to this client, the operations that use them, and revocation.
 //!
 //! A granted lock is kept until the server revokes it, or until it is the oldest of too many idle
-//! locks. Revocation has phases; the owner's work is in *italics*:
+//! locks. Revocation has phases. Asterisks mark the work of the owner, the client's `Mount`:
 //!
 //! ```text
 //!         acquire           Grant                      Revoke
@@ -156,7 +156,7 @@ enum Phase {
     Grace { until: Instant },
     /// Pages beyond `to` are invalidated. Operations that read no pages are admitted.
     InvalidatePages,
-    /// Dentries beyond `to` are invalidated. Readers are admitted.
+    /// Waits for the invalidation of dentries, which began with the revoke. Readers are admitted.
     InvalidateEntries,
     /// Users finish; then the owner is notified to commit the dirty items.
     Drain { notified: bool },
@@ -166,6 +166,7 @@ enum Phase {
 
 #[derive(Debug, Clone, Copy)]
 struct Revoke {
+    /// The mode to keep. Anything that this mode does not cover is "beyond `to`".
     to: Mode,
     phase: Phase,
     pass: u32,

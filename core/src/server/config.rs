@@ -23,7 +23,7 @@ pub struct ServerTiming {
     /// is evicted.
     pub recovery: Duration,
     /// The I/O lifetime: after this time, an evicted client's submitted writes have completed or
-    /// never will, so its locks on file ranges are released.
+    /// never will, so its retained write locks are released.
     pub io_lifetime: Duration,
     /// The lease of a pin on an older root.
     pub pin: Duration,

@@ -46,7 +46,7 @@ pub(super) enum Timer {
     Leave,
     /// A client is unresponsive: it is evicted.
     RecoveryWindow,
-    /// A client was evicted: its retained locks on file ranges are released.
+    /// A client was evicted: its retained write locks are released.
     LockRetention,
     /// An eviction or a farewell failed: it is retried.
     EvictionRetry,

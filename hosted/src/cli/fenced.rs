@@ -19,7 +19,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Confirm that a client is fenced, and release its quarantined space and locks.
 ///
-/// The preallocated space of a dead client, and the file ranges that it could still write, are
+/// The preallocated space of a dead client, and the files that it could still write, are
 /// quarantined until it is fenced. Run this command only if its host is powered off, has rebooted,
 /// or has lost access to the device. If the client can still write, it can corrupt file data.
 #[derive(Debug, Args)]

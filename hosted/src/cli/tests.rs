@@ -65,6 +65,7 @@ fn documented_mount_options_parse() {
         cells.flat_map(|cell| cell.split(", ")).map(|option| option.trim_matches('`')).collect();
     assert!(options.len() > 15, "{options:?}");
     for option in options {
+        // Each placeholder whose value is validated needs an example here.
         let typed =
             option.replace("=NR", "=1").replace("SECONDS", "5").replace("ADDRESS:PORT", "9477");
         let list = typed

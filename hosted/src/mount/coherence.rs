@@ -1,7 +1,8 @@
 //! Coherence of the kernel's caches with the cluster locks.
 //!
 //! The kernel caches directory entries, attributes, ACLs and pages. This module records what each
-//! reply lets it cache, and invalidates that before the covering lock is released.
+//! reply lets it cache, and invalidates that before the covering lock is released. A
+//! *recall* is the core's request for that, an [`Invalidation`].
 //!
 //! ```text
 //!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> core

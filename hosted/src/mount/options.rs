@@ -1,4 +1,4 @@
-//! Mount options: parsing of the `-o` list.
+//! Mount options: parsing of the `-o` list. `docs/internals/routes.md` has the steps to add one.
 //!
 //! # Invariants
 //!

@@ -59,7 +59,8 @@ pub fn cache_lifetime(valid: Duration) -> Duration {
     valid.saturating_add(valid.min(REPLY_DELAY_MAX))
 }
 
-/// A request to the owner to invalidate the kernel's caches under a lock.
+/// A request to the owner to invalidate the kernel's caches under a lock. The code also calls it a
+/// *recall*; it is unrelated to the leader's recalls of space and of delegations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Invalidation {
     /// The lock.

@@ -17,13 +17,13 @@
 //! * The client is not served once the decision is made. When the mark in its record is durable, no
 //!   leader serves it again; it must return as a new client. None of its locks or loans are
 //!   reassigned before that.
-//! * The expiry of its retained locks on file ranges is also recorded, so a later leader does not
-//!   wait for them again.
+//! * The expiry of its retained locks is also recorded, so a later leader does not wait for them
+//!   again.
 //! * Quarantined space is freed only after confirmation that the client no longer writes: its own
 //!   farewell, a later client from another boot of the same machine (a boot ends all earlier I/O),
-//!   or an external [fence](super::fence). Elapsed time is not a confirmation. Its locks on file
-//!   ranges are retained until the same confirmation, or for the I/O lifetime. All other locks are
-//!   released when the eviction is durable.
+//!   or an external [fence](super::fence). Elapsed time is not a confirmation. Its write locks on
+//!   inode groups are retained until the same confirmation, or for the I/O lifetime. All other
+//!   locks are released when the eviction is durable.
 //! * A reboot never removes a client that still responds or is not yet evicted. If two hosts [share
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 

@@ -6,7 +6,7 @@
 //!   reported its programs' locks, or is known to hold none: it lacks the feature, has left, or is
 //!   durably evicted (`owes_file_locks` is false for all).
 //! * An evicted client's file locks are released when the eviction is durable, like its cluster
-//!   locks. Its retained cluster locks protect the ranges that it may still overwrite.
+//!   locks. Its retained cluster locks protect the files that it may still overwrite.
 
 use super::cluster_locks::ProtocolViolation;
 use crate::file_locks::server::Violation;

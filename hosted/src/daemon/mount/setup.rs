@@ -33,6 +33,7 @@ const TTLS_PER_LEASE: u32 = 3;
 
 type Pump = HostedPump<Node<'static>>;
 
+/// The mount's timeouts. The core, the cache TTL and the watchdog all take them from here.
 pub(super) fn timing(config: &Config<'_>) -> MountTiming {
     MountTiming::of_recovery(config.volume.fields().limits.recovery())
 }
@@ -90,7 +91,7 @@ fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
     })
 }
 
-/// Allocates all of the node's memory, and builds the node in it.
+/// Chooses the node's limits, allocates all of its memory, and builds the node in it.
 fn carve(
     config: &Config<'_>,
     node_config: &MountConfig,
