@@ -104,7 +104,7 @@ impl<'m, T: Record, const N: usize> Indexed<'m, T, N> {
         self.len == 0
     }
 
-    /// How many more records fit.
+    /// The remaining capacity, in records.
     pub(crate) fn room(&self) -> u32 {
         self.rows.capacity() as u32 - self.len
     }
@@ -198,7 +198,7 @@ impl<'m, T: Record, const N: usize> Indexed<'m, T, N> {
         })
     }
 
-    /// How many records have keys in the range.
+    /// The number of records with keys in the range.
     pub(crate) fn count(&self, keys: RangeInclusive<T::Key>) -> u32 {
         let (start, end) = keys.into_inner();
         self.rank(&(end, NONE)).saturating_sub(self.rank(&(start, 0)))
@@ -220,7 +220,7 @@ impl<'m, T: Record, const N: usize> Indexed<'m, T, N> {
         None
     }
 
-    /// How many records of the position's index come before it.
+    /// The number of records in the position's index that come before it.
     fn rank(&self, position: &Position<T>) -> u32 {
         let index = T::index_of(&position.0);
         let (mut at, mut rank) = (self.roots[index], 0);

@@ -147,7 +147,7 @@ mod tests {
     use crate::arena::tests::carved;
     use crate::mutant::{Mutant, activate};
 
-    /// How many of 160 entries each of these users gets, taking all that it can in turn.
+    /// The share of 160 entries that each of these users gets, taking all that it can in turn.
     fn shares(users: [u32; 3]) -> [u32; 3] {
         let quota = Quota { total: 160 };
         let (mut usage, mut used) = (carved(|arena| Usage::carve(arena, quota)), 0);

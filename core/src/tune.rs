@@ -50,7 +50,7 @@ pub enum Obstacle {
 }
 
 /// Returns the record that must be written to a slot before the change, if any. `parsed` is the
-/// slot's parsed block, `here` a host on which no voter of this slot is running any more, and
+/// slot's parsed block, `here` a host on which no voter of this slot is still running, and
 /// `fences` the operator's manual fences.
 pub fn stopped_record(
     slot: Slot,

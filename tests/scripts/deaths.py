@@ -145,7 +145,7 @@ def main(minutes: str = "10", seed: str = "1") -> None:
         lost = [n for n in synced if not (at / n).exists() or (at / n).read_bytes() != content(n)]
         back = [name for name in removed if (at / name).exists()]
         print(", ".join(f"{what}: {count}" for what, count in sorted(struck.items())))
-        print(f"{len(cluster.said('are replayed'))} transactions replayed from journals")
+        print(f"{len(cluster.said('replayed the journal'))} transactions replayed from journals")
         print(f"{len(synced)} files synced, {len(lost)} lost")
         print(f"{len(removed)} removed, {len(back)} back")
         if lost or back:

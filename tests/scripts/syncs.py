@@ -75,7 +75,7 @@ def replay(cluster: Cluster) -> None:
     time.sleep(3)
     mount.lose_power()
     [journal] = server.ask("print", server.device, "journals")["journals"]
-    until("its connection has ended", lambda: cluster.said(f"{journal['client']} is not connected"))
+    until("its connection has ended", lambda: cluster.said(f"{journal['client']} disconnected"))
     began = time.monotonic()
     run(*server.command("fenced", server.device, journal["client"]))
     print(f"{journal['entries']} entries in {journal['blocks_filled']} of {journal['blocks']} "

@@ -9,7 +9,7 @@
 //! * Time is monotonic. An RTC that is set back has no effect. One that is set forward looks like a
 //!   pause, which errs on the safe side: waits end early, and leases are held for less than their
 //!   term.
-//! * `behind` never reports more than the RTC proves. Once the RTC's phase is known, the whole of a
+//! * `lag` never reports more than the RTC proves. Once the RTC's phase is known, the whole of a
 //!   pause is detected within a second of readings.
 
 use core::time::Duration;

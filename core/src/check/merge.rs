@@ -7,7 +7,7 @@
 //!
 //! * Each key is returned once, with its newest version, which may be a tombstone.
 //! * A call that stops to wait for a block changes nothing. Each cursor reads ahead.
-//! * The runs have been checked: their keys ascend and start where the manifest says.
+//! * The runs have been checked: their keys ascend and start at the key in the manifest.
 
 use super::runs::{Run, Runs, capacity};
 use crate::arena::{Arena, ArenaFull};

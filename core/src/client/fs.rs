@@ -126,7 +126,7 @@ pub struct Context<'a, 'm> {
     pub blocks: &'a mut BlockPool<'m>,
     /// The task's id in the lock client.
     pub op: OpId,
-    /// How the task waits for locks.
+    /// The class of the task's lock requests.
     pub class: Class,
     /// Monotonic time, for the locks.
     pub now: Instant,
@@ -308,7 +308,7 @@ pub struct Task {
     cursor: Option<Key>,
     /// Whether enough blocks are free for its reservation, once the mount has answered.
     has_space: Option<bool>,
-    /// When it started to wait for blocks or an inode number.
+    /// The start of its wait for blocks or an inode number.
     needs_since: Since,
     attempts: Attempts,
     /// The error to fail with after its blocks have been freed.
@@ -464,8 +464,8 @@ pub struct Fs<'m> {
 }
 
 impl<'m> Fs<'m> {
-    /// Allocates the tables from the arena. `secret` is the volume's name hash key, and `acls` says
-    /// whether the volume has the ACL feature.
+    /// Allocates the tables from the arena. `secret` is the volume's name hash key, and `acls`
+    /// specifies whether the volume has the ACL feature.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &Limits,

@@ -138,13 +138,13 @@ impl<'m> Journal<'m> {
         self.lent.get_or_insert((loan, author));
     }
 
-    /// How many [edits](ItemCache::edits) are durable, through entries or transactions.
+    /// The number of [edits](ItemCache::edits) that are durable, through entries or transactions.
     #[must_use]
     pub fn synced(&self) -> Synced {
         self.synced
     }
 
-    /// How many edits are committed.
+    /// The number of committed edits.
     #[must_use]
     pub fn recorded(&self) -> u64 {
         self.recorded

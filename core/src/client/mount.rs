@@ -98,8 +98,8 @@ pub use status::{Counters, MountState};
 /// Capacity of the queue of pending actions.
 const ACTIONS: usize = 64;
 
-/// How long a request continues after a signal. Most signals are handled, by programs that do not
-/// expect EINTR from files; a killed process waits no longer than this.
+/// The time for which a request continues after a signal. Most signals are handled, by programs
+/// that do not expect EINTR from files; a killed process waits no longer than this.
 const INTERRUPT_DELAY: Duration = Duration::from_secs(1);
 
 /// Borrows the [`Context`] of one operation attempt from the mount's fields.

@@ -139,7 +139,7 @@ pub enum Answer<B> {
         result: Result<Reply, OpError>,
         /// The request's buffer, with the operation's output.
         buffer: Option<OpBuffer<B>>,
-        /// How long the kernel may cache the reply.
+        /// The reply's TTLs in the kernel's caches.
         ttl: ReplyTtl,
     },
     /// Transfer file data, then send [`Resume::Transferred`].
@@ -273,7 +273,7 @@ pub enum Op {
         name: NameBuf,
         /// Permissions.
         mode: NewMode,
-        /// How to open it.
+        /// The open flags.
         how: OpenHow,
         /// Fail if the name exists.
         exclusive: bool,
@@ -319,7 +319,7 @@ pub enum Op {
         to_dir: Ino,
         /// Its new name.
         to_name: NameBuf,
-        /// How to treat an existing target.
+        /// The handling of an existing target.
         mode: RenameMode,
     },
     /// Adds a hard link to a non-directory ([`NotPermitted`](OpError::NotPermitted)). Change.
@@ -385,7 +385,7 @@ pub enum Op {
         handle: Handle,
         /// Offset in bytes.
         at: u64,
-        /// How many bytes, at most [`IO_BYTES_MAX`].
+        /// The length in bytes, at most [`IO_BYTES_MAX`].
         len: u32,
     },
     /// As [`Op::Read`], into pages that the platform caches until they are
@@ -398,7 +398,7 @@ pub enum Op {
         handle: Handle,
         /// Offset in bytes.
         at: u64,
-        /// How many bytes, at most [`IO_BYTES_MAX`].
+        /// The length in bytes, at most [`IO_BYTES_MAX`].
         len: u32,
         /// The pages may be written through a mapping, which arrives later as [`WriteAt::Mapped`].
         stores: bool,
@@ -413,7 +413,7 @@ pub enum Op {
         handle: Handle,
         /// The position.
         at: WriteAt,
-        /// How many bytes, at most [`IO_BYTES_MAX`].
+        /// The length in bytes, at most [`IO_BYTES_MAX`].
         len: u32,
         /// Clear set-ID.
         clear_setid: bool,
@@ -448,7 +448,7 @@ pub enum Op {
         handle: Handle,
         /// Offset in bytes.
         at: u64,
-        /// How many bytes, at least 1.
+        /// The length in bytes, at least 1.
         len: u64,
         /// The operation.
         mode: FallocateMode,

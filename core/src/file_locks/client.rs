@@ -567,7 +567,7 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    /// When [`handle_time`](Self::handle_time) has something to do next.
+    /// The next deadline of [`handle_time`](Self::handle_time).
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.requests.next_retry().and_then(|(_, due)| due)

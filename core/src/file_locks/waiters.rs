@@ -323,7 +323,7 @@ impl<'m> Waiters<'m> {
         self.table.first(Key::Due(0)..=Key::Due(u64::MAX)).is_some()
     }
 
-    /// The earliest waiter that is due. It is not due any more.
+    /// The earliest waiter that is due. It is then no longer due.
     pub(super) fn pop_due(&mut self) -> Option<u32> {
         let slot = self.table.first(Key::Due(0)..=Key::Due(u64::MAX))?;
         self.table.update(slot, |waiter| waiter.is_due = false);

@@ -104,7 +104,8 @@ record! {
         /// The recovery window: how long a listening leader waits for an unresponsive client before
         /// evicting it, in milliseconds.
         recovery_ms: U32,
-        /// How long an evicted client keeps its write locks unless it is fenced, in milliseconds.
+        /// The time for which an evicted client keeps its write locks unless it is fenced, in
+        /// milliseconds.
         io_lifetime_ms: U32,
         /// Zero.
         reserved: [u8; 8],
@@ -151,7 +152,7 @@ impl ClusterLimits {
         }
     }
 
-    /// How long a listening leader waits for an unresponsive client.
+    /// The time for which a listening leader waits for an unresponsive client.
     #[must_use]
     pub fn recovery(&self) -> Duration {
         Duration::from_millis(self.recovery_ms.get().into())
@@ -233,7 +234,7 @@ pub enum SuperError {
         lease_ms: u32,
         /// The recovery window, in milliseconds.
         recovery_ms: u32,
-        /// How long an evicted client keeps its write locks, in milliseconds.
+        /// The time for which an evicted client keeps its write locks, in milliseconds.
         io_lifetime_ms: u32,
     },
 }
@@ -325,7 +326,8 @@ pub struct Changes {
     pub lease_ms: Option<u32>,
     /// The recovery window, in milliseconds.
     pub recovery_ms: Option<u32>,
-    /// How long an evicted client keeps its write locks unless it is fenced, in milliseconds.
+    /// The time for which an evicted client keeps its write locks unless it is fenced, in
+    /// milliseconds.
     pub io_lifetime_ms: Option<u32>,
     /// Enables access control lists.
     pub acls: bool,

@@ -70,7 +70,7 @@ pub use trace::RevokePhase;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u32);
 
-/// How an operation uses a lock, which determines when a revoke blocks it.
+/// An operation's use of a lock, which determines when a revoke blocks it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     /// It reads or changes items or file data.
@@ -244,7 +244,7 @@ impl Lock {
         self.waiting[Mode::Write.index()] != [0; 2]
     }
 
-    /// How many waiters it admits.
+    /// The number of waiters that it admits.
     fn admissible(&self) -> u32 {
         let mut count = 0;
         for mode in Mode::USED {
@@ -269,7 +269,7 @@ impl Lock {
         self.users != [0; 3]
     }
 
-    /// When the grace period ends if nothing else happens.
+    /// The end of the grace period if nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
         let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsBeforeReplyApplied));
@@ -613,7 +613,7 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called. Walks the `timed` list.
+    /// The next deadline of [`handle_timeout`](Self::handle_timeout). Walks the `timed` list.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = self

@@ -4,14 +4,14 @@
 //!   Level(9) ... Level(1) ------------------------------------------> Level 0
 //!     | too many runs?                                                  | too many runs?
 //!     v                                                                 v
-//!   Upper ----> Lowers ----> Deeper ----> a Choice        Collect ----> Lowers, or a Choice
+//!   Upper ----> Lowers ----> Deeper ----> a Pick          Collect ----> Lowers, or a Pick
 //!     ^           | one is busy, or more candidates are due: the next upper
 //!     +-----------+
 //!
-//!   Idle(0): Collect ----> Lowers ---> Deeper ----------------------------> a Choice
+//!   Idle(0): Collect ----> Lowers ---> Deeper ----------------------------> a Pick
 //!                            | not worthwhile, or one is busy
 //!                            v
-//!   Idle(1) ... Idle(8): IdleUpper --> Lowers ---> Deeper ----------------> a Choice
+//!   Idle(1) ... Idle(8): IdleUpper --> Lowers ---> Deeper ----------------> a Pick
 //!                            ^          | likewise: the next upper
 //!                            +----------+
 //! ```
@@ -29,10 +29,10 @@
 //! or if it lies below all candidates of a level. Corrupt runs below it sink first.
 //!
 //! ```text
-//!   Lowers, or Collect ---> Sink ---> Lowers ---> Deeper ---> a Choice: a run below is merged down
+//!   Lowers, or Collect ---> Sink ---> Lowers ---> Deeper ---> a Pick: a run below is merged down
 //!                            ^ |        | busy
 //!                            +-|--------+
-//!                              +--> a Choice: nothing is below, so it moves
+//!                              +--> a Pick: nothing is below, so it moves
 //!                              +--> all below is busy: the level above, or an intra-L0 compaction
 //! ```
 //!

@@ -95,13 +95,13 @@ impl fmt::Display for ServerEvent {
             ServerEvent::Listening(term, at) => write!(f, "listens at {at} in term {term}"),
             ServerEvent::Up(client) => write!(f, "client {client} is connected"),
             ServerEvent::Down(client, end) => {
-                write!(f, "client {client} is not connected any more: ")?;
+                write!(f, "client {client} disconnected: ")?;
                 write_end(f, end)
             }
             ServerEvent::Left(client) => write!(f, "client {client} has left the volume"),
             ServerEvent::Evicted(client) => write!(f, "client {client} is evicted"),
             ServerEvent::Replayed(client, entries) => {
-                write!(f, "{entries} entries of the journal of client {client} are replayed")
+                write!(f, "replayed the journal of client {client}: {entries} entries")
             }
             ServerEvent::JournalUnreadable(client, blkno) => write!(
                 f,
@@ -205,7 +205,7 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
              shows what is left, and outrider tune --forget-commits continues from there"
         ),
         Refusal::VolumeGone => {
-            f.write_str("its device doesn't hold the volume any more; nothing was written there")
+            f.write_str("the device no longer holds this volume; nothing was written to it")
         }
     }
 }

@@ -11,7 +11,7 @@ use readers::Readers;
 /// The leader's state for admin connections.
 pub(super) struct AdminState<'m> {
     readers: Readers<'m>,
-    /// When the leader began to serve.
+    /// The time at which the leader began to serve.
     serving_since: Instant,
 }
 
@@ -34,7 +34,7 @@ impl<'m> AdminState<'m> {
         self.serving_since = now;
     }
 
-    /// When the next pin expires.
+    /// The earliest expiry time of a pin.
     pub(super) fn pin_deadline(&self) -> Option<Instant> {
         self.readers.timeout()
     }

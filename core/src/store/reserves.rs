@@ -73,7 +73,7 @@ pub fn run_floor(purpose: LoanPurpose, volume_blocks: u64) -> u64 {
     }
 }
 
-/// How many of the blocks below a floor must be in long extents. Half of the space for commit
+/// The number of blocks below a floor that must be in long extents. Half of the space for commit
 /// reserves may be in fragments.
 #[must_use]
 pub fn long_floor(floor: u64) -> u64 {

@@ -51,7 +51,7 @@ pub struct Trees {
     pub next_run: RunId,
     /// The next compaction's number.
     pub next_job: u64,
-    /// Where the next search for a segment's space begins.
+    /// The start of the next search for a segment's space.
     pub cursor: BlockNo,
     /// Runs in each level.
     pub level_runs: [u64; LEVELS],

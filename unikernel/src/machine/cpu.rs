@@ -70,7 +70,7 @@ pub(crate) fn wait_for_interrupt() {
 /// Halts permanently.
 pub(crate) fn halt() -> ! {
     loop {
-        // SAFETY: with interrupts off, nothing runs any more.
+        // SAFETY: with interrupts off, nothing else runs.
         unsafe { asm!("cli", "hlt", options(nomem, nostack)) };
     }
 }

@@ -91,7 +91,7 @@ fn fill_words(bytes: &mut [u8], word: fn() -> Option<u64>) -> Option<()> {
 
 fn rdseed() -> Option<u64> {
     let (word, ok): (u64, u8);
-    // SAFETY: used only when CPUID says that the instruction exists.
+    // SAFETY: used only when CPUID reports that the instruction exists.
     unsafe {
         asm!("rdseed {}", "setc {}", out(reg) word, out(reg_byte) ok, options(nomem, nostack));
     };

@@ -109,8 +109,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Initialises the disk. `durability` says whether a disk without FLUSH is acceptable. FLUSH is
-    /// always used if the disk has it.
+    /// Initialises the disk. `durability` specifies whether a disk without FLUSH is acceptable.
+    /// FLUSH is always used if the disk has it.
     pub(crate) fn new(
         mut transport: Transport,
         durability: Durability,

@@ -139,7 +139,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.free_preallocation(ino) {
             Err(Stop::Wait(Wait::Busy(_))) => Ok(()),
             Err(Stop::Fail(error)) => {
-                // The file is gone or unreadable. A later scan finds it if it still has blocks.
+                // The file is deleted or unreadable. A later scan finds it if it still has blocks.
                 self.fs.prealloc.remove(ino);
                 Err(error.into())
             }

@@ -160,7 +160,7 @@ impl<'m> Writer<'m> {
         (self.phase, self.submitted, self.completed, self.has_failed) = (phase, 0, 0, false);
     }
 
-    /// How many requests this phase has.
+    /// The number of requests in this phase.
     fn requests(&self) -> u32 {
         match self.phase {
             Phase::Idle | Phase::Staged => 0,

@@ -238,7 +238,7 @@ impl Mount<'_> {
             && self.is_quiet()
     }
 
-    /// When the farewell is due.
+    /// The time at which the farewell is due.
     pub(super) fn shutdown_timeout(&self) -> Option<Instant> {
         let Shutdown { quiescing, farewell_sent, is_complete, farewell_at, .. } = self.shutdown;
         (quiescing && !farewell_sent && !is_complete && farewell_at > Instant(0))

@@ -109,7 +109,8 @@ impl Mount<'_> {
         self.shutdown.is_complete
     }
 
-    /// When the lease expires; `None` unless the mount may submit I/O and return read results.
+    /// The expiry time of the lease; `None` unless the mount may submit I/O and return read
+    /// results.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
         self.may_submit().then_some(self.link.lease.until())

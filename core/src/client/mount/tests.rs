@@ -458,7 +458,8 @@ fn refused_greeting_is_reported() {
     assert_eq!((rig.mount.state(), rig.mount.admission_error()), (MountState::Mounted, None));
 }
 
-/// How long a mount with a responsive server keeps working on such a device, and its final state.
+/// The time for which a mount with a responsive server keeps working on such a device, and its
+/// final state.
 fn works_on(silent: bool, replaced: bool) -> (Duration, MountState) {
     let mut rig = Rig::mounted();
     (rig.script.silent, rig.script.replaced) = (silent, replaced);

@@ -122,7 +122,7 @@ impl Verdicts {
         debug_assert!(recorded.is_ok(), "nothing is asked without room for the answer");
     }
 
-    /// How many more questions can be asked.
+    /// The number of further questions that can be asked.
     #[must_use]
     pub fn room(&self) -> usize {
         QUESTIONS_MAX - self.0.len()

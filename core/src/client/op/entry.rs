@@ -165,7 +165,7 @@ impl<'b> EntryWriter<'b> {
         true
     }
 
-    /// How many bytes were written.
+    /// The number of bytes written.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len

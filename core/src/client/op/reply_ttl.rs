@@ -17,8 +17,8 @@ pub struct ReplyTtl {
     /// TTL of attributes. For a specific inode use [`for_attr`](Self::for_attr).
     pub attributes: Duration,
     /// The invalidation count when the reply was made: see
-    /// [`Recall::number`](crate::lock::client::kernel_cache::Recall). `None` if it was made under
-    /// no lock.
+    /// [`Invalidation::number`](crate::lock::client::kernel_cache::Invalidation). `None` if it was
+    /// made under no lock.
     pub invalidations: Option<u64>,
     /// Identifies the grant of the lock under which the attributes of a single inode were read.
     pub grant: Epoch,
@@ -53,7 +53,7 @@ impl ReplyTtl {
         if is_set_id { self.attributes.min(BRIEF) } else { self.attributes }
     }
 
-    /// The TTLs for a reply that is delivered when the invalidation count is `recalled`: zero if an
+    /// The TTLs for a reply that is delivered when the invalidation count is `current`: zero if an
     /// invalidation has started since the reply was made.
     #[must_use]
     pub fn delivered_at(self, recalled: u64) -> ReplyTtl {

@@ -53,14 +53,13 @@ pub const BRIEF: Duration = Duration::from_nanos(1);
 /// Maximum delay until the calling thread applies a reply.
 pub const REPLY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// How long the kernel may use a reply whose TTL is `valid`, counted from when it was built.
+/// The time for which the kernel may use a reply with this TTL, counted from when it was built.
 #[must_use]
 pub fn cache_lifetime(valid: Duration) -> Duration {
     valid.saturating_add(valid.min(REPLY_DELAY_MAX))
 }
 
-/// A request to the owner to invalidate the kernel's caches under a lock. The code also calls it a
-/// *recall*; it is unrelated to the leader's recalls of space and of delegations.
+/// A request to the owner to invalidate the kernel's caches under a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Invalidation {
     /// The lock.
@@ -77,7 +76,7 @@ pub struct Invalidation {
 /// The kernel's cached state under one lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CachedState {
-    /// When read access was granted.
+    /// The time at which read access was granted.
     since: Instant,
     /// Dentries, whose invalidation may wait for operations, and attributes with the same TTL.
     lasting: Ttl,
@@ -88,7 +87,7 @@ pub(super) struct CachedState {
 
 #[derive(Debug, Clone, Copy)]
 struct Ttl {
-    /// When the TTL expires.
+    /// The expiry time of the TTL.
     until: Instant,
     /// The number of the invalidation in progress; 0 for none.
     invalidation: u64,
@@ -177,7 +176,7 @@ impl Lock {
         }
     }
 
-    /// When all of that state expires, unless it is invalidated first.
+    /// The expiry time of all of that state, unless it is invalidated first.
     pub(super) fn cached_until(&self, to: Mode) -> Instant {
         self.cached_beyond(to).brief.until.max(self.entries_cached_until(to))
     }
@@ -187,7 +186,7 @@ impl Lock {
         self.cached_beyond(to).has_acls && !is_active(Mutant::AclOutlivesLock)
     }
 
-    /// When the dentries that `to` does not cover expire.
+    /// The expiry time of the dentries that `to` does not cover.
     pub(super) fn entries_cached_until(&self, to: Mode) -> Instant {
         self.cached_beyond(to).lasting.until
     }
@@ -378,7 +377,7 @@ impl LockClient<'_> {
         self.trim(now);
     }
 
-    /// When the last TTL expires, unless it is invalidated first.
+    /// The expiry time of the last TTL, unless it is invalidated first.
     #[must_use]
     pub fn cached_until(&self) -> Instant {
         self.cached_until

@@ -13,13 +13,13 @@ pub struct Limits {
     pub locks: u32,
     /// Idle locks kept. Beyond this, the longest idle one is released.
     pub idle: u32,
-    /// How long local operations may keep using a lock after its revoke arrives.
+    /// The time for which local operations may keep using a lock after its revoke arrives.
     pub grace: Duration,
-    /// How long, within the grace period, an unused lock is kept for the next local operation. A
-    /// writer's next write arrives sooner than a lock can move between hosts.
+    /// The time, within the grace period, for which an unused lock is kept for the next local
+    /// operation. A writer's next write arrives sooner than a lock can move between hosts.
     pub linger: Duration,
-    /// How long the kernel may use a reply with the shortest TTL unless it is invalidated. The
-    /// lifetime of a reply with the full TTL applies if that is longer.
+    /// The time for which the kernel may use a reply with the shortest TTL unless it is
+    /// invalidated. The lifetime of a reply with the full TTL applies if that is longer.
     pub brief_lifetime: Duration,
     /// The TTL of dentries: see [`kernel_cache`](super::kernel_cache). Zero disables their caching.
     pub ttl: Duration,

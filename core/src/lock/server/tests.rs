@@ -374,7 +374,7 @@ fn nothing_is_granted_until_all_have_reported() {
     assert!(server.is_recovering());
     assert_eq!(server.unrecovered().collect::<Vec<_>>(), [B]);
     assert_no_messages(&mut server);
-    // B has nothing to report. As soon as it says so, the delayed requests proceed.
+    // B has nothing to report. As soon as it reports that, the delayed requests proceed.
     server.handle_greeting(B).unwrap();
     server.poll_message(B);
     server.handle_batch(Instant(0), B, &[]).unwrap();

@@ -443,7 +443,7 @@ impl<'m> World<'m> {
                     ClientRequest::Farewell => self.asked.len() as u64 - 1,
                     other => panic!("{other:?}"),
                 };
-                // A farewell is repeated when its answer was lost: the session is gone by then.
+                // A farewell is repeated when its answer was lost: the session has ended by then.
                 if !matches!(request, ClientRequest::Farewell) {
                     let last = model.taken.last();
                     assert!(last.is_none_or(|last| *last < serial), "in order, once");

@@ -34,7 +34,7 @@ pub(in crate::server) struct Member {
     pub(in crate::server) state: MemberState,
     /// Its open transaction as of the open commit; 0 if none.
     pub(in crate::server) seq: Seq,
-    /// When its record was created, if in this term. Counts as a message from the client.
+    /// The creation time of its record, if in this term. Counts as a message from the client.
     pub(in crate::server) recorded_at: Instant,
     /// Lower bound on the sequence numbers of its changes that are not yet durable.
     pub(in crate::server) floor: Seq,
@@ -62,7 +62,7 @@ pub(in crate::server) struct Member {
     pub(in crate::server) retry_at: Instant,
     /// Its quarantined blocks.
     pub(in crate::server) quarantined: u64,
-    /// When a client from another boot of its machine was recorded.
+    /// The time at which a client from another boot of its machine was recorded.
     pub(in crate::server) rebooted_at: Option<Instant>,
     /// It is confirmed as fenced, including the I/O that it had submitted.
     pub(in crate::server) is_fenced: bool,

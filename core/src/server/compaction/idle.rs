@@ -9,11 +9,11 @@
 //!
 //! # Invariants
 //!
-//! * An idle compaction is picked with a given `effort` (items rewritten per tombstone, see the
-//!   [picker](crate::lsm::picker)) only after no transaction has added runs for `effort` seconds. A
+//! * An idle compaction is picked with a given `ratio` (items rewritten per tombstone, see the
+//!   [picker](crate::lsm::picker)) only after no transaction has added runs for `ratio` seconds. A
 //!   continuous writer therefore causes none, and an occasional writer causes only those that are
 //!   cheap relative to the deleted data.
-//! * The process terminates. At each effort, compactions repeat until the picker finds none, which
+//! * The process terminates. At each ratio, compactions repeat until the picker finds none, which
 //!   happens because each moves items down; a failure counts as none. After `LAST`, the picker does
 //!   not run until runs are recorded again.
 //! * At most one idle compaction runs at a time, and it starts only while no other compaction runs.
@@ -22,18 +22,18 @@ use crate::server::timers::PICKER_POLL_INTERVAL;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// The initial effort.
+/// The initial ratio.
 const FIRST: u64 = 4;
-/// The highest effort.
+/// The highest ratio.
 const LAST: u64 = 64;
 
 /// The schedule of idle compactions. See the module.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::server) struct IdleSchedule {
-    /// When runs were last recorded, or else when this term began.
+    /// The time at which runs were last recorded, or else the start of this term.
     quiet_since: Option<Instant>,
     effort: u64,
-    /// When the picker runs next. `None`: not until runs are recorded.
+    /// The time of the picker's next run. `None`: not until runs are recorded.
     at: Option<Instant>,
 }
 
@@ -53,7 +53,7 @@ impl IdleSchedule {
         self.at = (self.effort <= LAST).then_some(since.plus(quiet));
     }
 
-    /// The effort with which the picker should run now, if it is due.
+    /// The ratio with which the picker should run now, if it is due.
     pub(in crate::server) fn due(&mut self, now: Instant) -> Option<u64> {
         if self.quiet_since.is_none() {
             self.on_recorded(now);
@@ -66,7 +66,7 @@ impl IdleSchedule {
         self.at = self.at.map(|at| at.max(now.plus(PICKER_POLL_INTERVAL)));
     }
 
-    /// Called when the picker found nothing at this effort, or the compaction failed.
+    /// Called when the picker found nothing at this ratio, or the compaction failed.
     pub(in crate::server) fn on_nothing(&mut self) {
         self.effort = self.effort.saturating_mul(2);
         if let Some(since) = self.quiet_since {
@@ -74,7 +74,7 @@ impl IdleSchedule {
         }
     }
 
-    /// When the picker runs next.
+    /// The time of the picker's next run.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
         self.at
     }
@@ -96,7 +96,7 @@ mod tests {
             assert_eq!(idle.poll_timeout(), Some(second(10 + quiet)));
             assert_eq!(idle.due(second(9 + quiet)), None);
             assert_eq!(idle.due(second(10 + quiet)), Some(effort));
-            // The effort stays the same while the picker finds work.
+            // The ratio stays the same while the picker finds work.
             assert_eq!(idle.due(second(11 + quiet)), Some(effort));
             idle.on_nothing();
         }

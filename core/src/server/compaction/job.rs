@@ -28,7 +28,7 @@ pub(in crate::server) struct Job {
     pub(in crate::server) choice: Option<Choice>,
     pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
     pub(in crate::server) asked_at: Instant,
-    /// When the client disconnected.
+    /// The time at which the client disconnected.
     pub(in crate::server) down_since: Option<Instant>,
     /// The job has taken too long for transactions to wait for it.
     pub(in crate::server) is_slow: bool,
@@ -48,7 +48,7 @@ impl Job {
         needs_local_retry: false,
     };
 
-    /// When the job is abandoned.
+    /// The deadline at which the job is abandoned.
     pub(in crate::server) fn abandon_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
         let down = self.down_since.map(|since| since.plus(REMOTE_DISCONNECT_TIMEOUT));
@@ -56,7 +56,7 @@ impl Job {
         Some(down.map_or(late, |down| down.min(late)))
     }
 
-    /// When transactions stop waiting for the job.
+    /// The time at which transactions stop waiting for the job.
     pub(in crate::server) fn slow_at(&self) -> Option<Instant> {
         self.choice.as_ref()?;
         (!self.is_slow).then_some(self.asked_at.plus(THROTTLE_TIMEOUT))

@@ -68,7 +68,7 @@ enum Stage {
     Stuck,
 }
 
-/// What the compaction waits for, apart from the cache.
+/// The reason for a compaction to wait, apart from the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
     Not,

@@ -91,9 +91,9 @@ enum Stage {
 pub(in crate::server) enum Trigger {
     /// Some level has too many runs.
     Levels,
-    /// The volume is idle: drop deleted items, with this effort.
+    /// The volume is idle: drop deleted items, with this ratio.
     Idle(u64),
-    /// Space is needed: drop deleted items at once, with this effort.
+    /// Space is needed: drop deleted items at once, with this ratio.
     Reclaim(u64),
 }
 
@@ -280,7 +280,7 @@ impl<'m> Planner<'m> {
         self.policy.is_due(&idle)
     }
 
-    /// When to check again whether a compaction is due or overdue.
+    /// The time of the next check whether a compaction is due or overdue.
     pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
         let due =
             [self.idle.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();

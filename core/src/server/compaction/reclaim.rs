@@ -1,8 +1,9 @@
 //! Compaction on demand: garbage is removed at once when a loan finds no space.
 //!
-//! A round runs the picker with increasing effort, until it finds nothing.
+//! A round runs the picker with an increasing ratio (items rewritten per tombstone),
+//! until it finds nothing.
 //!
-//! | pressure | caused by | highest effort |
+//! | pressure | caused by | highest ratio |
 //! |---|---|---|
 //! | [`Pressure::Mild`] | a refused loan for growth; a loan from the delete reserve | 8 |
 //! | [`Pressure::Urgent`] | a refused loan for deletes | [`EXHAUSTIVE`]: all garbage |
@@ -18,7 +19,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::server::timers::PICKER_POLL_INTERVAL;
 use outrider_hal::Instant;
 
-/// The effort of each stage of a round.
+/// The ratio of each stage of a round.
 const STAGES: [u64; 3] = [8, 64, EXHAUSTIVE];
 
 /// The urgency of the need for space.
@@ -44,7 +45,7 @@ pub(in crate::server) struct Reclaim {
     round: Option<Round>,
     /// The last round that ran to its end.
     finished: Option<Round>,
-    /// When the planner is woken for the round.
+    /// The time at which the planner is woken for the round.
     wake_at: Instant,
 }
 
@@ -67,7 +68,7 @@ impl Reclaim {
         }
     }
 
-    /// The effort of the next compaction, during a round.
+    /// The ratio of the next compaction, during a round.
     pub(in crate::server) fn effort(&self) -> Option<u64> {
         self.round.map(|round| STAGES[round.stage])
     }
@@ -76,7 +77,7 @@ impl Reclaim {
         self.round.is_some_and(|round| round.pressure == Pressure::Urgent)
     }
 
-    /// Called when the picker has found nothing at this effort.
+    /// Called when the picker has found nothing at this ratio.
     pub(super) fn on_nothing(&mut self, effort: u64) {
         let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == effort) else {
             return;

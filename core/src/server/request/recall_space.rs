@@ -38,7 +38,7 @@ use crate::store::reserves::data_floor;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How long a loan waits for compactions.
+/// The longest that a loan waits for compactions.
 const RECLAIM_MAX: Duration = Duration::from_secs(5);
 
 /// Whether the volume lacks space for a loan that a request on the mount waits for.

@@ -42,7 +42,7 @@ const READS: u8 = 3;
 pub(in crate::server) struct Replay {
     /// The index of the next entry block to read.
     at: u64,
-    /// How often the current step has read invalid data.
+    /// The number of times that the current step has read invalid data.
     tries: u8,
     /// The number of the best entry found so far. Its bytes are in the request's buffer.
     newest: Option<u64>,

@@ -146,7 +146,7 @@ impl<'m> Readers<'m> {
         })
     }
 
-    /// When the next lease expires.
+    /// The earliest expiry time of a lease.
     pub(in crate::server) fn timeout(&self) -> Option<Instant> {
         self.all().map(|reader| reader.until).min()
     }

@@ -51,7 +51,7 @@ fn server_exits_without_writing_to_reformatted_device() {
         // Overwrite again, after any write that was in flight has completed.
         thread::sleep(Duration::from_millis(100));
         device.write_all_at(&new, 0).unwrap();
-        server.expect_line("doesn't hold the volume any more");
+        server.expect_line("the device no longer holds this volume");
         assert!(!server.wait().success(), "{name}");
         assert!(fs::read(&file).unwrap() == new, "{name} was written to");
         fs::remove_file(&file).unwrap();
@@ -104,7 +104,7 @@ fn reformat_with(command: &str, what: &str) {
     File::open(&device.0).unwrap().sync_all().unwrap();
     server.signal(Signal::CONT);
     mount.process.signal(Signal::CONT);
-    server.expect_line("doesn't hold the volume any more");
+    server.expect_line("the device no longer holds this volume");
     assert!(!server.wait().success());
     mount.process.expect_line("the device no longer holds this volume");
     let start = || {
@@ -187,7 +187,7 @@ fn mkfs_rejects_volume_served_by_another_host() {
     // `-ff` overwrites the volume, and the server exits.
     let made = outrider(&["mkfs", "-ff"], &device.0);
     assert!(made.status.success(), "{made:?}");
-    server.expect_line("doesn't hold the volume any more");
+    server.expect_line("the device no longer holds this volume");
     assert!(!server.wait().success());
     assert!(outrider(&["check"], &device.0).status.success());
 }

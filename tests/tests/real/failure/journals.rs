@@ -78,7 +78,7 @@ fn syncs_without_server_are_reported_readable_and_replayed() {
     let mut fenced = Command::new(program());
     fenced.arg("fenced").arg(&device).arg(client);
     until("the manual fence is accepted", || fenced.status().unwrap().success().then_some(()));
-    server.expect_line("are replayed");
+    server.expect_line("replayed the journal of client");
     has_all("two", "rw");
     server.stop();
     assert_eq!(json("check", &device, &[])["entries_unreplayed"], 0);

@@ -29,7 +29,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(30);
 /// State of sync scheduling.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GroupCommit {
-    /// When the last entry was started.
+    /// The start time of the last entry.
     began: Instant,
     /// Number of syncs that were waiting when it completed.
     count: usize,
@@ -109,12 +109,12 @@ impl<'m> Mount<'m> {
         More::Yes
     }
 
-    /// When [`step_syncs`](Self::step_syncs) next has work.
+    /// The next deadline of [`step_syncs`](Self::step_syncs).
     pub(in crate::client::mount) fn sync_timeout(&self) -> Option<Instant> {
         [self.idle_timeout(), self.log_timeout()].into_iter().flatten().min()
     }
 
-    /// When the next idle sync starts, unless another change comes first.
+    /// The start time of the next idle sync, unless another change comes first.
     fn idle_timeout(&self) -> Option<Instant> {
         let is_stranded = self.lifecycle == Lifecycle::Leaving
             && !self.link.is_up()
@@ -125,7 +125,7 @@ impl<'m> Mount<'m> {
             .then(|| self.commit.group.edited_at.plus(IDLE_DELAY))
     }
 
-    /// When the journal is written next, unless more syncs arrive.
+    /// The time of the next journal write, unless more syncs arrive.
     fn log_timeout(&self) -> Option<Instant> {
         if !self.may_submit() || !self.journal.can_log() || self.journal.is_writing() {
             return None;

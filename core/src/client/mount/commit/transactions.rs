@@ -42,7 +42,7 @@ const COPY_BUDGET: u32 = 512;
 /// Triggers and delays of the next transaction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CommitSchedule {
-    /// When the oldest uncommitted change was made.
+    /// The time of the oldest uncommitted change.
     pub(super) dirty_since: Option<Instant>,
     /// A revoke waits for a commit.
     pub(super) for_lock: bool,
@@ -104,7 +104,7 @@ impl Mount<'_> {
             || self.syncs_need_server()
     }
 
-    /// When the oldest change must be made durable.
+    /// The deadline for making the oldest change durable.
     fn dirty_until(&self) -> Option<Instant> {
         let blocks = &self.loans.blocks;
         let age = match blocks.freed.count().max(blocks.used.count()) {
@@ -114,7 +114,8 @@ impl Mount<'_> {
         self.commit.schedule.dirty_since.map(|since| since.plus(age))
     }
 
-    /// When the next transaction begins without a new trigger, or a refused one is resent.
+    /// The time at which the next transaction begins without a new trigger, or a refused one is
+    /// resent.
     pub(in crate::client::mount) fn transaction_timeout(&self) -> Option<Instant> {
         if !self.is_operating() || self.link.lease.is_expired() {
             return None;

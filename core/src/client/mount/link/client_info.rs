@@ -15,7 +15,7 @@ use outrider_hal::Instant;
 /// The client information, and whether the leader has it.
 #[derive(Default)]
 pub(super) struct ClientInfoState {
-    /// When it was set, and its value then.
+    /// The time at which it was set, and its value then.
     info: Option<(Instant, ClientInfo)>,
     is_sent: bool,
 }

@@ -50,7 +50,7 @@ pub(in crate::client::mount) struct DeviceCheck<'m> {
     /// Start of the last check that saw that sequence number.
     seen_at: Instant,
     proven_at: Instant,
-    /// When the next check begins.
+    /// The start time of the next check.
     due: Instant,
     next: Next,
     head: Head,
@@ -58,7 +58,7 @@ pub(in crate::client::mount) struct DeviceCheck<'m> {
     was_served: bool,
     /// The read buffer; `None` while a read is in flight.
     block: Option<&'m mut Block>,
-    /// When the current check began.
+    /// The start time of the current check.
     began: Instant,
 }
 
@@ -135,7 +135,7 @@ impl<'m> DeviceCheck<'m> {
         self.proven_at
     }
 
-    /// When the next read is due.
+    /// The time of the next read.
     fn poll_timeout(&self) -> Option<Instant> {
         (self.slot.is_some() && self.block.is_some()).then_some(self.due)
     }
@@ -246,7 +246,7 @@ impl<'m> Mount<'m> {
         if self.has_ended() { None } else { self.link.device_check.poll_request(now) }
     }
 
-    /// When the next device check is due.
+    /// The time of the next device check.
     pub(in crate::client::mount) fn device_check_timeout(&self) -> Option<Instant> {
         if self.has_ended() { None } else { self.link.device_check.poll_timeout() }
     }

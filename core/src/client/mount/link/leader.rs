@@ -59,7 +59,7 @@ use outrider_hal::{Endpoint, Instant, StreamId};
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
     number: u32,
-    /// When it times out.
+    /// The time at which it times out.
     deadline: Instant,
 }
 
@@ -82,7 +82,7 @@ pub(in crate::client::mount) struct LeaderLink<'m> {
     /// Consecutive failures.
     failures: u32,
     dial_at: Instant,
-    /// When the last greeting was sent.
+    /// The send time of the last greeting.
     greeted_at: Instant,
     /// The error with which the last authenticated server refused the client.
     admission_error: Option<ErrorCode>,
@@ -137,7 +137,7 @@ impl<'m> LeaderLink<'m> {
         }))
     }
 
-    /// When the last greeting was sent.
+    /// The send time of the last greeting.
     pub(super) fn greeted_at(&self) -> Instant {
         self.greeted_at
     }
@@ -371,7 +371,7 @@ impl<'m> LeaderLink<'m> {
         if self.watcher.leader().is_none_or(is_tried) { self.dial_at } else { Instant(0) }
     }
 
-    /// Where the next bytes received from a connection go.
+    /// The buffer for the next bytes received from a connection.
     pub(in crate::client::mount) fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match self.probes.find_mut(stream) {
             Some(probe) => probe.recv_space(stream),

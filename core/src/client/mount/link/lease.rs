@@ -19,7 +19,7 @@ use outrider_hal::Instant;
 /// An outstanding root request.
 #[derive(Debug, Clone, Copy)]
 struct RootRequest {
-    /// When it was made.
+    /// The time at which it was made.
     at: Instant,
     /// It was made because no known root is readable.
     wanted: bool,
@@ -28,12 +28,12 @@ struct RootRequest {
 /// The lease and its renewal.
 #[derive(Debug)]
 pub(in crate::client::mount) struct Lease {
-    /// When the last answered renewal was sent.
+    /// The send time of the last answered renewal.
     renewed_at: Instant,
     until: Instant,
     is_expired: bool,
     request: Option<RootRequest>,
-    /// When the next renewal is due.
+    /// The time of the next renewal.
     request_at: Instant,
     /// No known root is readable, so the reader waits for a new one.
     is_root_wanted: bool,
@@ -50,7 +50,7 @@ impl Lease {
         is_root_wanted: false,
     };
 
-    /// When the lease expires.
+    /// The expiry time of the lease.
     pub(in crate::client::mount) fn until(&self) -> Instant {
         self.until
     }
@@ -70,7 +70,7 @@ impl Lease {
         self.until = until;
     }
 
-    /// When the next renewal is due; `None` while one is outstanding.
+    /// The time of the next renewal; `None` while one is outstanding.
     pub(in crate::client::mount) fn renewal_due(&self) -> Option<Instant> {
         self.request.is_none().then_some(self.request_at)
     }

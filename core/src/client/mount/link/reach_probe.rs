@@ -27,7 +27,7 @@ struct Target<'m> {
     attempt: Option<u32>,
     /// No new attempt starts before this time.
     due: Instant,
-    /// When the last probe was sent.
+    /// The send time of the last probe.
     probed_at: Instant,
     /// The voter's answer, if it is the leader.
     claim: Option<Claim>,
@@ -38,7 +38,7 @@ struct Target<'m> {
 pub(super) struct Claim {
     /// The leader's slot.
     pub(super) slot: Slot,
-    /// Where it listens.
+    /// Its listening address.
     pub(super) at: Endpoint,
     /// The write was after this time.
     pub(super) since: Instant,
@@ -50,7 +50,7 @@ pub(super) struct Claim {
 pub(super) struct ReachProbes<'m> {
     targets: [Option<Target<'m>>; SLOTS],
     period: Duration,
-    /// When probing starts; `None` while no probe is needed.
+    /// The start time of probing; `None` while no probe is needed.
     from: Option<Instant>,
     /// The slot of a leader that has not been seen to write.
     unseen: Option<Slot>,
@@ -206,7 +206,7 @@ impl<'m> ReachProbes<'m> {
 }
 
 impl Target<'_> {
-    /// When its next probe is due. Probing starts at `from`, except for the `unseen` leader.
+    /// The time of its next probe. Probing starts at `from`, except for the `unseen` leader.
     fn due_at(&self, from: Instant, unseen: Option<Slot>) -> Instant {
         if unseen == Some(self.slot) { self.due } else { self.due.max(from) }
     }

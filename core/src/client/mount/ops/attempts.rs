@@ -112,7 +112,7 @@ impl Mount<'_> {
         }
     }
 
-    /// Completes an operation, which holds nothing any more.
+    /// Completes an operation, which no longer holds anything.
     pub(in crate::client::mount) fn finish(
         &mut self,
         at: usize,

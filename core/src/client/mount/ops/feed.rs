@@ -64,10 +64,10 @@ pub(in crate::client::mount) struct FeedState {
     manifest: (BlockNo, u64),
     /// Consecutive answers with this manifest.
     same_manifests: u8,
-    /// When the last transaction began, and whether it was empty.
+    /// The start time of the last transaction, and whether it was empty.
     last: Instant,
     was_empty: bool,
-    /// How often the interval has doubled.
+    /// The number of times that the interval has doubled.
     doublings: u8,
 }
 
@@ -155,7 +155,7 @@ impl Ops<'_> {
 }
 
 impl Mount<'_> {
-    /// When an empty transaction is due, if this client stays idle.
+    /// The time of the next empty transaction, if this client stays idle.
     pub(in crate::client::mount) fn empty_commit_time(&self) -> Option<Instant> {
         let waits = self.lifecycle == Lifecycle::Mounted
             && self.ops.feed.same_manifests < SAME_MANIFESTS_MAX

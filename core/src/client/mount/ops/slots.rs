@@ -571,7 +571,7 @@ impl<'m> Slots<'m> {
         self.slots(over..=over).find(|at| can_end(self, *at))
     }
 
-    /// When the next interrupted request's delay expires.
+    /// The earliest expiry of an interrupted request's delay.
     pub(in crate::client::mount) fn next_signal(&self) -> Option<Instant> {
         let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
         match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {

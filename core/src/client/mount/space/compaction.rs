@@ -46,8 +46,8 @@ impl Mount<'_> {
         more
     }
 
-    /// When a message is due, if it can be sent. Otherwise the next event is the answer to an
-    /// earlier one.
+    /// The time at which a message is due, if it can be sent. Otherwise the next event is the
+    /// answer to an earlier one.
     pub(in crate::client::mount) fn compaction_timeout(&self) -> Option<Instant> {
         let can = |kind| self.link.can_send(kind);
         let waits = self.space.compactor.ready().is_some() && can(Kind::CompactReady)

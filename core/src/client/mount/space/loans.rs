@@ -22,9 +22,9 @@ use crate::node::More;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How long a request that needs space waits for what this mount is freeing.
+/// The longest that a request waits for space that this mount is freeing.
 pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
-/// How long freed blocks are committed at once after a recall.
+/// The period after a recall in which freed blocks are committed at once.
 const EXPEDITE_TIME: Duration = Duration::from_secs(1);
 /// The least time between two scans of all inodes for abandoned preallocation.
 const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
@@ -36,7 +36,7 @@ pub(super) struct LoanTimers {
     since: Instant,
     /// Until when requests wait for what is being freed, if any do.
     freeing_until: Option<Instant>,
-    /// When the last scan began.
+    /// The start time of the last scan.
     scanned_at: Option<Instant>,
     /// A recall is served again when the trims that it started have ended.
     recall_pending: bool,
@@ -131,7 +131,7 @@ impl Mount<'_> {
         }
     }
 
-    /// When the request is retried after a shortage.
+    /// The time at which the request is retried after a shortage.
     pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
         let due =
             self.space.timers.since.plus(self.config.timing.retry * self.loans.backoff_factor());

@@ -30,7 +30,7 @@ use zerocopy::little_endian::U64;
 
 /// Maximum inodes in one query.
 const QUERY_MAX: usize = 64;
-/// How long the first inode waits for others.
+/// The time for which the first inode waits for others.
 const GATHER: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,7 @@ impl Orphans {
         self.all.clear();
     }
 
-    /// When the next query is due.
+    /// The time of the next query.
     pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
         let waits = self.of(Stage::Waiting).next().is_some() && !self.is_asking();
         waits.then_some(self.due_at())
@@ -149,7 +149,7 @@ impl Orphans {
 /// The scan for orphans that crashes have left, one inode at a time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Scan {
-    /// When it continues.
+    /// The time at which it continues.
     at: Instant,
     /// The first inode not yet covered by this round.
     from: Ino,
@@ -189,7 +189,7 @@ impl Mount<'_> {
         }
     }
 
-    /// When the scan continues.
+    /// The time at which the scan continues.
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
         let searches = self.lifecycle == Lifecycle::Mounted && !self.config.read_only;
         let scans = searches && !self.space.scan.searching && !self.space.orphans.is_full();

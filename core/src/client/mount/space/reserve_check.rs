@@ -16,7 +16,7 @@ use crate::client::mount::ops::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// How long other clients' frees may take to appear in the figures.
+/// The longest that other clients' frees may take to appear in the figures.
 const OTHERS_MAX: Duration = Duration::from_secs(1);
 
 /// Blocks left for writes: a thousandth of the volume, at most 4 MiB.

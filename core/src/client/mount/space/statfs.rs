@@ -113,7 +113,7 @@ impl StatfsCache {
 }
 
 impl Mount<'_> {
-    /// When to request the figures: at the start, since there may be no server when they are
+    /// The time to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
     pub(in crate::client::mount) fn statfs_due(&self) -> Option<Instant> {
         let StatfsCache { at, asked, is_stale, retry_at, .. } = self.space.statfs;
