@@ -32,8 +32,8 @@
 //!
 //! * It answers interrupts with ENOSYS, which disables them permanently. A process that waits for
 //!   another host could not be killed.
-//! * It drops the SETATTR and OPEN flags that say when to clear set-user-ID. Without them, a mount
-//!   that checks permissions itself clears the bit too often or too rarely.
+//! * It drops the SETATTR and OPEN flags that indicate when to clear set-user-ID. Without them, a
+//!   mount that checks permissions itself clears the bit too often or too rarely.
 //! * It does not report whether a notification found its target.
 //! * It has neither the expire-only notification nor the epoch notification.
 //! * Write data is unaligned in its buffer, and would have to be copied for direct I/O.

@@ -97,7 +97,7 @@ impl Recording {
         self.push(Step::Flushed { covers });
     }
 
-    /// Which block this step writes.
+    /// The block that this step writes.
     #[must_use]
     pub fn blkno(&self, step: usize) -> Option<u64> {
         match self.steps.get(step)? {

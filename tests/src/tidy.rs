@@ -131,7 +131,7 @@ pub struct Finding {
     pub path: String,
     /// The line, counted from 1; 0 for the file as a whole.
     pub line: usize,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
 }
 

@@ -112,7 +112,7 @@ struct Renewer {
     connection: Option<AdminConnection<'static>>,
     pin: Pin,
     lease: Duration,
-    /// When the last successful request was sent.
+    /// Send time of the last successful request.
     renewed_at: Instant,
     commit: Option<CommitNo>,
 }

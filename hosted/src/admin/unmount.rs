@@ -35,7 +35,7 @@ const POLLS: u32 = 5;
 /// How many of those users are named.
 const NAMED_MAX: usize = 4;
 
-/// How to unmount.
+/// Unmount options.
 pub(crate) struct Options {
     /// Detach without waiting, as `MNT_DETACH` does.
     pub(crate) lazy: bool,
@@ -105,7 +105,7 @@ fn lost(dir: &Path) -> Failure {
     ))
 }
 
-/// The mount is gone here, but the kernel still has references to it.
+/// The mount is detached here, but the kernel still has references to it.
 fn still_mounted(dir: &Path, strangers: &[ForeignProcess]) -> Failure {
     let dir = dir.display();
     if strangers.is_empty() {

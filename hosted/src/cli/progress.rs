@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const WIPE: &str = "\r\x1b[K";
 
 pub(crate) struct Progress {
-    /// When the next update is due; `None` if standard error is not a terminal.
+    /// Time of the next update; `None` if standard error is not a terminal.
     next: Option<Instant>,
     is_shown: bool,
 }

@@ -19,7 +19,7 @@
 //!   signal. A client with nothing to lose waits only a bounded time for the answer to its
 //!   farewell: it was evicted or refused, or it has no server and nothing to commit.
 //! * A snapshot mount uses no server, no watchdog and no network.
-//! * If changes were lost, the exit report says so, and `outrider umount` shows it.
+//! * If changes were lost, the exit report records that, and `outrider umount` shows it.
 
 pub(crate) mod background;
 mod driver;

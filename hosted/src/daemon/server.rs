@@ -44,7 +44,7 @@ use std::time::Duration;
 
 type Node = Server<'static>;
 
-/// How the server ended: cleanly, or with a message for the operator.
+/// The server's exit result: success, or a message for the operator.
 type Outcome = Result<(), String>;
 
 /// The parameters of a server.

@@ -32,7 +32,7 @@
 //! * The exit of a killed process is logged. The slot lock proves it to the slot's next server on
 //!   this host, and that server's first write proves it to the other servers.
 //! * If a client exits for any reason without having left the volume, [`monitor`] returns its name.
-//!   It has no I/O in flight any more, so the leader can treat it as fenced.
+//!   It no longer has I/O in flight, so the leader can treat it as fenced.
 //! * Where the system permits, the watchdog also holds the mount's FUSE connection. It
 //!   [shuts that down](outrider_hosted::fuse::Spare::shut_down) when the mount's process has
 //!   exited, or cannot exit otherwise.

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * `/proc` is read for each question. A thread that waits for a reply keeps its credentials, but
-//!   what they were during an earlier request says nothing.
+//!   what they were during an earlier request proves nothing.
 //! * The answer is [`Verdict::Unknown`] unless `/proc` shows the thread with the user and group of
 //!   the request. They differ when the kernel acts with other credentials (nfsd, overlayfs). A
 //!   thread outside the mount's pid namespace has number 0, and is not shown at all.

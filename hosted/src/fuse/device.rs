@@ -333,7 +333,7 @@ impl Mount {
         self.point.device()
     }
 
-    /// Why the mount is of type `fuse` although [`Options::fuseblk`] prefers `fuseblk`.
+    /// The reason why the mount is of type `fuse` although [`Options::fuseblk`] prefers `fuseblk`.
     #[must_use]
     pub fn fallback_reason(&self) -> Option<&str> {
         self.point.fallback_reason()
@@ -350,7 +350,7 @@ impl Mount {
         superblock.has_synced.load(Ordering::SeqCst)
     }
 
-    /// Whether DESTROY has arrived: the file system is mounted nowhere any more.
+    /// Whether DESTROY has arrived: the file system is no longer mounted anywhere.
     #[must_use]
     pub fn is_destroyed(&self) -> bool {
         self.device.superblock.is_destroyed.load(Ordering::SeqCst)

@@ -109,7 +109,7 @@ pub(super) struct MountPoint {
     device: String,
     by_helper: bool,
     is_fuseblk: bool,
-    /// Why it is not `fuseblk`, if that was preferred.
+    /// The reason why the mount is not `fuseblk`, if that was preferred.
     fallback_reason: Option<String>,
     /// The connection's `abort` file. Opened at mount, because connection numbers are reused.
     abort: Option<File>,

@@ -1,13 +1,13 @@
 //! Coherence of the kernel's caches with the cluster locks.
 //!
 //! The kernel caches directory entries, attributes, ACLs and pages. This module records what each
-//! reply lets it cache, and invalidates that before the covering lock is released. A
-//! *recall* is the core's request for that, an [`Invalidation`].
+//! reply lets it cache, and invalidates that before the covering lock is released. The core
+//! requests that with an [`Invalidation`].
 //!
 //! ```text
 //!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> core
 //!   kernel <-- reply ---- reply: record, limit the TTLs <-------------------------- core
-//!   kernel <-- notify --- run(Task): barrier, invalidate <-- recall <-------------- core
+//!   kernel <-- notify --- run(Task): barrier, invalidate <-- Invalidation <-------- core
 //!                            '-----------------------------> Action::Invalidated -> core
 //! ```
 //!
@@ -84,11 +84,11 @@ pub trait Kernel {
     /// Waits until the mount has received the requests that the kernel has queued so far.
     async fn drain_requests(&self);
 
-    /// What can be proven about a thread.
+    /// Observes a thread, and returns only what can be proven about it.
     async fn observe(&self, thread: u32) -> Observed;
 }
 
-/// What a thread was seen to do.
+/// The observed activity of a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Observed {
     /// It has exited, or is in no call that can receive entries or attributes.
@@ -107,9 +107,9 @@ pub enum Action {
     Submit(RequestId, Request<Buffer>),
     /// [Run](Coherence::run) this task on a thread that may block.
     Run(Task),
-    /// Report to the core that the reply barrier of this recall has passed.
+    /// Report to the core that the reply barrier of this invalidation has passed.
     RepliesApplied(Invalidation),
-    /// Report to the core that this recall is complete.
+    /// Report to the core that this invalidation is complete.
     Invalidated(Invalidation),
 }
 
@@ -134,7 +134,7 @@ impl From<Work> for Action {
     }
 }
 
-/// What a request means for the kernel's caches. Kept from [`Coherence::begin`] until the reply.
+/// A request's effect on the kernel's caches. Kept from [`Coherence::begin`] until the reply.
 #[derive(Debug, Default)]
 pub struct Tracked {
     thread: u32,
@@ -154,7 +154,7 @@ pub struct Outcome<'a> {
     pub valid: ReplyTtl,
 }
 
-/// Which opens read through the page cache.
+/// The policy that selects which opens read through the page cache.
 #[derive(Debug, Clone, Copy)]
 pub struct PagePolicy {
     /// The most that a read-only open may use.

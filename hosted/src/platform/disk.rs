@@ -47,7 +47,7 @@ pub(crate) use ring::open_ring;
 /// Most requests queued or in flight.
 const QUEUE_DEPTH: usize = 256;
 
-/// How a device is opened.
+/// The access mode of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Writes are refused.

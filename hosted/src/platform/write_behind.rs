@@ -50,13 +50,13 @@ struct Writes {
     seqs: u64,
     pending: Vec<Write>,
     bytes: usize,
-    /// When `pending` was last empty.
+    /// The time at which `pending` was last empty.
     busy_since: Option<Instant>,
     /// A write has failed since the last flush.
     has_failed: bool,
     /// Threads that wait for a write.
     waiters: usize,
-    /// The mount has shut down, so no thread waits any more.
+    /// The mount has shut down, so threads no longer wait.
     is_abandoned: bool,
 }
 
@@ -125,7 +125,7 @@ impl WriteBehind {
         Some(seq)
     }
 
-    /// Records that a write has finished. Returns whether none is pending any more.
+    /// Records that a write has finished. Returns whether it was the last pending one.
     pub(crate) fn end(&self, seq: WriteSeq, result: Result<(), IoError>) -> bool {
         let mut writes = self.writes();
         if let Some(at) = writes.pending.iter().position(|write| write.seq == seq) {

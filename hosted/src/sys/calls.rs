@@ -52,7 +52,7 @@ const UNRELATED: &[libc::c_long] = &[
 /// Calls that are unrelated if their descriptor is a pipe, a socket or a terminal.
 const TRANSFERS: [libc::c_long; 4] =
     [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev];
-/// How the links of those descriptors begin in `/proc/TID/fd`.
+/// Prefixes of those descriptors' links in `/proc/TID/fd`.
 const STREAMS: [&str; 5] = ["pipe:[", "socket:[", "/dev/pts/", "/dev/tty", "/dev/console"];
 
 /// The meaning of a line of `/proc/TID/syscall`.
@@ -65,7 +65,7 @@ enum Call {
     Unknown,
 }
 
-/// Whether this process's pid namespace has no such thread any more.
+/// Whether this process's pid namespace no longer has this thread.
 #[must_use]
 pub fn has_exited(thread: u32) -> bool {
     let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);

@@ -12,7 +12,7 @@
 //!   (`systemd-machine-id-setup`); containers that share one must share the network namespace.
 //! * Early 0.1 builds omit the hardware id. Such names are recognised: [`legacy_host_id`].
 //! * A machine without an id is named after its boot. After a reboot an operator has to confirm
-//!   that a server which did not shut down cleanly is gone.
+//!   that a server which did not shut down cleanly can no longer write.
 
 use crate::platform::clock::SystemEntropy;
 use blake2::{Blake2s256, Digest};

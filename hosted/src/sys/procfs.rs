@@ -86,7 +86,8 @@ impl Process {
         Process::at(format!("/proc/{id}").into())
     }
 
-    /// The process behind a pidfd, in any namespace's `/proc`. `None` once it has been reaped.
+    /// The process that a pidfd refers to, in any namespace's `/proc`. `None` once it has been
+    /// reaped.
     #[must_use]
     pub fn of_pidfd(pidfd: impl AsFd) -> Option<Process> {
         let info =

@@ -230,7 +230,7 @@ impl std::fmt::Display for BlockCounts {
     }
 }
 
-/// How full a volume is, in blocks.
+/// Space usage of a volume, in blocks.
 #[derive(Debug, Clone, Copy)]
 struct Usage {
     blocks: u64,
@@ -296,7 +296,7 @@ fn delete(mounts: &[PathBuf; 2]) -> Result<(), String> {
     })
 }
 
-/// What the threads share.
+/// State shared by the threads.
 struct Work {
     mounts: [PathBuf; 2],
     seed: u64,
@@ -305,7 +305,7 @@ struct Work {
     /// The first failure.
     failure: Mutex<Option<String>>,
     failed: AtomicBool,
-    /// When each thread's current operation started, in milliseconds; `u64::MAX` once it has
+    /// Start time of each thread's current operation, in milliseconds; `u64::MAX` once it has
     /// exited.
     at: Vec<AtomicU64>,
     operations: AtomicU64,

@@ -1,5 +1,5 @@
 //! A one-request client on a real network: it greets the server as a mount, requests the volume's
-//! usage, and says farewell.
+//! usage, and sends its farewell.
 //!
 //! ```text
 //! visit [--wait] VOLUME ADDR:PORT SECONDS

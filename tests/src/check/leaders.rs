@@ -34,7 +34,7 @@ const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(30);
 struct Clock {
     boots: u32,
     seen: (Time, Instant),
-    /// When a forward jump was last observed.
+    /// Time of the last observed forward jump.
     jumped: Option<Time>,
     /// The term in which the server last was leader or candidate.
     term: Option<Term>,

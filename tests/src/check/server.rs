@@ -311,9 +311,9 @@ struct EvictedClient {
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     boots: u32,
-    /// When the pending renewal was sent: on the mount's clock, and in simulator time.
+    /// Send time of the pending renewal: on the mount's clock, and in simulator time.
     asked: (Instant, Time),
-    /// When the renewal that began the current lease was sent.
+    /// Send time of the renewal that began the current lease.
     from: Option<Time>,
 }
 

@@ -294,9 +294,9 @@ pub struct FileState {
     pub nlink: u32,
     /// Size of a regular file.
     pub size: u64,
-    /// When the data were last changed.
+    /// Time of the last data change.
     pub mtime: Time,
-    /// When the inode was last changed.
+    /// Time of the last inode change.
     pub ctime: Time,
     /// Content of a regular file.
     pub data: Vec<u8>,

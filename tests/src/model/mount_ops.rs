@@ -545,7 +545,7 @@ impl<'m> World<'m> {
         }
     }
 
-    /// Deletes an inode that no mount uses any more.
+    /// Deletes an inode that no mount still uses.
     fn delete_orphan(&mut self, at: usize) {
         for mount in &mut self.mounts {
             while let Some(ino) = mount.fs.poll_orphan() {

@@ -64,7 +64,7 @@ pub enum TimeArg {
     To(i64),
 }
 
-/// How to open.
+/// Arguments of an open call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenArg {
     /// For reading.
@@ -126,9 +126,9 @@ pub struct FileSnapshot {
     pub stat: Stat,
     /// A file identity that is never reused.
     pub id: (u64, i64, u32),
-    /// When the data changed.
+    /// Time of the last data change.
     pub mtime: (i64, u32),
-    /// When the inode changed.
+    /// Time of the last inode change.
     pub ctime: (i64, u32),
 }
 
@@ -191,7 +191,7 @@ impl Random {
     }
 }
 
-/// Which users make calls.
+/// The users that make calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
     /// Root only.

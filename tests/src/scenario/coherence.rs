@@ -55,7 +55,7 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE,
 };
 
-/// What the threads of all hosts and the checker share.
+/// State shared by the threads of all hosts and the checker.
 #[derive(Default)]
 struct Log {
     violation: Option<String>,

@@ -67,10 +67,10 @@ pub const SCENARIO: Scenario = Scenario {
 
 const ENTRIES: &str = "entries removed from a full volume";
 
-/// What happens in one run.
+/// The parameters of one run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
-    /// What the volume is filled with.
+    /// The kind of content that fills the volume.
     pub filler: Filler,
     /// How many mounts fill it. Each then removes what the next has made.
     pub mounts: u16,
@@ -207,7 +207,7 @@ impl Run {
         Ok(())
     }
 
-    /// Takes all but the plan's room. Returns how many blocks the users can fill.
+    /// Takes all but the plan's free blocks. Returns how many blocks the users can fill.
     async fn prepare(&mut self, owner: &mut User) -> Result<u64, String> {
         self.port.sleep(SECOND * 5).await;
         let taken = if self.plan.fragments { 2 * self.plan.room } else { self.plan.room };

@@ -39,7 +39,7 @@ const MOUNTS: u16 = 3;
 /// Poll interval for completed calls.
 const POLL: Duration = Duration::from_micros(500);
 
-/// How the leader ends.
+/// The event that ends the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     /// It is shut down.
@@ -172,7 +172,7 @@ fn welcomes(world: &World, mount: HostId) -> u64 {
     world.guest::<Platform>(mount).map_or(0, |at| at.mount.counters().greetings)
 }
 
-/// When each milestone was first reached.
+/// The time at which each milestone was first reached.
 #[derive(Default)]
 struct Milestones {
     /// Each mount's greeting count before the leader's exit.
@@ -207,7 +207,7 @@ impl Milestones {
 #[derive(Default)]
 struct Log {
     longest: Duration,
-    /// When each user began its last durable file.
+    /// The time at which each user began its last durable file.
     last: BTreeMap<HostId, Time>,
 }
 

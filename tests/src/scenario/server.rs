@@ -3,7 +3,7 @@
 //!
 //! Each mount greets, borrows space, writes and flushes its runs, and commits them in numbered
 //! transactions that also free some of its earlier data. The server compacts a few runs at a time,
-//! so that a short simulation has many compactions. After several transactions the mount says
+//! so that a short simulation has many compactions. After several transactions the mount sends its
 //! farewell and returns as a new client. Leadership moves as the servers crash, pause and restart.
 //!
 //! # Invariants
@@ -584,7 +584,7 @@ impl Mount {
         !self.is_leaving() && self.locking.uses().contains(&ino)
     }
 
-    /// When it sent the renewal that its lease counts from, and the one in flight, on its own
+    /// Send times of the renewal that its lease counts from, and the one in flight, on its own
     /// clock.
     #[must_use]
     pub fn renewals(&self) -> (Instant, Option<Instant>) {

@@ -73,7 +73,7 @@ faults! {
     DiskSlow = 2_000;
     /// A request completes before an older one of the same host.
     DiskReorder = 1_000_000;
-    /// A write that no flush covered is gone after a power loss.
+    /// A write that no flush covered is lost in a power loss.
     DiskLost = 1_000_000;
     /// A block holds some sectors of one write and some of another after a power loss or crash.
     DiskTorn = 300_000;

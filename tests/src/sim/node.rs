@@ -84,7 +84,7 @@ impl Clock {
         Clock { since: now, shown: shown.0, per_million }
     }
 
-    /// What the clock shows.
+    /// The reading of the node's clock.
     #[must_use]
     pub fn now(&self, now: Time) -> Instant {
         let run = u128::from(now.0.saturating_sub(self.since.0)) * u128::from(self.per_million);

@@ -65,7 +65,7 @@ impl<T> EventQueue<T> {
         self.entries_ever += 1;
     }
 
-    /// When the next entry is due.
+    /// The due time of the next entry.
     #[must_use]
     pub fn next_at(&self) -> Option<Time> {
         self.entries.first_key_value().map(|((at, _), _)| *at)

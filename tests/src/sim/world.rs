@@ -293,7 +293,7 @@ impl World {
         self.machines.get(usize::from(host.0)).map_or(0, |machine| machine.boots)
     }
 
-    /// What the machine's clock shows.
+    /// The reading of the machine's clock.
     #[must_use]
     pub fn clock(&self, host: HostId) -> Instant {
         let machine = self.machines.get(usize::from(host.0));

@@ -3,7 +3,7 @@
 use crate::volume::features;
 use outrider_core::format::wire::message::{ClientInfo, Program};
 
-/// What is known of a node's program.
+/// The version of a node's program, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Version {
     /// The node has reported its program.

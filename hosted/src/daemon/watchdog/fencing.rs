@@ -5,7 +5,7 @@
 //!
 //! * The report is sent only after the process has exited, so none of its I/O is in flight, and
 //!   after the kernel's dentries and attributes have expired, which nothing can invalidate now.
-//! * It is repeated until a leader has removed the client, the device's path is gone, or
+//! * It is repeated until a leader has removed the client, the device's path has disappeared, or
 //!   [`REPORT_TIMEOUT`] has passed. So without a leader the watchdog outlives its mount that long.
 //! * A duplicate or late report is harmless: a client id and nonce identify one client forever.
 

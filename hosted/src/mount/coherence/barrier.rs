@@ -70,7 +70,7 @@ struct Unapplied {
     nested: u64,
 }
 
-/// A reply that a recall waits for.
+/// A reply that an invalidation waits for.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Awaited {
     pub(super) thread: u32,
@@ -149,8 +149,8 @@ impl Barrier {
         replies.map(|(thread, last)| Awaited { thread: *thread, serial: last.serial }).collect()
     }
 
-    /// Whether a recall of this lock must still wait for a reply. If it need not because the reply
-    /// can be discarded, the inode is added to those that the recall must `invalidate`.
+    /// Whether an invalidation of this lock must still wait for a reply. If it need not because the
+    /// reply can be discarded, the inode is added to those that the invalidation must `invalidate`.
     pub(super) fn must_wait(
         &mut self,
         now: Instant,
@@ -165,7 +165,7 @@ impl Barrier {
         let discarded = inode.filter(|inode| inode.is_discardable && self.is_current(inode));
         let Some(SentInode { ino, .. }) = discarded else { return true };
         invalidate.push(ino);
-        // Under a later grant, the attributes that the kernel keeps would not be current any more.
+        // Under a later grant, the attributes that the kernel keeps would no longer be current.
         self.threads.entry(awaited.thread).and_modify(|last| last.sent.locks.clear());
         false
     }

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A reply with a TTL is recorded before a recall takes the records of its lock. A reply that the
-//!   core made before a recall, and that is written after it, gets no TTL.
+//! * A reply with a TTL is recorded before an invalidation takes the records of its lock. A reply
+//!   that the core made before an invalidation, and that is written after it, gets no TTL.
 //! * A thread that the mount cannot identify gets no TTL.
 //! * Invalidation follows the [reply barrier](super::barrier).
 //! * An ACL is recorded when it is requested. It needs no barrier: the kernel does not cache an ACL
@@ -11,9 +11,9 @@
 //! * Entries are expired, not dropped, so that mounts on or below them stay.
 //! * A renamed entry keeps its TTL. So its target is recorded, and no reply about either name gets
 //!   a TTL while the rename is in flight.
-//! * Entry recalls of one lock run one after the other. A second one would find no records, and
-//!   finish while the first still has entries to expire.
-//! * If a notification fails, the recall is complete only when every TTL has expired.
+//! * Entry invalidations of one lock run one after the other. A second one would find no records,
+//!   and finish while the first still has entries to expire.
+//! * If a notification fails, the invalidation is complete only when every TTL has expired.
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{EntryKey, Records, Taken};
@@ -37,7 +37,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(4);
 
-/// What the reply to a request can put into the entry and attribute caches.
+/// The entries and attributes that the reply to a request can put into the kernel's caches.
 #[derive(Debug, Default)]
 pub(super) enum Subject {
     #[default]
@@ -87,9 +87,9 @@ pub(super) struct Metadata(Mutex<State>);
 struct State {
     records: Records,
     barrier: Barrier,
-    /// The number of the newest recall that has taken its records.
+    /// The number of the newest invalidation that has taken its records.
     last_recall: u64,
-    /// Locks with an entry recall in progress, and the recall that waits for it.
+    /// Locks with an entry invalidation in progress, and the invalidation that waits for it.
     expiring: BTreeMap<LockName, Option<Invalidation>>,
     next_sweep: Instant,
 }
@@ -107,7 +107,8 @@ impl Metadata {
         match (&*subject, op) {
             (Subject::Getattr(ino), _) => state.records.on_getattr(*ino, thread),
             (Subject::Rename([one, other]), _) => {
-                // A recall in progress has taken the records of entries that are still cached.
+                // An invalidation in progress has taken the records of entries that are still
+                // cached.
                 let [one_is_cached, other_is_cached] = [one, other].map(|place| {
                     state.records.has_entry(place)
                         || state.expiring.contains_key(&LockName::inode(place.0))
@@ -155,7 +156,7 @@ impl Metadata {
             }
             Subject::None => write(&no_ttl),
             _ if thread == 0 => write(&no_ttl),
-            // It was made under no lock, so no recall would follow.
+            // It was made under no lock, so no invalidation would follow.
             _ if outcome.valid.invalidations.is_none() => write(&outcome.valid),
             _ => {
                 if !kernel.can_expire_entries() {
@@ -171,7 +172,8 @@ impl Metadata {
         }
     }
 
-    /// Whether a recall can start now. If not, the recall in progress runs it afterwards.
+    /// Whether an invalidation can start now. If not, the invalidation in progress runs it
+    /// afterwards.
     pub(super) fn admit(&self, recall: Invalidation) -> bool {
         let expiring = &mut locked(&self.0).expiring;
         if !recall.names {
@@ -186,7 +188,7 @@ impl Metadata {
         is_free
     }
 
-    /// Carries out a recall that was admitted.
+    /// Carries out an invalidation that was admitted.
     pub(super) async fn invalidate(
         &self,
         kernel: &impl Kernel,
@@ -343,7 +345,7 @@ impl State {
         }
     }
 
-    /// An entry recall of this lock has finished. Returns the one that has waited for it.
+    /// An entry invalidation of this lock has finished. Returns the one that has waited for it.
     fn next_recall(&mut self, lock: &LockName) -> Option<Invalidation> {
         let next = self.expiring.get_mut(lock).and_then(Option::take);
         if next.is_none() {

@@ -4,7 +4,7 @@
 //! ```text
 //!   page read ----> [ queue of ] ---------------------------------------> core: transfer, recorded
 //!   write --------> [ its file ] --> invalidation, if there are pages --> core
-//!   core: recall ------------------> invalidation ----------------------> core: invalidated
+//!   core: Invalidation ------------> invalidation ----------------------> core: invalidated
 //! ```
 //!
 //! # Invariants
@@ -38,7 +38,7 @@ mod tests;
 /// All bytes that a file can have.
 const ALL: Range<u64> = 0..u64::MAX;
 
-/// What a request means for the page cache.
+/// A request's effect on the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Role {
     #[default]
@@ -82,7 +82,7 @@ struct PageInvalidation {
     /// Processed from the last to the first.
     files: Vec<Ino>,
     range: Range<u64>,
-    /// What waits for it. If nothing does, pages can be read meanwhile.
+    /// The action that waits for it. Without one, pages can be read meanwhile.
     then: Option<Action>,
     /// An attempt is about to begin.
     is_due: bool,
@@ -125,8 +125,8 @@ struct File {
     /// How many handles write, and how many of those also read.
     writing: usize,
     storing: usize,
-    /// Where cached pages may have zeros past EOF: anywhere, if they were read before the file
-    /// was opened.
+    /// The range in which cached pages may have zeros past EOF: anywhere, if they were read before
+    /// the file was opened.
     padding: Option<Range<u64>>,
     queue: Vec<Entry>,
 }
@@ -334,8 +334,8 @@ impl Pages {
         self.write_backs.iter().filter(|(_, file)| **file == ino).map(|(id, _)| *id).collect()
     }
 
-    /// Lets a recall that is blocked at this file go on, if the file has no dirty pages. Its pages
-    /// stay recorded, and are invalidated as soon as possible.
+    /// Lets an invalidation that the core requested skip this file, at which it is blocked, if the
+    /// file has no dirty pages. Its pages stay recorded, and are invalidated as soon as possible.
     pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
         let recalls = self.invalidations.iter_mut();
         let mut recalls = recalls.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));

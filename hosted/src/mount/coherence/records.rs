@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * A record stays until a recall takes it or its TTL has expired. ACLs have no TTL.
+//! * A record stays until an invalidation takes it or its TTL has expired. ACLs have no TTL.
 //! * Attributes and ACLs take one bit for each inode. Entries are bounded: above half of the limit
 //!   they get a short TTL, and at the limit none.
 
@@ -24,7 +24,7 @@ pub(super) const WORD: u64 = u64::BITS as u64;
 /// A directory and a name in it.
 pub(super) type EntryKey = (Ino, Box<[u8]>);
 
-/// When a cached entry expires at the latest.
+/// The latest expiry time of a cached entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Expiry {
     At(Instant),
@@ -65,7 +65,7 @@ impl Acls {
     }
 }
 
-/// What a recall must invalidate.
+/// The records that an invalidation has taken, and must remove from the kernel's caches.
 #[derive(Debug)]
 pub(super) struct Taken {
     pub(super) entries: Vec<EntryKey>,
@@ -84,7 +84,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// When everything that has been replied so far will have expired.
+    /// The time by which everything that has been replied so far will have expired.
     pub(super) fn last_expiry(&self, now: Instant) -> Instant {
         expiry(now, self.longest_ttl)
     }
@@ -182,8 +182,8 @@ impl Records {
         self.renaming.iter().any(|at| at.0 == dir && name.is_none_or(|name| *at.1 == *name))
     }
 
-    /// Removes and returns what a recall covers. The first recall of a revoke covers entries and
-    /// attributes. The last, after which no reply follows, covers attributes and ACLs.
+    /// Removes and returns what an invalidation covers. The first invalidation of a revoke covers
+    /// entries and attributes. The last, after which no reply follows, covers attributes and ACLs.
     pub(super) fn take(&mut self, now: Instant, recall: &Invalidation) -> Taken {
         let mut cached = self.locks.remove(&recall.name).unwrap_or_default();
         let mut acls = Acls::default();
@@ -208,7 +208,7 @@ impl Records {
     }
 }
 
-/// When a reply that is written now expires at the latest. The TTL starts when the calling thread
+/// The latest expiry time of a reply that is written now. The TTL starts when the calling thread
 /// applies the reply, and the kernel rounds it up to clock ticks.
 fn expiry(now: Instant, ttl: Duration) -> Instant {
     now.plus(ttl.max(REPLY_DELAY_MAX) + REPLY_DELAY_MAX)
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn acl_record_ends_only_by_recall_or_by_getattr_of_its_sole_requester() {
+    fn acl_record_ends_only_by_invalidation_or_by_getattr_of_its_sole_requester() {
         for (requesters, is_left) in [(&[7, 7][..], false), (&[8], true), (&[7, 8, 7], true)] {
             let (mut records, later) = (Records::default(), Instant(1 << 60));
             requesters.iter().for_each(|thread| records.add_acl(Ino(2), *thread));

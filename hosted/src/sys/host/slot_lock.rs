@@ -13,7 +13,7 @@
 //! # Invariants
 //!
 //! * The kernel releases each lock only when the holder's last thread has exited, so none of the
-//!   holder's I/O is in flight any more, even after SIGKILL.
+//!   holder's I/O is still in flight, even after SIGKILL.
 //! * Any user can bind the socket name. Its owner is ignored only if it provably cannot write to
 //!   the device, and another lock is held instead. The name is then bound as soon as it is free.
 //! * All three locks apply to one network namespace.

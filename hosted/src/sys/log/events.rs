@@ -2,7 +2,7 @@
 //!
 //! A [`Forwarder`] moves records from a node's tracer into a bounded queue, under the node's lock.
 //! The thread `log` formats and writes them. If it falls behind, events are dropped and the log
-//! says how many; the node never waits.
+//! reports how many; the node never waits.
 
 use super::{filter, output, subscriber};
 use crate::platform::clock::BootClock;

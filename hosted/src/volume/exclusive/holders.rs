@@ -173,7 +173,8 @@ impl System {
     }
 }
 
-/// The number of the block device behind a descriptor link in /proc, from cached attributes.
+/// The number of the block device that a descriptor link in /proc refers to, from cached
+/// attributes.
 fn known_number(descriptor: &Path) -> Option<u64> {
     let known = statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     let is_block = FileType::from_raw_mode(known.stx_mode.into()) == FileType::BlockDevice;

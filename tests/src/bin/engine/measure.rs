@@ -111,7 +111,7 @@ pub(crate) struct CreateRate {
     pub(crate) unpacked: f64,
 }
 
-/// What was measured at one size.
+/// Measurements at one size.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Figures {
     /// Files that were created.

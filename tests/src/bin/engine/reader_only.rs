@@ -28,7 +28,7 @@ const BEFORE: usize = 12_000;
 /// Inodes that are measured.
 const SAMPLES: usize = 4000;
 
-/// What was measured in one tree.
+/// Measurements of one tree.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Reads {
     /// Inodes in it.

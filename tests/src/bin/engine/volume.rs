@@ -60,7 +60,7 @@ pub(crate) fn format(device: &mut Device) -> Super {
     volume.expect("it was just made")
 }
 
-/// What the log-structured tree holds.
+/// The contents of the log-structured tree.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Content {
     /// Items that a reader finds.

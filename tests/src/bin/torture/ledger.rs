@@ -30,7 +30,7 @@ pub(crate) struct Ledger {
     files: BTreeMap<String, Vec<Records>>,
 }
 
-/// How a file system compares with the ledger.
+/// The result of comparing a file system with the ledger.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) found: u64,

@@ -96,7 +96,7 @@ fn torture(options: &Options) -> Result<(), String> {
     work.report(ledgers)
 }
 
-/// What a thread does.
+/// A thread's workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Job {
     Own,
@@ -104,7 +104,7 @@ enum Job {
     Tree,
 }
 
-/// What the threads share.
+/// State shared by the threads.
 struct Work {
     mounts: Vec<PathBuf>,
     seed: u64,
@@ -114,7 +114,7 @@ struct Work {
     end: Instant,
     failure: Mutex<Option<String>>,
     failed: AtomicBool,
-    /// When each thread's current operation started, in milliseconds; `u64::MAX` once it has
+    /// Start time of each thread's current operation, in milliseconds; `u64::MAX` once it has
     /// exited.
     at: Vec<AtomicU64>,
     operations: AtomicU64,

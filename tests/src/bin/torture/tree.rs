@@ -14,7 +14,7 @@ const PARTS: u64 = 3;
 /// Carries out an operation.
 pub(crate) type Operate<'a> = dyn FnMut(&mut dyn FnMut() -> io::Result<()>) -> io::Result<()> + 'a;
 
-/// What is copied: files by their paths below the top.
+/// The tree to copy: files by their paths below the top.
 pub(crate) struct Tree {
     files: Vec<(PathBuf, Vec<u8>)>,
 }

@@ -30,7 +30,7 @@ pub type Path = Vec<NameBuf>;
 
 type Result<T> = std::result::Result<T, Failure>;
 
-/// How to open.
+/// Flags of an open call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OpenFlags {
     /// `O_CREAT`.

@@ -34,7 +34,7 @@ pub const DIR_PERMISSIONS: u16 = 0o755;
 pub struct MountInstance {
     /// Its host.
     pub host: HostId,
-    /// Which of the host's mounts.
+    /// The mount's number on its host.
     pub number: u32,
 }
 
@@ -53,7 +53,7 @@ struct Round {
     in_flight: usize,
     /// The participating mounts that have not unmounted.
     participants: BTreeSet<MountInstance>,
-    /// When its last operation ended.
+    /// End time of its last operation.
     ended: u64,
 }
 
@@ -81,7 +81,7 @@ pub struct History {
     rounds: BTreeMap<u32, Round>,
     /// The last logical time at which each mount is known to have had its lease.
     lease_valid_at: BTreeMap<MountInstance, u64>,
-    /// No mount will fail any more.
+    /// No further mount will fail.
     closed: bool,
     /// The rounds' directories are sticky and writable by all.
     shared: bool,

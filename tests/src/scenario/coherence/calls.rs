@@ -25,10 +25,10 @@ const THREADS_PER_HOST: u32 = 3;
 const PAGES: u64 = 2;
 /// The names that come and go in each directory.
 const NAMES: [&str; 2] = ["a", "b"];
-/// Where the named user's id is in the bytes of [`acl`].
+/// Offset of the named user's id in the bytes of [`acl`].
 const ACL_USER_AT: usize = 16;
 
-/// What a seed concentrates on.
+/// The kind of calls that a seed concentrates on.
 #[derive(Debug, Clone, Copy)]
 enum Focus {
     Names,

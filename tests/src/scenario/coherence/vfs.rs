@@ -70,7 +70,7 @@ struct Page {
     dirtied_by: Option<Handle>,
 }
 
-/// What one kernel has cached.
+/// The caches of one kernel.
 #[derive(Debug, Default)]
 pub(super) struct Caches {
     dentries: BTreeMap<Place, Rc<Dentry>>,

@@ -17,7 +17,7 @@ const DIR_ENTRIES: usize = 500;
 /// Files that grow in turn.
 const LOGS: usize = 12;
 
-/// What a volume is filled with.
+/// The kind of content that fills a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Filler {
     /// Files of a few blocks.
@@ -32,7 +32,7 @@ pub enum Filler {
     Links,
 }
 
-/// Why a sequence of calls has stopped.
+/// The reason why a sequence of calls has stopped.
 #[derive(Debug)]
 pub(super) enum Halt {
     /// A call failed with ENOSPC.

@@ -64,7 +64,7 @@ impl Disruptions {
 #[derive(Debug, Default)]
 pub struct ApplicationLog {
     history: Rc<RefCell<History>>,
-    /// Successful calls of each mount: now, and (`calm`) when faults stopped.
+    /// Successful calls of each mount: now, and when faults stopped.
     calls: BTreeMap<HostId, u64>,
     calm: Option<BTreeMap<HostId, u64>>,
     /// The last EIO or ENOSPC of a call that started after faults had stopped.

@@ -23,11 +23,11 @@ struct Reader {
     host: HostId,
     boots: u32,
     feed: Feed,
-    /// Where its next page begins.
+    /// Start of its next page.
     first: Position,
     /// The call in flight, and when it started.
     call: Option<(u64, Moment)>,
-    /// When to request the next page.
+    /// Time of the request for the next page.
     next: Moment,
 }
 

@@ -47,7 +47,7 @@ enum FakeOutcome {
     Made(Vec<ManifestEntry>),
 }
 
-/// How a mount responds to compaction requests.
+/// A mount's response to compaction requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::scenario) enum CompactionBehaviour {
     /// At random for each request: see the module's table.
@@ -248,7 +248,7 @@ impl Compacting {
         more
     }
 
-    /// When the next message can be sent. `None` if it must wait for a reply.
+    /// The time at which the next message can be sent. `None` if it must wait for a reply.
     pub(super) fn timeout(
         &self,
         session: &ClientSession<'static>,

@@ -50,7 +50,7 @@ pub(super) struct Locking {
     renewal: Option<(RequestId, Instant)>,
     renew_at: Instant,
     lease_until: Instant,
-    /// When the request that the lease counts from was sent.
+    /// Send time of the request that the lease counts from.
     lease_made: Instant,
     /// Grants so far.
     pub(super) grants: u64,
@@ -111,7 +111,7 @@ impl Locking {
         views.filter(|(_, mode)| *mode != Mode::Null)
     }
 
-    /// When the renewal that the lease counts from was sent, and the one in flight.
+    /// Send times of the renewal that the lease counts from, and of the one in flight.
     pub(super) fn renewals(&self) -> (Instant, Option<Instant>) {
         (self.lease_made, self.renewal.map(|(_, made)| made))
     }

@@ -48,7 +48,7 @@ pub type Items = BTreeMap<KeyBytes, Option<Vec<u8>>>;
 pub struct BuiltRun {
     /// Its manifest entry.
     pub entry: ManifestEntry,
-    /// What is in it.
+    /// Its items.
     pub items: Rc<Items>,
     /// Its blocks.
     pub blocks: Rc<BTreeMap<u64, Block>>,

@@ -52,7 +52,7 @@ const MANIFEST: u8 = 3;
 pub struct Reading {
     /// The volume.
     pub volume: Super,
-    /// What all readers have found.
+    /// The results of all readers.
     pub log: Rc<RefCell<Log>>,
 }
 

@@ -167,7 +167,7 @@ fn duplicate_machine_id_mutant_is_caught() {
 }
 
 /// A mount is partitioned until it is evicted. When it learns of that it has no I/O in flight and
-/// says farewell, which ends the quarantine of its loans.
+/// sends its farewell, which ends the quarantine of its loans.
 #[test]
 fn farewell_of_evicted_mount_frees_its_loans() {
     let (server, host) = (HostId(0), HostId(1));

@@ -1,4 +1,4 @@
-//! How long users wait when a leader ends, in virtual time.
+//! The outage that users see when a leader ends, in virtual time.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_tests::scenario::outage::{End, FailoverTimes, run};

@@ -73,7 +73,7 @@ impl Cluster {
         self.world.block(other, one, how_long);
     }
 
-    /// Why a server was deposed last.
+    /// The reason why a server was last deposed.
     fn loss(&mut self, host: HostId) -> Option<Loss> {
         let events = self.world.with(host, |server: &mut Server<'_>, _| {
             std::iter::from_fn(|| server.poll_event()).collect::<Vec<_>>()

@@ -141,7 +141,7 @@ fn set_confirmed(image: &mut DiskImage, volume: &Super, confirmed: Option<(Term,
     image.write(blkno.0, Rc::new(block));
 }
 
-/// Why a server on this image refuses to run, if it does so within a minute.
+/// The reason why a server on this image refuses to run, if it does so within a minute.
 fn refusal(image: &DiskImage, volume: &Super) -> Option<Refusal> {
     let cluster = Cluster::new(image.clone(), *volume, 9);
     let mut refusal = None;

@@ -46,7 +46,7 @@ fn attempted(next: &[Action]) -> InvalidationId {
 }
 
 #[test]
-fn recall_skips_blocked_reads_and_completes_once() {
+fn invalidation_skips_blocked_reads_and_completes_once() {
     let pages = &mut Pages::default();
     assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
     read(pages, 1, 0);
@@ -81,7 +81,7 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
 }
 
 #[test]
-fn dirty_pages_are_recalled_for_a_reader_and_kept_in_an_outage() {
+fn dirty_pages_are_invalidated_for_a_reader_and_kept_in_an_outage() {
     let pages = &mut Pages::default();
     assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::DropAndBypass);
     read(pages, 1, 0);
@@ -93,7 +93,7 @@ fn dirty_pages_are_recalled_for_a_reader_and_kept_in_an_outage() {
 }
 
 #[test]
-fn recall_skips_a_file_only_without_dirty_pages() {
+fn invalidation_skips_a_file_only_without_dirty_pages() {
     for (access, passes) in [(OpenAccess::Read, true), (OpenAccess::ReadWrite, false)] {
         let pages = &mut Pages::default();
         open(pages, 1, access);
