@@ -885,12 +885,12 @@ impl Model {
         Ok(Reply::Opened(self.add_handle(ino)).into())
     }
 
-    fn readdir(&mut self, ino: Ino, part: Range<u64>, plus: bool, room: usize) -> Result<OpOutput> {
+    fn readdir(&mut self, ino: Ino, part: Range<u64>, plus: bool, capacity: usize) -> Result<OpOutput> {
         let directory = self.directory(ino)?;
         let dots = [(0, &b"."[..], ino), (1, &b".."[..], directory.parent)];
         let dots = dots.into_iter().filter(|_| self.nodes[&ino].attr.nlink > 0);
         let others = directory.by_pos.iter().map(|(pos, (name, ino))| (*pos, name.bytes(), *ino));
-        let mut data = vec![0; room];
+        let mut data = vec![0; capacity];
         let mut writer = EntryWriter::new(&mut data);
         let mut looked_up = Vec::new();
         for (pos, name, named) in dots.chain(others).filter(|(pos, _, _)| part.contains(pos)) {
@@ -1056,10 +1056,10 @@ fn fallocate(content: &mut Content, at: u64, len: u64, mode: FallocateMode) {
 }
 
 /// Returns `data` if it fits in the reply buffer, or only its size if there is no buffer.
-fn sized_reply(data: Vec<u8>, room: Option<usize>) -> Result<OpOutput> {
-    match room {
+fn sized_reply(data: Vec<u8>, capacity: Option<usize>) -> Result<OpOutput> {
+    match capacity {
         None => Ok(Reply::Size(data.len() as u32).into()),
-        Some(room) if data.len() > room => Err(OpError::Range),
+        Some(capacity) if data.len() > capacity => Err(OpError::Range),
         Some(_) => Ok(OpOutput { reply: Reply::Bytes, data }),
     }
 }

@@ -345,8 +345,8 @@ impl<'m, D: Device> Stack<'m, D> {
             }
             Slot::Open { .. } => slot,
             Slot::Lingering { since } => {
-                let gone = matches!(state, State::Closed | State::TimeWait);
-                if gone || overdue(since, self.limits.linger) { Slot::Free } else { slot }
+                let is_closed = matches!(state, State::Closed | State::TimeWait);
+                if is_closed || overdue(since, self.limits.linger) { Slot::Free } else { slot }
             }
         }
     }

@@ -102,7 +102,7 @@ pub struct Options {
     /// No other server uses the slot, on any host.
     pub alone: Option<Exclusion>,
     /// The previous server that the operator confirms as fenced.
-    pub vouched: Option<ManualFence>,
+    pub manual_fence: Option<ManualFence>,
     /// Changes to the default trace filter.
     pub trace: Option<Directives>,
     /// Present if the trace is streamed on COM2.
@@ -166,7 +166,7 @@ impl Options {
             host: None,
             boot: None,
             alone: None,
-            vouched: None,
+            manual_fence: None,
             trace: None,
             trace_stream: None,
             echo: None,
@@ -221,7 +221,7 @@ impl Options {
                 }
                 ("alone", None) => once(&mut options.alone, Exclusion::Volume, repeated)?,
                 ("fenced", Some(value)) => {
-                    once(&mut options.vouched, parse_fenced(value).ok_or(malformed)?, repeated)?;
+                    once(&mut options.manual_fence, parse_fenced(value).ok_or(malformed)?, repeated)?;
                 }
                 ("trace", Some(value)) => {
                     let directives = Directives::parse(value).map_err(|_| malformed)?;
@@ -264,7 +264,7 @@ impl Options {
             ("host", self.host.is_some(), server),
             ("boot", self.boot.is_some(), server && self.host.is_some()),
             ("alone", self.alone.is_some(), server),
-            ("fenced", self.vouched.is_some(), server),
+            ("fenced", self.manual_fence.is_some(), server),
             ("echo", self.echo.is_some(), self_test),
             ("connect", self.connect.is_some(), self_test),
             ("linger", self.linger_s.is_some(), self_test),
@@ -364,9 +364,9 @@ mod tests {
         assert_eq!((slot.number(), options.listen), (6, Some(7001)));
         assert_eq!(options.host, Some(HostId(id)));
         assert_eq!((options.boot, options.alone), (Some(BootId(id)), Some(Exclusion::Volume)));
-        assert_eq!(options.vouched, Some(ManualFence::Incarnation(Incarnation(id))));
+        assert_eq!(options.manual_fence, Some(ManualFence::Incarnation(Incarnation(id))));
         let any = Options::parse("ip=10.0.2.15/24 slot=0 fenced=any").unwrap();
-        assert_eq!(any.vouched, Some(ManualFence::All));
+        assert_eq!(any.manual_fence, Some(ManualFence::All));
         assert_eq!(Options::parse("slot=0"), Err(OptionsError::NoAddress));
         let boot = "ip=10.0.2.15/24 slot=0 boot=00112233445566778899aabbccddeeff";
         assert_eq!(Options::parse(boot), Err(OptionsError::Inapplicable("boot")));

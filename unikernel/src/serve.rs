@@ -175,7 +175,7 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
         host: options.host.unwrap_or(host),
         boot: options.boot.unwrap_or(boot),
         exclusion: options.alone.unwrap_or(Exclusion::Host),
-        manual_fence: options.vouched.unwrap_or(ManualFence::None),
+        manual_fence: options.manual_fence.unwrap_or(ManualFence::None),
         seed: u64::from_le_bytes(seed),
     };
     info!(

@@ -65,7 +65,7 @@ pub struct Pauses {
 impl Pauses {
     /// Takes one reading of both clocks: `now`, in nanoseconds and including all earlier
     /// corrections, and the RTC's seconds. Returns how far `now` is behind.
-    pub fn behind(&mut self, now: u64, rtc_seconds: u64) -> Duration {
+    pub fn lag(&mut self, now: u64, rtc_seconds: u64) -> Duration {
         let (Ok(now), Ok(rtc)) = (i64::try_from(now), i64::try_from(rtc_seconds)) else {
             return Duration::ZERO;
         };
@@ -154,7 +154,7 @@ mod tests {
         let mut missed = 0;
         for now in (from..to).step_by(step as usize) {
             let own = (now + missed) * MILLI;
-            missed += pauses.behind(own, (now + ahead) / 1000).as_millis() as u64;
+            missed += pauses.lag(own, (now + ahead) / 1000).as_millis() as u64;
         }
         missed
     }
@@ -201,8 +201,8 @@ mod tests {
         for hertz in [1_000_000_000, 2_600_000_000, 5_000_000_000] {
             for pit in [3_580, 11_932, 65_535, 65_536, 65_537, 100_000, 1_193_182, 2_000_000] {
                 let ticks = pit * hertz / PIT_HERTZ;
-                for thought in [hertz, hertz - hertz / 100, hertz + hertz / 100] {
-                    assert_eq!(pit_ticks(pit % PIT_ROUND, ticks, thought), pit);
+                for estimate in [hertz, hertz - hertz / 100, hertz + hertz / 100] {
+                    assert_eq!(pit_ticks(pit % PIT_ROUND, ticks, estimate), pit);
                 }
             }
         }

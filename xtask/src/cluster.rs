@@ -235,9 +235,9 @@ pub(crate) fn endpoints(
     for (slot, port) in (0..slots).zip(ports) {
         let mut at = volume.voters[usize::from(slot)];
         if proxied {
-            let behind = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            proxies.push(Proxy::new(at, behind)?);
-            at = behind;
+            let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            proxies.push(Proxy::new(at, backend)?);
+            at = backend;
         }
         endpoints.push(Endpoint { slot, at, control: scratch.join(format!("monitor{slot}")) });
     }

@@ -46,7 +46,7 @@ use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
-use crate::lsm::picker::{Choice, LOWERS_MAX, UPPERS_DOWN_MAX, UPPERS_MAX};
+use crate::lsm::picker::{Pick, LOWERS_MAX, UPPERS_DOWN_MAX, UPPERS_MAX};
 use crate::node::More;
 use core::fmt;
 use heapless::{Deque, Vec};
@@ -302,8 +302,8 @@ impl<'m> Compactor<'m> {
 
     /// Starts the requested compaction. Fails with [`ErrorCode::Busy`] or [`ErrorCode::Stopping`]
     /// if this client cannot run it now, and with [`ErrorCode::Invalid`] if no client could.
-    pub fn handle_compact(&mut self, asked: &Compact<'_>) -> Result<(), ErrorCode> {
-        let begun = self.begin(asked);
+    pub fn handle_compact(&mut self, compact: &Compact<'_>) -> Result<(), ErrorCode> {
+        let begun = self.begin(compact);
         match begun {
             Ok(()) => self.counters.begun += 1,
             Err(_) => self.counters.refused += 1,
@@ -311,24 +311,24 @@ impl<'m> Compactor<'m> {
         begun
     }
 
-    fn begin(&mut self, asked: &Compact<'_>) -> Result<(), ErrorCode> {
+    fn begin(&mut self, compact: &Compact<'_>) -> Result<(), ErrorCode> {
         if self.closed {
             return Err(ErrorCode::Stopping);
         }
-        if self.readiness == Readiness::Due || self.jobs.iter().any(|job| job.id == asked.id) {
+        if self.readiness == Readiness::Due || self.jobs.iter().any(|job| job.id == compact.id) {
             return Err(ErrorCode::Busy);
         }
         let job = self.jobs.iter_mut().find(|job| job.stage == Stage::Idle);
         let job = job.ok_or(ErrorCode::Busy)?;
-        let choice = choice(asked, self.volume_blocks).map_err(|_| ErrorCode::Invalid)?;
-        check_spaces(asked, &choice, self.volume_blocks).map_err(|_| ErrorCode::Invalid)?;
-        job.merge.begin(&choice);
-        for (run, extent) in asked.spaces() {
+        let pick = parse_pick(compact, self.volume_blocks).map_err(|_| ErrorCode::Invalid)?;
+        check_spaces(compact, &pick, self.volume_blocks).map_err(|_| ErrorCode::Invalid)?;
+        job.merge.begin(&pick);
+        for (run, extent) in compact.spaces() {
             job.merge.give_space(run, extent).expect("at most CHANGE_MAX outputs");
         }
         job.request.generation = job.request.generation.wrapping_add(1);
         job.pins.begin(job.request);
-        (job.stage, job.pause, job.id) = (Stage::Merging, Pause::None, asked.id);
+        (job.stage, job.pause, job.id) = (Stage::Merging, Pause::None, compact.id);
         (job.written, job.writes_suspect) = (false, false);
         Ok(())
     }
@@ -551,35 +551,35 @@ impl<'m> Job<'m> {
 }
 
 /// Parses and validates the inputs of a request.
-fn choice(asked: &Compact<'_>, volume_blocks: u64) -> Result<Choice, Corruption> {
+fn parse_pick(compact: &Compact<'_>, volume_blocks: u64) -> Result<Pick, Corruption> {
     let run = |level: u8, (order, entry): (u64, &ManifestEntry)| {
         let (first, _) = entry.range().ok_or(Corruption::Order)?;
         let key = ManifestKey { level, first, order: order.into() };
         Run::parse(&key, entry, volume_blocks)
     };
-    let uppers = asked.uppers().map(|upper| run(asked.level(), upper));
-    let lowers = asked.lowers().map(|lower| run(asked.target, lower));
-    let choice = Choice {
+    let uppers = compact.uppers().map(|upper| run(compact.level(), upper));
+    let lowers = compact.lowers().map(|lower| run(compact.target, lower));
+    let pick = Pick {
         uppers: uppers.collect::<Result<_, _>>()?,
         lowers: lowers.collect::<Result<_, _>>()?,
-        target: asked.target,
-        tail_after: asked.tail_after,
-        drop_tombstones: asked.drop_tombstones,
+        target: compact.target,
+        tail_after: compact.tail_after,
+        drop_tombstones: compact.drop_tombstones,
     };
-    choice.check()?;
-    Ok(choice)
+    pick.check()?;
+    Ok(pick)
 }
 
 /// Checks that the output extents lie within the volume and overlap neither each other nor an
 /// input.
 fn check_spaces(
-    asked: &Compact<'_>,
-    choice: &Choice,
+    compact: &Compact<'_>,
+    pick: &Pick,
     volume_blocks: u64,
 ) -> Result<(), Corruption> {
-    let mut taken: Vec<Extent, CHANGE_MAX> = choice.runs().map(|run| run.entry.extent()).collect();
-    let mut runs: Vec<RunId, CHANGE_MAX> = choice.runs().map(Run::id).collect();
-    for (run, extent) in asked.spaces() {
+    let mut taken: Vec<Extent, CHANGE_MAX> = pick.runs().map(|run| run.entry.extent()).collect();
+    let mut runs: Vec<RunId, CHANGE_MAX> = pick.runs().map(Run::id).collect();
+    for (run, extent) in compact.spaces() {
         if extent.len() > SEGMENT_BLOCKS || !extent.is_inside(volume_blocks) || runs.contains(&run)
         {
             return Err(Corruption::Bounds);

@@ -281,11 +281,11 @@ impl<'m> Mount<'m> {
             self.ops.slots.oldest_answering()?
         };
         let id = self.ops.slots.id(at);
-        let mut say = self.ops.slots.body(at).answer.take().expect("the slot has an answer");
-        if self.has_ended() && !matches!(say, PendingAnswer::Done(_)) {
-            say = PendingAnswer::Done(Err(OpError::Io));
+        let mut pending_answer = self.ops.slots.body(at).answer.take().expect("the slot has an answer");
+        if self.has_ended() && !matches!(pending_answer, PendingAnswer::Done(_)) {
+            pending_answer = PendingAnswer::Done(Err(OpError::Io));
         }
-        let answer = match say {
+        let answer = match pending_answer {
             PendingAnswer::Transfer(transfer) => {
                 self.ops.slots.set_stage(at, Stage::Transferring);
                 Answer::Transfer(transfer)
@@ -297,10 +297,10 @@ impl<'m> Mount<'m> {
             PendingAnswer::Done(result) => {
                 self.counters.requests += 1;
                 self.trace_result(at, &result);
-                let valid = self.ops.slots.body(at).ttl;
+                let reply_ttl = self.ops.slots.body(at).ttl;
                 let ttl = match self.has_ended() {
                     true => op::ReplyTtl::default(),
-                    false => valid.delivered_at(self.locks.invalidations()),
+                    false => reply_ttl.delivered_at(self.locks.invalidations()),
                 };
                 Answer::Done { result, buffer: self.ops.slots.end(at), ttl }
             }
@@ -349,8 +349,8 @@ impl<'m> Mount<'m> {
     /// device. The platform hides this from the local host: later reads and writes of these blocks
     /// are ordered after it, and a device flush completes after all earlier transfers, or fails.
     /// The mount hides it from other hosts by not returning blocks meanwhile.
-    pub fn set_write_behind(&mut self, behind: bool) {
-        self.has_write_behind = behind;
+    pub fn set_write_behind(&mut self, in_flight: bool) {
+        self.has_write_behind = in_flight;
     }
 
     /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and

@@ -581,8 +581,8 @@ impl<'m> Transactions<'m> {
     }
 
     fn on_flushed(&mut self, ok: bool) {
-        let doubted = core::mem::take(&mut self.writes_suspect);
-        if ok && !doubted {
+        let were_suspect = core::mem::take(&mut self.writes_suspect);
+        if ok && !were_suspect {
             self.counters.flushes += 1;
             self.blocks.clear();
             self.phase = Phase::Ready { sent: false };

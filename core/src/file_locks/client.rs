@@ -361,23 +361,23 @@ impl<'m> FileLockClient<'m> {
         let is_later =
             |other: &FileLock| other.handle != handle && !is_active(Mutant::ReleaseEndsLaterLocks);
         // The last owner found to have later locks; saves a search for each of its locks.
-        let mut keeper = None;
+        let mut owner_with_later_locks = None;
         while let Some(lock) = self.held.first_of_handle(ino, handle) {
             let FileLock { file, owner, span, .. } = lock;
             let wanted = || {
                 let open = self.requests.open_like(&lock);
                 open.filter(|request| request.is_wanted() && is_later(&request.lock))
             };
-            let heir = wanted().find(|request| request.lock.span.touches(span)).copied();
-            if let Some(heir) = heir {
+            let successor = wanted().find(|request| request.lock.span.touches(span)).copied();
+            if let Some(successor) = successor {
                 // The leader may have merged the two by now.
-                let lock = FileLock { handle: heir.lock.handle, ..lock };
-                assert!(self.held.lock(&lock, heir.user).is_ok(), "it replaces itself");
-            } else if keeper == Some((file, owner))
+                let lock = FileLock { handle: successor.lock.handle, ..lock };
+                assert!(self.held.lock(&lock, successor.user).is_ok(), "it replaces itself");
+            } else if owner_with_later_locks == Some((file, owner))
                 || wanted().next().is_some()
                 || self.held.owned(file, owner, Span::ALL).any(is_later)
             {
-                keeper = Some((file, owner));
+                owner_with_later_locks = Some((file, owner));
                 self.unlock_detached(&lock);
             } else {
                 self.end(file, owner);

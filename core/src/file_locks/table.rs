@@ -349,12 +349,12 @@ mod tests {
                     let place = (lock.file, lock.owner, byte);
                     if takes { next.insert(place, lock.kind) } else { next.remove(&place) };
                 }
-                let obstacle = model.iter().find(|((file, owner, byte), kind)| {
+                let conflicting = model.iter().find(|((file, owner, byte), kind)| {
                     *file == lock.file && *owner != lock.owner
                         && (lock.span.first..=lock.span.last).contains(byte)
                         && (**kind == Kind::Exclusive || lock.kind == Kind::Exclusive)
                 });
-                prop_assert_eq!(table.first_conflict(&lock).is_some(), obstacle.is_some());
+                prop_assert_eq!(table.first_conflict(&lock).is_some(), conflicting.is_some());
                 let done = if takes { table.lock(&lock, 0) } else { table.unlock(&lock) };
                 prop_assert_eq!(done, if runs(&next) > room as usize { Err(Full) } else { Ok(()) });
                 if done.is_ok() {

@@ -299,11 +299,11 @@ impl<'m> Waiters<'m> {
         self.searches += 1;
         let (search, mut top, mut wanted) = (self.searches, NONE, *lock);
         loop {
-            for obstacle in held.conflicts(wanted) {
-                if obstacle.owner == lock.owner {
+            for conflicting in held.conflicts(wanted) {
+                if conflicting.owner == lock.owner {
                     return true;
                 }
-                let keys = of_owner(obstacle.owner, Rank::Plain, Rank::Upgrader);
+                let keys = of_owner(conflicting.owner, Rank::Plain, Rank::Upgrader);
                 let mut skip = 0;
                 // All waiters of an owner are pushed together, so a visited one ends the loop.
                 while let Some(slot) = self.table.nth(keys.clone(), skip)

@@ -113,8 +113,8 @@ pub enum Action {
         name: LockName,
     },
     /// Drop everything cached under the lock that `to` does not allow, then call
-    /// [`LockClient::caches_dropped`].
-    DropCaches {
+    /// [`LockClient::items_dropped`].
+    DropItems {
         /// The lock.
         name: LockName,
         /// The mode held afterwards.
@@ -157,7 +157,7 @@ enum Phase {
     /// Pages beyond `to` are invalidated. Operations that read no pages are admitted.
     InvalidatePages,
     /// Waits for the invalidation of dentries, which began with the revoke. Readers are admitted.
-    InvalidateEntries,
+    AwaitEntries,
     /// Users finish; then the owner is notified to commit the dirty items.
     Drain { notified: bool },
     /// The owner drops its cached items.
@@ -233,7 +233,7 @@ impl Lock {
                     Mode::Null
                 }
                 Phase::InvalidatePages => self.mode,
-                Phase::InvalidateEntries => Mode::Read,
+                Phase::AwaitEntries => Mode::Read,
                 Phase::Drain { .. } | Phase::DropItems => to,
             },
         };
@@ -572,8 +572,8 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// Completes [`Action::DropCaches`]. If the pass was disturbed, the action is issued again.
-    pub fn caches_dropped(&mut self, now: Instant, name: &LockName) {
+    /// Completes [`Action::DropItems`]. If the pass was disturbed, the action is issued again.
+    pub fn items_dropped(&mut self, now: Instant, name: &LockName) {
         let Some(slot) = self.table.find(name) else { return };
         let is_issued = !self.in_actions[slot as usize].is_listed();
         let lock = &mut self.locks[slot as usize];
@@ -629,7 +629,7 @@ impl<'m> LockClient<'m> {
             Some(Revoke { phase: Phase::Grace { until }, to, .. }) => {
                 Some(lock.grace_end(until, to, self.limits.linger))
             }
-            Some(Revoke { phase: Phase::InvalidateEntries, to, .. }) => {
+            Some(Revoke { phase: Phase::AwaitEntries, to, .. }) => {
                 Some(lock.entries_cached_until(to))
             }
             Some(Revoke { phase: Phase::Drain { .. }, to, .. })
@@ -648,8 +648,8 @@ impl<'m> LockClient<'m> {
         let revoke = self.locks[slot as usize].revoke.expect("the lock is being revoked");
         match revoke.phase {
             Phase::Drain { .. } => Some(Action::MakeDurable { name }),
-            Phase::DropItems => Some(Action::DropCaches { name, to: revoke.to, pass: revoke.pass }),
-            Phase::Grace { .. } | Phase::InvalidatePages | Phase::InvalidateEntries => {
+            Phase::DropItems => Some(Action::DropItems { name, to: revoke.to, pass: revoke.pass }),
+            Phase::Grace { .. } | Phase::InvalidatePages | Phase::AwaitEntries => {
                 unreachable!("this phase has no action")
             }
         }
@@ -713,7 +713,7 @@ impl<'m> LockClient<'m> {
     fn advance(&mut self, now: Instant, slot: u32) {
         while let Some(phase) = self.next_phase(now, slot) {
             let revoke = self.locks[slot as usize].revoke;
-            if revoke.is_some_and(|revoke| revoke.phase == Phase::InvalidateEntries) {
+            if revoke.is_some_and(|revoke| revoke.phase == Phase::AwaitEntries) {
                 self.end_entry_invalidation(now, slot);
             }
             let lock = &mut self.locks[slot as usize];
@@ -721,7 +721,7 @@ impl<'m> LockClient<'m> {
             revoke.phase = phase;
             match phase {
                 Phase::Grace { .. }
-                | Phase::InvalidateEntries
+                | Phase::AwaitEntries
                 | Phase::Drain { notified: false } => {}
                 Phase::InvalidatePages => {
                     self.actions.exclude(&mut self.in_actions, slot);
@@ -748,9 +748,9 @@ impl<'m> LockClient<'m> {
             Phase::Grace { until } => (now >= lock.grace_end(until, to, self.limits.linger))
                 .then_some(Phase::InvalidatePages),
             Phase::InvalidatePages => {
-                (!lock.pages.are_beyond(to)).then_some(Phase::InvalidateEntries)
+                (!lock.pages.are_beyond(to)).then_some(Phase::AwaitEntries)
             }
-            Phase::InvalidateEntries => {
+            Phase::AwaitEntries => {
                 (now >= lock.entries_cached_until(to)).then_some(Phase::Drain { notified: false })
             }
             // `to` was lowered since.
@@ -798,15 +798,15 @@ impl<'m> LockClient<'m> {
     fn relist(&mut self, slot: u32) {
         let due = self.due(slot).is_some();
         let lock = &self.locks[slot as usize];
-        let gone = lock.is_unused();
+        let is_removable = lock.is_unused();
         let idle = lock.is_idle();
-        let timed = !gone && self.next_time(lock).is_some();
-        let recalled = lock.needs_invalidation() || lock.pages_due().is_some();
+        let timed = !is_removable && self.next_time(lock).is_some();
+        let must_invalidate = lock.needs_invalidation() || lock.pages_due().is_some();
         let lists = [
             (&mut self.outbox, &mut *self.in_outbox, due),
             (&mut self.idle, &mut *self.in_idle, idle),
             (&mut self.timed, &mut *self.in_timed, timed),
-            (&mut self.to_invalidate, &mut *self.in_to_invalidate, recalled),
+            (&mut self.to_invalidate, &mut *self.in_to_invalidate, must_invalidate),
         ];
         for (list, links, belongs) in lists {
             if belongs {
@@ -815,7 +815,7 @@ impl<'m> LockClient<'m> {
                 list.exclude(links, slot);
             }
         }
-        if gone {
+        if is_removable {
             self.table.remove(slot);
             self.locks[slot as usize] = Lock::FREE;
         }

@@ -130,7 +130,7 @@ struct Counts {
     commits: u64,
     failovers: u64,
     deaths: u64,
-    ghosts: u64,
+    unfenced: u64,
     spurious: u64,
     duplicates: u64,
     stale_terms: u64,
@@ -475,7 +475,7 @@ impl World {
         match word & 3 {
             0 => match mount.locks.poll_action() {
                 Some(Action::MakeDurable { .. }) => mount.want_commit = true,
-                Some(Action::DropCaches { name, to, pass }) => {
+                Some(Action::DropItems { name, to, pass }) => {
                     self.counts.extra_passes += u64::from(pass > 0);
                     mount.dropping.push((name, to, false));
                     if to == Mode::Read && word & 4 == 0 {
@@ -491,7 +491,7 @@ impl World {
                         mount.pages.remove(&dropping.0);
                     }
                 } else if let Some((name, _, _)) = mount.dropping.pop() {
-                    mount.locks.caches_dropped(self.now, &name);
+                    mount.locks.items_dropped(self.now, &name);
                 }
             }
             2 if mount.commit.is_none() && (mount.want_commit || word & 4 != 0) => {
@@ -553,7 +553,7 @@ impl World {
         let old = core::mem::replace(&mut self.mounts[at], fresh);
         self.recorded.insert(id, true);
         self.server.evict(id);
-        self.counts.ghosts += 1;
+        self.counts.unfenced += 1;
         // Its uncommitted changes are lost.
         for (name, view) in old.locks.views().map(|view| (view.name, view)) {
             if view.mode == Mode::Write {
@@ -775,7 +775,7 @@ fn long_runs_match_model() {
         total.commits += counts.commits;
         total.failovers += counts.failovers;
         total.deaths += counts.deaths;
-        total.ghosts += counts.ghosts;
+        total.unfenced += counts.unfenced;
         total.spurious += counts.spurious;
         total.duplicates += counts.duplicates;
         total.stale_terms += counts.stale_terms;
@@ -786,8 +786,8 @@ fn long_runs_match_model() {
     for count in [operations, grants, revokes, reclaims, recovered, extra_passes] {
         assert!(count > 0, "the runs never produced one kind of event");
     }
-    let Counts { refused, stale_releases, failovers, ghosts, duplicates, stale_terms, .. } = total;
-    for count in [refused, stale_releases, failovers, ghosts, duplicates, stale_terms] {
+    let Counts { refused, stale_releases, failovers, unfenced, duplicates, stale_terms, .. } = total;
+    for count in [refused, stale_releases, failovers, unfenced, duplicates, stale_terms] {
         assert!(count > 0, "the runs never produced one kind of event");
     }
 }

@@ -681,11 +681,11 @@ impl<'m> LockServer<'m> {
         self.client_index.find(id)
     }
 
-    fn add_client(&mut self, id: ClientId, standing: ClientState) -> Result<u32, ClientsFull> {
+    fn add_client(&mut self, id: ClientId, client_state: ClientState) -> Result<u32, ClientsFull> {
         let free = |client: &Client| client.state == ClientState::Unused;
         let at = self.clients.iter().position(free).ok_or(ClientsFull)?;
         self.clients[at].id = id;
-        self.clients[at].state = standing;
+        self.clients[at].state = client_state;
         self.client_index.insert(id, at as u32);
         Ok(at as u32)
     }

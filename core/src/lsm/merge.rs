@@ -26,7 +26,7 @@
 
 use super::build::{BuildSpace, FILTER_BLOCKS_MAX, Refused, RunBuilder, Sealed, filter_blocks};
 use super::manifest::{CHANGE_MAX, Change, Run};
-use super::picker::{Choice, LOWERS_MAX, UPPERS_MAX};
+use super::picker::{Pick, LOWERS_MAX, UPPERS_MAX};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -166,37 +166,37 @@ impl<'m> Merge<'m> {
         }
     }
 
-    /// Starts merging the runs of `choice`.
-    pub fn begin(&mut self, choice: &Choice) {
+    /// Starts merging the runs of `pick`.
+    pub fn begin(&mut self, pick: &Pick) {
         assert!(
             self.builder.is_none() && self.sealed.is_none(),
             "the previous merge has not ended"
         );
         self.inputs.clear();
         self.sources.clear();
-        for run in choice.uppers.iter().chain(&choice.lowers) {
+        for run in pick.uppers.iter().chain(&pick.lowers) {
             self.inputs.push(*run).expect("the picker's limits fit");
         }
-        let uppers = choice.uppers.len();
+        let uppers = pick.uppers.len();
         self.inputs[..uppers].sort_unstable_by_key(|run| core::cmp::Reverse(run.rank()));
         if is_active(Mutant::OlderVersionKept) {
             self.inputs[..uppers].reverse();
         }
         let source = |input, end| Source { input, end, block: 0, item: 0 };
         self.sources.extend((0..uppers).map(|input| source(input, input + 1)));
-        if !choice.lowers.is_empty() {
+        if !pick.lowers.is_empty() {
             self.sources.extend([source(uppers, self.inputs.len())]);
         }
-        self.order = choice
+        self.order = pick
             .uppers
             .iter()
             .map(|run| run.order)
             .max()
             .expect("a merge has at least one upper run");
-        (self.level, self.target) = (choice.uppers[0].level, choice.target);
-        self.tail_after = choice.tail_after.map_or(NO_TAIL, |after| after.numbers());
+        (self.level, self.target) = (pick.uppers[0].level, pick.target);
+        self.tail_after = pick.tail_after.map_or(NO_TAIL, |after| after.numbers());
         self.in_tail = false;
-        self.drop_tombstones = choice.drop_tombstones;
+        self.drop_tombstones = pick.drop_tombstones;
         (self.last, self.phase) = ((0, 0), Phase::Merging);
         self.grants.clear();
         self.outputs.clear();

@@ -211,7 +211,7 @@ impl Bounds {
 
 /// A picked compaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Choice {
+pub struct Pick {
     /// Runs of the source level. In level 0 they are adjacent in age.
     pub uppers: Vec<Run, UPPERS_MAX>,
     /// Runs of the target level, in key order.
@@ -224,8 +224,8 @@ pub struct Choice {
     pub drop_tombstones: bool,
 }
 
-impl Choice {
-    const NOTHING: Choice = Choice {
+impl Pick {
+    const NOTHING: Pick = Pick {
         uppers: Vec::new(),
         lowers: Vec::new(),
         target: 0,
@@ -312,7 +312,7 @@ pub fn move_down<'a>(from: &'a [Run; 1], to: &'a [Run; 1]) -> Change<'a> {
 pub enum PickProgress {
     /// Not finished; step again.
     Step,
-    /// A compaction was picked; see [`Picker::choice`].
+    /// A compaction was picked; see [`Picker::picked`].
     Choice,
     /// There is nothing to compact now.
     Nothing,
@@ -407,7 +407,7 @@ pub struct Picker {
     /// A corrupt run below a candidate of this level.
     obstacle: Option<Run>,
     sinking: Option<Sinking>,
-    choice: Choice,
+    picked: Pick,
 }
 
 /// The last level that is merged into another.
@@ -439,7 +439,7 @@ impl Picker {
             oldest: Vec::new(),
             obstacle: None,
             sinking: None,
-            choice: Choice::NOTHING,
+            picked: Pick::NOTHING,
         }
     }
 
@@ -458,9 +458,9 @@ impl Picker {
     pub fn begin(&mut self, field: &PickerInput<'_>) {
         self.merges = field.merges;
         self.deepest = field.level_runs.iter().rposition(|runs| *runs > 0).unwrap_or(0) as u8;
-        self.choice.uppers.clear();
-        self.choice.lowers.clear();
-        (self.choice.tail_after, self.choice.drop_tombstones) = (None, false);
+        self.picked.uppers.clear();
+        self.picked.lowers.clear();
+        (self.picked.tail_after, self.picked.drop_tombstones) = (None, false);
         (self.obstacle, self.sinking) = (None, None);
         self.phase = match self.idle_ratio {
             Some(_) => Phase::Idle(0),
@@ -470,8 +470,8 @@ impl Picker {
 
     /// The picked compaction.
     #[must_use]
-    pub fn choice(&self) -> &Choice {
-        &self.choice
+    pub fn picked(&self) -> &Pick {
+        &self.picked
     }
 
     /// Advances the pick by one manifest entry. Restartable: may stop to wait for a block.
@@ -588,17 +588,17 @@ impl Picker {
 
     /// Whether the current inputs qualify for idle compaction.
     fn qualifies_for_idle(&self) -> bool {
-        let Choice { uppers, lowers, .. } = &self.choice;
-        let blocks: u64 = self.choice.runs().map(|run| run.entry.blocks()).sum();
+        let Pick { uppers, lowers, .. } = &self.picked;
+        let blocks: u64 = self.picked.runs().map(|run| run.entry.blocks()).sum();
         let is_tiny = blocks <= TINY_BLOCKS_MAX && uppers.len() + lowers.len() > 1;
         self.has_enough_tombstones(uppers, lowers)
             || is_tiny
-            || self.must_push_down(self.choice.target - 1)
+            || self.must_push_down(self.picked.target - 1)
     }
 
     /// Rejects the current uppers, and continues with other candidates if there may be any.
     fn decline(&mut self) -> PickProgress {
-        let level = self.choice.target - 1;
+        let level = self.picked.target - 1;
         self.phase = match (level, self.idle_ratio) {
             _ if self.sinking.is_some() => Phase::Sink,
             (0, Some(_)) => Phase::Idle(1),
@@ -616,22 +616,22 @@ impl Picker {
     /// Continues with the deeper levels once the lowers are complete, unless this is an idle
     /// compaction that does not qualify, or more candidates must be examined first.
     fn end_lowers(&mut self) -> PickProgress {
-        let is_contest = self.choice.target > 1 && !self.decided;
+        let is_contest = self.picked.target > 1 && !self.decided;
         if self.idle_ratio.is_some() && !self.qualifies_for_idle() {
             return self.decline();
         }
         if self.idle_ratio.is_none() && is_contest && !self.score_candidate() {
             return PickProgress::Step;
         }
-        self.phase = Phase::Deeper(self.choice.target + 1);
+        self.phase = Phase::Deeper(self.picked.target + 1);
         PickProgress::Step
     }
 
     /// Scores the current candidate. Returns true if it is selected.
     fn score_candidate(&mut self) -> bool {
-        let level = self.choice.target - 1;
-        let below = self.choice.lowers.iter().map(|run| run.entry.blocks()).sum();
-        let run = self.choice.uppers.last().expect("a candidate was examined");
+        let level = self.picked.target - 1;
+        let below = self.picked.lowers.iter().map(|run| run.entry.blocks()).sum();
+        let run = self.picked.uppers.last().expect("a candidate was examined");
         let verdict = self.candidates.score(run, below);
         match verdict {
             Verdict::Next => self.phase = Phase::Upper(level),
@@ -683,15 +683,15 @@ impl Picker {
 
     /// Makes this run the only upper, and continues with the runs below it.
     fn take_upper(&mut self, level: u8, run: Run) {
-        self.choice.uppers.clear();
-        self.choice.uppers.push(run).expect("there is room for one");
+        self.picked.uppers.clear();
+        self.picked.uppers.push(run).expect("there is room for one");
         self.merge_down(level);
     }
 
     /// Continues with the next level once the uppers are selected.
     fn merge_down(&mut self, level: u8) {
-        self.choice.lowers.clear();
-        (self.choice.target, self.choice.tail_after) = (level + 1, None);
+        self.picked.lowers.clear();
+        (self.picked.target, self.picked.tail_after) = (level + 1, None);
         self.phase = Phase::Lowers;
     }
 
@@ -702,21 +702,21 @@ impl Picker {
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<PickProgress, Stop> {
-        let target = self.choice.target;
-        let uppers = self.choice.uppers.iter().map(Run::range);
+        let target = self.picked.target;
+        let uppers = self.picked.uppers.iter().map(Run::range);
         let hull = uppers.reduce(|a, b| a.hull(&b)).expect("the uppers are selected");
-        let last = self.choice.lowers.last();
+        let last = self.picked.lowers.last();
         let found = next_lower(target, &hull, last, field, cache, pins)?;
         let Some(run) = found else { return Ok(self.end_lowers()) };
-        if let Some(last) = self.choice.lowers.last()
+        if let Some(last) = self.picked.lowers.last()
             && last.range().last >= run.range().first
         {
             return Err(field.manifest.corrupt(Corruption::Order).into());
         }
         let fits =
-            self.choice.lowers.is_empty() || self.bounds.allow(self.choice.runs().chain([&run]));
-        if self.choice.lowers.is_full() || !fits {
-            self.choice.tail_after = self.choice.lowers.last().map(|last| last.range().last);
+            self.picked.lowers.is_empty() || self.bounds.allow(self.picked.runs().chain([&run]));
+        if self.picked.lowers.is_full() || !fits {
+            self.picked.tail_after = self.picked.lowers.last().map(|last| last.range().last);
             return Ok(self.end_lowers());
         }
         if !field.is_available(&run) {
@@ -728,7 +728,7 @@ impl Picker {
             }
             return Ok(self.decline());
         }
-        self.choice.lowers.push(run).expect("it is not full");
+        self.picked.lowers.push(run).expect("it is not full");
         Ok(PickProgress::Step)
     }
 
@@ -764,7 +764,7 @@ impl Picker {
             None if below.is_some() => return Ok(self.skip_blocked_level(level, field)),
             None => {
                 self.take_upper(run.level, run);
-                self.choice.drop_tombstones = false;
+                self.picked.drop_tombstones = false;
                 self.phase = Phase::Chosen;
                 return Ok(PickProgress::Choice);
             }
@@ -791,10 +791,10 @@ impl Picker {
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<PickProgress, Stop> {
-        self.choice.drop_tombstones =
+        self.picked.drop_tombstones =
             usize::from(level) >= LEVELS || is_active(Mutant::DeletionsDroppedEarly);
-        if !self.choice.drop_tombstones {
-            let hull = self.choice.hull();
+        if !self.picked.drop_tombstones {
+            let hull = self.picked.hull();
             let floor = field.manifest.floor(level, &hull.last, cache, pins)?;
             if floor.is_none_or(|run| !run.range().overlaps(&hull)) {
                 self.phase = Phase::Deeper(level + 1);
@@ -813,7 +813,7 @@ impl Picker {
         pins: &mut Pins<'_>,
     ) -> Result<PickProgress, Stop> {
         let run = field.manifest.next(&self.at, cache, pins)?.filter(|run| run.level == 0);
-        let Some(run) = run else { return Ok(self.choose_oldest(field)) };
+        let Some(run) = run else { return Ok(self.pick_oldest(field)) };
         self.at = manifest::key_after(&run.key()).unwrap_or(start_of(1));
         if run.order >= self.order_end {
             return Ok(PickProgress::Step);
@@ -828,7 +828,7 @@ impl Picker {
         Ok(PickProgress::Step)
     }
 
-    fn choose_oldest(&mut self, field: &PickerInput<'_>) -> PickProgress {
+    fn pick_oldest(&mut self, field: &PickerInput<'_>) -> PickProgress {
         if is_active(Mutant::LevelZeroOutOfOrder) && !self.oldest.is_empty() {
             self.oldest.remove(0);
         }
@@ -862,7 +862,7 @@ impl Picker {
 
     /// Selects up to `count` of the oldest runs of level 0 for a downward compaction.
     fn merge_oldest(&mut self, count: usize) {
-        self.choose_aged(0, self.bounds.uppers(&self.oldest[..count]));
+        self.pick_aged(0, self.bounds.uppers(&self.oldest[..count]));
         self.merge_down(0);
     }
 
@@ -886,21 +886,21 @@ impl Picker {
         if !self.bounds.allow(self.oldest[from..][..count].iter()) {
             return None;
         }
-        self.choose_aged(from, count);
-        self.choice.lowers.clear();
-        (self.choice.target, self.choice.tail_after) = (0, None);
-        (self.choice.drop_tombstones, self.phase) = (false, Phase::Chosen);
+        self.pick_aged(from, count);
+        self.picked.lowers.clear();
+        (self.picked.target, self.picked.tail_after) = (0, None);
+        (self.picked.drop_tombstones, self.phase) = (false, Phase::Chosen);
         Some(PickProgress::Choice)
     }
 
     /// Selects `count` of the oldest runs, starting at `from`. Selects fewer if that would split
     /// the runs of one order number, unless every count would. The output inherits that number, and
     /// would be indistinguishable from the remaining runs, which are newer than its other inputs.
-    fn choose_aged(&mut self, from: usize, count: usize) {
+    fn pick_aged(&mut self, from: usize, count: usize) {
         let whole = (1..=count).rev().find(|count| !intra_l0::splits(&self.oldest, from + count));
         let runs = &self.oldest[from..][..whole.unwrap_or(count)];
-        self.choice.uppers.clear();
-        self.choice.uppers.extend(runs.iter().copied());
+        self.picked.uppers.clear();
+        self.picked.uppers.extend(runs.iter().copied());
     }
 }
 

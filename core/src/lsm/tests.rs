@@ -11,7 +11,7 @@ use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run, pins_per_change};
 use super::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_MIN, Progress};
-use super::picker::{Choice, PINS_PER_PICK, PickProgress, Picker, PickerInput, Policy, move_down};
+use super::picker::{Pick, PINS_PER_PICK, PickProgress, Picker, PickerInput, Policy, move_down};
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::block::{Cache, Limits, Pins, RequestId};
@@ -179,8 +179,8 @@ fn random_items(rng: &mut Rng, most: u64, value_max: u64) -> Items {
     (0..1 + rng.below(most))
         .map(|at| {
             let bytes = std::vec![rng.next() as u8; rng.below(value_max + 1) as usize];
-            let gone = rng.one_in(if deletes { 2 } else { 5 });
-            (pick(rng, at), (!gone).then_some(bytes))
+            let is_tombstone = rng.one_in(if deletes { 2 } else { 5 });
+            (pick(rng, at), (!is_tombstone).then_some(bytes))
         })
         .collect()
 }
@@ -218,7 +218,7 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
         merge.give_block(fresh());
     }
     let steps_max = if rng.one_in(3) { 1 + rng.below(40) } else { u64::MAX };
-    let (mut steps, mut stage, mut started, mut choice) = (0, Stage::Choosing, false, None);
+    let (mut steps, mut stage, mut started, mut picked) = (0, Stage::Choosing, false, None);
     Box::new(move |world, cache, pins| {
         loop {
             match stage {
@@ -254,8 +254,8 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                         }
                         PickProgress::Choice => {}
                     }
-                    choice = Some(picker.choice().clone());
-                    stage = start(picker.choice(), &mut merge, &shared);
+                    picked = Some(picker.picked().clone());
+                    stage = start(picker.picked(), &mut merge, &shared);
                 }
                 Stage::Moving(ref runs) => {
                     let (from, to) = ([runs.0], [runs.1]);
@@ -294,8 +294,8 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                 }
                 Stage::Changing => {
                     let done = merge.change();
-                    let choice = choice.as_ref().unwrap();
-                    assert_eq!(choice.check_outputs(done.add), Ok(()));
+                    let picked = picked.as_ref().unwrap();
+                    assert_eq!(picked.check_outputs(done.add), Ok(()));
                     change(&done, world, cache, pins)?;
                     let mut freed = Vec::clone(&world.freed);
                     freed.extend(done.remove.iter().map(|run| run.entry.extent()));
@@ -312,17 +312,17 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
     })
 }
 
-fn start(choice: &Choice, merge: &mut Merge<'_>, shared: &Shared) -> Stage {
+fn start(picked: &Pick, merge: &mut Merge<'_>, shared: &Shared) -> Stage {
     shared.choosing.set(false);
     let mut busy = shared.busy.borrow_mut();
-    for run in choice.runs() {
+    for run in picked.runs() {
         assert!(!busy.contains(&run.id()), "chosen twice");
         busy.push(run.id());
     }
-    merge.begin(choice);
-    add(&shared.joins, (choice.target == choice.uppers[0].level).into());
-    assert_eq!(choice.check(), Ok(()));
-    let moved = choice.trivial_move().map(|to| Box::new((choice.uppers[0], to)));
+    merge.begin(picked);
+    add(&shared.joins, (picked.target == picked.uppers[0].level).into());
+    assert_eq!(picked.check(), Ok(()));
+    let moved = picked.trivial_move().map(|to| Box::new((picked.uppers[0], to)));
     moved.map_or(Stage::Merging, Stage::Moving)
 }
 
@@ -500,7 +500,7 @@ fn setup(rng: &mut Rng, updates: u32) -> Setup {
     }
 }
 
-pub(crate) struct Story {
+pub(crate) struct Fixture {
     pub(crate) rig: Rig<World>,
     pub(crate) shared: Rc<Shared>,
     /// Number of freed extents already returned to the allocator.
@@ -510,8 +510,8 @@ pub(crate) struct Story {
     names: u64,
 }
 
-impl Story {
-    pub(crate) fn new(seed: u64, updates: u32) -> Story {
+impl Fixture {
+    pub(crate) fn new(seed: u64, updates: u32) -> Fixture {
         let mut rng = Rng(seed);
         let world = World {
             manifest: Tree::empty(KIND),
@@ -520,7 +520,7 @@ impl Story {
             next_order: 1,
             freed: Rc::default(),
         };
-        Story {
+        Fixture {
             rig: Rig::new(setup(&mut rng, updates), world, rng.next()),
             shared: Rc::new(Shared::new()),
             freed: 0,
@@ -615,12 +615,12 @@ impl Story {
 
 /// Lists the manifest's runs by level, and asserts that the runs of deeper levels are disjoint and
 /// that the counts match.
-fn list_runs(story: &mut Story) -> Vec<Run> {
+fn list_runs(fixture: &mut Fixture) -> Vec<Run> {
     let found = Rc::new(RefCell::new(Vec::<Run>::new()));
     let runs = found.clone();
-    let world = story.rig.world.clone();
+    let world = fixture.rig.world.clone();
     let manifest = Manifest::new(world.manifest, VOLUME_BLOCKS);
-    story.run(Box::new(move |_, cache, pins| {
+    fixture.run(Box::new(move |_, cache, pins| {
         loop {
             let start = manifest::key(0, &Rank { order: 0, first: Key::MIN.into() });
             let last = found.borrow().last().map(Run::key);
@@ -633,7 +633,7 @@ fn list_runs(story: &mut Story) -> Vec<Run> {
             cache.drop_leftovers(pins);
         }
     }));
-    story.settle();
+    fixture.settle();
     let runs = runs.borrow().clone();
     for pair in runs.windows(2).filter(|pair| pair[0].level == pair[1].level) {
         assert!(pair[0].level == 0 || pair[0].range().last < pair[1].range().first);
@@ -676,38 +676,38 @@ struct Totals {
 
 /// Runs a random mix of writes, compactions and reads, checking every read against the model.
 fn run_random_history(seed: u64, totals: &mut Totals) {
-    let mut story = Story::new(seed, CHANGE_MAX as u32);
+    let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
     let mut rng = Rng(!seed);
     let value_max = [0, 60, 512, 512][rng.below(4) as usize];
-    story.shared.segment.set([3, 4, 5, 9, SEGMENT_BLOCKS][rng.below(5) as usize]);
-    *story.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
+    fixture.shared.segment.set([3, 4, 5, 9, SEGMENT_BLOCKS][rng.below(5) as usize]);
+    *fixture.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
     let items_max = [4, 20, 60][rng.below(3) as usize];
     let (records, merges) = (2 + rng.below(4), 2 + rng.below(12));
     for _ in 0..150 + rng.below(200) {
         if rng.one_in(records) {
             let items = random_items(&mut rng, items_max, value_max);
-            story.record(items);
+            fixture.record(items);
             totals.runs += 1;
         } else if rng.one_in(merges) {
             let idle_ratio = rng.one_in(4).then(|| 1 + rng.below(64));
-            story.shared.idle_ratio.set(idle_ratio);
-            let op = compact(story.shared.clone(), Rng(rng.next()));
-            story.run(op);
+            fixture.shared.idle_ratio.set(idle_ratio);
+            let op = compact(fixture.shared.clone(), Rng(rng.next()));
+            fixture.run(op);
         } else {
-            story.read(random_read(&mut rng), random_window(&mut rng));
+            fixture.read(random_read(&mut rng), random_window(&mut rng));
         }
         if rng.one_in(8) {
-            story.commit();
+            fixture.commit();
         }
     }
-    story.settle();
-    story.commit();
-    let deepest = list_runs(&mut story).iter().map(|run| run.level).max();
+    fixture.settle();
+    fixture.commit();
+    let deepest = list_runs(&mut fixture).iter().map(|run| run.level).max();
     for n in 0..KEYS {
-        story.read(point(n), SMALLEST);
+        fixture.read(point(n), SMALLEST);
     }
-    story.settle();
-    let shared = &story.shared;
+    fixture.settle();
+    let shared = &fixture.shared;
     totals.fills += shared.fills.get();
     totals.items += shared.items.get();
     totals.reads += shared.reads.get();
@@ -719,7 +719,7 @@ fn run_random_history(seed: u64, totals: &mut Totals) {
     totals.tails += shared.tails.get();
     totals.abandoned += shared.abandoned.get();
     totals.deepest = totals.deepest.max(deepest.unwrap_or(0));
-    totals.commits += story.rig.counts.commits;
+    totals.commits += fixture.rig.counts.commits;
 }
 
 #[test]
@@ -738,23 +738,23 @@ fn reads_match_model_across_compactions() {
 fn mutant_that_compacts_level_0_out_of_order_is_detected() {
     activate(Some(Mutant::LevelZeroOutOfOrder));
     let noticed = (0..10).position(|seed| {
-        let story =
+        let fixture =
             std::panic::AssertUnwindSafe(|| run_random_history(seed, &mut Totals::default()));
-        std::panic::catch_unwind(story).is_err()
+        std::panic::catch_unwind(fixture).is_err()
     });
     activate(None);
     assert!(noticed.is_some(), "newer runs moved below older ones undetected");
 }
 
 /// Compacts until the picker finds nothing to do.
-fn merge_all(story: &mut Story) {
+fn merge_all(fixture: &mut Fixture) {
     for round in 0.. {
-        let merges = story.shared.merges.get();
-        let abandoned = story.shared.abandoned.get();
-        let op = compact(story.shared.clone(), Rng(round));
-        story.run(op);
-        story.settle();
-        if (story.shared.merges.get(), story.shared.abandoned.get()) == (merges, abandoned) {
+        let merges = fixture.shared.merges.get();
+        let abandoned = fixture.shared.abandoned.get();
+        let op = compact(fixture.shared.clone(), Rng(round));
+        fixture.run(op);
+        fixture.settle();
+        if (fixture.shared.merges.get(), fixture.shared.abandoned.get()) == (merges, abandoned) {
             return;
         }
         assert!(round < 1000, "compaction does not terminate");
@@ -764,115 +764,115 @@ fn merge_all(story: &mut Story) {
 #[test]
 fn compaction_terminates() {
     for seed in 0..10 {
-        let mut story = Story::new(seed, CHANGE_MAX as u32);
+        let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
         let mut rng = Rng(!seed);
         for _ in 0..120 {
-            story.record(random_items(&mut rng, 60, 300));
+            fixture.record(random_items(&mut rng, 60, 300));
         }
-        story.settle();
-        merge_all(&mut story);
-        let runs = list_runs(&mut story);
+        fixture.settle();
+        merge_all(&mut fixture);
+        let runs = list_runs(&mut fixture);
         assert!(runs.iter().filter(|run| run.level == 0).count() < 8);
         assert!(runs.iter().filter(|run| run.level == 1).count() <= 10);
-        story.commit();
+        fixture.commit();
         for n in 0..KEYS {
-            story.read(point(n), SMALLEST);
+            fixture.read(point(n), SMALLEST);
         }
-        story.settle();
+        fixture.settle();
     }
 }
 
 #[test]
 fn wide_run_is_compacted_in_parts() {
-    let mut story = Story::new(2, CHANGE_MAX as u32);
+    let mut fixture = Fixture::new(2, CHANGE_MAX as u32);
     // Level 1 gets more runs than one compaction can take.
     let policy = Policy { level_0_runs: 1, fanout: 10, ..Policy::STANDARD };
-    *story.shared.picker.borrow_mut() = Picker::new(policy);
-    story.shared.segment.set(5);
+    *fixture.shared.picker.borrow_mut() = Picker::new(policy);
+    fixture.shared.segment.set(5);
     let mut rng = Rng(2);
     for byte in 0..6 {
         let stored = |rng: &mut Rng| (!rng.one_in(6)).then(|| std::vec![byte; 500]);
-        story.record((0..KEYS).map(|n| (key(n), stored(&mut rng))).collect());
-        story.settle();
-        merge_all(&mut story);
-        story.commit();
+        fixture.record((0..KEYS).map(|n| (key(n), stored(&mut rng))).collect());
+        fixture.settle();
+        merge_all(&mut fixture);
+        fixture.commit();
         for n in 0..KEYS {
-            story.read(point(n), SMALLEST);
+            fixture.read(point(n), SMALLEST);
         }
-        story.settle();
+        fixture.settle();
     }
-    let runs = list_runs(&mut story);
-    let (merges, tails) = (story.shared.merges.get(), story.shared.tails.get());
-    std::println!("{merges} merges, {tails} of them in part; {:?}", story.rig.world.level_runs);
+    let runs = list_runs(&mut fixture);
+    let (merges, tails) = (fixture.shared.merges.get(), fixture.shared.tails.get());
+    std::println!("{merges} merges, {tails} of them in part; {:?}", fixture.rig.world.level_runs);
     assert!(tails > 3 && runs.iter().all(|run| run.level > 0));
 }
 
 #[test]
 fn deleting_all_keys_empties_deeper_levels() {
-    let mut story = Story::new(5, CHANGE_MAX as u32);
+    let mut fixture = Fixture::new(5, CHANGE_MAX as u32);
     let all = |stored: Stored| (0..KEYS).map(|n| (key(n), stored.clone())).collect::<Items>();
-    story.record(all(Some(std::vec![1; 100])));
+    fixture.record(all(Some(std::vec![1; 100])));
     for _ in 0..8 {
-        story.record(all(None));
+        fixture.record(all(None));
     }
-    story.settle();
-    merge_all(&mut story);
+    fixture.settle();
+    merge_all(&mut fixture);
     // Level 0 is below its compaction threshold, and the deeper levels are empty.
-    let runs = list_runs(&mut story);
-    assert!(runs.iter().all(|run| run.level == 0), "{:?}", story.rig.world.level_runs);
+    let runs = list_runs(&mut fixture);
+    assert!(runs.iter().all(|run| run.level == 0), "{:?}", fixture.rig.world.level_runs);
 }
 
 #[test]
 fn compaction_output_shrinks_after_mass_deletion() {
-    let mut story = Story::new(6, CHANGE_MAX as u32);
-    *story.shared.picker.borrow_mut() = Picker::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
+    let mut fixture = Fixture::new(6, CHANGE_MAX as u32);
+    *fixture.shared.picker.borrow_mut() = Picker::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
     let much = 2 * u64::from(FILTER_ITEMS);
     let inode = |n| KeyBytes::from(Key::inode(Ino(n)));
-    story.record((1..=much).map(|n| (inode(n), Some(std::vec![1; 100]))).collect());
-    story.record((2..=much).map(|n| (inode(n), None)).collect());
-    story.settle();
-    merge_all(&mut story);
-    let runs = list_runs(&mut story);
+    fixture.record((1..=much).map(|n| (inode(n), Some(std::vec![1; 100]))).collect());
+    fixture.record((2..=much).map(|n| (inode(n), None)).collect());
+    fixture.settle();
+    merge_all(&mut fixture);
+    let runs = list_runs(&mut fixture);
     let [run] = &runs[..] else { panic!("{} runs are left", runs.len()) };
     assert_eq!((run.entry.items.get(), run.entry.blocks()), (1, 3));
-    story.commit();
-    story.read(point(0), SMALLEST);
-    story.settle();
+    fixture.commit();
+    fixture.read(point(0), SMALLEST);
+    fixture.settle();
 }
 
 #[test]
 fn cold_lookup_needs_few_reads_with_many_level_0_runs() {
     let mut rng = Rng(3);
-    let mut story = Story::new(8, 1);
-    let roomy = Limits { frames: 4000, dirty: 500, ..story.rig.setup.limits };
-    story.rig = Rig::new(
-        Setup { limits: roomy, chaos: false, ..story.rig.setup },
-        story.rig.world.clone(),
+    let mut fixture = Fixture::new(8, 1);
+    let roomy = Limits { frames: 4000, dirty: 500, ..fixture.rig.setup.limits };
+    fixture.rig = Rig::new(
+        Setup { limits: roomy, chaos: false, ..fixture.rig.setup },
+        fixture.rig.world.clone(),
         1,
     );
     // Each run has a few keys from arbitrary owners, so all ranges overlap.
     for _ in 0..200 {
-        story.record((0..6).map(|_| (key(rng.below(KEYS)), Some(std::vec![7; 300]))).collect());
+        fixture.record((0..6).map(|_| (key(rng.below(KEYS)), Some(std::vec![7; 300]))).collect());
     }
-    story.settle();
-    story.commit();
+    fixture.settle();
+    fixture.commit();
     // Lookups of absent keys warm only the manifest and the filters.
     for owner in 0..24 {
         let none = [Key::xattr(Ino(owner), 999, 1, 0), Key::orphan(Ino(1000 + owner))];
         for none in none.map(KeyBytes::from) {
             let range = KeyRange { first: none, last: none };
-            story.read(Query::Around(none, range, Reach::Point), SMALLEST);
-            story.settle();
+            fixture.read(Query::Around(none, range, Reach::Point), SMALLEST);
+            fixture.settle();
         }
     }
-    let cold = story.shared.reads.get();
+    let cold = fixture.shared.reads.get();
     let (mut most, mut sum) = (0, 0);
     // Look up names only. Other items are filtered by owner, and each owner is in many runs.
     for n in (0..KEYS).filter(|n| (1..8).contains(&(n % 16))) {
-        let before = story.shared.reads.get();
-        story.read(point(n), SMALLEST);
-        story.settle();
-        let reads = story.shared.reads.get() - before;
+        let before = fixture.shared.reads.get();
+        fixture.read(point(n), SMALLEST);
+        fixture.settle();
+        let reads = fixture.shared.reads.get() - before;
         (most, sum) = (most.max(reads), sum + reads);
     }
     std::println!("the first waits {cold} times, the others {sum} in {KEYS}, {most} at the most");
@@ -880,11 +880,11 @@ fn cold_lookup_needs_few_reads_with_many_level_0_runs() {
 }
 
 /// Corrupts one block of a run and returns its address.
-fn corrupt_run_block(story: &mut Story, runs: &[Run], rng: &mut Rng) -> BlockNo {
+fn corrupt_run_block(fixture: &mut Fixture, runs: &[Run], rng: &mut Rng) -> BlockNo {
     let run = &runs[rng.below(runs.len() as u64) as usize];
     let extent = run.entry.extent();
     let blkno = extent.start().plus(rng.below(extent.len()));
-    let disk = &mut story.rig.disk;
+    let disk = &mut fixture.rig.disk;
     let mut block = disk.read(blkno);
     match rng.below(3) {
         0 => block.0[rng.below(4096) as usize] ^= 1 << rng.below(8),
@@ -900,20 +900,20 @@ fn corruption_is_reported_with_its_address() {
     let (mut reported, mut right) = (0, 0);
     for seed in 0..40 {
         let mut rng = Rng(seed);
-        let mut story = Story::new(seed, CHANGE_MAX as u32);
+        let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
         for _ in 0..12 {
-            story.record(random_items(&mut rng, 80, 512));
+            fixture.record(random_items(&mut rng, 80, 512));
         }
-        story.settle();
+        fixture.settle();
         if rng.one_in(2) {
-            merge_all(&mut story);
+            merge_all(&mut fixture);
         }
-        story.commit();
-        let runs = list_runs(&mut story);
-        let blkno = corrupt_run_block(&mut story, &runs, &mut rng);
-        let (setup, durable) = (story.rig.setup, story.rig.durable.clone());
-        let mut rig = Rig::open(setup, story.rig.disk.clone(), durable, seed);
-        let root = story.root();
+        fixture.commit();
+        let runs = list_runs(&mut fixture);
+        let blkno = corrupt_run_block(&mut fixture, &runs, &mut rng);
+        let (setup, durable) = (fixture.rig.setup, fixture.rig.durable.clone());
+        let mut rig = Rig::open(setup, fixture.rig.disk.clone(), durable, seed);
+        let root = fixture.root();
         for n in 0..KEYS {
             let mut fill = carve(|arena| Fill::carve(arena, &SMALLEST, &FILTER_KEY));
             let (at, model) = (key(n), root.1.clone());
@@ -962,31 +962,31 @@ fn forged_blocks_cause_no_panic() {
     let (mut failed, mut done) = (0, 0);
     for seed in 0..60 {
         let mut rng = Rng(seed);
-        let mut story = Story::new(seed, CHANGE_MAX as u32);
-        story.shared.segment.set(9);
+        let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
+        fixture.shared.segment.set(9);
         for _ in 0..12 {
-            story.record(random_items(&mut rng, 40, 200));
+            fixture.record(random_items(&mut rng, 40, 200));
         }
-        story.settle();
+        fixture.settle();
         if rng.one_in(2) {
-            merge_all(&mut story);
+            merge_all(&mut fixture);
         }
         for _ in 0..7 {
-            story.record(random_items(&mut rng, 40, 200));
+            fixture.record(random_items(&mut rng, 40, 200));
         }
-        story.settle();
-        story.commit();
-        let runs = list_runs(&mut story);
-        let blocks: Vec<u64> = story.rig.disk.0.keys().copied().collect();
+        fixture.settle();
+        fixture.commit();
+        let runs = list_runs(&mut fixture);
+        let blocks: Vec<u64> = fixture.rig.disk.0.keys().copied().collect();
         for _ in 0..1 + rng.below(30) {
             let run = &runs[rng.below(runs.len() as u64) as usize].entry.extent();
             let of_run = run.start().plus(rng.below(run.len()));
             let any = BlockNo(blocks[rng.below(blocks.len() as u64) as usize]);
-            forge(&mut story.rig.disk, if rng.one_in(3) { any } else { of_run }, &mut rng);
+            forge(&mut fixture.rig.disk, if rng.one_in(3) { any } else { of_run }, &mut rng);
         }
-        let (setup, durable) = (story.rig.setup, story.rig.durable.clone());
-        let (root, mut names) = (story.root().0, 0);
-        let mut rig = Rig::open(setup, story.rig.disk, durable, seed);
+        let (setup, durable) = (fixture.rig.setup, fixture.rig.durable.clone());
+        let (root, mut names) = (fixture.root().0, 0);
+        let mut rig = Rig::open(setup, fixture.rig.disk, durable, seed);
         let mut serve = |op: Op<World>| {
             names += 1;
             assert!(rig.submit(names, op));
@@ -1009,7 +1009,7 @@ fn forged_blocks_cause_no_panic() {
             }));
         }
         serve(merge_unchecked(&runs, &mut rng));
-        serve(choose_unchecked(root, story.rig.world.level_runs));
+        serve(pick_unchecked(root, fixture.rig.world.level_runs));
     }
     std::println!("{failed} failed, {done} did not");
     assert!(failed > 300 && done > 300);
@@ -1018,7 +1018,7 @@ fn forged_blocks_cause_no_panic() {
 /// A request that merges level 0 with level 1 and discards the output.
 fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
     let level = |level| runs.iter().filter(move |run| run.level == level).copied();
-    let choice = Choice {
+    let picked = Pick {
         uppers: level(0).take(8).collect(),
         lowers: level(1).take(8).collect(),
         target: 1,
@@ -1027,7 +1027,7 @@ fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
     };
     let mut merge = carve(|arena| Merge::carve(arena, &VOLUME, &FILTER_KEY));
     (0..POOL_MIN).for_each(|_| merge.give_block(fresh()));
-    merge.begin(&choice);
+    merge.begin(&picked);
     let mut run = 1 << 20;
     Box::new(move |_, cache, pins| {
         loop {
@@ -1049,7 +1049,7 @@ fn merge_unchecked(runs: &[Run], rng: &mut Rng) -> Op<World> {
     })
 }
 
-fn choose_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
+fn pick_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> {
     let mut picker = Picker::new(Policy::STANDARD);
     let mut started = false;
     Box::new(move |_, cache, pins| {
@@ -1068,13 +1068,13 @@ fn choose_unchecked(manifest: Manifest, level_runs: [u64; LEVELS]) -> Op<World> 
 
 #[test]
 fn the_largest_run_is_read_through_both_of_its_index_blocks() {
-    let mut story = Story::new(4, 1);
+    let mut fixture = Fixture::new(4, 1);
     let stored = |n: u64| (!n.is_multiple_of(9)).then(|| std::vec![n as u8; 512]);
     let keys = (1..=1650).map(|n| KeyBytes::from(Key::inode(Ino(2 * n))));
-    story.record(keys.enumerate().map(|(n, key)| (key, stored(n as u64))).collect());
-    story.settle();
-    story.commit();
-    assert_eq!(list_runs(&mut story)[0].entry.index_blocks.get(), 2);
+    fixture.record(keys.enumerate().map(|(n, key)| (key, stored(n as u64))).collect());
+    fixture.settle();
+    fixture.commit();
+    assert_eq!(list_runs(&mut fixture)[0].entry.index_blocks.get(), 2);
     for n in 1..=3310 {
         let key = KeyBytes::from(Key::inode(Ino(n)));
         let what = match n % 3 {
@@ -1082,30 +1082,30 @@ fn the_largest_run_is_read_through_both_of_its_index_blocks() {
             1 => Query::Around(key, KeyRange::all(), Reach::Wide),
             _ => Query::First(KeyRange { first: key, last: KeyRange::all().last }),
         };
-        let limits = random_window(&mut story.rig.rng);
-        let root = story.root();
-        story.run(read(root, what, limits, 5, story.shared.clone()));
+        let limits = random_window(&mut fixture.rig.rng);
+        let root = fixture.root();
+        fixture.run(read(root, what, limits, 5, fixture.shared.clone()));
     }
-    story.settle();
-    assert_eq!((story.shared.fills.get(), story.shared.stale.get()), (3310, 0));
+    fixture.settle();
+    assert_eq!((fixture.shared.fills.get(), fixture.shared.stale.get()), (3310, 0));
 }
 
 /// Three readers share a read-only cache of the minimum size.
 #[test]
 fn readers_progress_with_minimum_cache() {
     let mut rng = Rng(11);
-    let mut story = Story::new(11, CHANGE_MAX as u32);
+    let mut fixture = Fixture::new(11, CHANGE_MAX as u32);
     for _ in 0..30 {
-        story.record(random_items(&mut rng, 60, 300));
+        fixture.record(random_items(&mut rng, 60, 300));
     }
-    story.settle();
-    merge_all(&mut story);
+    fixture.settle();
+    merge_all(&mut fixture);
     for _ in 0..30 {
-        story.record(random_items(&mut rng, 10, 300));
+        fixture.record(random_items(&mut rng, 10, 300));
     }
-    story.settle();
-    story.commit();
-    let (root, model) = story.root();
+    fixture.settle();
+    fixture.commit();
+    let (root, model) = fixture.root();
     let limits = Limits {
         frames: PINS_PER_FILL,
         dirty: 0,
@@ -1152,7 +1152,7 @@ fn readers_progress_with_minimum_cache() {
             let at = rng.below(transfers.len() as u64) as usize;
             let BlockRequest { tag, op } = transfers.swap_remove(at);
             let BlockOp::Read(blkno, buffer) = op else { panic!("it only reads") };
-            buffer.0.copy_from_slice(&story.rig.disk.read(blkno).0);
+            buffer.0.copy_from_slice(&fixture.rig.disk.read(blkno).0);
             let op = BlockOp::Read(blkno, buffer);
             cache.handle_completion(Completion { tag, op, result: Ok(()) });
         }

@@ -169,10 +169,10 @@ impl<'m> ClientSession<'m> {
             requests_max: self.session.limits().own_requests_max,
         };
         let cluster = &self.config.cluster;
-        let asking = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
+        let handshake = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
         self.stream = Some(stream);
         self.deadline = now.plus(self.config.timing.greeting);
-        self.phase = Phase::Greeting(asking);
+        self.phase = Phase::Greeting(handshake);
     }
 
     /// Restarts as a new client after an eviction or a farewell, with a new nonce, no id and no
@@ -424,9 +424,9 @@ impl<'m> ClientSession<'m> {
         loop {
             match self.phase {
                 Phase::Idle | Phase::Over(_) => return Ok(()),
-                Phase::Greeting(mut asking) => {
-                    let admitted = asking.advance(now, &self.config.cluster, &mut self.framed)?;
-                    self.phase = Phase::Greeting(asking);
+                Phase::Greeting(mut handshake) => {
+                    let admitted = handshake.advance(now, &self.config.cluster, &mut self.framed)?;
+                    self.phase = Phase::Greeting(handshake);
                     let Some(admitted) = admitted else { return Ok(()) };
                     self.on_admitted(now, &admitted)?;
                 }

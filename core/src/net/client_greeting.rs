@@ -35,11 +35,11 @@ impl ClientGreeting {
         random: [u8; RANDOM_BYTES],
         line: &mut FramedStream<'_>,
     ) -> ClientGreeting {
-        let (asker, hello) = Initiator::hello(cluster, greeting, random);
+        let (initiator, hello) = Initiator::hello(cluster, greeting, random);
         line.reset(now);
         let fits = line.push(now, hello.as_bytes(), &[]);
         assert!(fits, "the buffer is empty and holds any record of a greeting");
-        ClientGreeting::Challenge(asker)
+        ClientGreeting::Challenge(initiator)
     }
 
     /// Processes received records. Returns the result once the greeting is complete.
@@ -49,17 +49,17 @@ impl ClientGreeting {
         cluster: &Cluster,
         line: &mut FramedStream<'_>,
     ) -> Result<Option<Admitted>, End> {
-        if let ClientGreeting::Challenge(asker) = self {
+        if let ClientGreeting::Challenge(initiator) = self {
             let Some(body) = line.body(now)? else { return Ok(None) };
-            let proof = asker.on_challenge(cluster, body)?;
+            let proof = initiator.on_challenge(cluster, body)?;
             line.consume();
             let fits = line.push(now, proof.as_bytes(), &[]);
             assert!(fits, "the buffer holds hello and proof");
-            *self = ClientGreeting::Welcome(*asker);
+            *self = ClientGreeting::Welcome(*initiator);
         }
-        let ClientGreeting::Welcome(asker) = *self else { return Ok(None) };
+        let ClientGreeting::Welcome(initiator) = *self else { return Ok(None) };
         let Some(body) = line.body(now)? else { return Ok(None) };
-        let admitted = asker.on_welcome(cluster, body)?;
+        let admitted = initiator.on_welcome(cluster, body)?;
         line.consume();
         Ok(Some(admitted))
     }

@@ -110,11 +110,11 @@ impl<'m> ReachProbe<'m> {
             requests_max: 0,
         };
         let cluster = &self.config.cluster;
-        let asking = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
+        let handshake = ClientGreeting::begin(now, cluster, &greeting, random, &mut self.framed);
         self.stream = Some(stream);
         self.leader_term = None;
         self.deadline = now.plus(self.config.timing.greeting);
-        self.phase = Phase::Greeting(asking);
+        self.phase = Phase::Greeting(handshake);
     }
 
     /// Returns true if there is no connection, so that a probe may be started.
@@ -219,8 +219,8 @@ impl<'m> ReachProbe<'m> {
     }
 
     fn advance(&mut self, now: Instant) -> Result<(), End> {
-        let Phase::Greeting(asking) = &mut self.phase else { return Ok(()) };
-        let admitted = asking.advance(now, &self.config.cluster, &mut self.framed)?;
+        let Phase::Greeting(handshake) = &mut self.phase else { return Ok(()) };
+        let admitted = handshake.advance(now, &self.config.cluster, &mut self.framed)?;
         let Some(Admitted { term, features, .. }) = admitted else { return Ok(()) };
         let has_written = term != Term::NONE && features & FEATURE_ONE_DEVICE != 0;
         self.leader_term = has_written.then_some(term);

@@ -281,9 +281,9 @@ impl<'m> ServerSessions<'m> {
     /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<ServerSessionsEvent> {
         for slot in self.slots.iter_mut() {
-            if let Phase::Admission { answerer, reported: reported @ false } = &mut slot.phase {
+            if let Phase::Admission { responder, reported: reported @ false } = &mut slot.phase {
                 *reported = true;
-                return Some(ServerSessionsEvent::Greeted(slot.stream, *answerer.greeting()));
+                return Some(ServerSessionsEvent::Greeted(slot.stream, *responder.greeting()));
             }
         }
         for (index, member) in self.members.iter_mut().enumerate() {
@@ -392,10 +392,10 @@ impl<'m> ServerSessions<'m> {
                     let (challenge, outcome) = Responder::on_hello(cluster, random, body)?;
                     slot.framed.consume();
                     match outcome {
-                        Ok(answerer) => {
+                        Ok(responder) => {
                             let fits = slot.framed.push(now, challenge.as_bytes(), &[]);
                             assert!(fits, "the buffer is empty and holds any record");
-                            slot.phase = Phase::Proof(answerer);
+                            slot.phase = Phase::Proof(responder);
                         }
                         Err(error) => {
                             let end = End::Refusing(error);
@@ -403,14 +403,14 @@ impl<'m> ServerSessions<'m> {
                         }
                     }
                 }
-                Phase::Proof(mut answerer) => {
+                Phase::Proof(mut responder) => {
                     let Some(body) = slot.framed.body(now)? else {
                         return Ok(());
                     };
-                    let proven = answerer.on_proof(cluster, body)?;
+                    let proven = responder.on_proof(cluster, body)?;
                     slot.framed.consume();
                     if proven {
-                        slot.phase = Phase::Admission { answerer, reported: false };
+                        slot.phase = Phase::Admission { responder, reported: false };
                     } else {
                         let error = ErrorCode::BadMac;
                         let welcome = Welcome::new(Term::NONE, Err(error));

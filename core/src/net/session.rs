@@ -447,18 +447,18 @@ fn fits(mut window: impl Iterator<Item = Kind>, kind: Kind, shared_max: u16) -> 
 /// Returns the maximum number of queued messages of a session and the total size of their payloads:
 /// this end's requests and its answers to the peer's, with both windows full.
 fn capacity<S: Side>(limits: SessionLimits) -> (u32, u32) {
-    let (asks, ask_bytes) =
+    let (request_count, request_bytes) =
         window(S::PARTY, limits.own_requests_max, |kind| kind.request_bytes().max);
     let (answers, answer_bytes) =
         window(S::Peer::PARTY, limits.peer_requests_max, |kind| kind.answer_bytes().max);
-    (asks + answers, ask_bytes + answer_bytes)
+    (request_count + answers, request_bytes + answer_bytes)
 }
 
 /// Returns the number of requests in a party's full window, and their total size according to
 /// `bytes_max`.
-fn window(asker: Party, shared_max: u16, bytes_max: impl Fn(Kind) -> usize) -> (u32, u32) {
+fn window(requester: Party, shared_max: u16, bytes_max: impl Fn(Kind) -> usize) -> (u32, u32) {
     let (mut count, mut bytes, mut shared) = (u32::from(shared_max), 0, 0);
-    for kind in Kind::ALL.into_iter().filter(|kind| kind.sender() == asker) {
+    for kind in Kind::ALL.into_iter().filter(|kind| kind.sender() == requester) {
         match kind.window() {
             Window::One => {
                 count += 1;

@@ -99,7 +99,7 @@ impl<'m> Compactions<'m> {
 
     /// Whether a compaction is running, or an on-demand round will start one.
     pub(super) fn is_compacting(&self) -> bool {
-        self.planner.reclaim.effort().is_some()
+        self.planner.reclaim.ratio().is_some()
             || self.planner.is_active()
             || self.is_local_running()
     }
@@ -151,10 +151,10 @@ impl Server<'_> {
     /// are picked again later.
     fn begin_local_retry(&mut self) {
         if self.leader.compactions.local.is_idle()
-            && let Some(choice) = self.leader.compactions.planner.take_local_retry()
+            && let Some(pick) = self.leader.compactions.planner.take_local_retry()
             && let Ok(index) = self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
         {
-            self.leader.compactions.local.begin(index, &choice, Placement::default());
+            self.leader.compactions.local.begin(index, &pick, Placement::default());
         }
     }
 
@@ -172,11 +172,11 @@ impl Server<'_> {
         };
         let can = |member: &Member| {
             let session = self.sessions.find(member.client)?;
-            let asks = self.sessions.can_request(session, Kind::Compact).is_ok();
-            let place = member.compactions.vacant().filter(|_| asks)?;
+            let can_send = self.sessions.can_request(session, Kind::Compact).is_ok();
+            let place = member.compactions.vacant().filter(|_| can_send)?;
             Some((member.client, place))
         };
-        let is_free = self.leader.compactions.planner.jobs.iter().any(|job| job.choice.is_none());
+        let is_free = self.leader.compactions.planner.jobs.iter().any(|job| job.pick.is_none());
         let members = || self.leader.clients.members.all().iter().filter(willing);
         let last = self.leader.compactions.planner.last_asked;
         let candidates = members().filter_map(can).filter(|_| is_free);
@@ -198,7 +198,7 @@ impl Server<'_> {
             job.down_since = if is_up { None } else { Some(job.down_since.unwrap_or(now)) };
             job.is_slow |= job.slow_at().is_some_and(|at| at <= now);
             if job.abandon_at().is_some_and(|at| at <= now) {
-                job.choice = None;
+                job.pick = None;
                 self.leader.compactions.planner.counters.lost += 1;
                 self.leader.compactions.planner.recheck();
                 let event = ServerEvent::CompactionFailed(client, ErrorCode::NotConnected);
@@ -265,7 +265,7 @@ impl Server<'_> {
                     self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
                 {
                     let planner = &self.leader.compactions.planner;
-                    self.leader.compactions.local.begin(index, planner.choice(), planner.placement);
+                    self.leader.compactions.local.begin(index, planner.picked(), planner.placement);
                 }
             }
             Next::Ask(client, place) => self.request_remote(now, client, place),
@@ -274,11 +274,11 @@ impl Server<'_> {
 
     fn request_remote(&mut self, now: Instant, client: ClientId, place: u8) {
         let session = self.sessions.find(client);
-        let name = session.and_then(|session| self.send_choice(session));
+        let name = session.and_then(|session| self.send_pick(session));
         let id = self.leader.compactions.planner.id;
         let Some(member) = self.leader.clients.members.find(client) else { return };
         let space = &mut member.compactions.spaces[usize::from(place)];
-        let free = self.leader.compactions.planner.jobs.iter().position(|job| job.choice.is_none());
+        let free = self.leader.compactions.planner.jobs.iter().position(|job| job.pick.is_none());
         let (Some(name), Some(free)) = (name, free) else {
             // The request was not sent.
             *space = Space::Back(now);
@@ -286,24 +286,24 @@ impl Server<'_> {
         };
         *space = Space::Asked(id, Some(name));
         self.leader.compactions.planner.counters.asked += 1;
-        let choice = self.leader.compactions.planner.choice().clone();
+        let pick = self.leader.compactions.planner.picked().clone();
         let grants = core::mem::take(&mut self.leader.compactions.planner.taken.grants);
         let job = &mut self.leader.compactions.planner.jobs[free];
-        (job.client, job.id, job.choice, job.grants) = (client, id, Some(choice), grants);
+        (job.client, job.id, job.pick, job.grants) = (client, id, Some(pick), grants);
         (job.asked_at, job.down_since) = (now, None);
         (job.is_slow, job.needs_local_retry) = (false, false);
     }
 
-    fn send_choice(&mut self, session: SessionId) -> Option<RequestId> {
-        let (choice, id) =
-            (self.leader.compactions.planner.choice(), self.leader.compactions.planner.id);
+    fn send_pick(&mut self, session: SessionId) -> Option<RequestId> {
+        let (pick, id) =
+            (self.leader.compactions.planner.picked(), self.leader.compactions.planner.id);
         let record = |run: &Run| CompactRunRecord::new(run.order, &run.entry);
-        let uppers: Vec<_, UPPERS_MAX> = choice.uppers.iter().map(record).collect();
-        let lowers: Vec<_, LOWERS_MAX> = choice.lowers.iter().map(record).collect();
+        let uppers: Vec<_, UPPERS_MAX> = pick.uppers.iter().map(record).collect();
+        let lowers: Vec<_, LOWERS_MAX> = pick.lowers.iter().map(record).collect();
         let grants = self.leader.compactions.planner.taken.grants.iter();
         let spaces: Vec<_, CHANGE_MAX> =
             grants.map(|(run, extent)| CompactSpaceRecord::new(*run, *extent)).collect();
-        let fixed = Compact::fixed(id, choice.target, choice.drop_tombstones, choice.tail_after);
+        let fixed = Compact::fixed(id, pick.target, pick.drop_tombstones, pick.tail_after);
         let compact = Compact::new(fixed, &uppers, &lowers, &spaces).ok()?;
         self.sessions.request(session, &ServerRequest::Compact(compact)).ok()
     }
@@ -317,8 +317,8 @@ impl Server<'_> {
         error: Option<ErrorCode>,
     ) {
         let Some(member) = self.leader.clients.members.find(client) else { return };
-        let helper = &mut member.compactions;
-        for space in &mut helper.spaces {
+        let remote_state = &mut member.compactions;
+        for space in &mut remote_state.spaces {
             let Space::Asked(id, Some(of)) = *space else { continue };
             if of != name {
                 continue;
@@ -328,10 +328,10 @@ impl Server<'_> {
                 continue;
             };
             *space = Space::Back(now);
-            helper.ask_after = now.plus(REMOTE_BUSY_DELAY);
+            remote_state.ask_after = now.plus(REMOTE_BUSY_DELAY);
             self.leader.compactions.planner.counters.refused += 1;
             if let Some(job) = self.leader.compactions.planner.find(id) {
-                self.leader.compactions.planner.jobs[job].choice = None;
+                self.leader.compactions.planner.jobs[job].pick = None;
                 self.leader.compactions.planner.recheck();
             }
         }
@@ -343,7 +343,7 @@ impl Server<'_> {
     pub(super) fn forget_compactions(&mut self, client: ClientId) -> u64 {
         self.leader.compactions.planner.forget(client);
         let Some(member) = self.leader.clients.members.find(client) else { return 0 };
-        let helper = core::mem::take(&mut member.compactions);
-        helper.spaces.iter().filter(|space| space.out().is_some()).count() as u64
+        let remote_state = core::mem::take(&mut member.compactions);
+        remote_state.spaces.iter().filter(|space| space.out().is_some()).count() as u64
     }
 }

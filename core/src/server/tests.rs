@@ -59,7 +59,7 @@ fn limits() -> ServerLimits {
 struct Rig {
     store: Store<'static>,
     planner: Planner<'static>,
-    merger: LocalCompaction<'static>,
+    local_compaction: LocalCompaction<'static>,
     members: Members<'static>,
     pins: Pins<'static>,
     /// The picker and the local compaction.
@@ -102,7 +102,7 @@ impl Rig {
         let mut rig = Rig {
             store,
             planner: carve(|arena| Planner::carve(arena, &limits)),
-            merger: carve(|arena| LocalCompaction::carve(arena, &limits, &volume())),
+            local_compaction: carve(|arena| LocalCompaction::carve(arena, &limits, &volume())),
             members: carve(|arena| Members::carve(arena, 1)),
             pins: carve(|arena| Pins::carve(arena, &limits.cache)),
             jobs: [Job::new(PLAN, &limits), Job::new(MERGE, &limits)],
@@ -125,7 +125,7 @@ impl Rig {
     /// Steps the device, the store and the compaction once.
     fn turn(&mut self) {
         self.in_flight.extend(std::iter::from_fn(|| self.store.poll_request()));
-        self.in_flight.extend(std::iter::from_fn(|| self.merger.poll_request(TAG_MERGE)));
+        self.in_flight.extend(std::iter::from_fn(|| self.local_compaction.poll_request(TAG_MERGE)));
         if !self.in_flight.is_empty() {
             let at = self.rng.below(self.in_flight.len() as u64) as usize;
             let request = self.in_flight.swap_remove(at);
@@ -174,21 +174,21 @@ impl Rig {
         };
         let done = Completion { tag, op, result };
         match of_merge {
-            true => self.merger.handle_completion(TAG_MERGE, done),
+            true => self.local_compaction.handle_completion(TAG_MERGE, done),
             false => self.store.handle_completion(done),
         }
     }
 
     fn step_compaction(&mut self) {
         self.now = Instant(self.now.0 + 20_000_000);
-        let due = self.planner.due(self.now, &self.store, self.merger.inputs());
+        let due = self.planner.due(self.now, &self.store, self.local_compaction.inputs());
         if let Some(aim) = due
-            && self.merger.is_idle()
+            && self.local_compaction.is_idle()
         {
             self.planner.begin_local(0, aim);
             self.jobs[0].ready = true;
         }
-        self.jobs[1].ready |= self.merger.wake().is_some();
+        self.jobs[1].ready |= self.local_compaction.wake().is_some();
         (0..2).for_each(|at| self.run_job(at));
     }
 
@@ -201,10 +201,10 @@ impl Rig {
         let scratch = &mut self.scratch;
         let mut cx = Context { store, pins, scratch, volume_blocks: BLOCKS };
         let ran = match at {
-            0 => self.planner.run(&mut cx, &mut self.members, self.merger.inputs()),
-            _ => self.merger.run(&mut cx),
+            0 => self.planner.run(&mut cx, &mut self.members, self.local_compaction.inputs()),
+            _ => self.local_compaction.run(&mut cx),
         };
-        if at == 1 && matches!(ran, Ok(Progress::Done)) && self.merger.has_installed() {
+        if at == 1 && matches!(ran, Ok(Progress::Done)) && self.local_compaction.has_installed() {
             self.planner.on_changed();
         }
         if ran.is_ok() {
@@ -225,18 +225,18 @@ impl Rig {
             match self.planner.on_durable(self.now) {
                 Next::Nothing => {}
                 Next::Begin => {
-                    self.merger.begin(1, self.planner.choice(), self.planner.placement);
+                    self.local_compaction.begin(1, self.planner.picked(), self.planner.placement);
                     self.jobs[1].ready = true;
                 }
                 Next::Ask(..) => panic!("the rig has no clients"),
             }
             return;
         }
-        match self.merger.on_durable() {
+        match self.local_compaction.on_durable() {
             Outcome::Continues => self.jobs[1].ready = true,
             Outcome::Succeeded => self.planner.on_local_done(self.now, None),
             Outcome::Failed(error) => {
-                if let Some(run) = self.merger.unreadable_input(error) {
+                if let Some(run) = self.local_compaction.unreadable_input(error) {
                     self.planner.on_unreadable(run);
                 }
                 self.planner.on_local_done(self.now, Some(error));
@@ -245,7 +245,7 @@ impl Rig {
     }
 
     fn is_compacting(&self) -> bool {
-        self.planner.is_active() || !self.merger.is_idle()
+        self.planner.is_active() || !self.local_compaction.is_idle()
     }
 
     /// Runs a request to its end.
@@ -436,7 +436,7 @@ fn compaction_progresses_despite_io_errors() {
         totals.merges += counters.merges;
         totals.moves += counters.moves;
         totals.failures += counters.failures;
-        totals.blocks += rig.merger.blocks();
+        totals.blocks += rig.local_compaction.blocks();
     }
     std::println!("{totals:?}");
     assert!(totals.merges > 150 && totals.moves > 5 && totals.failures > 15);
@@ -504,7 +504,7 @@ fn term_may_end_at_any_point_of_compaction() {
         (0..turns * 2).for_each(|_| rig.turn());
         in_a_merge += u32::from(rig.is_compacting());
         // I/O in flight completes in the next term at the latest.
-        rig.merger.reset();
+        rig.local_compaction.reset();
         rig.planner.reset();
         for job in &mut rig.jobs {
             (job.ready, job.joined) = (false, None);

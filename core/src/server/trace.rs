@@ -99,19 +99,19 @@ impl Server<'_> {
             SlotView::Unread | SlotView::Blank => return,
             SlotView::Invalid(_) => "corrupt",
             SlotView::Unreadable(_) => "io-error",
-            SlotView::Valid(ballot) => {
-                let new = (ballot.state, ballot.term);
+            SlotView::Valid(slot_record) => {
+                let new = (slot_record.state, slot_record.term);
                 let event = match *seen {
-                    SeenSlot::Valid { seq, .. } if seq == ballot.seq => return,
+                    SeenSlot::Valid { seq, .. } if seq == slot_record.seq => return,
                     SeenSlot::Valid { state, term, .. } if (state, term) == new => {
-                        TraceEvent::Heartbeat { slot, seq: ballot.seq }
+                        TraceEvent::Heartbeat { slot, seq: slot_record.seq }
                     }
                     SeenSlot::Valid { .. } | SeenSlot::Nothing | SeenSlot::Unreadable => {
                         TraceEvent::SlotChanged { slot, state: new.0, term: new.1 }
                     }
                 };
                 let (state, term) = new;
-                *seen = SeenSlot::Valid { state, term, seq: ballot.seq, changed_at: now };
+                *seen = SeenSlot::Valid { state, term, seq: slot_record.seq, changed_at: now };
                 return tracer.emit(now, event);
             }
         };
@@ -171,8 +171,8 @@ impl Server<'_> {
     }
 
     #[inline]
-    pub(super) fn trace_lock_received(&mut self, now: Instant, client: ClientId, ask: &ToServer) {
-        let event = match *ask {
+    pub(super) fn trace_lock_received(&mut self, now: Instant, client: ClientId, lock_request: &ToServer) {
+        let event = match *lock_request {
             ToServer::Request { name: lock, mode } => {
                 TraceEvent::LockRequestReceived { client, lock, mode }
             }

@@ -367,20 +367,20 @@ impl BlockOwners {
 
 /// Asserts that every block of the volume has exactly one owner. Returns the loans.
 fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
-    let mut census = BlockOwners { owners: vec![None; BLOCKS as usize], loans: Model::new() };
+    let mut block_owners = BlockOwners { owners: vec![None; BLOCKS as usize], loans: Model::new() };
     let mut by_length = BTreeSet::new();
     let mut by_block = BTreeSet::new();
-    census.tree(disk, &root.free_by_block, "node", &mut |census, key, value| {
+    block_owners.tree(disk, &root.free_by_block, "node", &mut |block_owners, key, value| {
         let free = extent(
             crate::format::records::BlockKey::ref_from_bytes(key).unwrap().last,
             crate::format::records::Length::ref_from_bytes(value).unwrap(),
             BLOCKS,
         );
         let free = free.unwrap();
-        census.add(free, "free");
+        block_owners.add(free, "free");
         by_block.insert((free.start(), free.len()));
     });
-    census.tree(disk, &root.free_by_length, "node", &mut |_, key, _| {
+    block_owners.tree(disk, &root.free_by_length, "node", &mut |_, key, _| {
         let key = crate::format::records::LengthKey::ref_from_bytes(key).unwrap();
         let free = key.extent(BLOCKS).unwrap();
         by_length.insert((free.start(), free.len()));
@@ -388,30 +388,30 @@ fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
     assert_eq!(by_block, by_length);
     let sum: u64 = by_block.iter().map(|free| free.1).sum();
     assert_eq!(sum, root.free_blocks.get());
-    census.tree(disk, &root.clients, "node", &mut |_, _, _| {});
-    census.tree(disk, &root.loans, "node", &mut |census, key, value| {
+    block_owners.tree(disk, &root.clients, "node", &mut |_, _, _| {});
+    block_owners.tree(disk, &root.loans, "node", &mut |block_owners, key, value| {
         let key = LoanKey::ref_from_bytes(key).unwrap();
         let extents = list(value).unwrap();
-        extents.iter().for_each(|extent| census.add(*extent, "loan"));
-        census.loans.insert(key.part.get(), extents.to_vec());
+        extents.iter().for_each(|extent| block_owners.add(*extent, "loan"));
+        block_owners.loans.insert(key.part.get(), extents.to_vec());
     });
     for tree in [&root.freed, &root.quarantine] {
-        census.tree(disk, tree, "node", &mut |census, _, value| {
+        block_owners.tree(disk, tree, "node", &mut |block_owners, _, value| {
             let extents = list(value).unwrap();
-            extents.iter().for_each(|extent| census.add(*extent, "waiting"));
+            extents.iter().for_each(|extent| block_owners.add(*extent, "waiting"));
         });
     }
     for start in root.takeover.iter().filter(|start| start.get() != 0) {
         let blocks = crate::format::root::TAKEOVER_BLOCKS;
-        census.add(Extent::new(BlockNo(start.get()), blocks), "takeover reserve");
+        block_owners.add(Extent::new(BlockNo(start.get()), blocks), "takeover reserve");
     }
     for extent in root.reserve.iter().filter(|extent| !extent.is_empty()) {
-        census.add(*extent, "commit reserve");
+        block_owners.add(*extent, "commit reserve");
     }
     let mut all = FIRST_BLKNO.0 as usize..spare_blkno(BLOCKS).0 as usize;
-    let leaked = all.find(|blkno| census.owners[*blkno].is_none());
+    let leaked = all.find(|blkno| block_owners.owners[*blkno].is_none());
     assert_eq!(leaked, None, "a block has leaked");
-    census.loans
+    block_owners.loans
 }
 
 #[derive(Debug, Default)]

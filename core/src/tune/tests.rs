@@ -83,9 +83,9 @@ fn parsed(disk: &BTreeMap<u64, Block>, volume: &Super, slot: Slot) -> Option<Slo
 fn tune(volume: &Super, disk: &BTreeMap<u64, Block>) -> Tune<'static> {
     let slot = Slot::new(2).unwrap();
     let last = Ok(parsed(disk, volume, slot));
-    let gone = [ManualFence::Incarnation(Incarnation([3; 16]))];
+    let fenced = [ManualFence::Incarnation(Incarnation([3; 16]))];
     let mut records = [None; SLOTS];
-    records[2] = stopped_record(slot, last, HERE, &gone).unwrap();
+    records[2] = stopped_record(slot, last, HERE, &fenced).unwrap();
     carve(|arena| Tune::carve(arena, volume, &changes(), KEY, records)).unwrap()
 }
 
@@ -186,7 +186,7 @@ fn io_error_aborts_change() {
 #[test]
 fn voter_without_clean_shutdown_must_be_fenced() {
     let slot = Slot::new(3).unwrap();
-    let gone = [ManualFence::Incarnation(Incarnation([4; 16]))];
+    let fenced = [ManualFence::Incarnation(Incarnation([4; 16]))];
     let other = [ManualFence::Incarnation(Incarnation([9; 16]))];
     assert_eq!(stopped_record(slot, Ok(None), HERE, &[]), Ok(None));
     for state in [State::Idle, State::Claiming, State::Elected, State::Listening, State::Resigned] {
@@ -199,7 +199,7 @@ fn voter_without_clean_shutdown_must_be_fenced() {
         let unproven = Err(Obstacle::Unfenced { slot, incarnation, state });
         assert_eq!(stopped_record(slot, Ok(Some(last)), HERE, &[]), unproven);
         assert_eq!(stopped_record(slot, Ok(Some(last)), HERE, &other), unproven);
-        for (here, fences) in [(ELSEWHERE, &[][..]), (HERE, &gone), (HERE, &[ManualFence::All])] {
+        for (here, fences) in [(ELSEWHERE, &[][..]), (HERE, &fenced), (HERE, &[ManualFence::All])] {
             let new = stopped_record(slot, Ok(Some(last)), here, fences).unwrap().unwrap();
             assert_eq!((new.state, new.seq), (State::Stopped, 18));
             let (mut block, volume) = (Block::ZERO, Super::new(&identity()).unwrap().volume());
@@ -211,7 +211,7 @@ fn voter_without_clean_shutdown_must_be_fenced() {
     assert_eq!(stopped_record(slot, Ok(Some(stopped)), HERE, &[]), Ok(None));
     let corrupt = Err(Corruption::Checksum);
     let obstacle = Err(Obstacle::Corrupt(slot, Corruption::Checksum));
-    assert_eq!(stopped_record(slot, corrupt, ELSEWHERE, &gone), obstacle);
+    assert_eq!(stopped_record(slot, corrupt, ELSEWHERE, &fenced), obstacle);
     assert_eq!(stopped_record(slot, corrupt, HERE, &[ManualFence::All]), Ok(None));
 }
 

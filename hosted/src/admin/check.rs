@@ -32,12 +32,12 @@ pub(crate) fn check_volume(
     device: &Path,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
-    let image = DeviceReader::open(device)?;
-    let volume = image.volume_or_spare()?;
+    let reader = DeviceReader::open(device)?;
+    let volume = reader.volume_or_spare()?;
     let mut check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.
-    let (mut pin, mut chosen) = (RootPin::begin(&image, &volume), false);
+    let (mut pin, mut chosen) = (RootPin::begin(&reader, &volume), false);
     let mut taken = true;
     while taken && !check.is_done() {
         taken = false;
@@ -48,7 +48,7 @@ pub(crate) fn check_volume(
                 findings.clear();
                 // Release the old pin before requesting a new one.
                 drop(pin.take());
-                (pin, chosen) = (RootPin::begin(&image, &volume), false);
+                (pin, chosen) = (RootPin::begin(&reader, &volume), false);
             }
             if let Some(root) = check.root().copied().filter(|_| !chosen) {
                 chosen = true;
@@ -69,7 +69,7 @@ pub(crate) fn check_volume(
             }
         })?;
     }
-    let name = image.name();
+    let name = reader.name();
     if check.is_busy() {
         return Err(Failure::new(format!(
             "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \
@@ -79,7 +79,7 @@ pub(crate) fn check_volume(
     if !check.is_done() {
         return Err(Failure::new(format!("the check of {name} did not complete")));
     }
-    let volume = Volume { device: image, super_block: volume };
+    let volume = Volume { device: reader, super_block: volume };
     let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));

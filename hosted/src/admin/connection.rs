@@ -103,7 +103,7 @@ fn is_snapshot(at: &Path) -> bool {
 }
 
 /// Reads the leader from the quorum blocks.
-pub(crate) fn leader(image: &DeviceReader, volume: &Super) -> Result<Option<Leader>, Failure> {
+pub(crate) fn leader(reader: &DeviceReader, volume: &Super) -> Result<Option<Leader>, Failure> {
     let mut memory = ScratchRegion::default();
     let blocks = memory.carve(WatcherBlocks::carve).expect("the memory was sized by measuring");
     let timing = quorum::Timing::of_lease(volume.fields().limits.lease_ms.get());
@@ -114,7 +114,7 @@ pub(crate) fn leader(image: &DeviceReader, volume: &Super) -> Result<Option<Lead
     while let Some(mut request) = watcher.poll_request(now) {
         let mut result = Err(IoError::Unsupported);
         if let BlockOp::Read(blkno, block) = &mut request.op {
-            block.0 = image.read(*blkno)?.0;
+            block.0 = reader.read(*blkno)?.0;
             result = Ok(());
         }
         watcher.handle_completion(now, Completion { tag: request.tag, op: request.op, result });
@@ -129,7 +129,7 @@ pub(crate) struct VerifiedLeader(Leader);
 /// Waits until the leader rewrites its quorum block, and fails if that takes longer than its lease.
 /// A leader whose renewal interval is too long to wait for is accepted unverified.
 pub(crate) fn verify_leader(
-    image: &DeviceReader,
+    reader: &DeviceReader,
     volume: &Super,
     leader: &Leader,
 ) -> Result<VerifiedLeader, String> {
@@ -141,7 +141,7 @@ pub(crate) fn verify_leader(
     };
     let until = BootClock.now().plus(timeout);
     while BootClock.now() < until {
-        let block = image.read(slot.blkno(QUORUM_BLKNO)).map_err(|failure| failure.what)?;
+        let block = reader.read(slot.blkno(QUORUM_BLKNO)).map_err(|failure| failure.what)?;
         let record = parse(&block, &volume.volume(), QUORUM_BLKNO, slot).ok().flatten();
         if record.is_some_and(|record| {
             (record.seq, record.incarnation) != (leader.seq, leader.incarnation)
@@ -153,7 +153,7 @@ pub(crate) fn verify_leader(
     Err(format!(
         "it has not written to {} for {} ms: either it is down (start a server with outrider \
          server), or this device is a copy of the volume that it serves",
-        image.name(),
+        reader.name(),
         timeout.as_millis()
     ))
 }
@@ -196,11 +196,11 @@ fn connect_error(error: &io::Error) -> String {
 /// Diagnoses why a mount has not been admitted, by contacting the leader as the mount does.
 pub(crate) fn diagnose_no_server(path: &Path, volume: &Super) -> String {
     let name = path.display();
-    let image = match DeviceReader::open(path) {
-        Ok(image) => image,
+    let reader = match DeviceReader::open(path) {
+        Ok(reader) => reader,
         Err(failure) => return failure.what,
     };
-    let at = match leader(&image, volume) {
+    let at = match leader(&reader, volume) {
         Err(failure) => return failure.what,
         Ok(None) => {
             return format!(
@@ -211,7 +211,7 @@ pub(crate) fn diagnose_no_server(path: &Path, volume: &Super) -> String {
         Ok(Some(leader)) => leader,
     };
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Status(_)).then_some(());
-    match verify_leader(&image, volume, &at)
+    match verify_leader(&reader, volume, &at)
         .and_then(|leader| request(volume, &leader, &ClientRequest::Status, take))
     {
         Err(why) => format!("cannot query the server of {name} at {}: {why}", at.endpoint),

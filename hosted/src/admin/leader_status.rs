@@ -71,9 +71,9 @@ impl LeaderStatus {
 pub(crate) fn client_infos(
     connection: &mut AdminConnection<'_>,
 ) -> Result<Vec<ClientInfo>, String> {
-    let mut cards = Vec::<ClientInfo>::new();
+    let mut client_infos = Vec::<ClientInfo>::new();
     while connection.has(FEATURE_CLIENT_INFO) {
-        let from = cards.last().map_or(0, |last| last.client.get().saturating_add(1));
+        let from = client_infos.last().map_or(0, |last| last.client.get().saturating_add(1));
         let request = ClientRequest::ListClientInfo(ClientId(from));
         let more = connection.request(&request, |answer| match answer {
             ServerAnswer::ListClientInfo(list) => Some(list.entries().to_vec()),
@@ -82,7 +82,7 @@ pub(crate) fn client_infos(
         if more.is_empty() || more[0].client.get() < from {
             break;
         }
-        cards.extend(more);
+        client_infos.extend(more);
     }
-    Ok(cards)
+    Ok(client_infos)
 }

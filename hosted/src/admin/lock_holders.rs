@@ -34,7 +34,7 @@ pub(crate) type Holder = Message<ClientOp>;
 
 /// Lists the holders and the client information, retrying until every client has reported.
 pub(crate) fn query(
-    image: &DeviceReader,
+    reader: &DeviceReader,
     volume: &Super,
     leader: &Leader,
     ino: u64,
@@ -43,7 +43,7 @@ pub(crate) fn query(
     let mut admin = AdminConnection::connect(
         &mut memory,
         volume,
-        &connection::verify_leader(image, volume, leader)?,
+        &connection::verify_leader(reader, volume, leader)?,
     )?;
     // The leader's protocol features are known after its first reply.
     admin.space()?;

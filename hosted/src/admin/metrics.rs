@@ -29,18 +29,18 @@ pub(crate) fn collect(path: &Path) -> Result<Vec<u8>, Failure> {
 
 /// Renders the metrics of the volume on `device`, and those of `mount`.
 pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<u8>, Failure> {
-    let image = DeviceReader::open(device)?;
-    let found = image.volume()?;
+    let reader = DeviceReader::open(device)?;
+    let found = reader.volume()?;
     let mut page = Page::new(&found);
-    let leader = connection::leader(&image, &found)?;
-    let proven = leader.and_then(|leader| connection::verify_leader(&image, &found, &leader).ok());
+    let leader = connection::leader(&reader, &found)?;
+    let proven = leader.and_then(|leader| connection::verify_leader(&reader, &found, &leader).ok());
     let answer = proven.and_then(|leader| LeaderStatus::query(&found, &leader).ok());
     let up = f64::from(u8::from(answer.is_some()));
     page.gauge("outrider_up", "Whether the leader responds", &[(&[], up)]);
     page.gauge(
         "outrider_device_read_seconds",
         "Latency of the slowest block read of this scrape",
-        &[(&[], image.slowest_read().as_secs_f64())],
+        &[(&[], reader.slowest_read().as_secs_f64())],
     );
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);

@@ -44,23 +44,23 @@ pub(crate) struct RootPin {
 impl RootPin {
     /// Requests a pin from the leader, if one responds. The pin covers roots that are read from the
     /// ring after this call.
-    pub(crate) fn begin(image: &DeviceReader, volume: &Super) -> Option<RootPin> {
+    pub(crate) fn begin(reader: &DeviceReader, volume: &Super) -> Option<RootPin> {
         let mut asked = None;
         for _ in 0..LEADERS_MAX {
-            let leader = leader(image, volume).ok()??;
+            let leader = leader(reader, volume).ok()??;
             // A live leader would have rewritten its quorum block by now.
             if asked.replace(leader) == Some(leader) {
                 return None;
             }
-            if let Some(pinning) = RootPin::acquire(image, volume, &leader) {
+            if let Some(pinning) = RootPin::acquire(reader, volume, &leader) {
                 return Some(pinning);
             }
         }
         None
     }
 
-    fn acquire(image: &DeviceReader, volume: &Super, leader: &Leader) -> Option<RootPin> {
-        let leader = verify_leader(image, volume, leader).ok()?;
+    fn acquire(reader: &DeviceReader, volume: &Super, leader: &Leader) -> Option<RootPin> {
+        let leader = verify_leader(reader, volume, leader).ok()?;
         let mut connection = connect(volume, &leader)?;
         let pin = request_pin(&mut connection, PinRequest::New).ok()?.ok()?;
         let (confirmations, asked) = channel();

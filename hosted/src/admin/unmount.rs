@@ -106,18 +106,18 @@ fn lost(dir: &Path) -> Failure {
 }
 
 /// The mount is detached here, but the kernel still has references to it.
-fn still_mounted(dir: &Path, strangers: &[ForeignProcess]) -> Failure {
+fn still_mounted(dir: &Path, foreign: &[ForeignProcess]) -> Failure {
     let dir = dir.display();
-    if strangers.is_empty() {
+    if foreign.is_empty() {
         return Failure::new(format!(
             "{dir} is unmounted here, but still in use through a lazily unmounted or hidden mount; \
              the client leaves the volume when that use ends"
         ));
     }
     let named =
-        strangers.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
+        foreign.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
     let mut named = named.collect::<Vec<_>>().join(", ");
-    if let Some(more) = strangers.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
+    if let Some(more) = foreign.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
         named.push_str(&format!(" and {more} more"));
     }
     Failure::new(format!(

@@ -74,9 +74,9 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 
 /// Returns the message for a usable volume. Fails if the newest confirmed root is missing.
 fn usable(device: &Path) -> Result<String, Failure> {
-    let image = DeviceReader::open(device)?;
-    let super_block = image.volume()?;
-    let volume = Volume { device: image, super_block };
+    let reader = DeviceReader::open(device)?;
+    let super_block = reader.volume()?;
+    let volume = Volume { device: reader, super_block };
     let (commit, name) = (volume.confirmed_root()?.commit(), volume.device.name());
     Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }

@@ -61,14 +61,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 
 /// Queries the leader for the volume's total and free blocks.
 fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
-    let image = DeviceReader::open(&target.device)?;
-    let volume = image.volume()?;
-    let name = image.name();
-    let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
+    let reader = DeviceReader::open(&target.device)?;
+    let volume = reader.volume()?;
+    let name = reader.name();
+    let leader = connection::leader(&reader, &volume)?.ok_or_else(|| {
         Failure::new(format!("no server is running for {name}; start one with outrider server"))
     })?;
     let mut memory = ScratchRegion::default();
-    let asked = connection::verify_leader(&image, &volume, &leader)
+    let asked = connection::verify_leader(&reader, &volume, &leader)
         .and_then(|leader| AdminConnection::connect(&mut memory, &volume, &leader))
         .and_then(|mut admin| admin.space());
     let space = asked.map_err(|why| {

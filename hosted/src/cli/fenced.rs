@@ -33,9 +33,9 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
-    let image = DeviceReader::open(&target.device)?;
-    let (volume, name) = (image.volume()?, image.name());
-    let leader = connection::leader(&image, &volume)?.ok_or_else(|| {
+    let reader = DeviceReader::open(&target.device)?;
+    let (volume, name) = (reader.volume()?, reader.name());
+    let leader = connection::leader(&reader, &volume)?.ok_or_else(|| {
         Failure::new(format!(
             "no server is running for {name}; start one with outrider server, then retry"
         ))
@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let id = options.id;
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Fence).then_some(());
     let request = ClientRequest::Fence(FenceConfirmation { client: ClientId(id), nonce: None });
-    let answer = connection::verify_leader(&image, &volume, &leader).and_then(|leader| {
+    let answer = connection::verify_leader(&reader, &volume, &leader).and_then(|leader| {
         connection::request_with_timeout(LEADER_TIMEOUT, &volume, &leader, &request, take)
     });
     let answer = answer.map_err(|why| {

@@ -112,7 +112,7 @@ pub(super) fn line(finding: &Finding) -> String {
         place += &format!(" {} item {key}", item(key));
     }
     let what = match &finding.wrong {
-        Problem::Count { stored: says, expected: is } => format!("found {says}, expected {is}"),
+        Problem::Count { stored: stored_count, expected: is } => format!("found {stored_count}, expected {is}"),
         other => wrong(other).to_owned(),
     };
     format!("{}{place}: {}: {what}\n", id.name(), meaning(id))
@@ -132,7 +132,7 @@ pub(super) fn value(finding: &Finding) -> Value {
         "key": finding.key.map(|key| key.to_string()),
         "item": finding.key.and_then(|key| ItemKey::parse(&key).ok().map(|item| name(&item))),
         "wrong": wrong(&finding.wrong),
-        "says": counted.map(|(says, _)| says),
+        "says": counted.map(|(stored_count, _)| stored_count),
         "is": counted.map(|(_, is)| is),
     })
 }

@@ -38,24 +38,24 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(device) = &options.device else { return output::put(rule()?.as_bytes()) };
-    let image = DeviceReader::open(device)?;
+    let reader = DeviceReader::open(device)?;
     if options.udev {
         // A reformatted device belongs to its new contents.
-        let found = if image.foreign_label().is_some() {
+        let found = if reader.foreign_label().is_some() {
             Err(SuperError::NoVolume)
         } else {
-            image.verify()?
+            reader.verify()?
         };
         return output::put_verbatim(properties(&found).as_bytes());
     }
-    let volume = image.volume()?;
+    let volume = reader.volume()?;
     let label = match volume.label() {
         "" => String::new(),
         label => format!(" {label:?}"),
     };
     let bytes = size::show(volume.blocks().saturating_mul(BLOCK_BYTES as u64));
     let uuid = uuid(&volume);
-    output::put(format!("{}: volume {uuid}{label} of {bytes}\n", image.name()).as_bytes())
+    output::put(format!("{}: volume {uuid}{label} of {bytes}\n", reader.name()).as_bytes())
 }
 
 fn rule() -> Result<String, Failure> {

@@ -35,7 +35,7 @@ pub(crate) struct Options {
     /// Needed only if that server ran on another host and did not shut down cleanly; the error
     /// message gives the id. Use `any` if the slot's quorum block is corrupt. If the previous
     /// server does come back, it can destroy metadata.
-    #[arg(long, value_name = "ID", value_parser = parse_vouched)]
+    #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
     fenced: Option<ManualFence>,
     /// Program that fences an evicted client from the device. Exit code 0 confirms the fence.
     ///
@@ -72,7 +72,7 @@ fn parse_slot(text: &str) -> Result<Slot, String> {
 }
 
 /// Parses the value of `--fenced`.
-pub(crate) fn parse_vouched(text: &str) -> Result<ManualFence, String> {
+pub(crate) fn parse_manual_fence(text: &str) -> Result<ManualFence, String> {
     if text == "any" {
         return Ok(ManualFence::All);
     }

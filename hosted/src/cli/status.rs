@@ -33,7 +33,7 @@ use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use verdict::{Observations, judge, why_no_leader};
+use verdict::{Observations, evaluate, why_no_leader};
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
@@ -83,16 +83,16 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let target = Target::find(&options.path)?;
     target.check_served()?;
-    let image = DeviceReader::open(&target.device)?;
-    let super_block = image.volume()?;
-    let leader = connection::leader(&image, &super_block)?;
+    let reader = DeviceReader::open(&target.device)?;
+    let super_block = reader.volume()?;
+    let leader = connection::leader(&reader, &super_block)?;
     let answer = match &leader {
-        Some(leader) => connection::verify_leader(&image, &super_block, leader)
+        Some(leader) => connection::verify_leader(&reader, &super_block, leader)
             .and_then(|leader| LeaderStatus::query(&super_block, &leader)),
         None => Err("no server is running".to_owned()),
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
-    let voters = servers::watch(&image, &super_block, leads)?;
+    let voters = servers::watch(&reader, &super_block, leads)?;
     let host = host::machine(&super_block).ok().map(|machine| machine.host);
     let device = target.device.display().to_string();
     let is_down = |leader: &Leader| {
@@ -101,28 +101,28 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         })
     };
     let why = match (&answer, &leader) {
-        (Err(_), _) if let Err(given) = image.volume_to_use() => given.what,
+        (Err(_), _) if let Err(given) = reader.volume_to_use() => given.what,
         (Err(why), Some(leader)) if !is_down(leader) => {
             format!("the server at {} is not responding: {why}", leader.endpoint)
         }
         (Err(_), leader) => why_no_leader(&device, &voters, leader.is_some()),
         (Ok(_), _) => String::new(),
     };
-    let picture = Observations {
+    let observations = Observations {
         device: &device,
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
         mounts_here: &local_mounts::query(&target.device),
-        slowest_read: image.slowest_read(),
+        slowest_read: reader.slowest_read(),
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
         },
         clock_ms: host::clock_ms(),
     };
-    let verdict = judge(&picture);
+    let verdict = evaluate(&observations);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
-    let volume = Volume { device: image, super_block };
+    let volume = Volume { device: reader, super_block };
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
     let read = || journals::read(&volume, &volume.newest_root()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
@@ -131,7 +131,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
-                show::page(&super_block, mounted, leader.as_ref(), &picture, &verdict, &journals)
+                show::page(&super_block, mounted, leader.as_ref(), &observations, &verdict, &journals)
             }
         };
         output::put_verbatim(before.as_bytes())?;
@@ -141,7 +141,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let lifetime = IoLifetime::of(&target.device, &super_block);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let running = voters.iter().filter(|voter| voter.state == SlotState::Running);
-    let leader = leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &picture.names));
+    let leader = leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &observations.names));
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
@@ -173,7 +173,7 @@ fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
 fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
     let info = names.client_info(record);
     let version = names.client_version(record);
-    let standing = match ClientLifecycle::parse(record.standing) {
+    let state = match ClientLifecycle::parse(record.standing) {
         Some(ClientLifecycle::Greeting) => "greeting",
         Some(ClientLifecycle::Mounted) => "mounted",
         Some(ClientLifecycle::Leaving) => "leaving",
@@ -183,7 +183,7 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
     let awaited = "farewell, reboot of its host, fence, or outrider fenced";
     json!({
         "client": record.client.get(),
-        "standing": standing,
+        "standing": state,
         "connected": record.is_connected(),
         "recovering": record.flags & ClientStatusRecord::RECOVERING != 0,
         "evicted_in_ms": (record.awaited_ms.get() > 0).then_some(record.awaited_ms.get()),

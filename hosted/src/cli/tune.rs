@@ -2,7 +2,7 @@
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
 use super::output;
-use super::server::parse_vouched;
+use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
@@ -58,7 +58,7 @@ pub(crate) struct Options {
     /// Required for a server on another host that was not shut down cleanly; the error message
     /// gives its ID. `any` covers all servers and clients, as for an unused copy from a snapshot or
     /// backup. A server that is not really fenced can corrupt metadata.
-    #[arg(long, value_name = "ID", value_parser = parse_vouched)]
+    #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
     fenced: Vec<ManualFence>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,

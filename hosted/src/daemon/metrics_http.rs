@@ -127,8 +127,8 @@ impl Peer {
     /// unread data resets the connection.
     fn receive(&mut self) -> io::Result<()> {
         let State::Receiving(request) = &mut self.state else { return Ok(()) };
-        let room = REQUEST_BYTES_MAX - request.len();
-        let is_at_end = match (&self.stream).take(room as u64).read_to_end(request) {
+        let remaining = REQUEST_BYTES_MAX - request.len();
+        let is_at_end = match (&self.stream).take(remaining as u64).read_to_end(request) {
             Ok(_) => request.len() < REQUEST_BYTES_MAX,
             Err(error) if error.kind() == ErrorKind::WouldBlock => false,
             Err(error) => return Err(error),

@@ -112,11 +112,11 @@ pub struct Replies(pub(super) Arc<Device>);
 impl Replies {
     /// Replies with an operation's result and the contents of its buffer. Attributes get the
     /// [shortest TTL](BRIEF).
-    pub fn reply(&self, id: RequestId, result: Result<Reply, OpError>, lent: &[u8]) -> Delivery {
+    pub fn reply(&self, id: RequestId, result: Result<Reply, OpError>, op_buffer: &[u8]) -> Delivery {
         self.reply_with_ttl(
             id,
             result,
-            lent,
+            op_buffer,
             &ReplyTtl { attributes: BRIEF, ..ReplyTtl::default() },
         )
     }
@@ -127,17 +127,17 @@ impl Replies {
         &self,
         id: RequestId,
         result: Result<Reply, OpError>,
-        lent: &[u8],
-        valid: &ReplyTtl,
+        op_buffer: &[u8],
+        ttl: &ReplyTtl,
     ) -> Delivery {
         let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
         let mut body = Vec::new();
         match result {
-            Err(OpError::NotFound) if !valid.names.is_zero() => {
-                encode::negative_entry(valid, &mut body)
+            Err(OpError::NotFound) if !ttl.names.is_zero() => {
+                encode::negative_entry(ttl, &mut body)
             }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
-            Ok(reply) => encode::encode(&reply, format, lent, valid, &mut body),
+            Ok(reply) => encode::encode(&reply, format, op_buffer, ttl, &mut body),
         }
         self.0.write_reply(id.0, 0, &[IoSlice::new(&body)])
     }

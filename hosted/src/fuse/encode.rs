@@ -21,43 +21,43 @@ use zerocopy::IntoBytes;
 /// the device, so a small one takes almost as long.
 const FILE_IO_BYTES: u32 = 128 << 10;
 
-/// Appends the reply body. `lent` is the contents of the operation's buffer.
+/// Appends the reply body. `op_buffer` is the contents of the operation's buffer.
 pub(super) fn encode(
     reply: &Reply,
     format: ReplyFormat,
-    lent: &[u8],
-    valid: &ReplyTtl,
+    op_buffer: &[u8],
+    ttl: &ReplyTtl,
     body: &mut Vec<u8>,
 ) {
     match reply {
         Reply::Empty => {}
-        Reply::Entry(attr) => body.extend(entry(attr, valid).as_bytes()),
+        Reply::Entry(attr) => body.extend(entry(attr, ttl).as_bytes()),
         Reply::Attr(attr) if format == ReplyFormat::Statx => {
-            body.extend(statx(attr, valid).as_bytes())
+            body.extend(statx(attr, ttl).as_bytes())
         }
         Reply::Attr(attr) => {
             if let ReplyFormat::Ioctl(getter) = format {
                 return chattr::encode(attr.protection, getter, body);
             }
-            let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
+            let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
             let out = GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr) };
             body.extend(out.as_bytes());
         }
         Reply::Opened(handle) => body.extend(opened(*handle, format).as_bytes()),
         Reply::Created(attr, handle) => {
-            body.extend(entry(attr, valid).as_bytes());
+            body.extend(entry(attr, ttl).as_bytes());
             body.extend(opened(*handle, format).as_bytes());
         }
         Reply::Bytes => match format {
             ReplyFormat::Entries => {
-                EntryReader::new(lent).for_each(|entry| put_entry(&entry, valid, body));
+                EntryReader::new(op_buffer).for_each(|entry| put_entry(&entry, ttl, body));
             }
             ReplyFormat::Plain
             | ReplyFormat::Direct
             | ReplyFormat::Statx
             | ReplyFormat::Ioctl(_)
             | ReplyFormat::File { .. } => {
-                body.extend(lent);
+                body.extend(op_buffer);
             }
         },
         Reply::Size(size) => {
@@ -97,8 +97,8 @@ fn attributes(attr: &Attr) -> AttrOut {
 /// `STATX_BASIC_STATS | STATX_BTIME`.
 const STATX_MASK: u32 = 0x7ff | 0x800;
 
-fn statx(attr: &Attr, valid: &ReplyTtl) -> StatxOut {
-    let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
+fn statx(attr: &Attr, ttl: &ReplyTtl) -> StatxOut {
+    let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
     let AttrOut { ino, size, blocks, mode, nlink, uid, gid, rdev, blksize, .. } = attributes(attr);
     let time = |time: &Time| StatxTime { sec: time.sec, nsec: time.nsec, reserved: 0 };
     let attr = StatxAttr {
@@ -124,27 +124,27 @@ fn statx(attr: &Attr, valid: &ReplyTtl) -> StatxOut {
 }
 
 /// The attribute TTL, in seconds and nanoseconds.
-fn attr_valid(attr: &Attr, valid: &ReplyTtl) -> (u64, u32) {
-    let valid = valid.for_attr(attr);
-    (valid.as_secs(), valid.subsec_nanos())
+fn attr_valid(attr: &Attr, ttl: &ReplyTtl) -> (u64, u32) {
+    let ttl = ttl.for_attr(attr);
+    (ttl.as_secs(), ttl.subsec_nanos())
 }
 
-fn entry(attr: &Attr, valid: &ReplyTtl) -> EntryOut {
-    let (attr_valid, attr_valid_nsec) = attr_valid(attr, valid);
+fn entry(attr: &Attr, ttl: &ReplyTtl) -> EntryOut {
+    let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
     EntryOut {
         nodeid: attr.ino.0,
         generation: 0,
-        entry_valid: valid.names.as_secs(),
+        entry_valid: ttl.names.as_secs(),
         attr_valid,
-        entry_valid_nsec: valid.names.subsec_nanos(),
+        entry_valid_nsec: ttl.names.subsec_nanos(),
         attr_valid_nsec,
         attr: attributes(attr),
     }
 }
 
 /// Appends a negative entry.
-pub(super) fn negative_entry(valid: &ReplyTtl, body: &mut Vec<u8>) {
-    let (entry_valid, entry_valid_nsec) = (valid.names.as_secs(), valid.names.subsec_nanos());
+pub(super) fn negative_entry(ttl: &ReplyTtl, body: &mut Vec<u8>) {
+    let (entry_valid, entry_valid_nsec) = (ttl.names.as_secs(), ttl.names.subsec_nanos());
     body.extend(EntryOut { entry_valid, entry_valid_nsec, ..EntryOut::default() }.as_bytes());
 }
 
@@ -200,10 +200,10 @@ fn statfs(numbers: &Statfs) -> wire::StatfsOut {
     }
 }
 
-fn put_entry(list_entry: &ListEntry<'_>, valid: &ReplyTtl, body: &mut Vec<u8>) {
+fn put_entry(list_entry: &ListEntry<'_>, ttl: &ReplyTtl, body: &mut Vec<u8>) {
     let start = body.len();
     if let Some(attr) = &list_entry.attr {
-        body.extend(entry(attr, valid).as_bytes());
+        body.extend(entry(attr, ttl).as_bytes());
     }
     let head = DirentOut {
         ino: list_entry.ino.0,

@@ -151,7 +151,7 @@ pub struct Outcome<'a> {
     /// The entries, if it is a directory listing.
     pub listing: &'a [u8],
     /// The longest TTLs that the locks allow.
-    pub valid: ReplyTtl,
+    pub ttl: ReplyTtl,
 }
 
 /// The policy that selects which opens read through the page cache.
@@ -229,7 +229,7 @@ impl Coherence {
     ) -> Vec<Action> {
         let open = |ino, handle, access| {
             let is_stable = access == OpenAccess::Execute
-                || outcome.valid.file_state.is_some_and(|file| file.immutable);
+                || outcome.ttl.file_state.is_some_and(|file| file.immutable);
             let most = match policy.most {
                 Caching::ReadThrough if !is_stable && !policy.caches_mutable_files => {
                     Caching::Bypass
@@ -262,15 +262,15 @@ impl Coherence {
             }
         }
         let Tracked { thread, subject, .. } = tracked;
-        self.metadata.reply(kernel, *thread, subject, outcome, |valid| write(valid, caching));
+        self.metadata.reply(kernel, *thread, subject, outcome, |ttl| write(ttl, caching));
         actions
     }
 
     /// Takes the core's request to invalidate what is cached under a lock.
-    pub fn recall(&self, recall: Invalidation) -> Option<Action> {
-        match recall.pages {
-            Some(kept) => Some(locked(&self.pages).recall(recall, kept)),
-            None => self.metadata.admit(recall).then(|| Work::InvalidateMetadata(recall).into()),
+    pub fn start_invalidation(&self, invalidation: Invalidation) -> Option<Action> {
+        match invalidation.pages {
+            Some(kept) => Some(locked(&self.pages).start_invalidation(invalidation, kept)),
+            None => self.metadata.admit(invalidation).then(|| Work::InvalidateMetadata(invalidation).into()),
         }
     }
 
@@ -284,8 +284,8 @@ impl Coherence {
     /// Runs a task to its end, and passes what follows from it to `perform`.
     pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
         match task.0 {
-            Work::InvalidateMetadata(recall) => {
-                self.metadata.invalidate(kernel, recall, &perform).await;
+            Work::InvalidateMetadata(invalidation) => {
+                self.metadata.invalidate(kernel, invalidation, &perform).await;
             }
             Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
             // This only provokes a request. If it fails, the barrier waits for the TTL.

@@ -40,13 +40,13 @@ pub trait Core {
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
     /// The next request to invalidate the kernel's caches.
-    fn poll_recall(&mut self) -> Option<Invalidation>;
+    fn poll_invalidation(&mut self) -> Option<Invalidation>;
 
     /// Reports that all threads have applied the replies that this invalidation covers.
-    fn replies_applied(&mut self, now: Instant, recall: &Invalidation);
+    fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation);
 
     /// Reports that this invalidation is complete.
-    fn invalidated(&mut self, now: Instant, recall: &Invalidation);
+    fn invalidated(&mut self, now: Instant, invalidation: &Invalidation);
 
     /// The lifecycle state.
     fn state(&self) -> MountState;
@@ -111,16 +111,16 @@ impl Core for Mount<'static> {
         Mount::close_file_locks(self, ino, owner);
     }
 
-    fn poll_recall(&mut self) -> Option<Invalidation> {
+    fn poll_invalidation(&mut self) -> Option<Invalidation> {
         Mount::poll_invalidation(self)
     }
 
-    fn replies_applied(&mut self, now: Instant, recall: &Invalidation) {
-        Mount::replies_applied(self, now, recall);
+    fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
+        Mount::replies_applied(self, now, invalidation);
     }
 
-    fn invalidated(&mut self, now: Instant, recall: &Invalidation) {
-        Mount::invalidated(self, now, recall);
+    fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
+        Mount::invalidated(self, now, invalidation);
     }
 
     fn state(&self) -> MountState {

@@ -222,12 +222,12 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Calls into the core, steps it, and starts the invalidations that it requests. Returns its
     /// answers unhandled.
     fn call_core<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
-        let (mut answers, mut recalls) = (Answers::new(), Vec::new());
+        let (mut answers, mut invalidations) = (Answers::new(), Vec::new());
         let result = self.core.work(act, |core| {
             answers.extend(std::iter::from_fn(|| core.poll_answer()));
-            recalls.extend(std::iter::from_fn(|| core.poll_recall()));
+            invalidations.extend(std::iter::from_fn(|| core.poll_invalidation()));
         });
-        self.start_invalidations(recalls);
+        self.start_invalidations(invalidations);
         (result, answers)
     }
 
@@ -272,7 +272,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
         }
         let timer = self.stats.note_request(&request.op);
         if let Some(value) = self.status_xattr(&request) {
-            let capacity = request.buffer.map(|lent| lent.buf.len());
+            let capacity = request.buffer.map(|op_buffer| op_buffer.buf.len());
             return self.reply_xattr(id, value, capacity);
         }
         if let Op::Forget { .. } = request.op {

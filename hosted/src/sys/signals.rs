@@ -68,18 +68,18 @@ impl Signals {
         self.awaited = None;
     }
 
-    /// Sleeps until a request arrives, `bell` rings, or the time is `until`. Returns the request,
+    /// Sleeps until a request arrives, `waker` rings, or the time is `until`. Returns the request,
     /// if there was one.
     ///
     /// # Errors
     ///
     /// If polling or reading fails.
-    pub fn wait(&mut self, bell: &Waker, until: Option<Instant>) -> io::Result<Option<Request>> {
+    pub fn wait(&mut self, waker: &Waker, until: Option<Instant>) -> io::Result<Option<Request>> {
         let now = BootClock.now();
         self.requests.listen(now);
         let sources = [Some(self.socket.as_fd()), self.awaited.as_ref().map(AsFd::as_fd)];
         let sources: Vec<_> = sources.into_iter().flatten().collect();
-        wait(bell, &sources, now, until)?;
+        wait(waker, &sources, now, until)?;
         let is_signalled = self.take_signals()? | self.take_end_of_reader()?;
         Ok(if is_signalled { self.requests.on_signal(BootClock.now()) } else { None })
     }

@@ -238,8 +238,8 @@ pub(crate) fn drive<N: Node<'static>>(
     mut each: impl FnMut(&mut N),
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| system_error(path, "use", &error);
-    let bell = Waker::new().map_err(failed)?;
-    let mut device = FileDevice::open(path, access, bell.clone()).map_err(failed)?;
+    let waker = Waker::new().map_err(failed)?;
+    let mut device = FileDevice::open(path, access, waker.clone()).map_err(failed)?;
     let ring = device.readiness();
     let mut held: Option<BlockRequest<'static>> = None;
     let mut in_flight = 0u32;
@@ -268,7 +268,7 @@ pub(crate) fn drive<N: Node<'static>>(
             return Ok(());
         }
         let far = Instant(now.0 + 60_000_000_000);
-        wait(&bell, ring.as_ref().map(AsFd::as_fd).as_slice(), now, Some(far)).map_err(failed)?;
+        wait(&waker, ring.as_ref().map(AsFd::as_fd).as_slice(), now, Some(far)).map_err(failed)?;
     }
 }
 

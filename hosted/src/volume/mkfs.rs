@@ -62,11 +62,11 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
         (Ok(_), None) => {}
     }
     let file = open_exclusive(path, !exists)?;
-    let image = DeviceReader::from_file(
+    let reader = DeviceReader::from_file(
         file.try_clone().map_err(|error| system_error(path, "use", &error))?,
         path,
     )?;
-    let present = image.blocks() * BLOCK_BYTES as u64;
+    let present = reader.blocks() * BLOCK_BYTES as u64;
     let bytes = config.size.unwrap_or(present);
     check_size(bytes, &name.to_string())?;
     let held =
@@ -95,9 +95,9 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
 /// Refuses to overwrite a volume whose server is running on any host.
 fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
     // Reopen for direct I/O: the page cache may be stale.
-    let image = DeviceReader::open(path)?;
-    let Ok(volume) = image.volume_or_spare() else { return Ok(()) };
-    match in_use::running_server(&image, &volume)? {
+    let reader = DeviceReader::open(path)?;
+    let Ok(volume) = reader.volume_or_spare() else { return Ok(()) };
+    match in_use::running_server(&reader, &volume)? {
         None => Ok(()),
         Some(slot) => Err(Failure::new(format!(
             "{} holds a volume in use: the server of slot {slot} is running, on this or another \

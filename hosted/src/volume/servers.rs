@@ -43,12 +43,12 @@ pub(crate) enum SlotState {
 
 /// Watches the blocks of all servers except `runs`, which is known to be running.
 pub(crate) fn watch(
-    image: &DeviceReader,
+    reader: &DeviceReader,
     volume: &Super,
     runs: Option<Slot>,
 ) -> Result<Vec<ServerSlot>, Failure> {
     let began = Instant::now();
-    let first = QuorumBlocks::read(image)?;
+    let first = QuorumBlocks::read(reader)?;
     // A running server writes every half lease; a whole lease allows for delays.
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
     let mut voters = Vec::new();
@@ -68,7 +68,7 @@ pub(crate) fn watch(
         |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);
     while voters.iter().any(is_awaited) && began.elapsed() < lease {
         sleep(POLL_INTERVAL);
-        let now = QuorumBlocks::read(image)?;
+        let now = QuorumBlocks::read(reader)?;
         for ((slot, before), (_, after)) in first.iter().zip(now.iter()) {
             if before.0 != after.0
                 && let Some(voter) = voters.iter_mut().find(|voter| voter.slot == slot)

@@ -112,7 +112,7 @@ impl std::fmt::Display for Tag {
 }
 
 fn probe(device: &Path) -> Probe {
-    match DeviceReader::open(device).and_then(|image| image.verify()) {
+    match DeviceReader::open(device).and_then(|reader| reader.verify()) {
         Ok(Ok(volume)) => Probe::Volume(Box::new(volume)),
         Ok(Err(_)) => Probe::Other,
         Err(_) => Probe::Failed,

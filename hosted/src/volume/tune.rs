@@ -97,11 +97,11 @@ impl Locks {
 /// The quorum blocks to write before the configuration changes.
 fn records(
     overrides: &Overrides<'_>,
-    image: &DeviceReader,
+    reader: &DeviceReader,
     found: &Super,
     locks: &Locks,
 ) -> Result<[Option<SlotRecord>; SLOTS], Failure> {
-    let blocks = QuorumBlocks::read(image)?;
+    let blocks = QuorumBlocks::read(reader)?;
     let (mut records, mut lease_ms) = ([None; SLOTS], 0);
     for (slot, block) in blocks.iter() {
         let parsed = parse(block, &found.volume(), QUORUM_BLKNO, slot);
@@ -123,10 +123,10 @@ fn records(
         }
     }
     // A server that was wrongly declared fenced rewrites its block within a lease.
-    match blocks.writer(image, lease_ms)? {
+    match blocks.writer(reader, lease_ms)? {
         None => Ok(records),
         Some(slot) => {
-            let name = image.name();
+            let name = reader.name();
             let what = format!("the server of slot {slot} of {name} is running; stop it first");
             Err(Failure::new(what))
         }

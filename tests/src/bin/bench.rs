@@ -110,7 +110,7 @@ fn scale() {
     };
     let RecoveryTimes {
         granted,
-        acquisition: gathering,
+        acquisition: acquisition_time,
         election,
         welcome,
         recovery,
@@ -119,7 +119,7 @@ fn scale() {
     } = took;
     println!("  {} mounts with {} locks each, {granted} in all", size.mounts, size.locks);
     println!("  memory of a server            {:>10} MiB", server_bytes >> 20);
-    println!("  all granted after             {gathering:>14.3?}");
+    println!("  all granted after             {acquisition_time:>14.3?}");
     println!("  another leads after           {election:>14.3?}");
     println!("  all mounts welcomed after     {welcome:>14.3?}");
     println!("  {recovered} locks recovered after {recovery:>10.3?}");

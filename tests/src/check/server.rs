@@ -59,7 +59,7 @@ pub struct Log {
     loans: BTreeMap<ClientId, u64>,
     parted: BTreeSet<ClientId>,
     /// Clients that can no longer write: they have declared so, or are fenced from the device.
-    gone: BTreeSet<ClientId>,
+    fenced: BTreeSet<ClientId>,
     nonces: BTreeMap<ClientId, [u8; 16]>,
     /// The boot count of each client's machine when the client joined.
     boots: BTreeMap<ClientId, u32>,
@@ -192,10 +192,10 @@ impl Log {
         known[known.len().saturating_sub(entropy.within(1..=64) as usize)..].to_vec()
     }
 
-    /// Records a reply to `asker` that no other client uses this inode.
-    pub fn unused(&mut self, asker: ClientId, ino: u64) {
+    /// Records a reply to `requester` that no other client uses this inode.
+    pub fn unused(&mut self, requester: ClientId, ino: u64) {
         self.orphans += 1;
-        self.claims.push((asker, ino));
+        self.claims.push((requester, ino));
     }
 
     /// Records a transaction before it is sent.
@@ -263,8 +263,8 @@ impl Log {
     }
 
     /// Records that the client writes no more and has no I/O in flight.
-    pub fn gone(&mut self, client: ClientId) {
-        self.gone.insert(client);
+    pub fn fenced(&mut self, client: ClientId) {
+        self.fenced.insert(client);
     }
 
     /// A request was refused.
@@ -341,17 +341,17 @@ impl ServerChecker {
     }
 
     /// Tracks evicted clients, and checks that no record is removed before its client is fenced.
-    fn check_evicted(&mut self, census: &BlockAccounting<'_>) -> Result<(), String> {
+    fn check_evicted(&mut self, accounting: &BlockAccounting<'_>) -> Result<(), String> {
         for (client, out) in &mut self.evicted {
-            let gone = !census.clients.contains_key(client);
-            if gone && out.has_record && !self.log.borrow().gone.contains(client) {
+            let is_removed = !accounting.clients.contains_key(client);
+            if is_removed && out.has_record && !self.log.borrow().fenced.contains(client) {
                 return Err(format!("client {client} was removed before it was fenced"));
             }
-            self.fenced += u64::from(gone && out.has_record);
-            out.has_record = !gone;
+            self.fenced += u64::from(is_removed && out.has_record);
+            out.has_record = !is_removed;
         }
-        for (client, record) in census.clients.iter().filter(|(_, record)| is_evicted(record)) {
-            let opened = census.opened.get(client).copied();
+        for (client, record) in accounting.clients.iter().filter(|(_, record)| is_evicted(record)) {
+            let opened = accounting.opened.get(client).copied();
             let transaction = record.transaction.get();
             self.evicted.insert(*client, EvictedClient { transaction, opened, has_record: true });
         }
@@ -402,8 +402,8 @@ impl ServerChecker {
         let claims = std::mem::take(&mut self.log.borrow_mut().claims);
         for other in world.hosts().filter(|other| *other != host && is_live(*other)) {
             let Some(theirs) = world.guest::<Mount>(other) else { continue };
-            if let Some((asker, ino)) = claims.iter().find(|(_, ino)| theirs.uses(*ino)) {
-                return Err(format!("{asker} may delete inode {ino}, used on {other}"));
+            if let Some((requester, ino)) = claims.iter().find(|(_, ino)| theirs.uses(*ino)) {
+                return Err(format!("{requester} may delete inode {ino}, used on {other}"));
             }
         }
         if !is_live(host) {
@@ -425,25 +425,25 @@ impl ServerChecker {
 
     fn check(&mut self, world: &World, root: &Root) -> Result<(), String> {
         self.accountings += 1;
-        let mut census = BlockAccounting::new(world);
-        census.walk(root)?;
-        self.check_evicted(&census)?;
+        let mut accounting = BlockAccounting::new(world);
+        accounting.walk(root)?;
+        self.check_evicted(&accounting)?;
         let log = Rc::clone(&self.log);
         let mut log = log.borrow_mut();
         for (client, answered) in &log.answered {
-            let there = census.clients.get(client).map(|record| record.transaction.get());
+            let there = accounting.clients.get(client).map(|record| record.transaction.get());
             if there.is_some_and(|there| there < *answered) {
                 return Err(format!("client {client}: acked {answered}, record has {there:?}"));
             }
         }
         for (client, loans) in &log.loans {
-            let there = census.clients.get(client).map(|record| record.loan.get());
+            let there = accounting.clients.get(client).map(|record| record.loan.get());
             if there.is_some_and(|there| there < *loans) {
                 return Err(format!("client {client}: acked loan {loans}, record has {there:?}"));
             }
         }
-        for (client, _) in census.clients.iter().filter(|(_, record)| is_evicted(record)) {
-            let kept = census.reserved.get(client).map(Vec::as_slice).unwrap_or_default();
+        for (client, _) in accounting.clients.iter().filter(|(_, record)| is_evicted(record)) {
+            let kept = accounting.reserved.get(client).map(Vec::as_slice).unwrap_or_default();
             let lent = log.lent.get(client).into_iter().flatten();
             for blkno in lent.flat_map(|&(start, len)| start..start + len) {
                 if !kept.iter().any(|extent| (extent.start().0..extent.end().0).contains(&blkno)) {
@@ -451,41 +451,41 @@ impl ServerChecker {
                 }
             }
         }
-        if let Some(client) = log.parted.iter().find(|client| census.clients.contains_key(client)) {
+        if let Some(client) = log.parted.iter().find(|client| accounting.clients.contains_key(client)) {
             return Err(format!("client {client} has left, and has a record"));
         }
-        self.add_applied(&mut log, &census)?;
-        self.applied.check_blocks(world, &census.runs)?;
+        self.add_applied(&mut log, &accounting)?;
+        self.applied.check_blocks(world, &accounting.runs)?;
         let ids = &log.numbers[0];
         let lent = |run: u64| {
             let before = ids.range(..(run + 1, 0)).next_back();
             before.is_some_and(|(start, len)| start + len > run)
         };
         let is_unexpected = |run: &&u64| !self.applied.is_recorded(**run) && lent(**run);
-        if let Some(run) = census.runs.keys().find(is_unexpected) {
+        if let Some(run) = accounting.runs.keys().find(is_unexpected) {
             return Err(format!("run {run} belongs to no applied transaction"));
         }
-        census.files(self.applied.files())?;
-        census.writes()?;
+        accounting.files(self.applied.files())?;
+        accounting.writes()?;
         drop(log);
         // Read all items when a run has been removed. Runs that were only added are covered then,
         // or by the periodic read.
-        let is_gone = |run: &u64| !census.runs.contains_key(run);
+        let is_gone = |run: &u64| !accounting.runs.contains_key(run);
         if self.read.iter().any(is_gone) || self.accountings.is_multiple_of(16) {
-            self.read = census.runs.keys().copied().collect();
+            self.read = accounting.runs.keys().copied().collect();
             self.compare(world, root)?;
         }
         Ok(())
     }
 
     /// Records the transactions that have been applied by now.
-    fn add_applied(&mut self, log: &mut Log, census: &BlockAccounting<'_>) -> Result<(), String> {
+    fn add_applied(&mut self, log: &mut Log, accounting: &BlockAccounting<'_>) -> Result<(), String> {
         let mut later = BTreeMap::new();
         for ((client, number), planned) in std::mem::take(&mut log.planned) {
             // A client that has no record and was not evicted has unmounted, after its last
             // transaction was acknowledged.
             let out = self.evicted.get(&client);
-            let there = census.clients.get(&client).map(|record| record.transaction.get());
+            let there = accounting.clients.get(&client).map(|record| record.transaction.get());
             let done = there.or(out.map(|out| out.transaction)).unwrap_or(u64::MAX);
             let last = self.applied.last(client);
             if done < last {
@@ -496,7 +496,7 @@ impl ServerChecker {
                 continue;
             }
             let opened = log.opened.remove(&(client, number));
-            let opened = opened.or_else(|| census.opened.get(&client).copied());
+            let opened = opened.or_else(|| accounting.opened.get(&client).copied());
             let opened = opened.or_else(|| out.and_then(|out| out.opened));
             let opened = opened.ok_or(format!("transaction of {client} has no sequence number"))?;
             self.applied.add(client, number, opened, &planned);
@@ -617,12 +617,12 @@ impl<'w> BlockAccounting<'w> {
     fn walk(&mut self, root: &Root) -> Result<(), String> {
         let fields = root.fields();
         let mut free = BTreeMap::new();
-        self.tree(&fields.free_by_block, &mut |census, key, value| {
+        self.tree(&fields.free_by_block, &mut |accounting, key, value| {
             let key = BlockKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let length = Length::ref_from_bytes(value).map_err(|_| "malformed length")?;
             let found = extent(key.last, length, BLOCKS).map_err(|what| format!("{what:?}"))?;
             free.insert(found.start(), found.len());
-            census.add(found, "free space")
+            accounting.add(found, "free space")
         })?;
         self.tree(&fields.free_by_length, &mut |_, key, _| {
             let key = LengthKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
@@ -635,65 +635,65 @@ impl<'w> BlockAccounting<'w> {
         if free.values().sum::<u64>() != fields.free_blocks.get() {
             return Err("the count of free blocks is wrong".to_owned());
         }
-        self.tree(&fields.loans, &mut |census, key, value| {
+        self.tree(&fields.loans, &mut |accounting, key, value| {
             let key = LoanKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let pool = Pool::parse(key.pool).map_err(|_| "unknown pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
-                    census.reserve(ClientId(key.client.get()), extents);
-                    extents.iter().try_for_each(|extent| census.add(*extent, "a loan"))
+                    accounting.reserve(ClientId(key.client.get()), extents);
+                    extents.iter().try_for_each(|extent| accounting.add(*extent, "a loan"))
                 }
                 Pool::Inodes | Pool::RunIds => Ok(()),
             }
         })?;
-        self.tree(&fields.freed, &mut |census, _, value| {
+        self.tree(&fields.freed, &mut |accounting, _, value| {
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
-            extents.iter().try_for_each(|extent| census.add(*extent, "the freed list"))
+            extents.iter().try_for_each(|extent| accounting.add(*extent, "the freed list"))
         })?;
-        self.tree(&fields.quarantine, &mut |census, key, value| {
+        self.tree(&fields.quarantine, &mut |accounting, key, value| {
             let key = QuarantineKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             if key.kind == OwnerKind::Client as u8 {
-                census.reserve(ClientId(key.owner.get()), extents);
+                accounting.reserve(ClientId(key.owner.get()), extents);
             }
-            extents.iter().try_for_each(|extent| census.add(*extent, "the quarantine"))
+            extents.iter().try_for_each(|extent| accounting.add(*extent, "the quarantine"))
         })?;
-        self.tree(&fields.manifest, &mut |census, key, value| {
+        self.tree(&fields.manifest, &mut |accounting, key, value| {
             let key = ManifestKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let entry = ManifestEntry::ref_from_bytes(value).map_err(|_| "malformed entry")?;
             let (first, last) = entry.range().ok_or("a run without items")?;
-            let before = census.last_run.replace((key.level, last));
+            let before = accounting.last_run.replace((key.level, last));
             if key.level > 0
                 && before.is_some_and(|(level, end)| level == key.level && end >= first)
             {
                 return Err(format!("run {} overlaps the one before it", entry.run()));
             }
-            census.level_runs[usize::from(key.level)] += 1;
-            if census.runs.insert(entry.run.get(), entry.extent()).is_some() {
+            accounting.level_runs[usize::from(key.level)] += 1;
+            if accounting.runs.insert(entry.run.get(), entry.extent()).is_some() {
                 return Err(format!("run {} is in the manifest twice", entry.run()));
             }
-            census.add(entry.extent(), "a run")
+            accounting.add(entry.extent(), "a run")
         })?;
         if fields.level_runs.map(|runs| runs.get()) != self.level_runs {
             return Err(format!("the root's run counts differ from {:?}", self.level_runs));
         }
-        self.tree(&fields.clients, &mut |census, key, value| {
+        self.tree(&fields.clients, &mut |accounting, key, value| {
             let key = ClientKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             if key.part == ClientPart::TransactionAnswer as u8
                 && let Ok(ServerAnswer::Transaction(done)) =
                     ServerAnswer::parse(Kind::Transaction, value)
             {
-                census.opened.insert(ClientId(key.client.get()), done.seq_next);
+                accounting.opened.insert(ClientId(key.client.get()), done.seq_next);
             }
             if key.part == ClientPart::Client as u8 {
                 let record =
                     ClientRecord::read_from_bytes(value).map_err(|_| "malformed record")?;
-                let twin = census.clients.iter().find(|(_, other)| other.nonce == record.nonce);
+                let twin = accounting.clients.iter().find(|(_, other)| other.nonce == record.nonce);
                 if let Some((twin, _)) = twin {
                     return Err(format!("{twin} and {} have drawn the same nonce", key.client));
                 }
-                census.clients.insert(ClientId(key.client.get()), record);
+                accounting.clients.insert(ClientId(key.client.get()), record);
             }
             Ok(())
         })?;

@@ -126,10 +126,10 @@ pub fn snapshot_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
 #[must_use]
 pub fn recover(image: &DiskImage, volume: &Super, power: u8) -> Recovered {
     let tree = tree(image.clone(), volume, power).and_then(|served| {
-        let frozen = snapshot_tree(image.clone(), volume);
-        match frozen.as_ref() == Ok(&served) {
+        let snapshot = snapshot_tree(image.clone(), volume);
+        match snapshot.as_ref() == Ok(&served) {
             true => Ok(served),
-            false => Err(format!("snapshot mount shows {frozen:?}, expected {served:?}")),
+            false => Err(format!("snapshot mount shows {snapshot:?}, expected {served:?}")),
         }
     });
     Recovered { findings: check(image, volume), tree }

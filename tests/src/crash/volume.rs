@@ -9,7 +9,7 @@
 
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, OpOutput, User};
-use crate::scenario::mount::{formatted, frozen};
+use crate::scenario::mount::{formatted, snapshot_volume};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{Call, Platform};
@@ -115,12 +115,12 @@ impl Program for ServerProgram {
 
 struct MountProgram {
     volume: Super,
-    frozen: Option<SnapshotVolume<'static>>,
+    snapshot: Option<SnapshotVolume<'static>>,
 }
 
 impl MountProgram {
     fn config(&self, entropy: &mut Rng) -> MountConfig {
-        let read_only = self.frozen.is_some();
+        let read_only = self.snapshot.is_some();
         MountConfig { timing: MOUNT_TIMING, read_only, ..Platform::config(self.volume, entropy) }
     }
 }
@@ -138,9 +138,9 @@ impl Program for MountProgram {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let carved = Platform::carve(&mut arena, &MountLimits::small(), &config);
         let mut platform = carved.expect("measured");
-        if let Some(frozen) = &self.frozen {
+        if let Some(snapshot) = &self.snapshot {
             assert!(
-                platform.mount.mount_snapshot(boot.now, frozen),
+                platform.mount.mount_snapshot(boot.now, snapshot),
                 "the snapshot is from this volume"
             );
         }
@@ -173,16 +173,16 @@ impl Cluster {
     pub fn with_clients(image: DiskImage, volume: Super, power: u8, clients: u16) -> Cluster {
         let mut world = World::fault_free(power.into(), image);
         world.add_host("server", ServerProgram { volume, clients, power });
-        let mount = world.add_host("mount", MountProgram { volume, frozen: None });
+        let mount = world.add_host("mount", MountProgram { volume, snapshot: None });
         Cluster { world: Rc::new(RefCell::new(world)), mount }
     }
 
     /// A snapshot mount of an image. Returns `None` if the image has no root.
     #[must_use]
     pub fn snapshot(image: DiskImage, volume: Super) -> Option<Cluster> {
-        let frozen = frozen(&image, &volume)?;
+        let snapshot = snapshot_volume(&image, &volume)?;
         let mut world = World::fault_free(0, image);
-        let mount = world.add_host("mount", MountProgram { volume, frozen: Some(frozen) });
+        let mount = world.add_host("mount", MountProgram { volume, snapshot: Some(snapshot) });
         Some(Cluster { world: Rc::new(RefCell::new(world)), mount })
     }
 
@@ -307,16 +307,16 @@ pub struct FileState {
 impl std::fmt::Debug for FileState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let FileState { first, kind, nlink, size, mtime, ctime, xattrs, .. } = self;
-        let mut stretches: Vec<(u8, usize)> = Vec::new();
+        let mut runs: Vec<(u8, usize)> = Vec::new();
         for byte in &self.data {
-            match stretches.last_mut() {
+            match runs.last_mut() {
                 Some((last, count)) if last == byte => *count += 1,
-                Some(_) | None => stretches.push((*byte, 1)),
+                Some(_) | None => runs.push((*byte, 1)),
             }
         }
         let (mtime, ctime, values) = (mtime.sec, ctime.sec, xattrs.len());
         write!(f, "{kind:?} {first} {nlink} links {size} bytes {mtime} {ctime} ")?;
-        write!(f, "{values} xattrs (byte, times): {stretches:?}")
+        write!(f, "{values} xattrs (byte, times): {runs:?}")
     }
 }
 

@@ -562,9 +562,9 @@ impl Kernel {
             })
             .collect();
         for (id, call) in in_flight {
-            let valid = platform.valid(call);
+            let ttl = platform.reply_ttl(call);
             if let Some(result) = platform.take(call) {
-                state.requests.entry(id).and_modify(|request| request.cache_info.valid = valid);
+                state.requests.entry(id).and_modify(|request| request.cache_info.ttl = ttl);
                 state.complete(id, result);
             }
         }
@@ -618,9 +618,9 @@ impl Kernel {
             op,
             Op::Readdir { .. } | Op::Readlink { .. } | Op::Getxattr { .. } | Op::Listxattr { .. }
         );
-        let room = takes.then_some(REQUEST_BUFFER_BYTES);
+        let capacity = takes.then_some(REQUEST_BUFFER_BYTES);
         let call = Call { user: user.clone(), now, op, data };
-        let ticket = round.and_then(|round| history.begin_call(round, state.instance, &call, room));
+        let ticket = round.and_then(|round| history.begin_call(round, state.instance, &call, capacity));
         let stage = Stage::Queued;
         // A pending signal interrupts every request until the system call returns.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);

@@ -53,7 +53,7 @@ pub struct Running {
     /// The operation.
     pub op: Op,
     /// The request buffer, and the length of its valid data.
-    pub lent: Option<(Vec<u8>, usize)>,
+    pub op_buffer: Option<(Vec<u8>, usize)>,
     /// The bytes of a write, or those that were read.
     pub data: Vec<u8>,
     task: Task,
@@ -348,14 +348,14 @@ impl<'m> World<'m> {
         (caller, groups): (Caller, Vec<u32>),
         now: Time,
         op: Op,
-        lent: Option<(Vec<u8>, usize)>,
+        op_buffer: Option<(Vec<u8>, usize)>,
         data: Vec<u8>,
     ) -> Option<u64> {
         let task = Task::for_request();
         let id = self.next_id;
         let (moved, wait, parked) = (0, None, false);
         let running =
-            Running { id, caller, groups, now, op, lent, data, task, moved, wait, parked };
+            Running { id, caller, groups, now, op, op_buffer, data, task, moved, wait, parked };
         let slot = self.mounts[mount].tasks.iter_mut().find(|slot| slot.is_none())?;
         *slot = Some(running);
         self.next_id += 1;
@@ -463,7 +463,7 @@ impl<'m> World<'m> {
         while let Some(action) = mount.locks.poll_action() {
             match action {
                 Action::MakeDurable { .. } => mount.wants_durable = true,
-                Action::DropCaches { name, to, pass: _ } => {
+                Action::DropItems { name, to, pass: _ } => {
                     mount.pending_drops.push_back((name, to))
                 }
             }
@@ -484,7 +484,7 @@ impl<'m> World<'m> {
             let range = Range { first: key_bytes(range.first()), last: key_bytes(range.last()) };
             while mount.items.invalidate(&range, 7) == outrider_core::node::More::Yes {}
         }
-        mount.locks.caches_dropped(self.now, &name);
+        mount.locks.items_dropped(self.now, &name);
         self.counts.revokes += 1;
     }
 
@@ -565,7 +565,7 @@ impl<'m> World<'m> {
             groups: Vec::new(),
             now,
             op: Op::Statfs,
-            lent: None,
+            op_buffer: None,
             data: Vec::new(),
             task: Task::delete(ino),
             moved: 0,
@@ -607,8 +607,8 @@ impl<'m> World<'m> {
             Step::Transfer(transfer) if self.front_end.is_some() => {
                 self.park(at, &mut running, FrontEndWork::Transfer(transfer));
             }
-            Step::Zero(stretch) if self.front_end.is_some() => {
-                self.park(at, &mut running, FrontEndWork::Zero(stretch));
+            Step::Zero(range) if self.front_end.is_some() => {
+                self.park(at, &mut running, FrontEndWork::Zero(range));
             }
             Step::Ask(question) if self.front_end.is_some() => {
                 let ask = FrontEndWork::Ask(running.caller.clone(), question);
@@ -619,11 +619,11 @@ impl<'m> World<'m> {
                 running.task.transferred(true);
                 self.counts.transfers += 1;
             }
-            Step::Zero(stretch) => {
-                let Place::Blocks(block) = stretch.place else { panic!("nothing to zero") };
+            Step::Zero(range) => {
+                let Place::Blocks(block) = range.place else { panic!("nothing to zero") };
                 let bytes = self.device.get_mut(&block.0).expect("the block was written");
-                let from = stretch.at as usize % BLOCK;
-                bytes[from..from + stretch.len as usize].fill(0);
+                let from = range.at as usize % BLOCK;
+                bytes[from..from + range.len as usize].fill(0);
                 running.task.transferred(true);
                 self.counts.zeroed += 1;
             }
@@ -648,17 +648,17 @@ impl<'m> World<'m> {
     fn run_task(&mut self, at: usize, slot: usize, running: &mut Running) -> Step {
         let now = self.now;
         let (fs, mut cx) = self.mounts[at].context(slot, now);
-        let lent = running.lent.as_mut();
+        let op_buffer = running.op_buffer.as_mut();
         let mut request = Request {
             caller: running.caller.clone(),
             now: running.now,
             op: running.op.clone(),
-            buffer: lent.map(|(buf, len)| OpBuffer { buf: &mut buf[..], len: *len }),
+            buffer: op_buffer.map(|(buf, len)| OpBuffer { buf: &mut buf[..], len: *len }),
         };
         let step = fs.run(&mut cx, &mut running.task, &mut request);
-        let len = request.buffer.map(|lent| lent.len);
-        if let (Some(len), Some(lent), Step::Done(_)) = (len, &mut running.lent, &step) {
-            lent.1 = len;
+        let len = request.buffer.map(|op_buffer| op_buffer.len);
+        if let (Some(len), Some(op_buffer), Step::Done(_)) = (len, &mut running.op_buffer, &step) {
+            op_buffer.1 = len;
         }
         step
     }
@@ -741,13 +741,13 @@ impl<'m> World<'m> {
     }
 
     fn transfer(&mut self, transfer: &Transfer, running: &mut Running) {
-        for stretch in &transfer.ranges {
-            let (mut at, end) = (stretch.at, stretch.at + u64::from(stretch.len));
-            let first = stretch.at / BLOCK as u64;
+        for range in &transfer.ranges {
+            let (mut at, end) = (range.at, range.at + u64::from(range.len));
+            let first = range.at / BLOCK as u64;
             while at < end {
                 let from = at as usize % BLOCK;
                 let len = (BLOCK - from).min((end - at) as usize);
-                let (place, fresh) = match stretch.place {
+                let (place, fresh) = match range.place {
                     Place::Hole => (None, false),
                     Place::Blocks(block) => (Some(block), false),
                     Place::Unwritten(block) => (Some(block), true),

@@ -75,8 +75,8 @@ fn world(seed: u64) -> World {
         data_blocks: rng.within(1..=10),
     };
     // Writes in flight at a pause should land after the node resumes.
-    let atlas = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
-    let world = World::with_injector(&root, atlas, server::formatted(&server::volume()));
+    let injector = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
+    let world = World::with_injector(&root, injector, server::formatted(&server::volume()));
     let (mut world, log) = server::populate(world, &setting);
     let seen = Rc::new(RefCell::new(FaultCounts::default()));
     world.add_checker(FaultReport(Rc::clone(&seen)));

@@ -41,14 +41,14 @@ const FIRST_SEEDS: u64 = 8;
 
 const CACHE_HITS: &str = "calls served by a kernel cache";
 const STALLS: &str = "replies applied late";
-const RECALLS: &str = "kernel caches recalled";
+const INVALIDATIONS: &str = "kernel caches recalled";
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "coherence",
     required_faults: || FaultSet::NONE,
-    required_work: &[CACHE_HITS, STALLS, RECALLS],
-    goals: &[(STALLS, 100_000), (RECALLS, 100_000)],
+    required_work: &[CACHE_HITS, STALLS, INVALIDATIONS],
+    goals: &[(STALLS, 100_000), (INVALIDATIONS, 100_000)],
     fault_goal: None,
     world,
     faulty: SECOND,
@@ -165,6 +165,6 @@ impl Checker for Caches {
     fn stats(&self) -> Vec<(&'static str, u64)> {
         let log = self.log.borrow();
         let count = |what| (what, log.work.get(what).copied().unwrap_or(0));
-        [CACHE_HITS, STALLS, RECALLS].map(count).to_vec()
+        [CACHE_HITS, STALLS, INVALIDATIONS].map(count).to_vec()
     }
 }

@@ -75,7 +75,7 @@ pub struct Plan {
     /// How many mounts fill it. Each then removes what the next has made.
     pub mounts: u16,
     /// Free blocks that the large file leaves.
-    pub room: u64,
+    pub free_blocks: u64,
     /// The free space is cut into short extents first.
     pub fragments: bool,
     /// The mounts have large transactions.
@@ -97,7 +97,7 @@ impl Plan {
         Plan {
             filler,
             mounts: 1,
-            room: 1000,
+            free_blocks: 1000,
             fragments: false,
             large_transactions: false,
             shuffles: false,
@@ -116,7 +116,7 @@ impl Plan {
         Plan {
             filler,
             mounts: rng.within(1..=3) as u16,
-            room: rng.within(800..=2000),
+            free_blocks: rng.within(800..=2000),
             fragments: rng.below(4) == 0,
             large_transactions: rng.below(2) == 0,
             shuffles: rng.below(2) == 0,
@@ -210,7 +210,7 @@ impl Run {
     /// Takes all but the plan's free blocks. Returns how many blocks the users can fill.
     async fn prepare(&mut self, owner: &mut User) -> Result<u64, String> {
         self.port.sleep(SECOND * 5).await;
-        let taken = if self.plan.fragments { 2 * self.plan.room } else { self.plan.room };
+        let taken = if self.plan.fragments { 2 * self.plan.free_blocks } else { self.plan.free_blocks };
         let available = owner.available().await?;
         owner.allocate(available - taken).await?;
         if self.plan.fragments {

@@ -145,8 +145,8 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     world.add_checker(VolumeChecker::new(volume));
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
-    let mishaps = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
-    let applications = Applications::new(mounts.into_iter(), rng, mishaps, Rc::clone(&seen));
+    let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
+    let applications = Applications::new(mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
     let workloads = Workloads::new(vec![Box::new(users), Box::new(applications)]);
     match strict {
@@ -256,7 +256,7 @@ pub fn volume(image: &DiskImage) -> Option<Super> {
 
 /// The state that a snapshot mount needs of an image, if the image has a root.
 #[must_use]
-pub fn frozen(image: &DiskImage, volume: &Super) -> Option<SnapshotVolume<'static>> {
+pub fn snapshot_volume(image: &DiskImage, volume: &Super) -> Option<SnapshotVolume<'static>> {
     let root = journals::newest_root(image, volume)?;
     let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
     Some(SnapshotVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
@@ -353,7 +353,7 @@ pub struct MountProgram {
     /// Whether the mount is read-only.
     pub read_only: bool,
     /// The state for a snapshot mount, which needs no server.
-    pub frozen: Option<SnapshotVolume<'static>>,
+    pub snapshot: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
     pub evicts_at_random: bool,
 }
@@ -362,14 +362,14 @@ impl MountProgram {
     /// A writable mount without random eviction.
     #[must_use]
     pub fn new(volume: Super, limits: MountLimits) -> MountProgram {
-        let (tells_boot, is_copy, read_only, evicts_at_random) = (false, false, false, false);
+        let (with_boot_id, is_copy, read_only, evicts_at_random) = (false, false, false, false);
         MountProgram {
             volume,
             limits,
-            sends_boot_id: tells_boot,
+            sends_boot_id: with_boot_id,
             is_copy,
             read_only,
-            frozen: None,
+            snapshot: None,
             evicts_at_random,
         }
     }
@@ -393,7 +393,7 @@ impl Program for MountProgram {
 
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let mut config = Platform::config(self.volume, &mut boot.entropy);
-        config.read_only = self.read_only || self.frozen.is_some();
+        config.read_only = self.read_only || self.snapshot.is_some();
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();
             let host = QuorumHost(if self.is_copy { [1; 16] } else { own });
@@ -402,8 +402,8 @@ impl Program for MountProgram {
         }
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut platform = Platform::carve(&mut arena, &self.limits, &config).expect("measured");
-        if let Some(frozen) = &self.frozen {
-            assert!(platform.mount.mount_snapshot(boot.now, frozen), "it was read from the volume");
+        if let Some(snapshot) = &self.snapshot {
+            assert!(platform.mount.mount_snapshot(boot.now, snapshot), "it was read from the volume");
         }
         if self.evicts_at_random {
             platform.mount.inject(Chaos::new(boot.entropy.number(), 4));

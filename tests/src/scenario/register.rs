@@ -96,7 +96,7 @@ fn populate(mut world: World, seed: u64, volume: Super) -> World {
     });
     let rng = Rng::new(seed).fork("users");
     world.set_workload(Users { users: users.collect(), rng, log: Rc::clone(&log) });
-    world.add_checker(Registers { log, evictions: BTreeMap::new(), calm: RefCell::new(None) });
+    world.add_checker(Registers { log, evictions: BTreeMap::new(), reads_when_faults_stopped: RefCell::new(None) });
     world.add_checker(LeaderChecker::new(volume));
     world
 }
@@ -338,7 +338,7 @@ struct Registers {
     /// Evictions begun in each boot of each server.
     evictions: BTreeMap<(HostId, u32), u64>,
     /// The read counts when faults stopped.
-    calm: RefCell<Option<BTreeMap<HostId, u64>>>,
+    reads_when_faults_stopped: RefCell<Option<BTreeMap<HostId, u64>>>,
 }
 
 impl Checker for Registers {
@@ -368,12 +368,12 @@ impl Checker for Registers {
 
     fn unsettled(&self, world: &World) -> Option<String> {
         let log = self.log.borrow();
-        let mut calm = self.calm.borrow_mut();
-        let calm = calm.get_or_insert_with(|| log.reads.clone());
+        let mut baseline = self.reads_when_faults_stopped.borrow_mut();
+        let baseline = baseline.get_or_insert_with(|| log.reads.clone());
         world.hosts().find_map(|host| {
             let platform = world.guest::<Platform>(host)?;
             let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
-            let done = count(&log.reads) - count(calm);
+            let done = count(&log.reads) - count(baseline);
             (done < GOAL).then(|| format!("{host}: {done} looked up, {}", platform.describe()))
         })
     }

@@ -294,11 +294,11 @@ impl Holder {
 
     fn on_message(&mut self, now: Instant) {
         match self.caller.session.head() {
-            Some(Incoming::Request(ServerRequest::LockNotify(tell))) => {
+            Some(Incoming::Request(ServerRequest::LockNotify(notify))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
-                let told = Outcome::Done(ClientAnswer::LockNotify);
-                self.caller.session.answer(ticket, &told).expect("it was asked");
-                self.on_lock_notify(&tell);
+                let acknowledgement = Outcome::Done(ClientAnswer::LockNotify);
+                self.caller.session.answer(ticket, &acknowledgement).expect("it was asked");
+                self.on_lock_notify(&notify);
             }
             Some(Incoming::Request(ServerRequest::Recover(from))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
@@ -318,8 +318,8 @@ impl Holder {
         }
     }
 
-    fn on_lock_notify(&mut self, tell: &LockNotify) {
-        match ToClient::parse(&tell.lock).expect("from a server") {
+    fn on_lock_notify(&mut self, notify: &LockNotify) {
+        match ToClient::parse(&notify.lock).expect("from a server") {
             ToClient::Grant { name, mode, .. } => {
                 self.held.insert(name.start(), Held { name, mode });
                 if let Some((more, granted)) = &mut self.more {

@@ -167,13 +167,13 @@ pub fn without_remote_compaction(seed: u64) -> World {
     quiet_with(seed, &[], CompactionBehaviour::Idle)
 }
 
-fn quiet_with(seed: u64, faults: &[Fault], manners: CompactionBehaviour) -> World {
+fn quiet_with(seed: u64, faults: &[Fault], compaction_behaviour: CompactionBehaviour) -> World {
     let survives = FaultSet::of(faults);
     let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
     let root = Rng::new(seed);
-    let atlas = FaultInjector::fixed(&root, promise, survives, 1_000_000);
-    let world = World::with_injector(&root, atlas, formatted(&volume()));
-    populate(world, &Setting::ordinary(manners)).0
+    let injector = FaultInjector::fixed(&root, promise, survives, 1_000_000);
+    let world = World::with_injector(&root, injector, formatted(&volume()));
+    populate(world, &Setting::ordinary(compaction_behaviour)).0
 }
 
 /// Parameters of a world with these hosts.
@@ -698,7 +698,7 @@ impl Mount {
                 self.waits = self.compacting.is_idle()
                     && self.caller.session.request(&ClientRequest::Farewell).is_ok();
                 if self.waits {
-                    self.log.borrow_mut().gone(self.client());
+                    self.log.borrow_mut().fenced(self.client());
                 }
             }
         }
@@ -757,11 +757,11 @@ impl Mount {
         let log = Rc::clone(&self.log);
         let mut log = log.borrow_mut();
         match self.caller.session.head() {
-            Some(Incoming::Request(ServerRequest::LockNotify(tell))) => {
+            Some(Incoming::Request(ServerRequest::LockNotify(notify))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
                 let _ =
                     self.caller.session.answer(ticket, &Outcome::Done(ClientAnswer::LockNotify));
-                self.locking.on_lock_notify(now, &tell, &mut log);
+                self.locking.on_lock_notify(now, &notify, &mut log);
             }
             Some(Incoming::Request(ServerRequest::Recover(from))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");

@@ -103,7 +103,7 @@ struct Running {
 
 /// A write to one block that was acknowledged but has not reached the disk.
 struct DeferredWrite {
-    piece: BlockIo,
+    block_io: BlockIo,
     bytes: Vec<u8>,
 }
 
@@ -118,7 +118,7 @@ pub struct Platform {
     /// Results of completed calls, until taken.
     done: BTreeMap<u64, Result<OpOutput, OpError>>,
     /// The TTLs of those results.
-    valid: BTreeMap<u64, ReplyTtl>,
+    reply_ttl: BTreeMap<u64, ReplyTtl>,
     /// Pending kernel cache invalidations.
     pub invalidations: VecDeque<Invalidation>,
     actions: VecDeque<Action<'static>>,
@@ -167,7 +167,7 @@ impl Platform {
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
             done: BTreeMap::new(),
-            valid: BTreeMap::new(),
+            reply_ttl: BTreeMap::new(),
             invalidations: VecDeque::new(),
             actions: VecDeque::new(),
             write_behind: VecDeque::new(),
@@ -250,7 +250,7 @@ impl Platform {
 
     /// Removes and returns the result of a completed call.
     pub fn take(&mut self, id: u64) -> Option<Result<OpOutput, OpError>> {
-        self.valid.remove(&id);
+        self.reply_ttl.remove(&id);
         self.done.remove(&id).inspect(|_| {
             self.threads.remove(&id);
         })
@@ -258,8 +258,8 @@ impl Platform {
 
     /// The TTLs of a completed call's result that has not been taken.
     #[must_use]
-    pub fn valid(&self, id: u64) -> ReplyTtl {
-        self.valid.get(&id).copied().unwrap_or_default()
+    pub fn reply_ttl(&self, id: u64) -> ReplyTtl {
+        self.reply_ttl.get(&id).copied().unwrap_or_default()
     }
 
     /// Whether no call or write-behind write is pending.
@@ -292,8 +292,8 @@ impl Platform {
                     | Op::Listxattr { .. }
                     | Op::Query(_)
             );
-            let lent = if has_input || has_output { self.request_buffers.pop() } else { None };
-            let buffer = lent.map(|buf| {
+            let op_buffer = if has_input || has_output { self.request_buffers.pop() } else { None };
+            let buffer = op_buffer.map(|buf| {
                 let len = if has_input { call.data.len() } else { 0 };
                 buf[..len].copy_from_slice(&call.data[..len]);
                 OpBuffer { buf, len }
@@ -301,7 +301,7 @@ impl Platform {
             let caller = self.caller(id, &call);
             let request = Request { caller, now: call.now, op: call.op.clone(), buffer };
             if let Err(request) = self.mount.submit(now, RequestId(id), request) {
-                self.request_buffers.extend(request.buffer.map(|lent| lent.buf));
+                self.request_buffers.extend(request.buffer.map(|op_buffer| op_buffer.buf));
                 match self.mount.state() {
                     MountState::Joining | MountState::Mounted | MountState::Suspended => {
                         return self.waiting.push_front((id, call));
@@ -338,13 +338,13 @@ impl Platform {
             let running = self.running.get_mut(&id).expect("the request is running");
             match answer {
                 Answer::Done { result, buffer, ttl } => {
-                    self.valid.insert(id, ttl);
+                    self.reply_ttl.insert(id, ttl);
                     let mut data = std::mem::take(&mut running.read);
-                    if let Some(lent) = buffer {
+                    if let Some(op_buffer) = buffer {
                         if matches!(result, Ok(Reply::Bytes)) {
-                            data = lent.buf[..lent.len].to_vec();
+                            data = op_buffer.buf[..op_buffer.len].to_vec();
                         }
-                        self.request_buffers.push(lent.buf);
+                        self.request_buffers.push(op_buffer.buf);
                     }
                     self.running.remove(&id);
                     self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
@@ -353,15 +353,15 @@ impl Platform {
                     running.block_ios = pieces(&transfer);
                     running.transfer_result = Some(Ok(()));
                     if transfer.direction == Direction::Write {
-                        let written = running.block_ios.iter().filter_map(|piece| piece.blkno);
+                        let written = running.block_ios.iter().filter_map(|block_io| block_io.blkno);
                         written.for_each(|blkno| drop(self.block_cache.remove(&blkno)));
                     }
                     if transfer.direction == Direction::Write && id.is_multiple_of(2) {
-                        for piece in running.block_ios.drain(..) {
-                            let end = running.moved + piece.within.len();
+                        for block_io in running.block_ios.drain(..) {
+                            let end = running.moved + block_io.within.len();
                             let bytes = running.call.data[running.moved..end].to_vec();
                             running.moved = end;
-                            self.write_behind.push_back(DeferredWrite { piece, bytes });
+                            self.write_behind.push_back(DeferredWrite { block_io, bytes });
                         }
                         self.mount.set_write_behind(true);
                     }
@@ -386,7 +386,7 @@ impl Platform {
 
     /// Whether the write-behind queue has a write to this block.
     fn has_deferred_write(&self, blkno: BlockNo) -> bool {
-        self.write_behind.iter().any(|behind| behind.piece.blkno == Some(blkno))
+        self.write_behind.iter().any(|deferred| deferred.block_io.blkno == Some(blkno))
     }
 
     /// Whether a block request of the mount must wait for the write-behind queue.
@@ -410,13 +410,13 @@ impl Platform {
         }
         if !self.is_writing
             && self.mount.lease_end().is_some_and(|end| now < end)
-            && let Some(DeferredWrite { piece, bytes }) = self.write_behind.front()
+            && let Some(DeferredWrite { block_io, bytes }) = self.write_behind.front()
             && let Some(buffer) = self.buffers.pop()
         {
-            let blkno = piece.blkno.expect("a write has a block");
-            let op = if piece.fresh || piece.within.len() == BLOCK_BYTES {
+            let blkno = block_io.blkno.expect("a write has a block");
+            let op = if block_io.fresh || block_io.within.len() == BLOCK_BYTES {
                 buffer.0.fill(0);
-                buffer.0[piece.within.clone()].copy_from_slice(bytes);
+                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
                 BlockOp::Write(blkno, buffer)
             } else {
                 BlockOp::Read(blkno, buffer)
@@ -433,11 +433,11 @@ impl Platform {
     }
 
     fn on_write_behind(&mut self, done: Completion<'static>) {
-        let DeferredWrite { piece, bytes } =
+        let DeferredWrite { block_io, bytes } =
             self.write_behind.front().expect("a deferred write is in flight");
         match done.op {
             BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
-                buffer.0[piece.within.clone()].copy_from_slice(bytes);
+                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
                 let op = BlockOp::Write(blkno, buffer);
                 return self
                     .actions
@@ -455,34 +455,34 @@ impl Platform {
     /// Advances all transfers. Returns whether one completed.
     fn drive_transfers(&mut self, now: Instant) -> bool {
         let mut ended = false;
-        let behind: BTreeSet<BlockNo> =
-            self.write_behind.iter().filter_map(|behind| behind.piece.blkno).collect();
+        let deferred: BTreeSet<BlockNo> =
+            self.write_behind.iter().filter_map(|deferred| deferred.block_io.blkno).collect();
         for (id, running) in &mut self.running {
             let Some(result) = running.transfer_result else { continue };
             if running.io_in_flight {
                 continue;
             }
-            while let Some(piece) = running.block_ios.front()
-                && piece.blkno.is_none()
+            while let Some(block_io) = running.block_ios.front()
+                && block_io.blkno.is_none()
             {
-                let len = piece.within.len();
+                let len = block_io.within.len();
                 running.read.resize(running.read.len() + len, 0);
                 running.block_ios.pop_front();
             }
-            let Some(piece) = running.block_ios.front().filter(|_| result.is_ok()) else {
+            let Some(block_io) = running.block_ios.front().filter(|_| result.is_ok()) else {
                 running.block_ios.clear();
                 running.transfer_result = None;
                 self.mount.resume(now, RequestId(*id), Resume::Transferred(result));
                 ended = true;
                 continue;
             };
-            let blkno = piece.blkno.expect("holes were skipped");
-            if behind.contains(&blkno) {
+            let blkno = block_io.blkno.expect("holes were skipped");
+            if deferred.contains(&blkno) {
                 continue;
             }
             let Some(buffer) = self.buffers.pop() else { continue };
-            let whole = piece.fresh || piece.within.len() == BLOCK_BYTES;
-            let op = if piece.direction == Direction::Write && whole {
+            let whole = block_io.fresh || block_io.within.len() == BLOCK_BYTES;
+            let op = if block_io.direction == Direction::Write && whole {
                 buffer.0.fill(0);
                 fill(running, buffer);
                 BlockOp::Write(blkno, buffer)
@@ -500,27 +500,27 @@ impl Platform {
         let id = done.tag.0 - TAG_BASE;
         let running = self.running.get_mut(&id).expect("the request is running");
         running.io_in_flight = false;
-        let piece = running.block_ios.front().cloned().expect("a block I/O is pending");
+        let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
             BlockOp::Read(blkno, buffer) => {
-                if piece.direction == Direction::Write && done.result.is_ok() {
+                if block_io.direction == Direction::Write && done.result.is_ok() {
                     fill(running, buffer);
                     running.io_in_flight = true;
                     let op = BlockOp::Write(blkno, buffer);
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
-                if let Some(Epochs { since, now }) = piece.epochs.filter(|_| done.result.is_ok()) {
+                if let Some(Epochs { since, now }) = block_io.epochs.filter(|_| done.result.is_ok()) {
                     match self.block_cache.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
                         Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
                         None => drop(self.block_cache.insert(blkno, (now, buffer.0.to_vec()))),
                     }
                 }
-                running.read.extend_from_slice(&buffer.0[piece.within.clone()]);
+                running.read.extend_from_slice(&buffer.0[block_io.within.clone()]);
                 self.buffers.push(buffer);
             }
             BlockOp::Write(_, buffer) => {
-                running.moved += piece.within.len();
+                running.moved += block_io.within.len();
                 self.buffers.push(buffer);
             }
             BlockOp::Flush => unreachable!("the platform issues no flushes"),
@@ -534,9 +534,9 @@ impl Platform {
 
 /// Puts the next bytes of a write into a block.
 fn fill(running: &Running, block: &mut Block) {
-    let piece = running.block_ios.front().expect("a block I/O is pending");
-    let bytes = &running.call.data[running.moved..][..piece.within.len()];
-    block.0[piece.within.clone()].copy_from_slice(bytes);
+    let block_io = running.block_ios.front().expect("a block I/O is pending");
+    let bytes = &running.call.data[running.moved..][..block_io.within.len()];
+    block.0[block_io.within.clone()].copy_from_slice(bytes);
 }
 
 /// Splits a transfer into per-block I/Os.

@@ -24,8 +24,8 @@ pub(crate) fn fake_nodes(seed: u64, hosts: u16, faults: &[Fault], times: u32) ->
         corruptible: 0..BLOCKS,
     };
     let root = Rng::new(seed);
-    let atlas = FaultInjector::fixed(&root, promise, FaultSet::of(faults), times);
-    let mut world = World::with_injector(&root, atlas, DiskImage::new(BLOCKS));
+    let injector = FaultInjector::fixed(&root, promise, FaultSet::of(faults), times);
+    let mut world = World::with_injector(&root, injector, DiskImage::new(BLOCKS));
     for _ in 0..hosts {
         world.add_host("node", FakeNodeProgram { blocks: 32, port: PORT });
     }

@@ -84,12 +84,12 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn start(command: &mut Command) -> Process {
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-        let (told, lines) = channel();
+        let (sender, lines) = channel();
         let stderr = BufReader::new(child.stderr.take().unwrap());
         thread::spawn(move || {
             for line in stderr.lines() {
                 // Keep draining the pipe after the receiver is dropped.
-                let _ = told.send(line.unwrap());
+                let _ = sender.send(line.unwrap());
             }
         });
         Process { child, lines }
@@ -103,15 +103,15 @@ impl Process {
     /// Like the above, but also returns the lines before it.
     pub(crate) fn lines_until(&mut self, what: &str) -> Vec<String> {
         let deadline = Instant::now() + TIMEOUT;
-        let mut said = Vec::new();
+        let mut printed = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                panic!("no line contains {what:?}: {said:#?}")
+                panic!("no line contains {what:?}: {printed:#?}")
             };
-            said.push(line);
-            if said.last().is_some_and(|line| line.contains(what)) {
-                return said;
+            printed.push(line);
+            if printed.last().is_some_and(|line| line.contains(what)) {
+                return printed;
             }
         }
     }
@@ -155,8 +155,8 @@ impl Process {
         self.signal(Signal::TERM);
         let status = self.wait();
         // Its children may outlive it and keep the pipe open, so do not wait for EOF.
-        let said: Vec<String> = self.lines.try_iter().collect();
-        assert!(status.success(), "{status}: {said:#?}");
+        let printed: Vec<String> = self.lines.try_iter().collect();
+        assert!(status.success(), "{status}: {printed:#?}");
     }
 }
 

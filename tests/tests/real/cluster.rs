@@ -43,8 +43,8 @@ fn assert_there(dir: &Path, numbers: impl Iterator<Item = u32>) {
 }
 
 fn bytes_free(at: &Path) -> u64 {
-    let told = rustix::fs::statvfs(at).unwrap();
-    told.f_bfree * told.f_frsize
+    let reported = rustix::fs::statvfs(at).unwrap();
+    reported.f_bfree * reported.f_frsize
 }
 
 #[test]

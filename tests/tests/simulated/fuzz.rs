@@ -200,11 +200,11 @@ fn is_payload<'p, P: Payload<'p>>(bytes: &'p [u8]) -> bool {
         let mut emitter = Emitter::new(&mut space);
         payload.emit(&mut emitter);
         let used = emitter.used();
-        let mut came = bytes.to_vec();
+        let mut received = bytes.to_vec();
         if kind == Kind::Compacted && space[COMPACTED_ERROR] == ErrorCode::Unknown as u8 {
-            came[COMPACTED_ERROR] = ErrorCode::Unknown as u8;
+            received[COMPACTED_ERROR] = ErrorCode::Unknown as u8;
         }
-        assert_eq!(hex(&space[..used]), hex(&came), "{kind:?} encodes differently");
+        assert_eq!(hex(&space[..used]), hex(&received), "{kind:?} encodes differently");
         accepted = true;
     }
     accepted
@@ -230,8 +230,8 @@ fn frames_and_greetings() {
         if let Ok(frame) = &frame {
             let payload = frame.message.map_or(&[][..], |message| message.payload);
             // All error codes of later versions parse as one.
-            let said = [frame.header().as_bytes(), payload].concat();
-            assert_eq!(Frame::parse(&said), Ok(*frame), "a frame encodes differently");
+            let encoded = [frame.header().as_bytes(), payload].concat();
+            assert_eq!(Frame::parse(&encoded), Ok(*frame), "a frame encodes differently");
         }
         let greeting = Hello::parse(bytes).is_ok() | Challenge::parse(bytes).is_ok();
         frame.is_ok() | greeting | Proof::parse(bytes).is_ok() | Welcome::parse(bytes).is_ok()

@@ -24,7 +24,7 @@ const RTC_INTERVAL: Duration = Duration::from_millis(16);
 /// Once the RTC's phase is known this well, an idle machine stops waking up to refine it.
 const PHASE_KNOWN: Duration = Duration::from_millis(50);
 /// After this time the phase estimate is accepted as it is.
-const PHASE_EFFORT: Duration = Duration::from_secs(3);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pauses from this length on are logged. Shorter ones are drift between the clocks.
 const PAUSE_LOGGED_MIN: Duration = Duration::from_millis(200);
 
@@ -146,13 +146,13 @@ impl MachineClock {
         let Some(seconds) = read_rtc() else {
             return now;
         };
-        let behind = self.pauses.behind(now, seconds);
-        self.missed += behind;
-        if behind >= PAUSE_LOGGED_MIN {
-            let (missed, total) = (behind.as_millis() as u64, self.missed.as_millis() as u64);
+        let lag = self.pauses.lag(now, seconds);
+        self.missed += lag;
+        if lag >= PAUSE_LOGGED_MIN {
+            let (missed, total) = (lag.as_millis() as u64, self.missed.as_millis() as u64);
             warning!("clock: the machine was paused for {} ms, {} ms in total", missed, total);
         }
-        let now = now.saturating_add(behind.as_nanos() as u64);
+        let now = now.saturating_add(lag.as_nanos() as u64);
         self.rtc_read_nanos = now;
         now
     }
@@ -161,7 +161,7 @@ impl MachineClock {
     pub(crate) fn longest_sleep(&self) -> Duration {
         let learning = self.has_rtc()
             && self.pauses.uncertainty() > PHASE_KNOWN
-            && self.nanos() < PHASE_EFFORT.as_nanos() as u64;
+            && self.nanos() < PHASE_TIMEOUT.as_nanos() as u64;
         if learning { RTC_INTERVAL } else { Duration::from_secs(1) }
     }
 

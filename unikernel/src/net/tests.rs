@@ -30,8 +30,8 @@ struct Received(Vec<u8>);
 struct Sending<'a>(&'a mut VecDeque<Vec<u8>>);
 
 impl RxToken for Received {
-    fn consume<R, F: FnOnce(&[u8]) -> R>(self, look: F) -> R {
-        look(&self.0)
+    fn consume<R, F: FnOnce(&[u8]) -> R>(self, consumer: F) -> R {
+        consumer(&self.0)
     }
 }
 

@@ -136,9 +136,9 @@ impl Devices {
         while let Some(number) = bus {
             for (function, info) in root.enumerate_bus(number) {
                 if (info.class, info.subclass) == BRIDGE {
-                    let behind = Ports.read_word(function, BRIDGE_BUSES).to_le_bytes()[1];
-                    if behind > number {
-                        let _ = buses.push(behind);
+                    let secondary_bus = Ports.read_word(function, BRIDGE_BUSES).to_le_bytes()[1];
+                    if secondary_bus > number {
+                        let _ = buses.push(secondary_bus);
                     }
                 } else {
                     devices.take(&mut root, function, &info);

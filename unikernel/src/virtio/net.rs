@@ -285,10 +285,10 @@ pub(crate) struct ReceivedFrame<'a> {
 }
 
 impl RxToken for ReceivedFrame<'_> {
-    fn consume<R, F: FnOnce(&[u8]) -> R>(self, look: F) -> R {
+    fn consume<R, F: FnOnce(&[u8]) -> R>(self, consumer: F) -> R {
         // SAFETY: the device does not have the frame until this token is dropped.
         let bytes = unsafe { self.receiver.frames.bytes(usize::from(self.number)) };
-        look(bytes.get(self.receiver.header_bytes..self.len).unwrap_or(&[]))
+        consumer(bytes.get(self.receiver.header_bytes..self.len).unwrap_or(&[]))
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     });
     times.print();
     let checks = checks.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let tests = tests.judge();
+    let tests = tests.finish();
     if let (Err(_), Err(Failure(checks))) = (&tests, &checks) {
         eprintln!("xtask: {checks}");
     }

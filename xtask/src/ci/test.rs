@@ -51,7 +51,7 @@ impl Tally {
     }
 
     /// Prints the totals as the last line of output. Fails if a test failed, or was skipped in CI.
-    pub(crate) fn judge(self) -> Result<(), Failure> {
+    pub(crate) fn finish(self) -> Result<(), Failure> {
         let Tally { passed, failed, skipped } = self;
         println!("{passed} passed, {failed} failed, {skipped} skipped");
         if failed > 0 {
@@ -69,7 +69,7 @@ pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
     let times = Timetable::default();
     let tally = run_beside(tools, filter, &times, || {});
     times.print();
-    tally.judge()
+    tally.finish()
 }
 
 /// Runs the tests, and `beside` in the CPU-bound lane after that lane's tests.

@@ -144,11 +144,11 @@ fn has_kvm(setup: &Setup, image: &Path, scratch: &Scratch) -> bool {
     }
     // The image rejects this command line with a message.
     let setup = Setup { accel: Accel::Kvm, append: "kvm".into(), quiet: true, ..setup.clone() };
-    let said = scratch.disk().and_then(|disk| {
+    let printed = scratch.disk().and_then(|disk| {
         let guest = Guest::start(&setup, image, &disk, scratch, PROBE_TIMEOUT)?;
         guest.wait()
     });
-    let works = said.is_ok_and(|ended| ended.lines.iter().any(|line| line.contains("'kvm'")));
+    let works = printed.is_ok_and(|ended| ended.lines.iter().any(|line| line.contains("'kvm'")));
     eprintln!("xtask: guests run under {}", if works { "KVM" } else { "TCG; KVM does not work" });
     works
 }

@@ -66,8 +66,8 @@ impl Tally {
         let mut text = format!("goals: {}, not reached: {missing}\n", goals.len());
         for (what, goal) in goals {
             let count = self.count(what);
-            let said = if count < *goal { "missing" } else { "reached" };
-            let _ = writeln!(text, "{said}  {what:<30}{count:>14} of {goal}");
+            let verdict = if count < *goal { "missing" } else { "reached" };
+            let _ = writeln!(text, "{verdict}  {what:<30}{count:>14} of {goal}");
         }
         text.push_str("\nall counts\n");
         for (what, count) in &self.sums {

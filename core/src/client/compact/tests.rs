@@ -83,8 +83,8 @@ impl Rig {
         let mut items = Items::new();
         for _ in 0..most {
             let bytes = std::vec![self.rng.next() as u8; self.rng.below(200) as usize];
-            let gone = self.rng.one_in(4);
-            items.insert(key(self.rng.below(500)), (!gone).then_some(bytes));
+            let is_tombstone = self.rng.one_in(4);
+            items.insert(key(self.rng.below(500)), (!is_tombstone).then_some(bytes));
         }
         items
     }
@@ -160,13 +160,13 @@ impl Rig {
         }
         let result = self.compactor.result().unwrap();
         assert_eq!(result.id, id);
-        let said = match result.error {
+        let outcome = match result.error {
             Some(error) => Err(error),
             None => Ok(result.runs().map(|entry| u64::from(entry.items.get())).sum()),
         };
         let writes = |request: &BlockRequest<'_>| matches!(request.op, BlockOp::Write(..));
         assert!(!self.in_flight.iter().any(writes), "a write is still in flight");
-        assert!(said.is_err() || self.unflushed.is_empty(), "a write was not flushed");
+        assert!(outcome.is_err() || self.unflushed.is_empty(), "a write was not flushed");
         self.compactor.handle_result_sent();
         assert!(self.compactor.result().is_none(), "one at a time");
         self.compactor.handle_result_answered(Some(ErrorCode::Busy));
@@ -174,7 +174,7 @@ impl Rig {
         assert!(self.compactor.result().is_some());
         self.compactor.handle_result_sent();
         self.compactor.handle_result_answered(None);
-        said
+        outcome
     }
 }
 

@@ -427,7 +427,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         let online = new.online_blocks.checked_add_signed(patch.online);
         new.online_blocks = online.ok_or(OpError::Io)?;
-        let offline = new.offline_blocks.checked_sub(patch.offline_gone);
+        let offline = new.offline_blocks.checked_sub(patch.offline_removed);
         new.offline_blocks = offline.ok_or(OpError::Io)?;
         new.unwritten_blocks = self.unwritten(old, patch);
         if !self.cx.blocks.has_room(patch.freed.len()) {

@@ -44,7 +44,7 @@ pub struct Patch {
     /// Change in the number of blocks that hold data.
     pub online: i64,
     /// Number of offline blocks removed.
-    pub offline_gone: u64,
+    pub offline_removed: u64,
 }
 
 /// The mapping of the block `by` blocks later in the same extent.
@@ -74,7 +74,7 @@ impl Patch {
     pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
-        let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_gone: 0 };
+        let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_removed: 0 };
         let (first, last) = (first.0, last.0);
         let mut filling = match change {
             Change::Fill(at) => Some(FileExtent {
@@ -142,7 +142,7 @@ impl Patch {
             self.online -= len as i64;
         }
         if matches!(mapping, Mapping::Offline | Mapping::OfflineReserved(_)) {
-            self.offline_gone += len;
+            self.offline_removed += len;
         }
         if let Some(first) = run {
             let freed = self.freed.push(Extent::new(first, len));

@@ -237,12 +237,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         moved.ctime = self.now;
         let mut other = locked.replaced;
         let mut last = None;
-        if let Some((gone, inode)) = &mut other {
-            self.repoint_entry(names.to_dir, &mut target, names.to_name, gone, found);
+        if let Some((victim, inode)) = &mut other {
+            self.repoint_entry(names.to_dir, &mut target, names.to_name, victim, found);
             if exchange {
                 inode.ctime = self.now;
             } else if self.drop_link(&mut target, inode)? {
-                last = Some(gone.ino);
+                last = Some(victim.ino);
             }
         } else {
             self.add_entry(names.to_dir, &mut target, names.to_name, found.ino, found.kind)?;
@@ -275,8 +275,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.rewrite_inode(names.dir, &locked.source, source, false);
         }
         self.rewrite_inode(found.ino, inode, moved, false);
-        if let (Some((gone, old)), Some((_, new))) = (&locked.replaced, &other) {
-            self.rewrite_inode(gone.ino, old, *new, false);
+        if let (Some((victim, old)), Some((_, new))) = (&locked.replaced, &other) {
+            self.rewrite_inode(victim.ino, old, *new, false);
         }
         self.apply()?;
         if locked.whiteout.is_some() {

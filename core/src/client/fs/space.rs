@@ -199,7 +199,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let first = FileBlock(inode.size.div_ceil(BLOCK));
             let (old, reached) = self.extents_near(ino, first, FileBlock::MAX)?;
             let patch = Patch::plan(&old, first, reached, Change::Free);
-            if patch.freed.is_empty() || patch.online != 0 || patch.offline_gone != 0 {
+            if patch.freed.is_empty() || patch.online != 0 || patch.offline_removed != 0 {
                 return Ok(());
             }
             if !self.cx.blocks.has_room(patch.freed.len()) {

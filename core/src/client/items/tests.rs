@@ -715,15 +715,15 @@ fn benchmark_operations() {
             (0..half).for_each(|number| cache.fill_item(id, &key(2 * number), &value).unwrap());
             cache.fill_end(id, &key(COUNT)).unwrap();
         });
-        let ask: Vec<u16> = (0..half).map(|_| 2 * random.below(half.into()) as u16).collect();
+        let queries: Vec<u16> = (0..half).map(|_| 2 * random.below(half.into()) as u16).collect();
         time("lookup", half, &mut || {
-            assert!(ask.iter().all(|number| cache.lookup(&key(*number)).unwrap().is_some()));
+            assert!(queries.iter().all(|number| cache.lookup(&key(*number)).unwrap().is_some()));
         });
         time("lookup, absent", half, &mut || {
-            assert!(ask.iter().all(|number| cache.lookup(&key(number + 1)).unwrap().is_none()));
+            assert!(queries.iter().all(|number| cache.lookup(&key(number + 1)).unwrap().is_none()));
         });
         time("next", half, &mut || {
-            assert!(ask.iter().all(|number| cache.next(&key(number + 1), &LAST).is_ok()));
+            assert!(queries.iter().all(|number| cache.next(&key(number + 1), &LAST).is_ok()));
         });
         time("create", 1000, &mut || {
             (0..1000).for_each(|number| create(cache, 2 * number + 1, &value));

@@ -130,11 +130,11 @@ impl Mount<'_> {
         }
     }
 
-    fn abort(&mut self, now: Instant, life: Lifecycle) {
+    fn abort(&mut self, now: Instant, lifecycle: Lifecycle) {
         if !self.has_ended() {
             self.counters.items_lost += u64::from(self.items.usage().dirty_items);
         }
-        self.lifecycle = life;
+        self.lifecycle = lifecycle;
         self.shutdown.quiescing = true;
         self.loans.close();
         self.space.orphans.abandon();

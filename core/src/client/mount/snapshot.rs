@@ -100,21 +100,21 @@ impl<'m> Mount<'m> {
     /// Makes this a snapshot mount. Must be the first call on a read-only mount.
     ///
     /// Returns false if the volume's state is invalid.
-    pub fn mount_snapshot(&mut self, now: Instant, frozen: &SnapshotVolume<'m>) -> bool {
+    pub fn mount_snapshot(&mut self, now: Instant, volume: &SnapshotVolume<'m>) -> bool {
         assert!(self.config.read_only, "a snapshot mount is read-only");
-        let RootNow { root, seq_stable, seq_open } = frozen.root;
+        let RootNow { root, seq_stable, seq_open } = volume.root;
         if self.note_root(&root).is_err() || self.locks.handle_greeting(TERM, false).is_err() {
             return false;
         }
-        if frozen.logged.iter().any(|run| run.check(self.config.volume.blocks()).is_err()) {
+        if volume.logged.iter().any(|run| run.check(self.config.volume.blocks()).is_err()) {
             return false;
         }
         if !is_active(Mutant::SnapshotWithoutJournals) {
-            self.reader.overlay(frozen.logged);
+            self.reader.overlay(volume.logged);
         }
         self.ops.feed.note_stable(seq_stable);
         self.transactions.open(seq_open);
-        self.space.statfs.update(now, &frozen.statfs);
+        self.space.statfs.update(now, &volume.statfs);
         self.link.watch_only(now);
         self.snapshot = Some(LocalServer { root, grants: 0 });
         true

@@ -69,7 +69,7 @@ struct Script {
     replaced: bool,
     /// It has exited, and left this quorum block.
     gone: bool,
-    ballot: Option<SlotRecord>,
+    slot_record: Option<SlotRecord>,
     /// It grants locks, when the test says so.
     grants: bool,
     /// It handles no messages for now.
@@ -232,14 +232,14 @@ impl Rig {
     fn read(&mut self, at: BlockNo, block: &mut Block) {
         // The block has no address.
         let leads = SlotRecord { state: State::Elected, ..stopped(TERM, false) };
-        let ballot = self.script.ballot.or((!self.script.silent).then_some(leads));
+        let slot_record = self.script.slot_record.or((!self.script.silent).then_some(leads));
         if at < SUPER_BLKNO {
             *block = Block::ZERO;
         } else if at == SUPER_BLKNO {
             self.volume.seal(block, at);
-        } else if let Some(ballot) = ballot.filter(|it| at == it.slot.blkno(QUORUM_BLKNO)) {
-            let seq = if ballot.state == State::Elected { self.now.0 >> 20 } else { ballot.seq };
-            SlotRecord { seq, ..ballot }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
+        } else if let Some(slot_record) = slot_record.filter(|it| at == it.slot.blkno(QUORUM_BLKNO)) {
+            let seq = if slot_record.state == State::Elected { self.now.0 >> 20 } else { slot_record.seq };
+            SlotRecord { seq, ..slot_record }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
         }
         if self.script.replaced {
             *block = Block([0x5a; 4096]);
@@ -340,18 +340,18 @@ impl Rig {
         for (name, mode) in core::mem::take(&mut self.asked) {
             self.generation += 1;
             self.held.push((name, self.generation));
-            self.tell(&ToClient::Grant { name, generation: self.generation, mode }, Some(root()));
+            self.notify(&ToClient::Grant { name, generation: self.generation, mode }, Some(root()));
         }
     }
 
     /// Revokes all granted locks.
     fn revoke(&mut self) {
         for (name, generation) in self.held.clone() {
-            self.tell(&ToClient::Revoke { name, generation, to: Mode::Null }, None);
+            self.notify(&ToClient::Revoke { name, generation, to: Mode::Null }, None);
         }
     }
 
-    fn tell(&mut self, message: &ToClient, root: Option<ManifestRoot>) {
+    fn notify(&mut self, message: &ToClient, root: Option<ManifestRoot>) {
         let session = self.sessions.find(CLIENT).unwrap();
         let tell = LockNotify { lock: message.emit().unwrap(), root };
         self.sessions.request(session, &ServerRequest::LockNotify(tell)).unwrap();
@@ -494,7 +494,7 @@ fn missing_device_check_caught() {
 fn snapshot_rig() -> Rig {
     let mut rig = Rig::of(&MountLimits::small(), true);
     let listened = SlotRecord { state: State::Listening, ..stopped(TERM, false) };
-    rig.script.ballot = Some(SlotRecord { endpoint: Some(LEADER.endpoint), ..listened });
+    rig.script.slot_record = Some(SlotRecord { endpoint: Some(LEADER.endpoint), ..listened });
     rig.script.silent = true;
     let root = RootBlock::empty();
     let mut block = Block::ZERO;
@@ -526,7 +526,7 @@ fn snapshot_mount_works_until_a_server_starts() {
     assert_eq!(rig.answers.pop(), Some((RequestId(100), Ok(()))));
     assert_eq!((rig.mount.state(), rig.connects), (MountState::Mounted, 0));
     // A server starts.
-    (rig.script.silent, rig.script.ballot) = (false, None);
+    (rig.script.silent, rig.script.slot_record) = (false, None);
     rig.run(Duration::from_secs(2));
     assert_eq!(rig.mount.refusal(), Some(Refusal::InUse(Slot::ALL[0])));
     assert!(!rig.ask(101) && rig.mount.is_farewell_done());
@@ -536,7 +536,7 @@ fn snapshot_mount_works_until_a_server_starts() {
 #[test]
 fn snapshot_mount_of_live_volume_is_refused() {
     let mut rig = snapshot_rig();
-    (rig.script.silent, rig.script.ballot) = (false, None);
+    (rig.script.silent, rig.script.slot_record) = (false, None);
     assert!(rig.ask(1));
     rig.run(Duration::from_secs(2));
     assert_eq!(rig.mount.refusal(), Some(Refusal::InUse(Slot::ALL[0])));
@@ -748,32 +748,32 @@ fn stopped(held: Term, vacant: bool) -> SlotRecord {
 
 /// Whether a mount keeps waiting for its farewell's answer after the server has exited and left
 /// this quorum block.
-fn waits(life: MountState, held: Term, vacant: bool) -> bool {
+fn waits(expected: MountState, held: Term, vacant: bool) -> bool {
     let mut rig = Rig::new();
     rig.run(Duration::from_secs(1));
     rig.script.farewells = Some(ErrorCode::Busy);
-    if life == MountState::Evicted {
+    if expected == MountState::Evicted {
         rig.evict();
-    } else if life == MountState::Refused {
+    } else if expected == MountState::Refused {
         rig.script.transactions = Some(ErrorCode::Invalid);
     } else {
         rig.mount.leave(rig.now);
     }
     for _ in 0..10 {
         // Only a mount that keeps working has anything to commit.
-        if life == MountState::Refused {
+        if expected == MountState::Refused {
             rig.want_durable();
         }
         rig.run(Duration::from_secs(1));
     }
     assert!(rig.farewells > 0);
-    assert_eq!(rig.mount.state(), life);
-    let ballot = Some(stopped(held, vacant));
-    rig.script = Script { gone: true, ballot, ..rig.script };
+    assert_eq!(rig.mount.state(), expected);
+    let slot_record = Some(stopped(held, vacant));
+    rig.script = Script { gone: true, slot_record, ..rig.script };
     rig.mount.link.leader.session.disconnect();
     rig.run(Duration::from_secs(60));
     let ended = rig.mount.is_farewell_done();
-    let end = if life == MountState::Leaving && ended { MountState::Left } else { life };
+    let end = if expected == MountState::Leaving && ended { MountState::Left } else { expected };
     assert_eq!(rig.mount.state(), end);
     // The search for a leader stops when the farewell is complete.
     assert_eq!(rig.mount.link.leader.watcher.is_polling(), !ended);
@@ -782,10 +782,10 @@ fn waits(life: MountState, held: Term, vacant: bool) -> bool {
 
 #[test]
 fn farewell_completes_when_later_leader_left_no_clients() {
-    for life in [MountState::Leaving, MountState::Evicted, MountState::Refused] {
+    for expected in [MountState::Leaving, MountState::Evicted, MountState::Refused] {
         for later in [TERM, Term::new(7, 0)] {
-            assert!(!waits(life, later, true), "{life:?} {later:?}");
-            assert!(waits(life, later, false), "{life:?} {later:?}");
+            assert!(!waits(expected, later, true), "{expected:?} {later:?}");
+            assert!(waits(expected, later, false), "{expected:?} {later:?}");
         }
     }
 }
@@ -918,8 +918,8 @@ fn gets_estale_retry(pid: u32) -> bool {
     assert!(rig.submit_from(pid, 3, Op::Getattr { ino: dir }));
     rig.run(STEP);
     let is_delayed = rig.mount.counters().runs == runs;
-    let recall = rig.mount.poll_invalidation().unwrap();
-    rig.mount.invalidated(rig.now, &recall);
+    let invalidation = rig.mount.poll_invalidation().unwrap();
+    rig.mount.invalidated(rig.now, &invalidation);
     rig.run(STEP);
     assert!(rig.mount.counters().runs > runs, "the walk resumes after the invalidation");
     is_delayed && rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))

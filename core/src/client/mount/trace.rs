@@ -245,7 +245,7 @@ impl Mount<'_> {
 }
 
 fn cache(invalidation: &Invalidation) -> &'static str {
-    match (invalidation.pages, invalidation.names) {
+    match (invalidation.pages, invalidation.includes_entries) {
         (Some(_), _) => "pages",
         (None, true) => "dentries",
         (None, false) => "attributes",

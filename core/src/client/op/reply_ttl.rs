@@ -56,11 +56,11 @@ impl ReplyTtl {
     /// The TTLs for a reply that is delivered when the invalidation count is `current`: zero if an
     /// invalidation has started since the reply was made.
     #[must_use]
-    pub fn delivered_at(self, recalled: u64) -> ReplyTtl {
+    pub fn delivered_at(self, current: u64) -> ReplyTtl {
         match self.invalidations {
-            Some(before) if before < recalled => {
+            Some(before) if before < current => {
                 let (names, attributes) = (Duration::ZERO, Duration::ZERO);
-                ReplyTtl { names, attributes, invalidations: Some(recalled), ..self }
+                ReplyTtl { names, attributes, invalidations: Some(current), ..self }
             }
             Some(_) | None => self,
         }

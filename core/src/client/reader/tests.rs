@@ -15,7 +15,7 @@ use crate::format::key::{Key as Fields, KeyBytes};
 use crate::format::super_block::{Identity, Super, tests::identity};
 use crate::format::wire::message::ManifestRoot;
 use crate::lsm::manifest::CHANGE_MAX;
-use crate::lsm::tests::{FILTER_KEY, Items, Story, VOLUME_BLOCKS};
+use crate::lsm::tests::{FILTER_KEY, Items, Fixture, VOLUME_BLOCKS};
 use crate::lsm::window::{WindowLimits, WindowLimitsError};
 use crate::node::More;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, IoError};
@@ -45,7 +45,7 @@ fn item_limits(fills: u32) -> Limits {
 
 /// A client's item cache and reader, on a device that another node writes.
 struct Bench {
-    story: Story,
+    fixture: Fixture,
     items: ItemCache<'static>,
     reader: Reader<'static>,
     in_flight: Vec<BlockRequest<'static>>,
@@ -66,7 +66,7 @@ impl Bench {
         let volume = Super::new(&identity).unwrap();
         assert_eq!(volume.volume(), VOLUME);
         Bench {
-            story: Story::new(seed, CHANGE_MAX as u32),
+            fixture: Fixture::new(seed, CHANGE_MAX as u32),
             items: carve(|arena| ItemCache::carve(arena, item_limits)),
             reader: carve(|arena| Reader::carve(arena, limits, &volume)),
             in_flight: Vec::new(),
@@ -85,15 +85,15 @@ impl Bench {
 
     fn record(&mut self, runs: impl IntoIterator<Item = Items>) {
         for items in runs {
-            self.story.record(items);
-            self.story.settle();
+            self.fixture.record(items);
+            self.fixture.settle();
         }
-        self.story.commit();
+        self.fixture.commit();
     }
 
     /// The durable root.
     fn root(&self) -> ManifestRoot {
-        let durable = &self.story.rig.durable;
+        let durable = &self.fixture.rig.durable;
         let root = durable.world.manifest.root();
         ManifestRoot {
             commit: CommitNo(durable.number),
@@ -121,7 +121,7 @@ impl Bench {
         let BlockRequest { tag, mut op } = self.in_flight.remove(at);
         let BlockOp::Read(blkno, buffer) = &mut op else { panic!("the reader must only read") };
         assert!(tag.0 < Reader::TAGS);
-        buffer.0.copy_from_slice(&self.story.rig.disk.read(*blkno).0);
+        buffer.0.copy_from_slice(&self.fixture.rig.disk.read(*blkno).0);
         let fails = self.read_errors > 0 && self.rng.one_in(self.read_errors);
         let result = if fails { Err(IoError::Device) } else { Ok(()) };
         self.reader.handle_completion(Completion { tag, op, result });
@@ -186,11 +186,11 @@ impl Bench {
     /// Number of blocks in all runs.
     fn run_blocks(&self) -> u64 {
         // Runs are stored consecutively from this block on, until they are compacted.
-        self.story.rig.disk.0.range(4096..).count() as u64
+        self.fixture.rig.disk.0.range(4096..).count() as u64
     }
 
     fn flip_bit(&mut self, blkno: BlockNo) {
-        self.story.rig.disk.0.get_mut(&blkno.0).unwrap().0[2000] ^= 1;
+        self.fixture.rig.disk.0.get_mut(&blkno.0).unwrap().0[2000] ^= 1;
     }
 }
 

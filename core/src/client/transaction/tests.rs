@@ -610,7 +610,7 @@ impl World {
 
     /// Checks that everything lent is free, used or in a message.
     fn check(&self) {
-        let on_way = |pool| {
+        let in_transit = |pool| {
             let answered = match &self.loan_answer {
                 Some(Ok((_, lent))) => &lent[..],
                 Some(Err(_)) | None => &[],
@@ -637,12 +637,12 @@ impl World {
                 }
                 _ => self.loans.inos.available() + used(&self.open.inos, &self.sent.inos),
             };
-            assert_eq!(self.server.held(pool), here + back + on_way(pool), "{pool:?}");
+            assert_eq!(self.server.held(pool), here + back + in_transit(pool), "{pool:?}");
         }
         if self.transactions.is_idle() {
             let back = self.loans.being_returned(Pool::Runs, !known);
             let here = self.loans.run_blocks();
-            assert_eq!(self.server.held(Pool::Runs), here + back + on_way(Pool::Runs));
+            assert_eq!(self.server.held(Pool::Runs), here + back + in_transit(Pool::Runs));
         }
         for pool in POOLS {
             let account = &self.server.accounts[pool as usize - 1];

@@ -55,8 +55,8 @@ pub const REPLY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The time for which the kernel may use a reply with this TTL, counted from when it was built.
 #[must_use]
-pub fn cache_lifetime(valid: Duration) -> Duration {
-    valid.saturating_add(valid.min(REPLY_DELAY_MAX))
+pub fn cache_lifetime(reply_ttl: Duration) -> Duration {
+    reply_ttl.saturating_add(reply_ttl.min(REPLY_DELAY_MAX))
 }
 
 /// A request to the owner to invalidate the kernel's caches under a lock.
@@ -68,7 +68,7 @@ pub struct Invalidation {
     /// delivered afterwards must not be cached: see [`LockClient::invalidations`].
     pub number: u64,
     /// Whether it includes dentries, whose invalidation can block.
-    pub names: bool,
+    pub includes_entries: bool,
     /// If it invalidates only [pages](super::pages): the mode that covers those that may stay.
     pub pages: Option<Mode>,
 }
@@ -282,21 +282,21 @@ impl LockClient<'_> {
         let name = self.table.name(slot).expect("the lock is being revoked");
         if let pages @ Some(_) = self.locks[slot as usize].start_page_invalidation() {
             self.relist(slot);
-            return Some(Invalidation { name, number: self.invalidations, names: false, pages });
+            return Some(Invalidation { name, number: self.invalidations, includes_entries: false, pages });
         }
         self.invalidations += 1;
         let cached = &mut self.locks[slot as usize].cached;
-        let names = cached.lasting.needs_invalidation();
-        let ttl = if names { &mut cached.lasting } else { &mut cached.brief };
+        let includes_entries = cached.lasting.needs_invalidation();
+        let ttl = if includes_entries { &mut cached.lasting } else { &mut cached.brief };
         ttl.invalidation = self.invalidations;
         self.relist(slot);
-        Some(Invalidation { name, number: self.invalidations, names, pages: None })
+        Some(Invalidation { name, number: self.invalidations, includes_entries, pages: None })
     }
 
     /// The calling threads have applied the replies that this invalidation covers, so grace may
     /// end.
-    pub fn replies_applied(&mut self, now: Instant, recall: &Invalidation) {
-        let Some(slot) = self.table.find(&recall.name) else { return };
+    pub fn replies_applied(&mut self, now: Instant, request: &Invalidation) {
+        let Some(slot) = self.table.find(&request.name) else { return };
         if let Some(revoke) = &mut self.locks[slot as usize].revoke {
             revoke.barrier_until = Instant(0);
             self.advance(now, slot);
@@ -330,24 +330,24 @@ impl LockClient<'_> {
     }
 
     /// Completes an invalidation. A superseded one has no effect.
-    pub fn invalidated(&mut self, now: Instant, recall: &Invalidation) {
-        let Some(slot) = self.table.find(&recall.name) else { return };
-        if let Some(kept) = recall.pages {
+    pub fn invalidated(&mut self, now: Instant, request: &Invalidation) {
+        let Some(slot) = self.table.find(&request.name) else { return };
+        if let Some(kept) = request.pages {
             return self.pages_invalidated(now, slot, kept);
         }
-        if recall.names {
-            self.replies_applied(now, recall);
+        if request.includes_entries {
+            self.replies_applied(now, request);
         }
         let cached = &mut self.locks[slot as usize].cached;
-        let ttl = if recall.names { &mut cached.lasting } else { &mut cached.brief };
-        if ttl.invalidation == recall.number {
-            if recall.names {
-                let calm = self.backoff.hold_time(now, &recall.name).saturating_mul(BACKOFF_FACTOR);
-                self.backoff.set_hold_time(now, recall.name, calm.min(self.limits.backoff_max));
+        let ttl = if request.includes_entries { &mut cached.lasting } else { &mut cached.brief };
+        if ttl.invalidation == request.number {
+            if request.includes_entries {
+                let backoff_time = self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
+                self.backoff.set_hold_time(now, request.name, backoff_time.min(self.limits.backoff_max));
             }
             *ttl = Ttl::NOTHING;
-            cached.has_acls &= recall.names;
-            self.backoff.note_invalidation(now, recall.name);
+            cached.has_acls &= request.includes_entries;
+            self.backoff.note_invalidation(now, request.name);
             self.advance(now, slot);
             self.trim(now);
         }

@@ -83,7 +83,7 @@ fn released(generation: u64, kept: Mode) -> ToServer {
 }
 
 fn drops(to: Mode, pass: u32) -> Option<Action> {
-    Some(Action::DropCaches { name: name(), to, pass })
+    Some(Action::DropItems { name: name(), to, pass })
 }
 
 fn assert_quiet(client: &mut LockClient<'_>, now: Instant) {
@@ -119,7 +119,7 @@ fn revoke_goes_through_its_phases() {
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
     assert_eq!(client.mode(&name()), Mode::Write);
     assert_quiet(&mut client, end);
-    client.caches_dropped(end, &name());
+    client.items_dropped(end, &name());
     // The lock is released, and only then requested again.
     assert_eq!(client.poll_message(end), Some(released(5, Mode::Null)));
     let request = ToServer::Request { name: name(), mode: Mode::Read };
@@ -135,7 +135,7 @@ fn clean_unused_lock_is_released_without_waiting() {
     let later = at(500);
     revoke(&mut client, later, 5, Mode::Null);
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
-    client.caches_dropped(later, &name());
+    client.items_dropped(later, &name());
     assert_eq!(client.poll_message(later), Some(released(5, Mode::Null)));
     assert_quiet(&mut client, later);
     assert_eq!(client.locks_used(), 0);
@@ -159,7 +159,7 @@ fn downgrade_to_read_keeps_readers_and_cache() {
     assert_eq!(acquire(&mut client, 3, name(), Mode::Write), Ok(Acquired::Waiting));
     client.on_durable(at(500), Seq(1));
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
-    client.caches_dropped(at(500), &name());
+    client.items_dropped(at(500), &name());
     assert_eq!(client.poll_message(START), Some(released(5, Mode::Read)));
     assert_eq!(client.mode(&name()), Mode::Read);
     // Read access never lapsed, so cached data stays valid after the upgrade.
@@ -182,7 +182,7 @@ fn regranted_lock_has_new_refresh_number() {
         client.release_all(START, OpId(0));
         revoke(&mut client, at(500), generation, Mode::Null);
         assert_eq!(client.poll_action(), drops(Mode::Null, 0));
-        client.caches_dropped(at(500), &name());
+        client.items_dropped(at(500), &name());
         assert!(client.poll_message(START).is_some());
     }
     assert!(seen[0] > 0 && seen[0] < seen[1] && seen[1] < seen[2]);
@@ -336,11 +336,11 @@ fn stale_and_repeated_revokes_need_no_extra_release() {
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
     revoke(&mut client, at(500), 6, Mode::Read);
     revoke(&mut client, at(500), 6, Mode::Null);
-    client.caches_dropped(at(500), &name());
+    client.items_dropped(at(500), &name());
     assert_eq!(client.poll_action(), drops(Mode::Null, 1));
-    client.caches_dropped(at(500), &name());
+    client.items_dropped(at(500), &name());
     // A late completion has no effect.
-    client.caches_dropped(at(500), &name());
+    client.items_dropped(at(500), &name());
     assert_eq!(client.poll_message(START), Some(released(6, Mode::Null)));
     assert_quiet(&mut client, START);
 }
@@ -444,7 +444,7 @@ fn new_leader_recovers_held_locks() {
     let message = ToClient::Revoke { name, generation: 2, to: Mode::Read };
     client.handle_message(at(500), TERM, &message).unwrap();
     let dropped = [client.poll_action(), client.poll_action()];
-    let drops = |name, to| Some(Action::DropCaches { name, to, pass: 0 });
+    let drops = |name, to| Some(Action::DropItems { name, to, pass: 0 });
     assert_eq!(dropped, [drops(group(7), Mode::Null), drops(name, Mode::Read)]);
 
     let next = Term::new(2, 1);
@@ -461,7 +461,7 @@ fn new_leader_recovers_held_locks() {
     let held = |number| Held { name: group(number), mode: Mode::Write };
     assert_eq!(client.recover(Key::MIN, &mut batch), 2);
     assert_eq!(batch, [held(2), held(4)]);
-    client.caches_dropped(at(500), &name);
+    client.items_dropped(at(500), &name);
     assert_eq!(client.poll_message(START), None);
     assert_eq!(client.recover(group(4).start().next().unwrap(), &mut batch), 2);
     assert_eq!(batch, [held(7), held(9)]);
@@ -484,10 +484,10 @@ fn idle_locks_beyond_the_limit_are_released() {
         client.release_all(START, OpId(0));
     }
     let oldest = group(0);
-    let expected = Action::DropCaches { name: oldest, to: Mode::Null, pass: 0 };
+    let expected = Action::DropItems { name: oldest, to: Mode::Null, pass: 0 };
     assert_eq!(client.poll_action(), Some(expected));
     assert_eq!(client.poll_action(), None);
-    client.caches_dropped(START, &oldest);
+    client.items_dropped(START, &oldest);
     let message = ToServer::Release { name: oldest, generation: 1, kept: Mode::Null };
     assert_eq!(client.poll_message(START), Some(message));
     assert_eq!(client.locks_used(), 3);
@@ -508,8 +508,8 @@ fn an_operation_waits_for_a_slot() {
     assert_eq!(acquire(&mut client, 1, group(5), Mode::Read), Ok(Acquired::Waiting));
     let mut asked = Vec::new();
     while asked.len() < 2 {
-        if let Some(Action::DropCaches { name, .. }) = client.poll_action() {
-            client.caches_dropped(START, &name);
+        if let Some(Action::DropItems { name, .. }) = client.poll_action() {
+            client.items_dropped(START, &name);
         }
         match client.poll_message(START) {
             Some(ToServer::Request { name, .. }) => asked.push(name),
@@ -566,8 +566,8 @@ impl Contention {
         for at in [0, 1, 0, 1] {
             let client = &mut self.clients[at];
             client.handle_timeout(self.now);
-            while let Some(Action::DropCaches { name, .. }) = client.poll_action() {
-                client.caches_dropped(self.now, &name);
+            while let Some(Action::DropItems { name, .. }) = client.poll_action() {
+                client.items_dropped(self.now, &name);
             }
             let id = ClientId(at as u64);
             while let Some(message) = client.poll_message(self.now) {
@@ -680,7 +680,7 @@ proptest! {
  let _ = client.poll_message(now); }
                 12 => {
  let _ = client.poll_action(); }
-                13 => client.caches_dropped(now, &name),
+                13 => client.items_dropped(now, &name),
                 14 => {
                     now = now.plus(Duration::from_millis(generation * 3));
                     client.handle_timeout(now);

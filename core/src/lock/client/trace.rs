@@ -46,7 +46,7 @@ impl RevokePhase {
         match phase {
             Phase::Grace { .. } => RevokePhase::Grace,
             Phase::InvalidatePages => RevokePhase::InvalidatePages,
-            Phase::InvalidateEntries => RevokePhase::InvalidateEntries,
+            Phase::AwaitEntries => RevokePhase::InvalidateEntries,
             Phase::Drain { notified: false } => RevokePhase::Drain,
             Phase::Drain { notified: true } => RevokePhase::Flush,
             Phase::DropItems => RevokePhase::DropItems,

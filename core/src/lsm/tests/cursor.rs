@@ -18,25 +18,25 @@ fn run(level: u8, number: u64, first: u64, last: u64) -> Run {
 }
 
 /// A tree with these runs, and a picker for which four runs overfill level 1.
-fn story(runs: Vec<Run>) -> (Story, Picker) {
-    let mut story = Story::new(1, CHANGE_MAX as u32);
+fn new_fixture(runs: Vec<Run>) -> (Fixture, Picker) {
+    let mut fixture = Fixture::new(1, CHANGE_MAX as u32);
     for run in runs {
-        story.run(Box::new(move |world, cache, pins| {
+        fixture.run(Box::new(move |world, cache, pins| {
             change(&Change { remove: &[], add: &[run] }, world, cache, pins)
         }));
     }
-    story.settle();
-    (story, Picker::new(Policy { fanout: 3, ..Policy::STANDARD }))
+    fixture.settle();
+    (fixture, Picker::new(Policy { fanout: 3, ..Policy::STANDARD }))
 }
 
 /// Picks a compaction while `busy` and [`LAST`] are busy. Returns the ID of its first input and the
 /// number of inputs.
-fn choose(story: &mut Story, picker: &mut Picker, busy: &[u64]) -> Option<(u64, usize)> {
+fn pick(fixture: &mut Fixture, picker: &mut Picker, busy: &[u64]) -> Option<(u64, usize)> {
     let busy: Vec<RunId> = busy.iter().chain(&[LAST]).copied().map(RunId).collect();
     let moved = core::mem::replace(picker, Picker::new(Policy::STANDARD));
     let shared = Rc::new(RefCell::new((moved, None)));
     let (of, mut started) = (shared.clone(), false);
-    story.run(Box::new(move |world, cache, pins| {
+    fixture.run(Box::new(move |world, cache, pins| {
         let manifest = &Manifest::new(world.manifest, VOLUME_BLOCKS);
         let (level_runs, busy, pending) = (&world.level_runs, &busy[..], &[0; LEVELS]);
         let (corrupt, merges, next_order) = (&[][..], 0, u64::MAX);
@@ -51,15 +51,15 @@ fn choose(story: &mut Story, picker: &mut Picker, busy: &[u64]) -> Option<(u64, 
                 PickProgress::Step => {}
                 PickProgress::Nothing => return Ok(()),
                 PickProgress::Choice => {
-                    let choice = picker.choice();
-                    assert_eq!(choice.check(), Ok(()));
-                    *chosen = Some((choice.uppers[0].id().0, choice.runs().count()));
+                    let picked = picker.picked();
+                    assert_eq!(picked.check(), Ok(()));
+                    *chosen = Some((picked.uppers[0].id().0, picked.runs().count()));
                     return Ok(());
                 }
             }
         }
     }));
-    story.settle();
+    fixture.settle();
     let mut shared = shared.borrow_mut();
     core::mem::swap(picker, &mut shared.0);
     shared.1
@@ -77,31 +77,31 @@ fn four() -> Vec<Run> {
 
 #[test]
 fn run_with_least_overlap_is_picked() {
-    let (mut story, mut picker) = story(four());
-    assert_eq!(choose(&mut story, &mut picker, &[]), Some((2, 2)));
+    let (mut fixture, mut picker) = new_fixture(four());
+    assert_eq!(pick(&mut fixture, &mut picker, &[]), Some((2, 2)));
     // A run is skipped if it is busy or overlaps a busy run.
-    assert_eq!(choose(&mut story, &mut picker, &[2]), Some((3, 3)));
-    assert_eq!(choose(&mut story, &mut picker, &[7]), Some((3, 3)));
-    assert_eq!(choose(&mut story, &mut picker, &[7, 9]), Some((1, 4)));
+    assert_eq!(pick(&mut fixture, &mut picker, &[2]), Some((3, 3)));
+    assert_eq!(pick(&mut fixture, &mut picker, &[7]), Some((3, 3)));
+    assert_eq!(pick(&mut fixture, &mut picker, &[7, 9]), Some((1, 4)));
     // Any remaining candidate is found.
-    assert_eq!(choose(&mut story, &mut picker, &[2, 3]), Some((1, 4)));
-    assert_eq!(choose(&mut story, &mut picker, &[7, 9, 4]), None);
+    assert_eq!(pick(&mut fixture, &mut picker, &[2, 3]), Some((1, 4)));
+    assert_eq!(pick(&mut fixture, &mut picker, &[7, 9, 4]), None);
 }
 
 #[test]
 fn run_with_most_overlap_is_not_starved() {
-    let (mut story, mut picker) = story(four());
+    let (mut fixture, mut picker) = new_fixture(four());
     let chosen: BTreeSet<u64> =
-        (0..64).map(|_| choose(&mut story, &mut picker, &[]).expect("nothing is busy").0).collect();
+        (0..64).map(|_| pick(&mut fixture, &mut picker, &[]).expect("nothing is busy").0).collect();
     assert_eq!(chosen, BTreeSet::from([1, 2, 3]));
 }
 
 #[test]
 fn level_0_compaction_takes_a_few_extra_runs() {
     let runs = (1..=8).map(|number| Run { order: number, ..run(0, number, 1, 99) }).collect();
-    let (mut story, _) = story(runs);
+    let (mut fixture, _) = new_fixture(runs);
     for (level_0_blocks, count) in [(450, 5), (490, 6), (640, 8), (100, 1)] {
         let mut picker = Picker::new(Policy { level_0_blocks, ..Policy::STANDARD });
-        assert_eq!(choose(&mut story, &mut picker, &[]), Some((1, count)));
+        assert_eq!(pick(&mut fixture, &mut picker, &[]), Some((1, count)));
     }
 }

@@ -5,20 +5,20 @@ use super::*;
 
 #[test]
 fn runs_that_begin_at_one_key_are_all_read() {
-    let mut story = Story::new(11, CHANGE_MAX as u32);
+    let mut fixture = Fixture::new(11, CHANGE_MAX as u32);
     let first = (0..KEYS).map(key).min().unwrap();
     for turn in 1..60 {
         let own = key(turn * 7 % KEYS);
         let value = |len| Some(std::vec![turn as u8; len]);
         // Some runs have a tombstone for the shared first key.
         let head = if turn % 5 == 0 { None } else { value(40) };
-        story.record([(own, value(300)), (first, head)].into_iter().collect());
+        fixture.record([(own, value(300)), (first, head)].into_iter().collect());
     }
-    story.settle();
-    story.commit();
-    assert!(list_runs(&mut story).iter().filter(|run| run.level == 0).count() == 59);
+    fixture.settle();
+    fixture.commit();
+    assert!(list_runs(&mut fixture).iter().filter(|run| run.level == 0).count() == 59);
     for n in 0..KEYS {
-        story.read(point(n), SMALLEST);
+        fixture.read(point(n), SMALLEST);
     }
-    story.settle();
+    fixture.settle();
 }

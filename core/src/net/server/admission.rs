@@ -23,9 +23,9 @@ impl ServerSessions<'_> {
         stream: StreamId,
         client: ClientId,
     ) -> Result<SessionId, ErrorCode> {
-        let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
-        match self.find_or_create(now, answerer.greeting(), client) {
-            Ok((member, fresh)) => Ok(self.open(now, slot, member, &answerer, fresh)),
+        let (slot, responder) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
+        match self.find_or_create(now, responder.greeting(), client) {
+            Ok((member, fresh)) => Ok(self.open(now, slot, member, &responder, fresh)),
             Err(error) => {
                 self.refuse(now, stream, error);
                 Err(error)
@@ -36,19 +36,19 @@ impl ServerSessions<'_> {
     /// Returns true if all of `features` were negotiated with a peer that is waiting for admission.
     #[must_use]
     pub fn has_features(&self, stream: StreamId, features: u64) -> bool {
-        let answerer = self.waiting(stream).map(|(_, answerer)| answerer);
-        answerer.is_some_and(|answerer| answerer.features() & features == features)
+        let responder = self.waiting(stream).map(|(_, responder)| responder);
+        responder.is_some_and(|responder| responder.features() & features == features)
     }
 
     /// Admits an admin connection, which requests reports or a pin.
     pub fn admit_admin(&mut self, now: Instant, stream: StreamId) -> Result<SessionId, ErrorCode> {
-        let (slot, answerer) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
+        let (slot, responder) = self.waiting(stream).ok_or(ErrorCode::NotConnected)?;
         let is_admin = |member: &&Member<'_>| member.occupant == Occupant::Admin;
         let has_room = self.members.iter().filter(is_admin).count() < self.limits.admins_max.into();
         match self.vacant_member().filter(|_| has_room) {
             Some(member) => {
-                self.members[member].occupy(now, Occupant::Admin, answerer.greeting());
-                Ok(self.open(now, slot, member, &answerer, true))
+                self.members[member].occupy(now, Occupant::Admin, responder.greeting());
+                Ok(self.open(now, slot, member, &responder, true))
             }
             None => {
                 self.refuse(now, stream, ErrorCode::TooMany);
@@ -66,15 +66,15 @@ impl ServerSessions<'_> {
             fresh: true,
             requests_max: limits.own_requests_max,
         };
-        if let Some((slot, answerer)) = self.waiting(stream) {
-            self.dismiss_with(now, slot, &answerer, Ok(&admission), End::ProbeAnswered);
+        if let Some((slot, responder)) = self.waiting(stream) {
+            self.dismiss_with(now, slot, &responder, Ok(&admission), End::ProbeAnswered);
         }
     }
 
     /// Sends `error` to a peer that is waiting for admission, and ends the connection.
     pub fn refuse(&mut self, now: Instant, stream: StreamId, error: ErrorCode) {
-        if let Some((slot, answerer)) = self.waiting(stream) {
-            self.dismiss_with(now, slot, &answerer, Err(error), End::Refusing(error));
+        if let Some((slot, responder)) = self.waiting(stream) {
+            self.dismiss_with(now, slot, &responder, Err(error), End::Refusing(error));
         }
     }
 
@@ -82,7 +82,7 @@ impl ServerSessions<'_> {
     fn waiting(&self, stream: StreamId) -> Option<(usize, Responder)> {
         let index = self.slot(stream)?;
         match self.slots[index].phase {
-            Phase::Admission { answerer, .. } => Some((index, answerer)),
+            Phase::Admission { responder, .. } => Some((index, responder)),
             Phase::Free
             | Phase::Hello { .. }
             | Phase::Proof(_)
@@ -138,7 +138,7 @@ impl ServerSessions<'_> {
         now: Instant,
         slot: usize,
         index: usize,
-        answerer: &Responder,
+        responder: &Responder,
         fresh: bool,
     ) -> SessionId {
         if let Some(old) = self.members[index].slot {
@@ -154,7 +154,7 @@ impl ServerSessions<'_> {
             fresh,
             requests_max: self.limits.session.own_requests_max,
         };
-        let (welcome, seeds) = answerer.welcome(&self.config.cluster, self.term, Ok(&admission));
+        let (welcome, seeds) = responder.welcome(&self.config.cluster, self.term, Ok(&admission));
         let Slot { phase, framed, .. } = &mut self.slots[slot];
         let fits = framed.push(now, welcome.as_bytes(), &[]);
         assert!(fits, "the buffer holds challenge and welcome");
@@ -169,11 +169,11 @@ impl ServerSessions<'_> {
         &mut self,
         now: Instant,
         slot: usize,
-        answerer: &Responder,
+        responder: &Responder,
         outcome: Result<&Admission, ErrorCode>,
         end: End,
     ) {
-        let (welcome, _) = answerer.welcome(&self.config.cluster, self.term, outcome);
+        let (welcome, _) = responder.welcome(&self.config.cluster, self.term, outcome);
         let linger = now.plus(self.config.timing.greeting);
         self.slots[slot].refuse(now, welcome.as_bytes(), linger, end);
     }

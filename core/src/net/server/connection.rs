@@ -11,7 +11,7 @@ pub(super) enum Phase {
     Free,
     Hello { random: [u8; RANDOM_BYTES] },
     Proof(Responder),
-    Admission { answerer: Responder, reported: bool },
+    Admission { responder: Responder, reported: bool },
     Refusing(End),
     Open { member: u16 },
     Over(End),

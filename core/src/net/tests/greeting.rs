@@ -342,11 +342,11 @@ fn newer_of_two_connections_wins() {
         let refused = |server: &mut ServerSessions<'_>, stream, greeting: &Greeting| {
             let mut raw = Raw::new();
             server.accept(NOW, stream, [2; 16]).unwrap();
-            let ask = crate::net::greeting::Initiator::hello;
-            let (mut asker, hello) = ask(&cluster(), greeting, [3; 16]);
+            let initiate = crate::net::greeting::Initiator::hello;
+            let (mut initiator, hello) = initiate(&cluster(), greeting, [3; 16]);
             use zerocopy::IntoBytes;
             let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
-            let proof = asker.on_challenge(&cluster(), &raw.open(&challenge)).unwrap();
+            let proof = initiator.on_challenge(&cluster(), &raw.open(&challenge)).unwrap();
             feed_server(server, stream, &raw.seal(proof.as_bytes()));
             server.admit(NOW, stream, ClientId(9))
         };
@@ -617,8 +617,8 @@ fn invalid_limits_are_rejected_with_reason() {
 fn single_term_requests_are_not_resent_to_next_term() {
     with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
-        let ask = ClientRequest::LockRequest(LockRecord::new_zeroed());
-        for request in [ask, ClientRequest::Statfs, ask] {
+        let initiate = ClientRequest::LockRequest(LockRecord::new_zeroed());
+        for request in [initiate, ClientRequest::Statfs, initiate] {
             client.request(&request).unwrap();
         }
         assert_eq!(client.can_request(Kind::LockRequest), Err(NotSent::Full));

@@ -125,14 +125,14 @@ impl Raw {
     ) -> Raw {
         let mut raw = Raw::new();
         assert_eq!(server.accept(NOW, stream, [2; 16]), Ok(None));
-        let (mut asker, hello) = Initiator::hello(cluster, greeting, [3; 16]);
+        let (mut initiator, hello) = Initiator::hello(cluster, greeting, [3; 16]);
         let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
-        let proof = asker.on_challenge(cluster, &raw.open(&challenge)).unwrap();
+        let proof = initiator.on_challenge(cluster, &raw.open(&challenge)).unwrap();
         feed_server(server, stream, &raw.seal(proof.as_bytes()));
         assert!(matches!(server.poll_event(), Some(ServerSessionsEvent::Greeted(_, _))));
         server.admit(NOW, stream, ClientId(9)).unwrap();
         let welcome = drain_server(server, stream);
-        let admitted = asker.on_welcome(cluster, &raw.open(&welcome)).unwrap();
+        let admitted = initiator.on_welcome(cluster, &raw.open(&welcome)).unwrap();
         raw.outgoing.rekey(admitted.seeds.to_server);
         raw.incoming.rekey(admitted.seeds.to_client);
         raw
@@ -149,13 +149,13 @@ impl Raw {
         let mut raw = Raw::new();
         client.connect(NOW, stream, [4; 16]);
         let hello = drain_client(client, stream);
-        let (challenge, answerer) =
+        let (challenge, responder) =
             Responder::on_hello(cluster, [5; 16], &raw.open(&hello)).unwrap();
         let proof = feed_client(client, stream, &raw.seal(challenge.as_bytes()));
-        let mut answerer = answerer.unwrap();
-        let proven = answerer.on_proof(cluster, &raw.open(&proof)).unwrap();
+        let mut responder = responder.unwrap();
+        let proven = responder.on_proof(cluster, &raw.open(&proof)).unwrap();
         assert_eq!(proven, cluster.key == KEY);
-        let (welcome, seeds) = answerer.welcome(cluster, term, Ok(admission));
+        let (welcome, seeds) = responder.welcome(cluster, term, Ok(admission));
         let welcome = raw.seal(welcome.as_bytes());
         // The client's next records use the seeds.
         raw.outgoing.rekey(seeds.to_client);

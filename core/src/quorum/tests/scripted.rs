@@ -368,10 +368,10 @@ fn two_candidates_claim_at_once_and_one_leads() {
         let mut sim = Sim::new(&mut memory, 2, seed);
         sim.start(0);
         sim.start(1);
-        let standing = |sim: &Sim<'_>, node| matches!(role(sim, node), Role::Candidate(_));
+        let is_candidate = |sim: &Sim<'_>, node| matches!(role(sim, node), Role::Candidate(_));
         let end = sim.now + 4 * SECOND;
         let go_on =
-            |sim: &Sim<'_>| sim.listening().is_none() && !(standing(sim, 0) && standing(sim, 1));
+            |sim: &Sim<'_>| sim.listening().is_none() && !(is_candidate(sim, 0) && is_candidate(sim, 1));
         sim.run_while(end, go_on);
         collisions += u64::from(sim.listening().is_none());
         sim.run_until_leader();
@@ -449,8 +449,8 @@ fn a_disk_error_on_a_renewal_is_survived_and_a_dead_disk_ends_the_term() {
     sim.run_until(now);
     let spent = sim.nodes[0].requests - requests;
     assert!(spent < 300, "{spent} requests to a dead disk");
-    let trouble = sim.nodes[0].voter.as_ref().unwrap().device_problem();
-    assert!(trouble.is_some());
+    let problem = sim.nodes[0].voter.as_ref().unwrap().device_problem();
+    assert!(problem.is_some());
 }
 
 /// A leader's renewals succeed but its scans fail. Other voters never depose a leader that renews,
@@ -1009,8 +1009,8 @@ fn volume_replaced(
     sim.run_until(sim.now + seed * 77 * MS);
     overwrite(&mut sim);
     sim.run_until(sim.now + 10 * SECOND);
-    let gone = Role::Refused(Refusal::VolumeGone);
-    let ended = (0..3).all(|node| role(&sim, node) == gone);
+    let volume_gone = Role::Refused(Refusal::VolumeGone);
+    let ended = (0..3).all(|node| role(&sim, node) == volume_gone);
     activate(None);
     (sim.stray_writes, ended)
 }

@@ -300,12 +300,12 @@ impl Voter<'_> {
     fn has_peers(&self) -> bool {
         Slot::ALL.into_iter().any(|slot| {
             let other = slot != self.config.slot && self.config.voters.contains(slot);
-            let gone = match self.scan.view(slot) {
+            let is_vacant = match self.scan.view(slot) {
                 SlotView::Blank => true,
                 SlotView::Valid(record) => record.state == State::Stopped,
                 SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => false,
             };
-            other && !gone
+            other && !is_vacant
         })
     }
 
@@ -354,8 +354,8 @@ impl Voter<'_> {
     fn on_scan_verifying(&mut self, now: Instant, term: Term, lease_end: Instant) {
         let own = self.scan.view(self.config.slot).record();
         let is_claim_intact = own.is_some_and(|record| record.seq == self.seq);
-        let rivalled = self.others().any(|record| record.term.round() >= term.round());
-        if !is_claim_intact || rivalled || self.has_live_leader() || self.unknown_slot().is_some() {
+        let has_rival = self.others().any(|record| record.term.round() >= term.round());
+        if !is_claim_intact || has_rival || self.has_live_leader() || self.unknown_slot().is_some() {
             self.withdraw(now);
         } else {
             self.floor = self.confirmed;

@@ -23,7 +23,7 @@ use zerocopy::FromZeros;
 /// A client's information and its time of arrival. Unused if the client id is 0.
 #[derive(Clone, Copy)]
 struct Entry {
-    card: ClientInfo,
+    info: ClientInfo,
     received_at: Instant,
 }
 
@@ -35,33 +35,33 @@ impl<'m> ClientInfoTable<'m> {
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<ClientInfoTable<'m>, ArenaFull> {
-        let none = Entry { card: ClientInfo::new_zeroed(), received_at: Instant(0) };
+        let none = Entry { info: ClientInfo::new_zeroed(), received_at: Instant(0) };
         Ok(ClientInfoTable(arena.slice(clients, |_| none)?))
     }
 
     /// Clears the table at the end of a term.
     pub(super) fn reset(&mut self) {
-        self.0.iter_mut().for_each(|entry| entry.card.client = 0.into());
+        self.0.iter_mut().for_each(|entry| entry.info.client = 0.into());
     }
 
     /// Stores a client's information. Replaces its previous entry, or else that of a departed
     /// client.
-    fn insert(&mut self, now: Instant, client: ClientId, card: &ClientInfo, members: &Members<'_>) {
+    fn insert(&mut self, now: Instant, client: ClientId, client_info: &ClientInfo, members: &Members<'_>) {
         let is_in_use = |entry: &Entry| {
-            members.all().iter().any(|member| member.client.0 == entry.card.client.get())
+            members.all().iter().any(|member| member.client.0 == entry.info.client.get())
         };
-        let own = self.0.iter().position(|entry| entry.card.client.get() == client.0);
+        let own = self.0.iter().position(|entry| entry.info.client.get() == client.0);
         let place = own.or_else(|| self.0.iter().position(|entry| !is_in_use(entry)));
         if let Some(place) = place {
             self.0[place] =
-                Entry { card: ClientInfo { client: client.into(), ..*card }, received_at: now };
+                Entry { info: ClientInfo { client: client.into(), ..*client_info }, received_at: now };
         }
     }
 
     /// A client's information, with its clock advanced to `now`.
     fn find(&self, now: Instant, client: ClientId) -> Option<ClientInfo> {
-        let entry = self.0.iter().find(|entry| entry.card.client.get() == client.0)?;
-        Some(entry.card.after(now.since(entry.received_at)))
+        let entry = self.0.iter().find(|entry| entry.info.client.get() == client.0)?;
+        Some(entry.info.after(now.since(entry.received_at)))
     }
 }
 
@@ -92,8 +92,8 @@ impl Server<'_> {
             list.extend([ClientInfo::new(b"", b"", 0)]);
         }
         while let Some(member) = self.leader.clients.members.first_from(from) {
-            if let Some(card) = self.leader.clients.info.find(now, member.client)
-                && list.push(card).is_err()
+            if let Some(client_info) = self.leader.clients.info.find(now, member.client)
+                && list.push(client_info).is_err()
             {
                 break;
             }

@@ -34,10 +34,10 @@ impl Server<'_> {
     pub(super) fn has_duplicate_machine_id(&self, member: &Member) -> bool {
         let Some(rebooted_at) = member.rebooted_at else { return false };
         let session = self.sessions.find(member.client);
-        let heard = session.and_then(|session| self.sessions.last_seen(session));
+        let seen_at = session.and_then(|session| self.sessions.last_seen(session));
         let late = self.timers.after(rebooted_at, Timer::RecoveryWindow);
         member.state == MemberState::Mounted
-            && heard.is_some_and(|heard| heard > late)
+            && seen_at.is_some_and(|seen_at| seen_at > late)
             && !is_active(Mutant::DuplicateMachineIdFences)
     }
 

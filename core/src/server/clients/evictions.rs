@@ -61,14 +61,14 @@ impl Server<'_> {
     pub(in crate::server) fn eviction_deadline(&self, member: &Member) -> Option<Instant> {
         let listening = self.leader.progress.listening_since?;
         let session = self.sessions.find(member.client);
-        let heard = session.and_then(|session| self.sessions.last_seen(session));
+        let seen_at = session.and_then(|session| self.sessions.last_seen(session));
         // A newly recorded client may have lost its connection before it was welcomed.
         let since = match is_active(Mutant::EvictionWithoutWindow) {
             true => member.recorded_at,
             false => listening.max(member.recorded_at),
         };
-        let heard = heard.map_or(since, |heard| heard.max(since));
-        Some(self.timers.after(heard, Timer::RecoveryWindow))
+        let seen_at = seen_at.map_or(since, |seen_at| seen_at.max(since));
+        Some(self.timers.after(seen_at, Timer::RecoveryWindow))
     }
 
     /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has

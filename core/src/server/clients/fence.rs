@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn fence_request_needs_matching_nonce_and_disconnected_client() {
         let client = ClientId(7);
-        let member = |standing| Member::new(client, [3; 16], Machine::default(), standing);
+        let member = |member_state| Member::new(client, [3; 16], Machine::default(), member_state);
         let mounted = member(MemberState::Mounted);
         let by = |nonce| FenceConfirmation { client, nonce };
         let (operator, watchdog) = (by(None), by(Some([3; 16])));

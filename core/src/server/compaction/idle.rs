@@ -32,7 +32,7 @@ const LAST: u64 = 64;
 pub(in crate::server) struct IdleSchedule {
     /// The time at which runs were last recorded, or else the start of this term.
     quiet_since: Option<Instant>,
-    effort: u64,
+    ratio: u64,
     /// The time of the picker's next run. `None`: not until runs are recorded.
     at: Option<Instant>,
 }
@@ -40,17 +40,17 @@ pub(in crate::server) struct IdleSchedule {
 impl IdleSchedule {
     /// At the beginning of a term.
     pub(in crate::server) const NEW: IdleSchedule =
-        IdleSchedule { quiet_since: None, effort: FIRST, at: None };
+        IdleSchedule { quiet_since: None, ratio: FIRST, at: None };
 
     /// Called when a transaction has added runs.
     pub(in crate::server) fn on_recorded(&mut self, now: Instant) {
-        (self.quiet_since, self.effort) = (Some(now), FIRST);
+        (self.quiet_since, self.ratio) = (Some(now), FIRST);
         self.schedule(now);
     }
 
     fn schedule(&mut self, since: Instant) {
-        let quiet = Duration::from_secs(self.effort);
-        self.at = (self.effort <= LAST).then_some(since.plus(quiet));
+        let quiet = Duration::from_secs(self.ratio);
+        self.at = (self.ratio <= LAST).then_some(since.plus(quiet));
     }
 
     /// The ratio with which the picker should run now, if it is due.
@@ -58,7 +58,7 @@ impl IdleSchedule {
         if self.quiet_since.is_none() {
             self.on_recorded(now);
         }
-        self.at.is_some_and(|at| at <= now).then_some(self.effort)
+        self.at.is_some_and(|at| at <= now).then_some(self.ratio)
     }
 
     /// Postpones the picker because no executor is available.
@@ -68,7 +68,7 @@ impl IdleSchedule {
 
     /// Called when the picker found nothing at this ratio, or the compaction failed.
     pub(in crate::server) fn on_nothing(&mut self) {
-        self.effort = self.effort.saturating_mul(2);
+        self.ratio = self.ratio.saturating_mul(2);
         if let Some(since) = self.quiet_since {
             self.schedule(since);
         }
@@ -92,12 +92,12 @@ mod tests {
     fn idle_compaction_backs_off_then_stops() {
         let mut idle = IdleSchedule::NEW;
         assert_eq!(idle.due(second(10)), None);
-        for (quiet, effort) in [(4, 4), (8, 8), (16, 16), (32, 32), (64, 64)] {
+        for (quiet, ratio) in [(4, 4), (8, 8), (16, 16), (32, 32), (64, 64)] {
             assert_eq!(idle.poll_timeout(), Some(second(10 + quiet)));
             assert_eq!(idle.due(second(9 + quiet)), None);
-            assert_eq!(idle.due(second(10 + quiet)), Some(effort));
+            assert_eq!(idle.due(second(10 + quiet)), Some(ratio));
             // The ratio stays the same while the picker finds work.
-            assert_eq!(idle.due(second(11 + quiet)), Some(effort));
+            assert_eq!(idle.due(second(11 + quiet)), Some(ratio));
             idle.on_nothing();
         }
         assert_eq!((idle.due(second(10_000)), idle.poll_timeout()), (None, None));

@@ -15,7 +15,7 @@ use crate::format::records::ManifestKey;
 use crate::format::wire::message::{Compacted, OUTPUTS_MAX};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
-use crate::lsm::picker::Choice;
+use crate::lsm::picker::Pick;
 use crate::server::timers::{REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -25,7 +25,7 @@ pub(in crate::server) struct Job {
     pub(in crate::server) client: ClientId,
     pub(in crate::server) id: u64,
     /// The picked runs; `None` if the entry is free.
-    pub(in crate::server) choice: Option<Choice>,
+    pub(in crate::server) pick: Option<Pick>,
     pub(in crate::server) grants: Vec<(RunId, Extent), CHANGE_MAX>,
     pub(in crate::server) asked_at: Instant,
     /// The time at which the client disconnected.
@@ -40,7 +40,7 @@ impl Job {
     pub(in crate::server) const NONE: Job = Job {
         client: ClientId(0),
         id: 0,
-        choice: None,
+        pick: None,
         grants: Vec::new(),
         asked_at: Instant(0),
         down_since: None,
@@ -50,7 +50,7 @@ impl Job {
 
     /// The deadline at which the job is abandoned.
     pub(in crate::server) fn abandon_at(&self) -> Option<Instant> {
-        self.choice.as_ref()?;
+        self.pick.as_ref()?;
         let down = self.down_since.map(|since| since.plus(REMOTE_DISCONNECT_TIMEOUT));
         let late = self.asked_at.plus(REMOTE_RESULT_TIMEOUT);
         Some(down.map_or(late, |down| down.min(late)))
@@ -58,7 +58,7 @@ impl Job {
 
     /// The time at which transactions stop waiting for the job.
     pub(in crate::server) fn slow_at(&self) -> Option<Instant> {
-        self.choice.as_ref()?;
+        self.pick.as_ref()?;
         (!self.is_slow).then_some(self.asked_at.plus(THROTTLE_TIMEOUT))
     }
 
@@ -68,7 +68,7 @@ impl Job {
         result: &Compacted<'_>,
         volume_blocks: u64,
     ) -> Result<Outputs, Corruption> {
-        let choice = self.choice.as_ref().ok_or(Corruption::Mismatch)?;
+        let choice = self.pick.as_ref().ok_or(Corruption::Mismatch)?;
         let level = choice.uppers.first().map(|run| run.level).ok_or(Corruption::Mismatch)?;
         let order = choice.uppers.iter().map(|run| run.order).max().unwrap_or(0);
         let mut outputs = Outputs::new();

@@ -40,7 +40,7 @@ use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{Change, Run};
 use crate::lsm::merge::{Merge, POOL_MAX, Progress as Merged};
-use crate::lsm::picker::Choice;
+use crate::lsm::picker::Pick;
 use crate::mutant::{Mutant, is_active};
 use crate::server::limits::ServerLimits;
 use crate::server::request::{Context, Halt, Progress};
@@ -164,11 +164,11 @@ impl<'m> LocalCompaction<'m> {
     }
 
     /// Begins to compact the picked runs, as the request at index `place` of the table.
-    pub(in crate::server) fn begin(&mut self, place: usize, choice: &Choice, placement: Placement) {
+    pub(in crate::server) fn begin(&mut self, place: usize, pick: &Pick, placement: Placement) {
         (self.stage, self.place, self.pause) = (Stage::Allocating, Some(place), Pause::Not);
         (self.write_failed, self.failed) = (None, None);
-        self.taken.plan(choice, placement);
-        self.merge.as_deref_mut().expect("carved").begin(choice);
+        self.taken.plan(pick, placement);
+        self.merge.as_deref_mut().expect("carved").begin(pick);
     }
 
     /// Called at the start of a server step. Returns the request's index if it waited for that.

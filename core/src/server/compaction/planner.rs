@@ -40,7 +40,7 @@ use crate::format::wire::message::RUNS_MAX;
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{Manifest, Run};
 use crate::lsm::picker::{
-    Bounds, Choice, LOWERS_MAX, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
+    Bounds, Pick, LOWERS_MAX, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
 };
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Members;
@@ -197,8 +197,8 @@ impl<'m> Planner<'m> {
 
     /// Called at the end of a term. Lent space stays recorded for the successor.
     pub(in crate::server) fn reset(&mut self) {
-        self.counters.dropped += self.jobs.iter().filter(|job| job.choice.is_some()).count() as u64;
-        self.jobs.iter_mut().for_each(|job| job.choice = None);
+        self.counters.dropped += self.jobs.iter().filter(|job| job.pick.is_some()).count() as u64;
+        self.jobs.iter_mut().for_each(|job| job.pick = None);
         (self.stage, self.place, self.is_cancelled) = (Stage::Resting, None, false);
         (self.not_before, self.is_failing, self.lacked_space) = (None, false, false);
         (self.has_executor, self.idle) = (true, IdleSchedule::NEW);
@@ -214,9 +214,9 @@ impl<'m> Planner<'m> {
             busy.push(run.id()).expect("BUSY_MAX covers all inputs");
             pending[usize::from(run.level)] += u64::from(on_top);
         };
-        for choice in self.jobs.iter().filter_map(|job| job.choice.as_ref()) {
-            choice.uppers.iter().for_each(|run| add(run, true));
-            choice.lowers.iter().for_each(|run| add(run, false));
+        for picked in self.jobs.iter().filter_map(|job| job.pick.as_ref()) {
+            picked.uppers.iter().for_each(|run| add(run, true));
+            picked.lowers.iter().for_each(|run| add(run, false));
         }
         let level = own.first().map(|run| run.level);
         own.iter().for_each(|run| add(run, Some(run.level) == level));
@@ -248,7 +248,7 @@ impl<'m> Planner<'m> {
             return Some(Trigger::Levels);
         }
         let idle = self.idle.due(now).map(Trigger::Idle);
-        let aim = self.reclaim.effort().map(Trigger::Reclaim).or(idle)?;
+        let aim = self.reclaim.ratio().map(Trigger::Reclaim).or(idle)?;
         if self.is_active() || !own.is_empty() {
             self.postpone(now);
             return None;
@@ -292,7 +292,7 @@ impl<'m> Planner<'m> {
 
     /// Whether the picker or a remote compaction is running.
     pub(in crate::server) fn is_active(&self) -> bool {
-        self.place.is_some() || self.jobs.iter().any(|job| job.choice.is_some())
+        self.place.is_some() || self.jobs.iter().any(|job| job.pick.is_some())
     }
 
     /// Whether transactions are throttled: level 0 is at its limit, and a compaction is running or
@@ -302,7 +302,7 @@ impl<'m> Planner<'m> {
         level_runs: &[u64; LEVELS],
         own: bool,
     ) -> bool {
-        let is_quick = |job: &Job| job.choice.is_some() && !job.is_slow;
+        let is_quick = |job: &Job| job.pick.is_some() && !job.is_slow;
         let begins =
             || self.not_before.is_none() && self.has_executor && self.is_wanted(level_runs, &[]);
         let goes_on = || self.place.is_some() || self.jobs.iter().any(is_quick) || begins();
@@ -316,11 +316,11 @@ impl<'m> Planner<'m> {
     pub(in crate::server) fn begin(&mut self, place: usize, aim: Trigger, executor: Executor) {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
         (self.trigger, self.executor, self.is_cancelled) = (aim, executor, false);
-        let effort = match aim {
+        let ratio = match aim {
             Trigger::Levels => None,
-            Trigger::Idle(effort) | Trigger::Reclaim(effort) => Some(effort),
+            Trigger::Idle(ratio) | Trigger::Reclaim(ratio) => Some(ratio),
         };
-        self.picker.as_deref_mut().expect("carved").set_idle_ratio(effort);
+        self.picker.as_deref_mut().expect("carved").set_idle_ratio(ratio);
     }
 
     /// Begins to pick for a local compaction.
@@ -330,8 +330,8 @@ impl<'m> Planner<'m> {
     }
 
     /// The picked runs.
-    pub(in crate::server) fn choice(&self) -> &Choice {
-        self.picker.as_deref().expect("carved").choice()
+    pub(in crate::server) fn picked(&self) -> &Pick {
+        self.picker.as_deref().expect("carved").picked()
     }
 
     /// Called when a compaction has changed the manifest.
@@ -389,14 +389,14 @@ impl<'m> Planner<'m> {
 
     /// Takes a job that a client failed, for a local retry. `None` while the planner is picking
     /// another local compaction.
-    pub(in crate::server) fn take_local_retry(&mut self) -> Option<Choice> {
+    pub(in crate::server) fn take_local_retry(&mut self) -> Option<Pick> {
         if self.place.is_some() && self.executor == Executor::Server {
             return None;
         }
         self.jobs
             .iter_mut()
-            .find(|job| job.needs_local_retry && job.choice.is_some())?
-            .choice
+            .find(|job| job.needs_local_retry && job.pick.is_some())?
+            .pick
             .take()
     }
 
@@ -406,7 +406,7 @@ impl<'m> Planner<'m> {
             self.is_cancelled = true;
         }
         for job in self.jobs.iter_mut().filter(|job| job.client == client) {
-            job.choice = None;
+            job.pick = None;
         }
         self.recheck();
     }
@@ -417,7 +417,7 @@ impl<'m> Planner<'m> {
     }
 
     pub(in crate::server) fn find(&self, id: u64) -> Option<usize> {
-        self.jobs.iter().position(|job| job.choice.is_some() && job.id == id)
+        self.jobs.iter().position(|job| job.pick.is_some() && job.id == id)
     }
 
     /// Called when the commit that the request joined is confirmed, or if it joined none.
@@ -432,7 +432,7 @@ impl<'m> Planner<'m> {
             (Stage::Idle, _) => match self.trigger {
                 Trigger::Levels => self.not_before = Some(now.plus(PICKER_POLL_INTERVAL)),
                 Trigger::Idle(_) => self.idle.on_nothing(),
-                Trigger::Reclaim(effort) => self.reclaim.on_nothing(effort),
+                Trigger::Reclaim(ratio) => self.reclaim.on_nothing(ratio),
             },
             (Stage::Declined, _) => self.defer(now),
             (Stage::Failed(error), _) => {
@@ -527,7 +527,7 @@ impl<'m> Planner<'m> {
         let merges = self.counters.merges;
         let corrupt = self.unreadable.iter().filter(|unread| unread.tries >= TRIES);
         let corrupt: Vec<RunId, UNREADABLE_MAX> = corrupt.map(|unread| unread.run).collect();
-        let chooser = self.picker.as_deref_mut().expect("carved");
+        let picker = self.picker.as_deref_mut().expect("carved");
         let durable = cx.store.root().map_or(0, |root| root.fields().next_seq.get());
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
         let field = PickerInput {
@@ -540,23 +540,23 @@ impl<'m> Planner<'m> {
             next_order: durable.saturating_mul(RUNS_MAX as u64),
         };
         if self.stage == Stage::Starting {
-            chooser.begin(&field);
+            picker.begin(&field);
             self.stage = Stage::Choosing;
         }
         for _ in 0..PICKER_STEPS {
-            match chooser.step(&field, cache, cx.pins)? {
+            match picker.step(&field, cache, cx.pins)? {
                 PickProgress::Step => {}
                 PickProgress::Nothing => {
                     self.stage = Stage::Idle;
                     return Ok(Progress::AlreadyDone);
                 }
                 PickProgress::Choice => {
-                    self.stage = match (chooser.choice().trivial_move(), self.executor) {
+                    self.stage = match (picker.picked().trivial_move(), self.executor) {
                         (Some(_), _) => Stage::Moving,
                         (None, Executor::Server) => Stage::Chosen,
                         (None, Executor::Client(..)) => Stage::Lending,
                     };
-                    self.taken.begin(chooser.choice(), self.placement, self.run_blocks);
+                    self.taken.begin(picker.picked(), self.placement, self.run_blocks);
                     return Ok(match self.stage {
                         Stage::Chosen => Progress::AlreadyDone,
                         _ => Progress::More,
@@ -569,8 +569,8 @@ impl<'m> Planner<'m> {
 
     /// Moves a run down one level without rewriting it.
     fn move_down(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Stop> {
-        let choice = self.choice();
-        let (from, to) = (choice.uppers[0], choice.trivial_move().expect("the pick is a move"));
+        let picked = self.picked();
+        let (from, to) = (picked.uppers[0], picked.trivial_move().expect("the pick is a move"));
         let (from, to) = ([from], [to]);
         let mut edits = cx.store.edits();
         edits.change(&move_down(&from, &to));
@@ -590,7 +590,7 @@ impl<'m> Planner<'m> {
         let Executor::Client(client, place) = self.executor else {
             unreachable!("only remote compactions borrow space")
         };
-        let inputs = self.choice().runs().count();
+        let inputs = self.picked().runs().count();
         let first = self.taken.extents.is_empty();
         let enough = self.taken.take(Holder::Client(client, place), inputs, self.run_blocks, cx)?;
         if first {

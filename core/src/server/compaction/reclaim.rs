@@ -62,14 +62,14 @@ impl Reclaim {
     }
 
     /// Called when deletes have got space. The round continues with cheap compactions only.
-    pub(in crate::server) fn relieve(&mut self) {
+    pub(in crate::server) fn lower_pressure(&mut self) {
         if let Some(round) = &mut self.round {
             (round.pressure, round.stage) = (Pressure::Mild, 0);
         }
     }
 
     /// The ratio of the next compaction, during a round.
-    pub(in crate::server) fn effort(&self) -> Option<u64> {
+    pub(in crate::server) fn ratio(&self) -> Option<u64> {
         self.round.map(|round| STAGES[round.stage])
     }
 
@@ -78,8 +78,8 @@ impl Reclaim {
     }
 
     /// Called when the picker has found nothing at this ratio.
-    pub(super) fn on_nothing(&mut self, effort: u64) {
-        let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == effort) else {
+    pub(super) fn on_nothing(&mut self, ratio: u64) {
+        let Some(round) = self.round.as_mut().filter(|at| STAGES[at.stage] == ratio) else {
             return;
         };
         if round.pressure == Pressure::Urgent && round.stage + 1 < STAGES.len() {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     fn finish(reclaim: &mut Reclaim) -> heapless::Vec<u64, 4> {
-        core::iter::from_fn(|| reclaim.effort().inspect(|at| reclaim.on_nothing(*at))).collect()
+        core::iter::from_fn(|| reclaim.ratio().inspect(|at| reclaim.on_nothing(*at))).collect()
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(finish(&mut reclaim), STAGES);
         reclaim.press(Pressure::Urgent, 2);
         reclaim.on_nothing(8);
-        reclaim.relieve();
+        reclaim.lower_pressure();
         assert_eq!(finish(&mut reclaim), [8]);
     }
 
@@ -139,6 +139,6 @@ mod tests {
         reclaim.press(Pressure::Mild, 1);
         assert_eq!(reclaim.poll_timeout(), None);
         reclaim.press(Pressure::Mild, 2);
-        assert_eq!(reclaim.effort(), Some(8));
+        assert_eq!(reclaim.ratio(), Some(8));
     }
 }

@@ -18,7 +18,7 @@ use crate::format::records::{LIST_MAX, LoanKey, OwnerKind, Pool, QuarantineKey};
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
-use crate::lsm::picker::Choice;
+use crate::lsm::picker::Pick;
 use crate::mutant::{Mutant, is_active};
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
 use crate::store::edits::TreeKey;
@@ -92,22 +92,22 @@ impl OutputSpace {
     }
 
     /// Sets the amount and the placement of the space for the picked runs.
-    pub(in crate::server) fn plan(&mut self, choice: &Choice, placement: Placement) {
-        let blocks: u64 = choice.runs().map(|run| run.entry.blocks()).sum();
-        let items: u64 = choice.runs().map(|run| u64::from(run.entry.item_blocks.get())).sum();
+    pub(in crate::server) fn plan(&mut self, pick: &Pick, placement: Placement) {
+        let blocks: u64 = pick.runs().map(|run| run.entry.blocks()).sum();
+        let items: u64 = pick.runs().map(|run| u64::from(run.entry.item_blocks.get())).sum();
         // A tail begins a run of its own.
-        let tail = u64::from(choice.tail_after.is_some());
+        let tail = u64::from(pick.tail_after.is_some());
         self.wanted = match placement.uses_fragments {
             true => items + items / 32 + 1 + tail * RUN_BLOCKS_MIN,
             false => blocks + blocks / 32 + 4 + tail * SEGMENT_BLOCKS / 4,
         };
-        (self.placement, self.input_blocks) = (placement, blocks / choice.runs().count() as u64);
+        (self.placement, self.input_blocks) = (placement, blocks / pick.runs().count() as u64);
     }
 
     /// Begins to allocate for a client, which cannot ask for more and so gets `extra` blocks.
-    pub(in crate::server) fn begin(&mut self, choice: &Choice, placement: Placement, extra: u64) {
+    pub(in crate::server) fn begin(&mut self, pick: &Pick, placement: Placement, extra: u64) {
         self.clear();
-        self.plan(choice, placement);
+        self.plan(pick, placement);
         self.wanted += extra;
     }
 

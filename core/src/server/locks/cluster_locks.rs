@@ -65,11 +65,11 @@ impl<'m> ClusterLocks<'m> {
         arena: &mut Arena<'m>,
         limits: &Limits,
         clients_max: u16,
-        asks_max: u16,
+        requests_max: u16,
     ) -> Result<ClusterLocks<'m>, ArenaFull> {
         Ok(ClusterLocks {
             server: LockServer::carve(arena, limits)?,
-            refused: arena.slice(u32::from(clients_max) * u32::from(asks_max), |_| None)?,
+            refused: arena.slice(u32::from(clients_max) * u32::from(requests_max), |_| None)?,
             refused_len: 0,
         })
     }

@@ -126,8 +126,8 @@ impl Server<'_> {
             MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
             MemberState::Evicting => false,
             MemberState::Mounted => self.sessions.find(member.client).is_some_and(|session| {
-                let asks = self.sessions.can_request(session, Kind::InUse).is_ok();
-                session == requester || self.sessions.is_up(session) && asks
+                let can_send = self.sessions.can_request(session, Kind::InUse).is_ok();
+                session == requester || self.sessions.is_up(session) && can_send
             }),
         };
         self.leader.clients.members.all().iter().all(can_ask)

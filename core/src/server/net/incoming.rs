@@ -244,8 +244,8 @@ impl Server<'_> {
                 return self.report_holders(session, ticket, &asked);
             }
             // These are answered at once.
-            ClientRequest::SetClientInfo(card) => {
-                self.leader.clients.set_info(now, client, &card);
+            ClientRequest::SetClientInfo(client_info) => {
+                self.leader.clients.set_info(now, client, &client_info);
                 Outcome::Done(ServerAnswer::SetClientInfo)
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
@@ -306,11 +306,11 @@ impl Server<'_> {
         }
     }
 
-    fn root_now(&self, asking: Option<Member>) -> ServerAnswer<'static> {
+    fn root_now(&self, requester: Option<Member>) -> ServerAnswer<'static> {
         ServerAnswer::Root(RootNow {
             root: self.leader.progress.root,
             seq_stable: self.leader.progress.stable,
-            seq_open: asking.map_or(Seq(0), |member| member.seq),
+            seq_open: requester.map_or(Seq(0), |member| member.seq),
         })
     }
 

@@ -20,7 +20,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{AT_ONCE_MAX, Compacted};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
-use crate::lsm::picker::Choice;
+use crate::lsm::picker::Pick;
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::job::Job;
@@ -67,19 +67,19 @@ pub(in crate::server) fn compacted(
         }
         validated => validated,
     };
-    let helper = &mut member.compactions;
+    let remote_state = &mut member.compactions;
     let failed = match (validated, job) {
         (Some(Ok(outputs)), Some(job)) => {
-            let Job { choice, grants, .. } = &mut planner.jobs[job];
-            let made = record(choice.as_ref().expect("found"), grants, &outputs, holder, cx);
+            let Job { pick, grants, .. } = &mut planner.jobs[job];
+            let made = record(pick.as_ref().expect("found"), grants, &outputs, holder, cx);
             if made == Err(Stop::Fail(Error::NotFound)) {
                 // An input is missing, although only this compaction may remove it.
                 planner.counters.contradictions += 1;
-                *choice = None;
+                *pick = None;
                 return Ok((Progress::More, None));
             }
             made?;
-            helper.failures = 0;
+            remote_state.failures = 0;
             planner.counters.by_clients += 1;
             planner.on_changed();
             None
@@ -89,20 +89,20 @@ pub(in crate::server) fn compacted(
             planner.counters.late += u64::from(job.is_none());
             let error = validated.and_then(Result::err);
             if let Some(error) = error {
-                helper.on_failure(now);
+                remote_state.on_failure(now);
                 planner.counters.rejected += u64::from(result.error.is_none());
                 planner.on_failed(now, RETRY_ELSEWHERE, error == ErrorCode::NoSpace);
             }
             error
         }
     };
-    helper.spaces[place] = Space::Free;
+    remote_state.spaces[place] = Space::Free;
     if let Some(job) = job {
         let job = &mut planner.jobs[job];
         if matches!(failed, Some(ErrorCode::Corrupt | ErrorCode::Io | ErrorCode::NotArrived)) {
             (job.needs_local_retry, job.is_slow, job.asked_at) = (true, true, now);
         } else {
-            job.choice = None;
+            job.pick = None;
         }
     }
     Ok((Progress::Done, failed))
@@ -110,13 +110,13 @@ pub(in crate::server) fn compacted(
 
 /// Replaces the inputs with the client's outputs in the manifest.
 fn record(
-    choice: &Choice,
+    pick: &Pick,
     grants: &[(RunId, Extent)],
     outputs: &[Run],
     holder: Holder,
     cx: &mut Context<'_, '_>,
 ) -> Result<(), Stop> {
-    let inputs: Vec<Run, CHANGE_MAX> = choice.runs().copied().collect();
+    let inputs: Vec<Run, CHANGE_MAX> = pick.runs().copied().collect();
     let freed = inputs.iter().map(|run| run.entry.extent()).chain(unused(grants, outputs));
     let mut left: Vec<Extent, LIST_MAX> = freed.collect();
     left.sort_unstable_by_key(|extent| extent.start());

@@ -66,11 +66,11 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let client = ClientId(key.client.get());
     let machine = Machine { host: HostId(record.host_id), boot: BootId(record.boot_id) };
     let evicted = record.state == ClientState::Evicted as u8;
-    let standing = if evicted { MemberState::Evicting } else { MemberState::Mounted };
+    let member_state = if evicted { MemberState::Evicting } else { MemberState::Mounted };
     let is_retention_over = evicted && record.flags & ClientRecord::RETENTION_OVER != 0;
     let lent = &mut cx.scratch.loans[Pool::Data as usize - 1];
     lent.read(client, Pool::Data, trees, cache, cx.pins)?;
-    let member = Member::new(client, record.nonce, machine, standing);
+    let member = Member::new(client, record.nonce, machine, member_state);
     Ok(Some(Member {
         is_retention_over,
         has_journal: record.has_journal(),

@@ -144,7 +144,7 @@ impl Server<'_> {
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
-            self.leader.compactions.planner.reclaim.relieve();
+            self.leader.compactions.planner.reclaim.lower_pressure();
             if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
                 // Compaction refills the reserve while deletes use it.
                 self.press(Pressure::Mild);

@@ -61,8 +61,8 @@ fn pinned_runs_are_not_freed_until_reader_ends() {
         rig.compact_all();
         let since = rig.commit();
         let later = rig.store.current_commit();
-        let keeping = PinnedRange { since: later, upto: later, runs: rig.store.trees.next_run };
-        rig.store.set_pinned(Some(keeping));
+        let pinned_range = PinnedRange { since: later, upto: later, runs: rig.store.trees.next_run };
+        rig.store.set_pinned(Some(pinned_range));
         assert_eq!(rig.commit(), since.next());
         let read = rig.run_blocks();
         for _ in 0..12 {
@@ -134,23 +134,23 @@ fn pin_lasts_while_it_is_renewed() {
 fn pinned_range_covers_all_readers() {
     let mut readers = readers();
     let (any, run) = (CommitNo(u64::MAX), RunId(u64::MAX));
-    let keeping = |since, upto, runs| Some(PinnedRange { since: CommitNo(since), upto, runs });
+    let pinned_range = |since, upto, runs| Some(PinnedRange { since: CommitNo(since), upto, runs });
     readers.begin(CommitNo(7), at(15), None).unwrap();
-    assert_eq!(readers.pinned_range(), keeping(7, any, run));
+    assert_eq!(readers.pinned_range(), pinned_range(7, any, run));
     let mut choose = |number, commit, runs| {
         let chosen = Some((CommitNo(commit), RunId(runs)));
         readers.renew(number, chosen, CommitNo(9), at(15)).map(|_| readers.pinned_range())
     };
     assert_eq!(choose(1, 6, 50).err(), Some(ErrorCode::Invalid), "older than the pin");
     assert_eq!(choose(1, 10, 50).err(), Some(ErrorCode::Invalid), "newer than any root");
-    assert_eq!(choose(1, 8, 50), Ok(keeping(7, CommitNo(8), RunId(50))));
-    assert_eq!(choose(1, 8, 60), Ok(keeping(7, CommitNo(8), RunId(50))), "repeated");
+    assert_eq!(choose(1, 8, 50), Ok(pinned_range(7, CommitNo(8), RunId(50))));
+    assert_eq!(choose(1, 8, 60), Ok(pinned_range(7, CommitNo(8), RunId(50))), "repeated");
     assert_eq!(choose(1, 9, 60).err(), Some(ErrorCode::Invalid), "another root");
     readers.begin(CommitNo(12), at(15), None).unwrap();
-    assert_eq!(readers.pinned_range(), keeping(7, any, run));
+    assert_eq!(readers.pinned_range(), pinned_range(7, any, run));
     let chosen = Some((CommitNo(12), RunId(70)));
     readers.renew(2, chosen, CommitNo(12), at(15)).unwrap();
-    assert_eq!(readers.pinned_range(), keeping(7, CommitNo(12), RunId(70)));
+    assert_eq!(readers.pinned_range(), pinned_range(7, CommitNo(12), RunId(70)));
     readers.end(1).unwrap();
-    assert_eq!(readers.pinned_range(), keeping(12, CommitNo(12), RunId(70)));
+    assert_eq!(readers.pinned_range(), pinned_range(12, CommitNo(12), RunId(70)));
 }

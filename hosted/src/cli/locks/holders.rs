@@ -24,24 +24,24 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
     }
     let target = Target::find(at)?;
     target.check_served()?;
-    let image = DeviceReader::open(&target.device)?;
-    let volume = image.volume()?;
-    let leader = connection::leader(&image, &volume)?
+    let reader = DeviceReader::open(&target.device)?;
+    let volume = reader.volume()?;
+    let leader = connection::leader(&reader, &volume)?
         .ok_or_else(|| "no server is running; start one with outrider server".to_owned());
-    let (holders, cards) =
-        leader.and_then(|leader| query(&image, &volume, &leader, file.ino())).map_err(|why| {
+    let (holders, client_infos) =
+        leader.and_then(|leader| query(&reader, &volume, &leader, file.ino())).map_err(|why| {
             Failure::new(format!("cannot query the leader for the lock holders of {name}: {why}"))
         })?;
-    let shown: Vec<Value> = holders.iter().map(|holder| show(holder, &cards)).collect();
+    let shown: Vec<Value> = holders.iter().map(|holder| show(holder, &client_infos)).collect();
     match json {
         true => output::show(&json!({ "ino": file.ino(), "holders": shown }), true),
         false => output::put(page(&shown).as_bytes()),
     }
 }
 
-fn show(holder: &Holder, cards: &[ClientInfo]) -> Value {
+fn show(holder: &Holder, client_infos: &[ClientInfo]) -> Value {
     let client = holder.lock.owner.client.0;
-    let info = cards.iter().find(|info| info.client.get() == client);
+    let info = client_infos.iter().find(|info| info.client.get() == client);
     let (state, lock) = match holder.what {
         ClientOp::Held => ("holds", Some(holder.lock)),
         ClientOp::Wait => ("waits", Some(holder.lock)),

@@ -39,7 +39,7 @@ pub(super) fn page(
     volume: &Super,
     mounted: Option<&Path>,
     leader: Option<&Leader>,
-    picture: &Observations<'_>,
+    observations: &Observations<'_>,
     verdict: &Verdict,
     journals: &[Journal],
 ) -> String {
@@ -49,12 +49,12 @@ pub(super) fn page(
         label => format!(", LABEL={label}"),
     };
     let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
-    let title = format!("{}{label}{mounted}", picture.device);
+    let title = format!("{}{label}{mounted}", observations.device);
     let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
 
-    let answer = picture.leader.ok();
+    let answer = observations.leader.ok();
     let mut rows = vec![heading(["SERVER", "ADDRESS", "VERSION", "FEATURES", "STATE"])];
-    for voter in picture.voters {
+    for voter in observations.voters {
         let leads = leader.filter(|leader| leader.term.slot() == voter.slot.number());
         let state = match (answer, leads, voter.state) {
             (Some(answer), Some(_), _) => {
@@ -69,7 +69,7 @@ pub(super) fn page(
         };
         // Only the leader reports its version: a quorum block has no field for it.
         let [version, features] = match answer.and(leads) {
-            Some(_) => picture.names.leader_version().cells(),
+            Some(_) => observations.names.leader_version().cells(),
             None => Version::Unknown.cells(),
         };
         let (slot, at) = (voter.slot.number().to_string(), voter.at.to_string());
@@ -77,11 +77,11 @@ pub(super) fn page(
     }
     table(&mut text, &rows);
     if let Some(answer) = answer {
-        mounts(&mut text, answer, &picture.names);
+        mounts(&mut text, answer, &observations.names);
         waits(&mut text, answer);
     }
-    self::journals(&mut text, journals, picture);
-    file_locks(&mut text, picture.mounts_here);
+    self::journals(&mut text, journals, observations);
+    file_locks(&mut text, observations.mounts_here);
     if verdict.state == State::Down && answer.is_none() {
         text.push_str("\nClients cannot be listed without a leader.\n");
     }
@@ -114,7 +114,7 @@ fn mounts(text: &mut String, answer: &LeaderStatus, names: &Names) {
     table(text, &rows);
 }
 
-fn journals(text: &mut String, journals: &[Journal], picture: &Observations<'_>) {
+fn journals(text: &mut String, journals: &[Journal], observations: &Observations<'_>) {
     if journals.is_empty() {
         return;
     }
@@ -122,8 +122,8 @@ fn journals(text: &mut String, journals: &[Journal], picture: &Observations<'_>)
     let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNCOMMITTED"])];
     for journal in journals {
         let info =
-            picture.names.client_infos.iter().find(|info| info.client.get() == journal.client.0);
-        let clock_ms = info.map_or(picture.clock_ms, |info| info.clock_ms.get());
+            observations.names.client_infos.iter().find(|info| info.client.get() == journal.client.0);
+        let clock_ms = info.map_or(observations.clock_ms, |info| info.clock_ms.get());
         let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
         rows.push(vec![
             format!("client {}", journal.client),

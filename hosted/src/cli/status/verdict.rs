@@ -83,23 +83,23 @@ pub(super) struct Verdict {
 }
 
 /// Derives the verdict from the observations.
-pub(super) fn judge(picture: &Observations<'_>) -> Verdict {
+pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
     let (mut down, mut degraded) = (Vec::new(), Vec::new());
-    match picture.leader {
+    match observations.leader {
         // A slow device can be the reason why there is no leader.
-        Err(why) => down.extend(slow(picture).into_iter().chain([why.to_owned()])),
+        Err(why) => down.extend(slow(observations).into_iter().chain([why.to_owned()])),
         Ok(answer) => {
-            down.extend(recovery(picture, answer));
-            down.extend(corrupt(picture));
+            down.extend(recovery(observations, answer));
+            down.extend(corrupt(observations));
             degraded.extend(full(answer));
-            degraded.extend(broken(picture));
-            degraded.extend(waits(picture, answer));
-            degraded.extend(unresponsive(picture, answer));
-            degraded.extend(evicted(picture, answer));
-            degraded.extend(missing(picture));
-            degraded.extend(slow(picture));
+            degraded.extend(broken(observations));
+            degraded.extend(waits(observations, answer));
+            degraded.extend(unresponsive(observations, answer));
+            degraded.extend(evicted(observations, answer));
+            degraded.extend(missing(observations));
+            degraded.extend(slow(observations));
             degraded.extend(nearly_full(answer));
-            degraded.extend(clocks(picture, answer));
+            degraded.extend(clocks(observations, answer));
         }
     }
     let state = match (down.is_empty(), degraded.is_empty()) {
@@ -108,7 +108,7 @@ pub(super) fn judge(picture: &Observations<'_>) -> Verdict {
         (true, true) => State::Healthy,
     };
     down.append(&mut degraded);
-    if let (true, Ok(answer)) = (down.is_empty(), picture.leader) {
+    if let (true, Ok(answer)) = (down.is_empty(), observations.leader) {
         down.push(summary(answer));
     }
     Verdict { state, reasons: down }
@@ -116,7 +116,7 @@ pub(super) fn judge(picture: &Observations<'_>) -> Verdict {
 
 /// Explains why there is no leader, with the remedy. `has_led`: a quorum block still names one.
 pub(super) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) -> String {
-    let find = |standing| voters.iter().find(|voter| voter.state == standing);
+    let find = |state| voters.iter().find(|voter| voter.state == state);
     if let Some(voter) = find(SlotState::Corrupt) {
         return format!("no server can be elected: {}", remedy(device, voter));
     }
@@ -152,10 +152,10 @@ fn remedy(device: &str, voter: &ServerSlot) -> String {
 }
 
 /// Corrupt quorum blocks. One may hide another leader, so no commit is confirmed until it is valid.
-fn corrupt(picture: &Observations<'_>) -> Vec<String> {
-    let corrupt = picture.voters.iter().filter(|voter| voter.state == SlotState::Corrupt);
+fn corrupt(observations: &Observations<'_>) -> Vec<String> {
+    let corrupt = observations.voters.iter().filter(|voter| voter.state == SlotState::Corrupt);
     corrupt
-        .map(|voter| format!("changes cannot become durable: {}", remedy(picture.device, voter)))
+        .map(|voter| format!("changes cannot become durable: {}", remedy(observations.device, voter)))
         .collect()
 }
 
@@ -181,7 +181,7 @@ fn millis(ms: u32) -> Duration {
 }
 
 /// The clients whose locks a new leader must recover before it grants any.
-fn recovery(picture: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let awaited = answer.clients.iter();
     let mut awaited = awaited.filter(|at| at.flags & ClientStatusRecord::RECOVERING != 0);
     let first = awaited.next()?;
@@ -193,12 +193,12 @@ fn recovery(picture: &Observations<'_>, answer: &LeaderStatus) -> Option<String>
         0 => "this should finish shortly".to_owned(),
         ms => format!("it is unresponsive and will be evicted in {}", duration(millis(ms))),
     };
-    let name = picture.names.client(first);
+    let name = observations.names.client(first);
     Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
 }
 
 /// Local mounts that are dead, evicted or hung.
-fn broken(picture: &Observations<'_>) -> Vec<String> {
+fn broken(observations: &Observations<'_>) -> Vec<String> {
     let describe = |mount: &LocalMount| {
         let at = mount.at.display();
         Some(match &mount.health {
@@ -223,11 +223,11 @@ fn broken(picture: &Observations<'_>) -> Vec<String> {
             }
         })
     };
-    picture.mounts_here.iter().filter_map(describe).collect()
+    observations.mounts_here.iter().filter_map(describe).collect()
 }
 
 /// Clients that have blocked other clients' lock requests for a long time.
-fn waits(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let mut blocked: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
     for wait in &answer.waits {
         if millis(wait.waits_ms.get()) >= LONG_WAIT && wait.holder.get() > 0 {
@@ -239,7 +239,7 @@ fn waits(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     }
     let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
         let client = answer.clients.iter().find(|client| client.client.get() == holder);
-        let name = client.map_or(format!("client {holder}"), |client| picture.names.client(client));
+        let name = client.map_or(format!("client {holder}"), |client| observations.names.client(client));
         let what = match count {
             1 => "1 request".to_owned(),
             many => format!("{many} requests"),
@@ -266,14 +266,14 @@ fn waits(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
 }
 
 /// Unresponsive clients.
-fn unresponsive(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+fn unresponsive(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let is_unresponsive = |client: &&ClientStatusRecord| {
         client.standing == ClientLifecycle::Mounted as u8
             && !client.is_connected()
             && client.flags & ClientStatusRecord::RECOVERING == 0
     };
     let describe = |client: &ClientStatusRecord| {
-        let name = picture.names.client(client);
+        let name = observations.names.client(client);
         let left = duration(millis(client.awaited_ms.get()));
         format!("{name} is unresponsive and will be evicted in {left}; is its host up?")
     };
@@ -281,13 +281,13 @@ fn unresponsive(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String
 }
 
 /// Evicted clients that are not fenced.
-fn evicted(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let is_awaited =
         |client: &&ClientStatusRecord| client.is_evicted() && client.blocks_quarantined.get() > 0;
     let describe = |client: &ClientStatusRecord| {
-        let name = picture.names.client(client);
+        let name = observations.names.client(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
-        let (bytes, device, number) = (size::show(bytes), picture.device, client.client);
+        let (bytes, device, number) = (size::show(bytes), observations.device, client.client);
         let failed = match client.fences_failed.get() {
             0 => String::new(),
             1 => ". The fencing program has failed once".to_owned(),
@@ -302,16 +302,16 @@ fn evicted(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
 }
 
 /// Hosts whose clocks differ from this host's.
-fn clocks(picture: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+fn clocks(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let mut named = Vec::new();
     for client in &answer.clients {
-        let Some(clock) = picture.names.client_info(client).map(|info| info.clock_ms.get()) else {
+        let Some(clock) = observations.names.client_info(client).map(|info| info.clock_ms.get()) else {
             continue;
         };
-        let apart = Duration::from_millis(clock.abs_diff(picture.clock_ms));
+        let apart = Duration::from_millis(clock.abs_diff(observations.clock_ms));
         if clock > 0 && apart >= CLOCK_SKEW_MAX {
-            let (host, apart) = (picture.names.host(client), duration(apart));
-            let order = if clock < picture.clock_ms { "behind" } else { "ahead of" };
+            let (host, apart) = (observations.names.host(client), duration(apart));
+            let order = if clock < observations.clock_ms { "behind" } else { "ahead of" };
             named.push(format!(
                 "the clock of {host} is {apart} {order} this host's, so file times will be wrong; \
                  synchronize both with NTP"
@@ -344,25 +344,25 @@ fn nearly_full(answer: &LeaderStatus) -> Option<String> {
 }
 
 /// Reports a slow device.
-fn slow(picture: &Observations<'_>) -> Option<String> {
-    let (device, took) = (picture.device, duration(picture.slowest_read));
-    (picture.slowest_read >= SLOW_READ).then(|| {
+fn slow(observations: &Observations<'_>) -> Option<String> {
+    let (device, took) = (observations.device, duration(observations.slowest_read));
+    (observations.slowest_read >= SLOW_READ).then(|| {
         format!("{device} took {took} to read a 4 KiB block; check the device and the path to it")
     })
 }
 
 /// Servers that are down without a clean shutdown.
-fn missing(picture: &Observations<'_>) -> Vec<String> {
+fn missing(observations: &Observations<'_>) -> Vec<String> {
     let is_missing = |voter: &&ServerSlot| voter.state == SlotState::Down;
     let describe = |voter: &ServerSlot| {
-        let (slot, device) = (voter.slot.number(), picture.device);
+        let (slot, device) = (voter.slot.number(), observations.device);
         format!(
             "the server of slot {slot} ({}) is down and cannot take over; run `outrider server \
              --slot {slot} {device}` on its host",
             voter.at
         )
     };
-    picture.voters.iter().filter(is_missing).map(describe).collect()
+    observations.voters.iter().filter(is_missing).map(describe).collect()
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub(super) fn build_node(
         FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
     let device = device.map_err(failed)?;
     let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
-    let mut pump = carve(config, &node_config(config)?, device)?;
+    let mut pump = allocate_node(config, &node_config(config)?, device)?;
     if config.options.snapshot {
         let snapshot = snapshot::read(path, config.volume)?;
         if !pump.node_mut().mount_snapshot(BootClock.now(), &snapshot) {
@@ -92,7 +92,7 @@ fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
 }
 
 /// Chooses the node's limits, allocates all of its memory, and builds the node in it.
-fn carve(
+fn allocate_node(
     config: &Config<'_>,
     node_config: &MountConfig,
     device: FileDevice,

@@ -20,7 +20,7 @@ pub(super) struct EventLog {
     lines: Vec<(Level, String)>,
     connected: BTreeSet<ClientId>,
     /// The quorum block problem that was logged last.
-    trouble: Option<DeviceProblem>,
+    problem: Option<DeviceProblem>,
     /// A failure to listen has been logged, and the server has not listened since.
     cannot_listen: bool,
     listen_failures: u64,
@@ -35,7 +35,7 @@ impl EventLog {
             endpoint,
             lines: Vec::new(),
             connected: BTreeSet::new(),
-            trouble: None,
+            problem: None,
             cannot_listen: false,
             listen_failures: 0,
             listening: None,
@@ -91,17 +91,17 @@ impl EventLog {
         if let Some(event) = self.listening.take_if(|_| server.is_listening()) {
             self.push(event.level(), event.to_string());
         }
-        let trouble = server.voter().device_problem();
-        if trouble != self.trouble {
-            self.trouble = trouble;
-            let level = if trouble.is_some() { Level::Warning } else { Level::Notice };
-            self.push(level, describe_trouble(self.slot, trouble));
+        let problem = server.voter().device_problem();
+        if problem != self.problem {
+            self.problem = problem;
+            let level = if problem.is_some() { Level::Warning } else { Level::Notice };
+            self.push(level, describe_device_problem(self.slot, problem));
         }
     }
 }
 
-fn describe_trouble(own: Slot, trouble: Option<DeviceProblem>) -> String {
-    match trouble {
+fn describe_device_problem(own: Slot, problem: Option<DeviceProblem>) -> String {
+    match problem {
         None => "the quorum blocks are usable again".to_owned(),
         Some(DeviceProblem::OwnWrite(error)) => {
             format!("cannot write this slot's quorum block ({error:?}); retrying")

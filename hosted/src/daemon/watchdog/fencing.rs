@@ -55,10 +55,10 @@ pub(crate) fn report_exit(device: &Path, name: ClientName, cache_expiry: Duratio
 
 /// Makes one attempt. Succeeds if the leader no longer has a record of the client.
 fn send_report(device: &Path, name: ClientName) -> Result<(), String> {
-    let image = DeviceReader::open(device).map_err(|failure| failure.what)?;
-    let volume = image.volume().map_err(|failure| failure.what)?;
-    let leader = connection::leader(&image, &volume).map_err(|failure| failure.what)?;
-    let leader = connection::verify_leader(&image, &volume, &leader.ok_or("there is no leader")?)?;
+    let reader = DeviceReader::open(device).map_err(|failure| failure.what)?;
+    let volume = reader.volume().map_err(|failure| failure.what)?;
+    let leader = connection::leader(&reader, &volume).map_err(|failure| failure.what)?;
+    let leader = connection::verify_leader(&reader, &volume, &leader.ok_or("there is no leader")?)?;
     let request =
         ClientRequest::Fence(FenceConfirmation { client: name.client, nonce: Some(name.nonce) });
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Fence).then_some(());

@@ -100,8 +100,8 @@ impl<F: Filesystem> Reader<F> {
                 let needs_flush = self.device.has_locked.load(Ordering::Relaxed);
                 let format = if needs_flush { format.with_flush_on_close() } else { format };
                 self.device.in_flight().insert(header.unique, format);
-                let lent = self.alloc_buffer(memory);
-                self.dispatch(header, op, lent);
+                let op_buffer = self.alloc_buffer(memory);
+                self.dispatch(header, op, op_buffer);
             }
             Message::Close(ino, owner, op) => {
                 if self.has_locks {

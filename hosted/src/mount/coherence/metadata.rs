@@ -88,7 +88,7 @@ struct State {
     records: Records,
     barrier: Barrier,
     /// The number of the newest invalidation that has taken its records.
-    last_recall: u64,
+    last_invalidation: u64,
     /// Locks with an entry invalidation in progress, and the invalidation that waits for it.
     expiring: BTreeMap<LockName, Option<Invalidation>>,
     next_sweep: Instant,
@@ -157,16 +157,16 @@ impl Metadata {
             Subject::None => write(&no_ttl),
             _ if thread == 0 => write(&no_ttl),
             // It was made under no lock, so no invalidation would follow.
-            _ if outcome.valid.invalidations.is_none() => write(&outcome.valid),
+            _ if outcome.ttl.invalidations.is_none() => write(&outcome.ttl),
             _ => {
                 if !kernel.can_expire_entries() {
-                    outcome.valid.names = Duration::ZERO;
+                    outcome.ttl.names = Duration::ZERO;
                 }
                 let mut state = locked(&self.0);
-                let valid = state.record(kernel.now(), thread, subject, outcome);
+                let ttl = state.record(kernel.now(), thread, subject, outcome);
                 let reply = state.barrier.last(thread);
                 drop(state);
-                write(&valid);
+                write(&ttl);
                 reply.into_iter().for_each(|reply| locked(&self.0).barrier.on_written(reply));
             }
         }
@@ -174,16 +174,16 @@ impl Metadata {
 
     /// Whether an invalidation can start now. If not, the invalidation in progress runs it
     /// afterwards.
-    pub(super) fn admit(&self, recall: Invalidation) -> bool {
+    pub(super) fn admit(&self, invalidation: Invalidation) -> bool {
         let expiring = &mut locked(&self.0).expiring;
-        if !recall.names {
+        if !invalidation.includes_entries {
             return true;
         }
-        let is_free = !expiring.contains_key(&recall.name);
-        let next = expiring.entry(recall.name).or_default();
+        let is_free = !expiring.contains_key(&invalidation.name);
+        let next = expiring.entry(invalidation.name).or_default();
         // The core waits only for the newest.
-        if !is_free && next.is_none_or(|next| next.number < recall.number) {
-            *next = Some(recall);
+        if !is_free && next.is_none_or(|next| next.number < invalidation.number) {
+            *next = Some(invalidation);
         }
         is_free
     }
@@ -192,27 +192,27 @@ impl Metadata {
     pub(super) async fn invalidate(
         &self,
         kernel: &impl Kernel,
-        recall: Invalidation,
+        invalidation: Invalidation,
         perform: &impl Fn(Action),
     ) {
         let (mut taken, awaited) = {
             let mut state = locked(&self.0);
-            state.last_recall = recall.number.max(state.last_recall);
-            (state.records.take(kernel.now(), &recall), state.barrier.under(&recall.name))
+            state.last_invalidation = invalidation.number.max(state.last_invalidation);
+            (state.records.take(kernel.now(), &invalidation), state.barrier.under(&invalidation.name))
         };
         if !is_active(Mutant::BarrierSkipped) {
-            self.await_replies(kernel, &recall.name, awaited, &mut taken.inodes, perform).await;
+            self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform).await;
         }
         if !taken.entries.is_empty() {
-            perform(Action::RepliesApplied(recall));
+            perform(Action::RepliesApplied(invalidation));
         }
         if notify(kernel, taken).await.is_err() {
             let now = kernel.now();
             let expiry = locked(&self.0).records.last_expiry(now);
             kernel.sleep(expiry.since(now)).await;
         }
-        let next = if recall.names { locked(&self.0).next_recall(&recall.name) } else { None };
-        perform(Action::Invalidated(recall));
+        let next = if invalidation.includes_entries { locked(&self.0).next_invalidation(&invalidation.name) } else { None };
+        perform(Action::Invalidated(invalidation));
         next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
     }
 
@@ -291,18 +291,18 @@ impl State {
             self.records.sweep(now);
             self.barrier.sweep(now);
         }
-        let mut valid = match is_active(Mutant::LateReplyKeepsTtl) {
-            true => to.valid,
-            false => to.valid.delivered_at(self.last_recall),
+        let mut ttl = match is_active(Mutant::LateReplyKeepsTtl) {
+            true => to.ttl,
+            false => to.ttl.delivered_at(self.last_invalidation),
         };
         let mut sent = Sent::default();
         let attr = match (subject, to.result) {
             (Subject::Listing(dir), Ok(Reply::Bytes)) => {
                 let entries = || EntryReader::new(to.listing);
-                self.limit_ttls(&mut valid, *dir, None, entries().count());
+                self.limit_ttls(&mut ttl, *dir, None, entries().count());
                 for entry in entries() {
-                    self.records.add_entry(now, *dir, entry.name, valid.names);
-                    entry.attr.iter().for_each(|attr| self.add_attr(now, attr, &valid, &mut sent));
+                    self.records.add_entry(now, *dir, entry.name, ttl.names);
+                    entry.attr.iter().for_each(|attr| self.add_attr(now, attr, &ttl, &mut sent));
                 }
                 None
             }
@@ -311,34 +311,34 @@ impl State {
             (_, _) => return ReplyTtl::default(),
         };
         if let Subject::Lookup(place) | Subject::Create(place) = subject {
-            self.limit_ttls(&mut valid, place.0, Some(&place.1), 1);
-            self.records.add_entry(now, place.0, &place.1, valid.names);
+            self.limit_ttls(&mut ttl, place.0, Some(&place.1), 1);
+            self.records.add_entry(now, place.0, &place.1, ttl.names);
             let may_revalidate = matches!(subject, Subject::Lookup(_)) && attr.is_some();
-            sent.entry = (may_revalidate && !valid.names.is_zero()).then(|| place.clone());
+            sent.entry = (may_revalidate && !ttl.names.is_zero()).then(|| place.clone());
         }
         if let Some(attr) = attr {
-            self.add_attr(now, attr, &valid, &mut sent);
+            self.add_attr(now, attr, &ttl, &mut sent);
             // After an invalidation, a LOOKUP reply can still create the inode again.
             let is_discardable = matches!(subject, Subject::Getattr(_))
-                || matches!(subject, Subject::Lookup(_)) && valid.for_attr(attr).is_zero();
-            let (ino, grant, is_prompt) = (attr.ino, valid.grant, valid.is_prompt);
+                || matches!(subject, Subject::Lookup(_)) && ttl.for_attr(attr).is_zero();
+            let (ino, grant, is_prompt) = (attr.ino, ttl.grant, ttl.is_prompt);
             sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable });
         }
         if !sent.locks.is_empty() {
-            self.barrier.add(now, thread, sent, valid.names.max(valid.attributes));
+            self.barrier.add(now, thread, sent, ttl.names.max(ttl.attributes));
         }
-        valid
+        ttl
     }
 
-    fn limit_ttls(&self, valid: &mut ReplyTtl, dir: Ino, name: Option<&[u8]>, count: usize) {
-        valid.names = self.records.limit_entry_ttl(count, valid.names);
+    fn limit_ttls(&self, ttl: &mut ReplyTtl, dir: Ino, name: Option<&[u8]>, count: usize) {
+        ttl.names = self.records.limit_entry_ttl(count, ttl.names);
         if self.records.is_renaming(dir, name) {
-            (valid.names, valid.attributes) = (Duration::ZERO, Duration::ZERO);
+            (ttl.names, ttl.attributes) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
-    fn add_attr(&mut self, now: Instant, attr: &Attr, valid: &ReplyTtl, sent: &mut Sent) {
-        self.records.add_attributes(now, attr.ino, valid.for_attr(attr));
+    fn add_attr(&mut self, now: Instant, attr: &Attr, ttl: &ReplyTtl, sent: &mut Sent) {
+        self.records.add_attributes(now, attr.ino, ttl.for_attr(attr));
         let lock = LockName::inode(attr.ino);
         if !sent.locks.contains(&lock) {
             sent.locks.push(lock);
@@ -346,7 +346,7 @@ impl State {
     }
 
     /// An entry invalidation of this lock has finished. Returns the one that has waited for it.
-    fn next_recall(&mut self, lock: &LockName) -> Option<Invalidation> {
+    fn next_invalidation(&mut self, lock: &LockName) -> Option<Invalidation> {
         let next = self.expiring.get_mut(lock).and_then(Option::take);
         if next.is_none() {
             self.expiring.remove(lock);

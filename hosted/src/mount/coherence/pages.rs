@@ -255,12 +255,12 @@ impl Pages {
     }
 
     /// Starts to invalidate the pages under a lock that the mode `kept` does not cover.
-    pub(super) fn recall(&mut self, recall: Invalidation, kept: Mode) -> Action {
-        let files = self.cached.under(&recall.name, kept);
+    pub(super) fn start_invalidation(&mut self, invalidation: Invalidation, kept: Mode) -> Action {
+        let files = self.cached.under(&invalidation.name, kept);
         if files.is_empty() {
-            return Action::Invalidated(recall);
+            return Action::Invalidated(invalidation);
         }
-        self.begin(files, ALL, Some(Action::Invalidated(recall)))
+        self.begin(files, ALL, Some(Action::Invalidated(invalidation)))
     }
 
     /// The lease has expired. Dirty pages cannot be written back now, so they stay unless the loss
@@ -337,13 +337,13 @@ impl Pages {
     /// Lets an invalidation that the core requested skip this file, at which it is blocked, if the
     /// file has no dirty pages. Its pages stay recorded, and are invalidated as soon as possible.
     pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
-        let recalls = self.invalidations.iter_mut();
-        let mut recalls = recalls.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
-        let found = recalls.find(|(_, at)| at.files.last() == Some(&ino));
-        let Some((&id, recall)) = found.filter(|_| !self.cached.may_be_dirty(ino)) else {
+        let invalidations = self.invalidations.iter_mut();
+        let mut invalidations = invalidations.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
+        let found = invalidations.find(|(_, at)| at.files.last() == Some(&ino));
+        let Some((&id, invalidation)) = found.filter(|_| !self.cached.may_be_dirty(ino)) else {
             return Vec::new();
         };
-        recall.files.pop();
+        invalidation.files.pop();
         self.next_step(id).into_iter().chain([self.begin(vec![ino], ALL, None)]).collect()
     }
 

@@ -184,14 +184,14 @@ impl Records {
 
     /// Removes and returns what an invalidation covers. The first invalidation of a revoke covers
     /// entries and attributes. The last, after which no reply follows, covers attributes and ACLs.
-    pub(super) fn take(&mut self, now: Instant, recall: &Invalidation) -> Taken {
-        let mut cached = self.locks.remove(&recall.name).unwrap_or_default();
+    pub(super) fn take(&mut self, now: Instant, invalidation: &Invalidation) -> Taken {
+        let mut cached = self.locks.remove(&invalidation.name).unwrap_or_default();
         let mut acls = Acls::default();
-        if !recall.names {
-            acls = self.acls.remove(&recall.name).unwrap_or_default();
+        if !invalidation.includes_entries {
+            acls = self.acls.remove(&invalidation.name).unwrap_or_default();
             let entries = std::mem::take(&mut cached.entries);
             if !entries.is_empty() {
-                self.locks.insert(recall.name, Cached { entries, ..Cached::default() });
+                self.locks.insert(invalidation.name, Cached { entries, ..Cached::default() });
             }
         }
         self.entry_count -= cached.entries.len();
@@ -226,8 +226,8 @@ pub(super) fn inodes(word: u64, bits: u64) -> impl Iterator<Item = Ino> {
 mod tests {
     use super::{Duration, ENTRIES_MAX, Ino, Instant, Invalidation, LockName, Records, SHORT_TTL};
 
-    fn recall(names: bool) -> Invalidation {
-        Invalidation { name: LockName::inode(Ino(1)), number: 1, names, pages: None }
+    fn invalidation_of(includes_entries: bool) -> Invalidation {
+        Invalidation { name: LockName::inode(Ino(1)), number: 1, includes_entries, pages: None }
     }
 
     #[test]
@@ -241,8 +241,8 @@ mod tests {
         let mut ttls: Vec<_> = (0..ENTRIES_MAX + 9).map(add).collect();
         ttls.dedup();
         assert_eq!(ttls, [long, SHORT_TTL, Duration::ZERO]);
-        assert!(records.take(now, &recall(false)).entries.is_empty());
-        assert_eq!(records.take(now.plus(long), &recall(true)).entries.len(), ENTRIES_MAX / 2);
+        assert!(records.take(now, &invalidation_of(false)).entries.is_empty());
+        assert_eq!(records.take(now.plus(long), &invalidation_of(true)).entries.len(), ENTRIES_MAX / 2);
         assert_eq!(records.limit_entry_ttl(1, long), long);
     }
 
@@ -253,7 +253,7 @@ mod tests {
             requesters.iter().for_each(|thread| records.add_acl(Ino(2), *thread));
             records.on_getattr(Ino(2), 7);
             records.sweep(later);
-            assert_eq!(records.take(later, &recall(false)).inodes == [Ino(2)], is_left);
+            assert_eq!(records.take(later, &invalidation_of(false)).inodes == [Ino(2)], is_left);
             assert!(records.inodes().is_empty());
         }
     }

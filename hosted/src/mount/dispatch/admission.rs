@@ -102,13 +102,13 @@ impl<H: CoreHandle> Dispatcher<H> {
         let (mut refused, mut unused) = (Vec::new(), Vec::new());
         let mut offer = |waiting| match self.submit(waiting, &mut answers) {
             Submitted::Taken => None,
-            Submitted::Refused(id, error, lent) => {
-                refused.push((id, error, lent));
+            Submitted::Refused(id, error, op_buffer) => {
+                refused.push((id, error, op_buffer));
                 None
             }
-            Submitted::Full(waiting, lent) => {
+            Submitted::Full(waiting, op_buffer) => {
                 self.stats.note_queued();
-                unused.extend(lent);
+                unused.extend(op_buffer);
                 Some(waiting)
             }
         };
@@ -120,9 +120,9 @@ impl<H: CoreHandle> Dispatcher<H> {
             queue.offer(&mut offer);
         }
         drop(queue);
-        unused.into_iter().for_each(|lent| self.release_buffer(lent.buf));
-        for (id, error, lent) in refused {
-            self.fail(id, error, lent);
+        unused.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf));
+        for (id, error, op_buffer) in refused {
+            self.fail(id, error, op_buffer);
         }
         answers
     }

@@ -52,7 +52,7 @@ impl<H: CoreHandle> Dispatcher<H> {
 
     /// The error for a request that must not reach the core, if any.
     pub(super) fn rejection(&self, request: &Request<Buffer>) -> Option<OpError> {
-        let capacity = request.buffer.as_ref().map_or(usize::MAX, |lent| lent.buf.len());
+        let capacity = request.buffer.as_ref().map_or(usize::MAX, |op_buffer| op_buffer.buf.len());
         match request.op {
             Op::Readdir { .. } if capacity < BUFFER_BYTES_MIN => Some(OpError::Invalid),
             // The kernel never repeats these, so a rejection would leak the handle.

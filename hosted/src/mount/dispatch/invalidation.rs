@@ -8,9 +8,9 @@ use outrider_core::lock::client::kernel_cache::Invalidation;
 
 impl<H: CoreHandle> Dispatcher<H> {
     /// Starts the invalidations that the core requests. Does not block.
-    pub fn start_invalidations(&self, recalls: impl IntoIterator<Item = Invalidation>) {
-        for recall in recalls {
-            self.coherence.recall(recall).into_iter().for_each(|action| self.defer(action));
+    pub fn start_invalidations(&self, invalidations: impl IntoIterator<Item = Invalidation>) {
+        for invalidation in invalidations {
+            self.coherence.start_invalidation(invalidation).into_iter().for_each(|action| self.defer(action));
         }
     }
 
@@ -31,11 +31,11 @@ impl<H: CoreHandle> Dispatcher<H> {
                 None => self.handle_answers(&mut self.admit(Some(Waiting { id, request }))),
             },
             Action::Run(_) => self.defer(action),
-            Action::RepliesApplied(recall) => {
-                self.drive_core(|core, now| core.replies_applied(now, &recall))
+            Action::RepliesApplied(invalidation) => {
+                self.drive_core(|core, now| core.replies_applied(now, &invalidation))
             }
-            Action::Invalidated(recall) => {
-                self.drive_core(|core, now| core.invalidated(now, &recall));
+            Action::Invalidated(invalidation) => {
+                self.drive_core(|core, now| core.invalidated(now, &invalidation));
             }
         }
     }

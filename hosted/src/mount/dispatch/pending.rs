@@ -64,13 +64,13 @@ impl RequestKind {
         let Request { op, buffer, .. } = request;
         match op {
             Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) => {
-                RequestKind::Sized(buffer.as_ref().map_or(0, |lent| lent.buf.len()))
+                RequestKind::Sized(buffer.as_ref().map_or(0, |op_buffer| op_buffer.buf.len()))
             }
             Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
                 RequestKind::Read { at: *at, len: *len, buf: None }
             }
             Op::Write { .. } => {
-                let data = buffer.take().map(|lent| lent.buf.truncate(lent.len));
+                let data = buffer.take().map(|op_buffer| op_buffer.buf.truncate(op_buffer.len));
                 RequestKind::Write { base: None, data, through: write_handle(op) }
             }
             Op::Lookup { .. } => RequestKind::Lookup,

@@ -12,8 +12,8 @@ use std::io::IoSlice;
 
 impl<H: CoreHandle> Dispatcher<H> {
     /// Completes a request with an error, which the kernel does not cache.
-    pub(super) fn fail(&self, id: RequestId, error: OpError, lent: Option<OpBuffer<PoolBuf>>) {
-        self.complete(id, Err(error), lent, ReplyTtl::default());
+    pub(super) fn fail(&self, id: RequestId, error: OpError, op_buffer: Option<OpBuffer<PoolBuf>>) {
+        self.complete(id, Err(error), op_buffer, ReplyTtl::default());
     }
 
     /// Completes a request with the core's result.
@@ -21,8 +21,8 @@ impl<H: CoreHandle> Dispatcher<H> {
         &self,
         id: RequestId,
         result: Result<Reply, OpError>,
-        lent: Option<OpBuffer<PoolBuf>>,
-        valid: ReplyTtl,
+        op_buffer: Option<OpBuffer<PoolBuf>>,
+        ttl: ReplyTtl,
     ) {
         let pending = locked(&self.pending).remove(&id);
         if self.atimes.finish(id) {
@@ -34,8 +34,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             self.interrupts.remove(id);
         }
         match pending {
-            Some(pending) => self.send_reply(id, pending, result, lent, valid),
-            None => lent.into_iter().for_each(|lent| self.release_buffer(lent.buf)),
+            Some(pending) => self.send_reply(id, pending, result, op_buffer, ttl),
+            None => op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf)),
         }
     }
 
@@ -45,8 +45,8 @@ impl<H: CoreHandle> Dispatcher<H> {
         id: RequestId,
         mut pending: Pending,
         result: Result<Reply, OpError>,
-        lent: Option<OpBuffer<PoolBuf>>,
-        valid: ReplyTtl,
+        op_buffer: Option<OpBuffer<PoolBuf>>,
+        ttl: ReplyTtl,
     ) {
         if let Some(timer) = &pending.timer {
             self.stats.note_reply(timer);
@@ -54,19 +54,19 @@ impl<H: CoreHandle> Dispatcher<H> {
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let result = result.map_err(|error| self.kernel_error(error, &pending));
             let tracked = std::mem::take(&mut pending.tracked);
-            let bytes = lent.as_ref().map_or(&[][..], |lent| &lent.buf[..lent.len]);
-            let outcome = Outcome { result: &result, listing: bytes, valid };
+            let bytes = op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
+            let outcome = Outcome { result: &result, listing: bytes, ttl };
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
             let actions =
-                self.coherence.reply(kernel, policy, request, outcome, |valid, caching| {
+                self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
                     caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
-                    self.write_reply(replies, id, result, bytes, pending.kind, valid);
+                    self.write_reply(replies, id, result, bytes, pending.kind, ttl);
                 });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));
         }
-        if let Some(lent) = lent {
-            self.release_buffer(lent.buf);
+        if let Some(op_buffer) = op_buffer {
+            self.release_buffer(op_buffer.buf);
         }
     }
 
@@ -78,7 +78,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         result: Result<Reply, OpError>,
         bytes: &[u8],
         kind: RequestKind,
-        valid: &ReplyTtl,
+        ttl: &ReplyTtl,
     ) {
         // A reply fails only after the connection has ended, when the kernel has dropped its state.
         let _ = match (kind, result) {
@@ -96,7 +96,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             (RequestKind::Sized(max), Ok(Reply::Bytes)) if bytes.len() > max => {
                 replies.reply(id, Err(OpError::Range), &[])
             }
-            (_, result) => replies.reply_with_ttl(id, result, bytes, valid),
+            (_, result) => replies.reply_with_ttl(id, result, bytes, ttl),
         };
     }
 }

@@ -120,12 +120,12 @@ impl DataDevice {
     /// starts at [`block_start`] of `base`, a file offset at or before the first range.
     pub(in crate::mount) fn read(
         &self,
-        stretches: &[IoRange],
+        ranges: &[IoRange],
         epochs: Option<Epochs>,
         base: u64,
         buf: &mut [u8],
     ) -> Result<(), IoError> {
-        self.fill(stretches, base, buf, |block, bytes| {
+        self.fill(ranges, base, buf, |block, bytes| {
             let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
             self.read_blocks(block.plus((done / BLOCK) as u64), &mut bytes[done..])
         })
@@ -148,12 +148,12 @@ impl DataDevice {
 
     fn fill(
         &self,
-        stretches: &[IoRange],
+        ranges: &[IoRange],
         base: u64,
         buf: &mut [u8],
         read: impl Fn(BlockNo, &mut [u8]) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
-        for range in stretches {
+        for range in ranges {
             let from = block_start(range.at).checked_sub(block_start(base));
             let from = from.ok_or(IoError::OutOfRange)? as usize;
             let to = from + range.blocks() as usize * BLOCK;
@@ -171,12 +171,12 @@ impl DataDevice {
     /// Writes `data`, which starts at file offset `base`, to these ranges.
     pub(in crate::mount) fn write(
         &self,
-        stretches: &[IoRange],
+        ranges: &[IoRange],
         base: u64,
         data: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
-        for range in stretches {
+        for range in ranges {
             let from = range.at.checked_sub(base).ok_or(IoError::OutOfRange)? as usize;
             let to = from + range.len as usize;
             let data = data.get(from..to).ok_or(IoError::OutOfRange)?;
@@ -271,22 +271,22 @@ mod tests {
         }
     }
 
-    fn stretches(kinds: &[u8], at: u64, len: u64) -> Vec<IoRange> {
-        let mut stretches = Vec::new();
+    fn io_ranges(kinds: &[u8], at: u64, len: u64) -> Vec<IoRange> {
+        let mut ranges = Vec::new();
         let mut from = at;
         while from < at + len {
             let block = from / BLOCK as u64;
             let to = ((block + 1) * BLOCK as u64).min(at + len);
             let place = place(kinds[block as usize], block);
-            stretches.push(IoRange { at: from, len: (to - from) as u32, place });
+            ranges.push(IoRange { at: from, len: (to - from) as u32, place });
             from = to;
         }
-        stretches
+        ranges
     }
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
         let mut buf = Buffer::new(20 * BLOCK);
-        device.read(&stretches(kinds, at, len), None, at, &mut buf).unwrap();
+        device.read(&io_ranges(kinds, at, len), None, at, &mut buf).unwrap();
         let from = (at - block_start(at)) as usize;
         buf[from..from + len as usize].to_vec()
     }
@@ -308,7 +308,7 @@ mod tests {
                 let bytes: Vec<u8> = (0..len).map(|byte| (byte as u8) ^ round as u8).collect();
                 let mut data = Buffer::new(len as usize);
                 data.copy_from_slice(&bytes);
-                device.write(&stretches(&kinds, at, len), at, &data, &mut bounce).unwrap();
+                device.write(&io_ranges(&kinds, at, len), at, &data, &mut bounce).unwrap();
                 file[at as usize..(at + len) as usize].copy_from_slice(&bytes);
                 let (first, last) = (at as usize / BLOCK, (at + len - 1) as usize / BLOCK);
                 kinds[first..=last].fill(2);

@@ -289,8 +289,8 @@ impl IoPool {
         data: Buffer,
         from: usize,
     ) -> Result<Option<Buffer>, Buffer> {
-        let stretches = &transfer.ranges;
-        let len = stretches.iter().map(|range| range.len as usize).sum();
+        let io_ranges = &transfer.ranges;
+        let len = io_ranges.iter().map(|range| range.len as usize).sum();
         let is_all = from == 0 && len == data.len();
         let Some(write_behind) =
             self.device.write_behind.as_ref().filter(|_| is_all || len <= COPIED_BYTES_MAX)
@@ -298,12 +298,12 @@ impl IoPool {
             return Err(data);
         };
         let Some(bytes) = data.get(from..from + len) else { return Err(data) };
-        let extents = extents(stretches);
+        let extents = extents(io_ranges);
         // A corrupt item can name impossible blocks. The synchronous path reports that error.
-        if extents.len() < stretches.len() {
+        if extents.len() < io_ranges.len() {
             return Err(data);
         }
-        let patch = match &stretches[..] {
+        let patch = match &io_ranges[..] {
             [range] if len <= COPIED_BYTES_MAX => SmallWrite::new(range, bytes),
             _ => None,
         };
@@ -498,7 +498,7 @@ mod tests {
 
     /// A transfer of `len` bytes at `at`, in a file whose blocks map one-to-one to the device.
     fn transfer(direction: Direction, fresh: &[bool], at: usize, len: usize) -> Transfer {
-        let mut stretches = Vec::new();
+        let mut io_ranges = Vec::new();
         let mut from = at;
         while from < at + len {
             let block = from / BLOCK_BYTES;
@@ -508,11 +508,11 @@ mod tests {
             let first = BlockNo(block as u64);
             let place = if is_fresh { Place::Unwritten(first) } else { Place::Blocks(first) };
             let range = IoRange { at: from as u64, len: (to - from) as u32, place };
-            stretches.push(range);
+            io_ranges.push(range);
             from = to;
         }
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        Transfer { direction, ranges: stretches.into_iter().collect(), epochs }
+        Transfer { direction, ranges: io_ranges.into_iter().collect(), epochs }
     }
 
     #[test]

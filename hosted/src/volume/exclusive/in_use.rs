@@ -20,9 +20,9 @@ pub(crate) struct QuorumBlocks([Box<Block>; SLOTS]);
 
 impl QuorumBlocks {
     /// Reads the blocks from the device.
-    pub(crate) fn read(image: &DeviceReader) -> Result<QuorumBlocks, Failure> {
+    pub(crate) fn read(reader: &DeviceReader) -> Result<QuorumBlocks, Failure> {
         let blocks: Result<Vec<_>, _> =
-            Slot::ALL.iter().map(|slot| image.read(slot.blkno(QUORUM_BLKNO))).collect();
+            Slot::ALL.iter().map(|slot| reader.read(slot.blkno(QUORUM_BLKNO))).collect();
         Ok(QuorumBlocks(blocks?.try_into().expect("one block per slot")))
     }
 
@@ -49,11 +49,11 @@ impl QuorumBlocks {
     /// Waits for two leases and rereads the blocks. Returns a slot whose block changed, if any.
     pub(crate) fn writer(
         &self,
-        image: &DeviceReader,
+        reader: &DeviceReader,
         lease_ms: u32,
     ) -> Result<Option<Slot>, Failure> {
         std::thread::sleep(Duration::from_millis(u64::from(lease_ms) * 2));
-        let after = QuorumBlocks::read(image)?;
+        let after = QuorumBlocks::read(reader)?;
         let mut pairs = self.iter().zip(after.iter());
         Ok(pairs.find(|((_, before), (_, after))| before.0 != after.0).map(|((slot, _), _)| slot))
     }
@@ -62,10 +62,10 @@ impl QuorumBlocks {
 /// The slot of a running server on any host, if there is one. Takes two leases, unless all servers
 /// were shut down cleanly.
 pub(crate) fn running_server(
-    image: &DeviceReader,
+    reader: &DeviceReader,
     volume: &Super,
 ) -> Result<Option<Slot>, Failure> {
-    let blocks = QuorumBlocks::read(image)?;
+    let blocks = QuorumBlocks::read(reader)?;
     let usual = volume.fields().limits.lease_ms.get();
     let lease_ms = |(slot, block)| match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
         Ok(None) => None,
@@ -75,7 +75,7 @@ pub(crate) fn running_server(
         Err(_) => Some(usual),
     };
     match blocks.iter().filter_map(lease_ms).max() {
-        Some(lease_ms) => blocks.writer(image, lease_ms),
+        Some(lease_ms) => blocks.writer(reader, lease_ms),
         None => Ok(None),
     }
 }

@@ -133,14 +133,14 @@ impl Device {
     /// Submits a request. Returns its completion if it completes at once.
     pub(crate) fn submit(
         &mut self,
-        asker: Submitter,
+        submitter: Submitter,
         request: BlockRequest<'static>,
     ) -> Option<Completion<'static>> {
         if !self.is_cold {
             return Some(complete(&self.file, request));
         }
         self.in_flight += 1;
-        self.queue.send((asker, request)).expect("the threads are there as long as the device");
+        self.queue.send((submitter, request)).expect("the threads are there as long as the device");
         None
     }
 
@@ -189,8 +189,8 @@ fn start_threads(disk: &Arc<File>) -> (Sender<Submission>, Receiver<Done>) {
         let (disk, asked, finished) = (disk.clone(), asked.clone(), finished.clone());
         std::thread::spawn(move || {
             let next = || asked.lock().expect("no thread panics in between").recv();
-            while let Ok((asker, request)) = next() {
-                if finished.send((asker, complete(&disk, request))).is_err() {
+            while let Ok((submitter, request)) = next() {
+                if finished.send((submitter, complete(&disk, request))).is_err() {
                     break;
                 }
             }

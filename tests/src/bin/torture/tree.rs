@@ -92,8 +92,8 @@ pub(crate) fn build(top: &Path, number: u64, operate: &mut Operate<'_>) -> io::R
     let mut run = |command: &mut Command| {
         operate(&mut || {
             let output = command.current_dir(&dir).output()?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            if output.status.success() { Ok(()) } else { Err(io::Error::other(said.into_owned())) }
+            let printed = String::from_utf8_lossy(&output.stderr);
+            if output.status.success() { Ok(()) } else { Err(io::Error::other(printed.into_owned())) }
         })
     };
     for name in &sources {

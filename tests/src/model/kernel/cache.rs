@@ -31,7 +31,7 @@ pub(super) type DentryKey = (Ino, NameBuf);
 /// The caching information of a reply.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReplyCacheInfo {
-    pub(super) valid: ReplyTtl,
+    pub(super) ttl: ReplyTtl,
     /// The value of the local change counter when the request was sent.
     pub(super) changes_at_send: u64,
 }
@@ -114,9 +114,9 @@ impl State {
 
     /// Caches the result of a process's lookup for the TTL of its reply.
     pub(super) fn cache_name(&mut self, pid: Pid, place: &DentryKey, attr: Option<&Attr>) {
-        let ReplyCacheInfo { valid, .. } =
+        let ReplyCacheInfo { ttl, .. } =
             self.cache.last_reply.get(&pid).copied().unwrap_or_default();
-        let until = self.cache.now.plus(valid.names);
+        let until = self.cache.now.plus(ttl.names);
         let name = Dentry { ino: attr.map(|attr| attr.ino), until };
         self.cache.names.insert(place.clone(), name);
         attr.into_iter().for_each(|attr| self.cache_attributes(pid, attr));
@@ -124,11 +124,11 @@ impl State {
 
     pub(super) fn cache_attributes(&mut self, pid: Pid, attr: &Attr) {
         let cache = &mut self.cache;
-        let ReplyCacheInfo { valid, changes_at_send } =
+        let ReplyCacheInfo { ttl, changes_at_send } =
             cache.last_reply.get(&pid).copied().unwrap_or_default();
         cache.attributes.remove(&attr.ino);
         if cache.changed.get(&attr.ino).is_none_or(|change| *change <= changes_at_send) {
-            let holds = valid.for_attr(attr);
+            let holds = ttl.for_attr(attr);
             let ticks = if holds.is_zero() { Duration::ZERO } else { TTL_ROUNDING };
             cache.attributes.insert(attr.ino, (*attr, cache.now.plus(holds + ticks)));
         }
@@ -215,7 +215,7 @@ impl State {
                 platform.mount.invalidated(now, &pending.invalidation);
                 continue;
             }
-            if pending.invalidation.names && pending.unapplied.is_empty() {
+            if pending.invalidation.includes_entries && pending.unapplied.is_empty() {
                 platform.mount.replies_applied(now, &pending.invalidation);
             }
             self.cache.invalidations.push(pending);
@@ -251,7 +251,7 @@ impl State {
         if !pending.unapplied.is_empty() {
             return false;
         }
-        if pending.ticket.is_none() && pending.invalidation.names {
+        if pending.ticket.is_none() && pending.invalidation.includes_entries {
             pending.dirs = self.dirs_under(&pending.invalidation.name);
         }
         while let Some(dir) = pending.dirs.last().copied() {

@@ -151,10 +151,10 @@ impl History {
         op: &Op,
         data: &[u8],
         now: Time,
-        room: Option<usize>,
+        capacity: Option<usize>,
     ) -> Option<Ticket> {
         let call = Call { user: User::ROOT, now, op: op.clone(), data: data.to_vec() };
-        self.begin_call(round, instance, &call, room)
+        self.begin_call(round, instance, &call, capacity)
     }
 
     /// Begins an operation of any user.

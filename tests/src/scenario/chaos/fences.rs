@@ -84,10 +84,10 @@ impl Fences {
     }
 
     fn begin(&mut self, world: &World, rng: &mut Rng, server: HostId, fence: &Fence) {
-        let calm = world.injector().has_stopped();
-        let late = !calm && rng.below(8) == 0;
+        let faults_stopped = world.injector().has_stopped();
+        let late = !faults_stopped && rng.below(8) == 0;
         let (cut, succeeds) = match rng.below(8) {
-            _ if calm => (true, true),
+            _ if faults_stopped => (true, true),
             0 | 1 => (false, false),
             2 => (true, false),
             _ => (true, true),
@@ -95,8 +95,8 @@ impl Fences {
         let longest = if late { 60_000 } else { 2_000 };
         let took = Duration::from_millis(rng.within(longest / 20..=longest));
         let (now, ends) = (world.now(), world.now().plus(took));
-        let is_meant = |host: &HostId| Net::addr(*host).octets() == fence.machine.host.0;
-        let host = world.hosts().find(is_meant);
+        let is_target = |host: &HostId| Net::addr(*host).octets() == fence.machine.host.0;
+        let host = world.hosts().find(is_target);
         let cut_at = Time(rng.within(now.0..=ends.0));
         let cuts = host.filter(|_| cut).map(|host| (host, cut_at));
         let succeeds = succeeds && cuts.is_some();
@@ -122,7 +122,7 @@ impl Fences {
                 }
             }
             if fence.succeeds {
-                log.gone(fence.client);
+                log.fenced(fence.client);
             }
         }
         if fence.ends > now {

@@ -2,7 +2,7 @@
 //! mount's front end that performs the coherence module's actions.
 
 use super::vfs::Caches;
-use super::{Log, RECALLS, STALLS};
+use super::{Log, INVALIDATIONS, STALLS};
 use crate::model::kernel::threads::{Progress, until};
 use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform};
@@ -146,9 +146,9 @@ impl Host {
     pub(super) fn exchange(&self, platform: &mut Platform, now: Instant) {
         let connection = &mut *self.connection.borrow_mut();
         self.collect_replies(connection, platform);
-        for recall in platform.invalidations.drain(..) {
-            self.log.borrow_mut().count(RECALLS);
-            connection.actions.extend(self.coherence.recall(recall));
+        for invalidation in platform.invalidations.drain(..) {
+            self.log.borrow_mut().count(INVALIDATIONS);
+            connection.actions.extend(self.coherence.start_invalidation(invalidation));
         }
         self.write_replies(connection);
         while let Some((id, thread, call)) = connection.queued.pop_front() {
@@ -167,8 +167,8 @@ impl Host {
                     request.submitted = Some(platform.call_checked(call, caller.pid));
                 }
                 Action::Run(task) => connection.tasks.push(task),
-                Action::RepliesApplied(recall) => platform.mount.replies_applied(now, &recall),
-                Action::Invalidated(recall) => platform.mount.invalidated(now, &recall),
+                Action::RepliesApplied(invalidation) => platform.mount.replies_applied(now, &invalidation),
+                Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
             }
         }
     }
@@ -176,7 +176,7 @@ impl Host {
     fn collect_replies(&self, connection: &mut Connection, platform: &mut Platform) {
         for (id, request) in &mut connection.in_flight {
             let Some(call) = request.submitted else { continue };
-            let valid = platform.valid(call);
+            let ttl = platform.reply_ttl(call);
             let Some(result) = platform.take(call) else { continue };
             if result.is_ok() {
                 // The real front end registers the transfer earlier, but also before any
@@ -184,7 +184,7 @@ impl Host {
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
             }
             let stall = self.draw_stall().filter(|_| self.is_mount_slow).unwrap_or_default();
-            request.finished = Some(((result, valid), self.now().plus(stall)));
+            request.finished = Some(((result, ttl), self.now().plus(stall)));
         }
     }
 
@@ -194,12 +194,12 @@ impl Host {
         };
         for (id, InFlight { tracked, finished, .. }) in connection.in_flight.extract_if(.., is_due)
         {
-            let ((done, valid), _) = finished.expect("it has finished");
+            let ((done, ttl), _) = finished.expect("it has finished");
             let result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
             let listing = done.as_ref().map_or(&[][..], |done| &done.data);
-            let outcome = Outcome { result: &result, listing, valid };
+            let outcome = Outcome { result: &result, listing, ttl };
             let write =
-                |valid: &ReplyTtl, _| drop(connection.replies.insert(id, (done.clone(), *valid)));
+                |ttl: &ReplyTtl, _| drop(connection.replies.insert(id, (done.clone(), *ttl)));
             let actions =
                 self.coherence.reply(self, POLICY, (RequestId(id), &tracked), outcome, write);
             connection.actions.extend(actions);

@@ -178,9 +178,9 @@ impl Host {
     /// Sends a request. Returns when the thread runs again, with the version when it was sent.
     async fn call(&self, thread: u32, op: Op) -> (Result<OpOutput, OpError>, ReplyTtl, u64) {
         let version = self.caches.borrow().counter;
-        let (result, valid) = self.request(thread, op, Vec::new()).await;
+        let (result, ttl) = self.request(thread, op, Vec::new()).await;
         self.preempt().await;
-        (result, valid, version)
+        (result, ttl, version)
     }
 
     fn expiry(&self, ttl: Duration) -> Instant {
@@ -209,10 +209,10 @@ impl Host {
     }
 
     /// Applies attributes that were requested at this version.
-    async fn apply(&self, thread: u32, attr: &Attr, valid: &ReplyTtl, requested: u64) {
+    async fn apply(&self, thread: u32, attr: &Attr, ttl: &ReplyTtl, requested: u64) {
         let is_modified = {
             let caches = &mut *self.caches.borrow_mut();
-            let (version, expiry) = (caches.next(), self.expiry(valid.for_attr(attr)));
+            let (version, expiry) = (caches.next(), self.expiry(ttl.for_attr(attr)));
             let new = Inode { attr: *attr, expiry, version: 0, acl: Acl::NotCached };
             let inode = caches.inodes.entry(attr.ino).or_insert(new);
             if inode.version > requested {
@@ -238,21 +238,21 @@ impl Host {
                 return dentry.ino;
             }
             if dentry.ino.is_some()
-                && let (Ok(OpOutput { reply: Reply::Entry(attr), .. }), valid, version) =
+                && let (Ok(OpOutput { reply: Reply::Entry(attr), .. }), ttl, version) =
                     self.call(thread, op()).await
                 && dentry.ino == Some(attr.ino)
             {
                 self.caches.borrow_mut().forget_acl(attr.ino);
-                self.apply(thread, &attr, &valid, version).await;
+                self.apply(thread, &attr, &ttl, version).await;
                 // A rename may have moved the entry meanwhile.
-                dentry.expiry.set(self.expiry(valid.names));
+                dentry.expiry.set(self.expiry(ttl.names));
                 return dentry.ino;
             }
             self.caches.borrow_mut().dentries.retain(|_, other| !Rc::ptr_eq(other, &dentry));
         }
         let _lock = self.lock_dir(place.0, RwMode::Shared).await;
-        let (result, valid, version) = self.call(thread, op()).await;
-        self.instantiate(thread, place, &result, &valid, version).await
+        let (result, ttl, version) = self.call(thread, op()).await;
+        self.instantiate(thread, place, &result, &ttl, version).await
     }
 
     async fn instantiate(
@@ -260,17 +260,17 @@ impl Host {
         thread: u32,
         place: &Place,
         result: &Result<OpOutput, OpError>,
-        valid: &ReplyTtl,
+        ttl: &ReplyTtl,
         version: u64,
     ) -> Option<Ino> {
         let ino = match result {
             Ok(OpOutput { reply: Reply::Entry(attr), .. }) => {
-                self.apply(thread, attr, valid, version).await;
+                self.apply(thread, attr, ttl, version).await;
                 Some(attr.ino)
             }
             _ => None,
         };
-        self.caches.borrow_mut().add_dentry(place.clone(), ino, self.expiry(valid.names));
+        self.caches.borrow_mut().add_dentry(place.clone(), ino, self.expiry(ttl.names));
         ino
     }
 
@@ -280,11 +280,11 @@ impl Host {
             self.log.borrow_mut().count(CACHE_HITS);
         } else {
             self.caches.borrow_mut().forget_acl(ino);
-            let (result, valid, version) = self.call(thread, Op::Getattr { ino }).await;
+            let (result, ttl, version) = self.call(thread, Op::Getattr { ino }).await;
             let Ok(OpOutput { reply: Reply::Attr(attr), .. }) = result else {
                 panic!("{result:?}")
             };
-            self.apply(thread, &attr, &valid, version).await;
+            self.apply(thread, &attr, &ttl, version).await;
         }
         self.caches.borrow().inodes[&ino].attr
     }
@@ -316,11 +316,11 @@ impl Host {
 
     /// Sends a request that changes an inode, and drops what the kernel has cached of it.
     pub(super) async fn change(&self, thread: u32, ino: Ino, op: Op, data: Vec<u8>) {
-        let (result, valid) = self.request(thread, op, data).await;
+        let (result, ttl) = self.request(thread, op, data).await;
         self.preempt().await;
         self.caches.borrow_mut().invalidate(ino);
         if let Reply::Attr(attr) = result.expect("a change succeeds").reply {
-            self.apply(thread, &attr, &valid, u64::MAX).await;
+            self.apply(thread, &attr, &ttl, u64::MAX).await;
         }
     }
 
@@ -328,13 +328,13 @@ impl Host {
     pub(super) async fn list(&self, thread: u32, ino: Ino, handle: Handle) {
         let _lock = self.lock_dir(ino, RwMode::Shared).await;
         let op = Op::Readdir { ino, handle, from: 0, plus: true };
-        let (result, valid, version) = self.call(thread, op).await;
+        let (result, ttl, version) = self.call(thread, op).await;
         let listing = result.expect("a listing succeeds").data;
         for entry in EntryReader::new(&listing).filter(|entry| !entry.name.starts_with(b".")) {
             let Some(attr) = entry.attr else { continue };
-            self.apply(thread, &attr, &valid, version).await;
+            self.apply(thread, &attr, &ttl, version).await;
             let place = (ino, NameBuf::parse(entry.name).expect("a name"));
-            self.caches.borrow_mut().add_dentry(place, Some(attr.ino), self.expiry(valid.names));
+            self.caches.borrow_mut().add_dentry(place, Some(attr.ino), self.expiry(ttl.names));
         }
     }
 
@@ -351,12 +351,12 @@ impl Host {
             for dir in &dirs {
                 locks.push(self.lock_dir(*dir, RwMode::Exclusive).await);
             }
-            let (result, valid, _) = self.call(thread, op.clone()).await;
+            let (result, ttl, _) = self.call(thread, op.clone()).await;
             match (&op, &result) {
                 (_, Err(OpError::Stale)) => continue,
                 (_, Err(_)) => {}
                 (Op::Link { dir, name, .. }, Ok(_)) => {
-                    self.instantiate(thread, &(*dir, name.clone()), &result, &valid, u64::MAX)
+                    self.instantiate(thread, &(*dir, name.clone()), &result, &ttl, u64::MAX)
                         .await;
                 }
                 (Op::Unlink { dir, name }, Ok(_)) => {

@@ -66,7 +66,7 @@ pub struct ApplicationLog {
     history: Rc<RefCell<History>>,
     /// Successful calls of each mount: now, and when faults stopped.
     calls: BTreeMap<HostId, u64>,
-    calm: Option<BTreeMap<HostId, u64>>,
+    calls_when_faults_stopped: Option<BTreeMap<HostId, u64>>,
     /// The last EIO or ENOSPC of a call that started after faults had stopped.
     broken: Option<String>,
     violation: Option<String>,
@@ -81,7 +81,7 @@ pub struct ApplicationLog {
 impl ApplicationLog {
     fn has_done_enough(&self, host: HostId) -> bool {
         let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
-        self.calm.as_ref().is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
+        self.calls_when_faults_stopped.as_ref().is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
     }
 
     /// How many calls failed with this error.
@@ -118,14 +118,14 @@ struct Mounted {
     /// World time and host clock at the last tick.
     clock: Option<(Time, Instant)>,
     /// The clock was frozen up to this time. Only later requests prove that the lease is valid.
-    doubt: Option<Instant>,
+    clock_frozen_until: Option<Instant>,
 }
 
 /// All applications.
 pub struct Applications {
-    seats: Vec<ApplicationHost>,
+    app_hosts: Vec<ApplicationHost>,
     rng: Rng,
-    mishaps: Disruptions,
+    disruptions: Disruptions,
     pids: u32,
     calls: Calls,
     seen: Rc<RefCell<ApplicationLog>>,
@@ -137,10 +137,10 @@ impl Applications {
     pub fn new(
         hosts: impl Iterator<Item = HostId>,
         rng: Rng,
-        mishaps: Disruptions,
+        disruptions: Disruptions,
         seen: Rc<RefCell<ApplicationLog>>,
     ) -> Applications {
-        let seat = |host| ApplicationHost {
+        let app_host = |host| ApplicationHost {
             host,
             boots: 0,
             mounted: None,
@@ -148,9 +148,9 @@ impl Applications {
             visibility: Visibility::Full,
         };
         Applications {
-            seats: hosts.map(seat).collect(),
+            app_hosts: hosts.map(app_host).collect(),
             rng,
-            mishaps,
+            disruptions,
             pids: 0,
             calls: Calls::Root,
             seen,
@@ -161,7 +161,7 @@ impl Applications {
     /// credentials.
     #[must_use]
     pub fn with_users(mut self, visibilities: &[Visibility]) -> Applications {
-        self.seats.iter_mut().zip(visibilities).for_each(|(seat, it)| seat.visibility = *it);
+        self.app_hosts.iter_mut().zip(visibilities).for_each(|(app_host, it)| app_host.visibility = *it);
         let changes_modes = visibilities.iter().all(|it| *it == Visibility::Full);
         self.calls = Calls::Users { changes_modes };
         self.seen.borrow().history.borrow_mut().share_directories();
@@ -169,17 +169,17 @@ impl Applications {
     }
 
     fn drive(&mut self, world: &mut World, at: usize) {
-        let (host, boots) = (self.seats[at].host, self.seats[at].boots);
+        let (host, boots) = (self.app_hosts[at].host, self.app_hosts[at].boots);
         let alive = world.guest::<Platform>(host).is_some();
         if !alive || world.boots(host) != boots {
             self.end(at, false);
-            self.seats[at].boots = world.boots(host);
+            self.app_hosts[at].boots = world.boots(host);
         }
         if !alive || !world.is_running(host) {
             return;
         }
         let state = world.guest::<Platform>(host).map(|at| at.mount.state());
-        if self.seats[at].mounted.as_ref().is_some_and(|mounted| mounted.cut) {
+        if self.app_hosts[at].mounted.as_ref().is_some_and(|mounted| mounted.cut) {
             if state == Some(MountState::Left) {
                 self.end(at, true);
                 world.crash(host);
@@ -194,17 +194,17 @@ impl Applications {
 
     /// Mounts if necessary, and replaces processes that have exited.
     fn begin(&mut self, at: usize) {
-        let seat = &mut self.seats[at];
+        let app_host = &mut self.app_hosts[at];
         let seen = Rc::clone(&self.seen);
-        let mounted = seat.mounted.get_or_insert_with(|| {
-            seat.lives += 1;
-            let life = MountInstance { host: seat.host, number: seat.lives };
+        let mounted = app_host.mounted.get_or_insert_with(|| {
+            app_host.lives += 1;
+            let life = MountInstance { host: app_host.host, number: app_host.lives };
             let rng = Rng::new(self.rng.number());
             let kernel = Kernel::new(life, Rc::clone(&seen.borrow().history), rng);
             let (threads, processes) = (Threads::default(), Vec::new());
-            Mounted { kernel, threads, processes, cut: false, clock: None, doubt: None }
+            Mounted { kernel, threads, processes, cut: false, clock: None, clock_frozen_until: None }
         });
-        let enough = self.seen.borrow().has_done_enough(seat.host);
+        let enough = self.seen.borrow().has_done_enough(app_host.host);
         mounted.processes.retain(|process| !process.has_ended());
         while mounted.processes.len() < PROCESSES && !enough {
             self.pids += 1;
@@ -224,10 +224,10 @@ impl Applications {
 
     /// Randomly signals or kills a process, or aborts the connection.
     fn disrupt(&mut self, world: &mut World, at: usize) {
-        let Disruptions { signal, kill, cut } = self.mishaps;
-        let seat = &mut self.seats[at];
-        let Some(mounted) = &mut seat.mounted else { return };
-        let calm = self.seen.borrow().calm.is_some();
+        let Disruptions { signal, kill, cut } = self.disruptions;
+        let app_host = &mut self.app_hosts[at];
+        let Some(mounted) = &mut app_host.mounted else { return };
+        let calm = self.seen.borrow().calls_when_faults_stopped.is_some();
         for (chance, sent) in [(signal, Signal::Handled), (kill, Signal::Kill)] {
             if self.rng.chance(chance)
                 && let Some(process) = self.rng.pick(&mounted.processes)
@@ -241,56 +241,56 @@ impl Applications {
             mounted.cut = true;
             mounted.kernel.abort();
             mounted.threads.run(&mounted.kernel.progress());
-            world.with(seat.host, |platform: &mut Platform, now| platform.mount.leave(now));
+            world.with(app_host.host, |platform: &mut Platform, now| platform.mount.leave(now));
         }
     }
 
     /// Exchanges requests and replies, and runs the processes.
     fn advance(&mut self, world: &mut World, at: usize) {
-        let seat = &mut self.seats[at];
-        let Some(mounted) = seat.mounted.as_mut().filter(|mounted| !mounted.cut) else { return };
+        let app_host = &mut self.app_hosts[at];
+        let Some(mounted) = app_host.mounted.as_mut().filter(|mounted| !mounted.cut) else { return };
         let kernel = mounted.kernel.clone();
-        let clock = (world.now(), world.clock(seat.host));
+        let clock = (world.now(), world.clock(app_host.host));
         if mounted.clock.replace(clock).is_some_and(|before| is_slow(before, clock)) {
-            mounted.doubt = Some(clock.1);
+            mounted.clock_frozen_until = Some(clock.1);
         }
-        let mount = world.guest(seat.host).map(|platform: &Platform| &platform.mount);
-        mounted.doubt = mounted.doubt.filter(|since| {
+        let mount = world.guest(app_host.host).map(|platform: &Platform| &platform.mount);
+        mounted.clock_frozen_until = mounted.clock_frozen_until.filter(|since| {
             let asked_before = |mount: &Mount<'_>| {
                 let length = mount.config().timing.lease;
                 mount.lease_end().is_none_or(|end| end <= since.plus(length))
             };
             mount.is_none_or(asked_before)
         });
-        kernel.set_replies_prove_lease(mounted.doubt.is_none());
+        kernel.set_replies_prove_lease(mounted.clock_frozen_until.is_none());
         kernel.set_clock(clock.1);
         kernel.tick();
-        if world.guest(seat.host).is_some_and(|platform| kernel.has_work(platform)) {
-            world.with(seat.host, |platform: &mut Platform, now| {
-                platform.visibility = seat.visibility;
+        if world.guest(app_host.host).is_some_and(|platform| kernel.has_work(platform)) {
+            world.with(app_host.host, |platform: &mut Platform, now| {
+                platform.visibility = app_host.visibility;
                 kernel.exchange(platform, now);
             });
         }
         mounted.threads.run(&kernel.progress());
         let mut seen = self.seen.borrow_mut();
         // A mount evicted before faults stopped finds out later, and fails calls until it exits.
-        let state = world.guest(seat.host).map(|platform: &Platform| platform.mount.state());
+        let state = world.guest(app_host.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
         seen.violation = seen.violation.take().or(broken);
         seen.counts.add(&kernel.take_counts());
-        if seen.has_done_enough(seat.host) && mounted.threads.count() == 0 {
+        if seen.has_done_enough(app_host.host) && mounted.threads.count() == 0 {
             kernel.shrink_all();
         }
         let rests = mounted.threads.count() == 0 && kernel.is_idle();
-        match seen.calm.is_some() && !rests {
-            true => drop(seen.busy.insert(seat.host, kernel.describe())),
-            false => drop(seen.busy.remove(&seat.host)),
+        match seen.calls_when_faults_stopped.is_some() && !rests {
+            true => drop(seen.busy.insert(app_host.host, kernel.describe())),
+            false => drop(seen.busy.remove(&app_host.host)),
         }
     }
 
     /// Records the end of a mount: a clean unmount if `left`, otherwise a crash.
     fn end(&mut self, at: usize, left: bool) {
-        let Some(mut mounted) = self.seats[at].mounted.take() else { return };
+        let Some(mut mounted) = self.app_hosts[at].mounted.take() else { return };
         mounted.kernel.abort();
         mounted.threads.run(&mounted.kernel.progress());
         assert_eq!(mounted.threads.count(), 0, "processes outlived their mount");
@@ -305,11 +305,11 @@ impl Applications {
 
 impl Workload for Applications {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        for at in 0..self.seats.len() {
+        for at in 0..self.app_hosts.len() {
             self.drive(world, at);
         }
         let seen = self.seen.borrow();
-        if seen.calm.is_some() && self.seats.iter().all(|seat| seen.has_done_enough(seat.host)) {
+        if seen.calls_when_faults_stopped.is_some() && self.app_hosts.iter().all(|app_host| seen.has_done_enough(app_host.host)) {
             seen.history.borrow_mut().close();
         }
         Some(TICK)
@@ -342,7 +342,7 @@ impl Application {
                 continue;
             }
             self.process.set_round(Some(round));
-            let calm = self.seen.borrow().calm.is_some();
+            let calm = self.seen.borrow().calls_when_faults_stopped.is_some();
             let result = match self.calls {
                 Calls::Root => self.call(round).await,
                 Calls::Users { changes_modes } => self.contend(round, changes_modes).await,
@@ -562,7 +562,7 @@ impl Checker for Linearizable {
 
     fn unsettled(&self, world: &World) -> Option<String> {
         let seen = &mut *self.seen.borrow_mut();
-        seen.calm.get_or_insert_with(|| seen.calls.clone());
+        seen.calls_when_faults_stopped.get_or_insert_with(|| seen.calls.clone());
         world.hosts().find_map(|host| {
             let platform = world.guest::<Platform>(host)?;
             if let Some(busy) = seen.busy.get(&host) {
@@ -579,7 +579,7 @@ impl Checker for Linearizable {
 
     fn is_settled(&self, world: &World) -> bool {
         let seen = &mut *self.seen.borrow_mut();
-        seen.calm.get_or_insert_with(|| seen.calls.clone());
+        seen.calls_when_faults_stopped.get_or_insert_with(|| seen.calls.clone());
         world.hosts().all(|host| {
             world.guest::<Platform>(host).is_none_or(|Platform { mount, .. }| {
                 let is_empty = mount.inodes_used() == 0 && mount.handles_open() == 0;

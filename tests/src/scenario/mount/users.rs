@@ -53,7 +53,7 @@ pub struct Log {
     /// Calls of each machine that have succeeded.
     calls: BTreeMap<HostId, u64>,
     /// `calls` when faults stopped.
-    calm: Option<BTreeMap<HostId, u64>>,
+    calls_when_faults_stopped: Option<BTreeMap<HostId, u64>>,
     /// No faults are injected, so every completed write must be visible.
     strict: bool,
     reads: u64,
@@ -76,9 +76,9 @@ impl Log {
     }
 
     /// Calls of a machine that have succeeded since faults have stopped, if they have.
-    fn calm_calls(&self, host: HostId) -> Option<u64> {
+    fn calls_since_faults_stopped(&self, host: HostId) -> Option<u64> {
         let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
-        self.calm.as_ref().map(|calm| count(&self.calls) - count(calm))
+        self.calls_when_faults_stopped.as_ref().map(|calm| count(&self.calls) - count(calm))
     }
 }
 
@@ -220,7 +220,7 @@ impl Users {
         let user = &mut self.users[at];
         let mut log = self.log.borrow_mut();
         if user.stage == Stage::Begin {
-            user.faults_stopped = log.calm.is_some();
+            user.faults_stopped = log.calls_when_faults_stopped.is_some();
             let file = self.rng.below(FILES);
             user.stage = match self.rng.below(8) {
                 _ if user.dir.is_none() => Stage::FindOwn,
@@ -366,7 +366,7 @@ impl Users {
     /// Whether a user has completed its calls and released all its references.
     fn is_finished(&mut self, at: usize) -> bool {
         let user = &mut self.users[at];
-        let calls = self.log.borrow().calm_calls(user.host);
+        let calls = self.log.borrow().calls_since_faults_stopped(user.host);
         if user.stage != Stage::Begin || calls.is_none_or(|calls| calls < GOAL) {
             return false;
         }
@@ -487,19 +487,19 @@ impl Checker for MountChecker {
 
     fn unsettled(&self, world: &World) -> Option<String> {
         let log = &mut *self.log.borrow_mut();
-        log.calm.get_or_insert_with(|| log.calls.clone());
+        log.calls_when_faults_stopped.get_or_insert_with(|| log.calls.clone());
         world.hosts().find_map(|host| {
             let platform = world.guest::<Platform>(host)?;
-            let done = log.calm_calls(host).unwrap_or(0);
+            let done = log.calls_since_faults_stopped(host).unwrap_or(0);
             (done < GOAL).then(|| format!("{host}: {done} calls, {}", platform.describe()))
         })
     }
 
     fn is_settled(&self, world: &World) -> bool {
         let log = &mut *self.log.borrow_mut();
-        log.calm.get_or_insert_with(|| log.calls.clone());
+        log.calls_when_faults_stopped.get_or_insert_with(|| log.calls.clone());
         let mut mounts = world.hosts().filter(|host| world.guest::<Platform>(*host).is_some());
-        mounts.all(|host| log.calm_calls(host).unwrap_or(0) >= GOAL)
+        mounts.all(|host| log.calls_since_faults_stopped(host).unwrap_or(0) >= GOAL)
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {

@@ -94,7 +94,7 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     let recorded = clients(&pair.world);
     let image = pair.world.disk_mut().image();
     let mounting = MountProgram {
-        frozen: mount::frozen(&image, &pair.volume),
+        snapshot: mount::snapshot_volume(&image, &pair.volume),
         ..MountProgram::new(pair.volume, MountLimits::small())
     };
     let host = pair.world.add_host("mount of the copy", mounting);

@@ -231,8 +231,8 @@ fn unreadable() -> Result<(), Violation> {
     make_unreadable(&mut stage, journal, false);
     stage.audit()?;
     run(&mut stage.world, SECOND * 10)?;
-    let behind = Position { seq: stable.next(), ..Position::FIRST };
-    let page = call(&mut stage.world, OTHER, walk(behind))?.data;
+    let past_stable = Position { seq: stable.next(), ..Position::FIRST };
+    let page = call(&mut stage.world, OTHER, walk(past_stable))?.data;
     let mut changed = Page::parse(&page).expect("the mount has made it").entries();
     stage.require("the feed continues with the replayed changes", changed.any(|at| at.ino == ino))
 }

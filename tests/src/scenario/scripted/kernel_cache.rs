@@ -60,9 +60,9 @@ fn lookup(world: &mut World) -> Result<Instant, Violation> {
     let call = begin(world, CACHING, Op::Lookup { dir: ROOT, name });
     let has_ended = |at: &Platform| at.has_ended(call);
     world.run_until(MINUTE, |world| world.guest(CACHING).is_some_and(has_ended))?;
-    let valid = world.guest::<Platform>(CACHING).expect("it runs").valid(call);
+    let ttl = world.guest::<Platform>(CACHING).expect("it runs").reply_ttl(call);
     end(world, CACHING, call)?;
-    Ok(world.clock(CACHING).plus(valid.names.max(valid.attributes)))
+    Ok(world.clock(CACHING).plus(ttl.names.max(ttl.attributes)))
 }
 
 /// Changes the file. The kernel's cache must have expired when the change completes.

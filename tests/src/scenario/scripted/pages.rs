@@ -46,8 +46,8 @@ pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
     run(world, moment)?;
     require(world, has_ended(world, MAPPER, before), "a page and a recall wait for each other")?;
     world.with(MAPPER, |at: &mut Platform, now| {
-        let recall = at.invalidations.pop_front().expect("the attributes are recalled");
-        at.mount.replies_applied(now, &recall);
+        let invalidation = at.invalidations.pop_front().expect("the attributes are recalled");
+        at.mount.replies_applied(now, &invalidation);
     });
     let after = read_pages(world, mapped, false);
     run(world, moment)?;
@@ -55,8 +55,8 @@ pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
     end(world, OTHER, written)?;
     world.run_until(MINUTE, |world| has_ended(world, MAPPER, after))?;
     let mapper: &Platform = world.guest(MAPPER).expect("it runs");
-    let [before, after] = [before, after].map(|call| mapper.valid(call));
-    let sizes = [before, after].map(|valid| valid.file_state.map(|seen| seen.size));
+    let [before, after] = [before, after].map(|call| mapper.reply_ttl(call));
+    let sizes = [before, after].map(|ttl| ttl.file_state.map(|seen| seen.size));
     let is_right = sizes == [Some(3), Some(6)];
     require(world, is_right, "pages came with the wrong size")
 }
@@ -162,12 +162,12 @@ fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data:
 
 /// Completes the invalidation, which must keep the pages that mode `kept` covers.
 fn complete_invalidation(world: &mut World, kept: Mode) -> Result<(), Violation> {
-    let recalled = world.with(MAPPER, |at: &mut Platform, now| {
-        let recall = at.invalidations.pop_front()?;
-        at.mount.invalidated(now, &recall);
-        recall.pages
+    let invalidated = world.with(MAPPER, |at: &mut Platform, now| {
+        let invalidation = at.invalidations.pop_front()?;
+        at.mount.invalidated(now, &invalidation);
+        invalidation.pages
     });
-    require(world, recalled.flatten() == Some(kept), "these pages were not recalled")
+    require(world, invalidated.flatten() == Some(kept), "these pages were not recalled")
 }
 
 fn has_ended(world: &World, host: HostId, call: u64) -> bool {

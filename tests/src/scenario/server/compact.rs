@@ -62,7 +62,7 @@ pub(in crate::scenario) enum CompactionBehaviour {
 
 /// A mount's part in compaction.
 pub(super) struct Compacting {
-    manners: CompactionBehaviour,
+    behaviour: CompactionBehaviour,
     compactor: Compactor<'static>,
     claims: Vec<FakeResult>,
     /// Requests in flight.
@@ -77,12 +77,12 @@ pub(super) struct Compacting {
 impl Compacting {
     pub(super) fn carve(
         arena: &mut Arena<'static>,
-        manners: CompactionBehaviour,
+        behaviour: CompactionBehaviour,
     ) -> Result<Compacting, ArenaFull> {
-        let at_once = if manners == CompactionBehaviour::Idle { 0 } else { 2 };
+        let at_once = if behaviour == CompactionBehaviour::Idle { 0 } else { 2 };
         let limits = CompactLimits { at_once, frames: 32 };
         Ok(Compacting {
-            manners,
+            behaviour,
             compactor: Compactor::carve(arena, &limits, &volume())?,
             claims: Vec::new(),
             in_flight: Vec::new(),
@@ -153,8 +153,8 @@ impl Compacting {
 
     fn on_asked(&mut self, now: Instant, session: &mut ClientSession<'static>, entropy: &mut Rng) {
         let Some(Incoming::Request(ServerRequest::Compact(asked))) = session.head() else { return };
-        let is_odd = self.manners == CompactionBehaviour::Any;
-        let manner = match self.manners {
+        let is_odd = self.behaviour == CompactionBehaviour::Any;
+        let manner = match self.behaviour {
             CompactionBehaviour::Any => entropy.below(20),
             CompactionBehaviour::Silent => 1,
             CompactionBehaviour::Good | CompactionBehaviour::Idle => u64::MAX,
@@ -256,12 +256,12 @@ impl Compacting {
     ) -> Option<Instant> {
         let can = |kind| !leaving && session.can_request(kind).is_ok();
         let free = can(Kind::Compacted) && !self.fake_in_flight;
-        let says = self.compactor.ready().is_some() && can(Kind::CompactReady)
+        let has_message = self.compactor.ready().is_some() && can(Kind::CompactReady)
             || self.compactor.has_result() && free;
         let claims = self.claims.iter().filter(|_| free);
         let claims = claims.map(|claim| claim.at.max(self.retry_at));
         let answer = self.answer.as_ref().map(|(_, at)| *at);
-        claims.chain(says.then_some(self.retry_at)).chain(answer).min()
+        claims.chain(has_message.then_some(self.retry_at)).chain(answer).min()
     }
 }
 

@@ -136,11 +136,11 @@ impl Locking {
         log.require(greeted.is_ok(), || format!("greeting {term}: {greeted:?}"));
     }
 
-    pub(super) fn on_lock_notify(&mut self, now: Instant, tell: &LockNotify, log: &mut Log) {
-        let message = ToClient::parse(&tell.lock);
-        log.require(message.is_ok(), || format!("invalid lock message: {tell:?}"));
+    pub(super) fn on_lock_notify(&mut self, now: Instant, notify: &LockNotify, log: &mut Log) {
+        let message = ToClient::parse(&notify.lock);
+        log.require(message.is_ok(), || format!("invalid lock message: {notify:?}"));
         let Ok(message) = message else { return };
-        if let (ToClient::Grant { name, mode, .. }, Some(root)) = (&message, &tell.root) {
+        if let (ToClient::Grant { name, mode, .. }, Some(root)) = (&message, &notify.root) {
             log.granted(*name, self.term, root.commit);
             self.modes.insert(*name, *mode);
             self.grants += 1;
@@ -217,7 +217,7 @@ impl Locking {
         while let Some(action) = self.locks.poll_action() {
             match action {
                 Action::MakeDurable { .. } => {}
-                Action::DropCaches { name, .. } => self.locks.caches_dropped(now, &name),
+                Action::DropItems { name, .. } => self.locks.items_dropped(now, &name),
             }
         }
         if session.is_up() && session.term() == self.term && !leaving {

@@ -11,13 +11,13 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Asserts that the command exits with `status` and one line that contains all of `says`.
-fn refused(command: &mut Command, status: i32, says: &[&str]) {
+/// Asserts that the command exits with `status` and one line that contains all of `expected`.
+fn refused(command: &mut Command, status: i32, expected: &[&str]) {
     let output = command.output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(status), "{command:?}: {said}");
-    assert_eq!(said.lines().count(), 1, "{command:?}: {said}");
-    assert!(says.iter().all(|part| said.contains(part)), "{command:?}: {said}");
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(status), "{command:?}: {printed}");
+    assert_eq!(printed.lines().count(), 1, "{command:?}: {printed}");
+    assert!(expected.iter().all(|part| printed.contains(part)), "{command:?}: {printed}");
 }
 
 fn outrider(args: &[&str]) -> Command {
@@ -41,12 +41,12 @@ fn invalid_values_are_reported_with_valid_range() {
     let (_dir, volume, _) = made();
     let both = ["-Q", "0,10.0.0.1,7000", "-Q", "3,10.0.0.1,7000"];
     for command in ["mkfs", "tune"] {
-        let says = ["slots 0 and 3 both have 10.0.0.1:7000"];
-        refused(outrider(&[command]).args(both).arg(&volume), 2, &says);
-        let says = ["--recovery-ms must be at least 11000 with a lease of 1000 ms, not 10999"];
-        refused(&mut outrider(&[command, "--recovery-ms", "10999", &volume]), 2, &says);
-        let says = ["--lease-ms must be from 100 to 60000, not 99"];
-        refused(&mut outrider(&[command, "--lease-ms", "99", &volume]), 2, &says);
+        let expected = ["slots 0 and 3 both have 10.0.0.1:7000"];
+        refused(outrider(&[command]).args(both).arg(&volume), 2, &expected);
+        let expected = ["--recovery-ms must be at least 11000 with a lease of 1000 ms, not 10999"];
+        refused(&mut outrider(&[command, "--recovery-ms", "10999", &volume]), 2, &expected);
+        let expected = ["--lease-ms must be from 100 to 60000, not 99"];
+        refused(&mut outrider(&[command, "--lease-ms", "99", &volume]), 2, &expected);
     }
     refused(&mut outrider(&["mkfs", "-s", "100MB", &volume]), 2, &["write 100M for 100 MiB"]);
     refused(&mut outrider(&["print", &volume, "roof"]), 2, &["'roof'", "super, quorum, roots"]);
@@ -58,8 +58,8 @@ fn mkfs_warns_about_loopback_address() {
     let dir = memory_dir();
     let volume = dir.path().join("v");
     let made = outrider(&["mkfs", "-s", "64M"]).arg(&volume).output().unwrap();
-    let said = String::from_utf8(made.stdout).unwrap();
-    assert!(said.contains("Only this host") && said.contains("127.0.0.1:12345"), "{said}");
+    let printed = String::from_utf8(made.stdout).unwrap();
+    assert!(printed.contains("Only this host") && printed.contains("127.0.0.1:12345"), "{printed}");
 }
 
 #[test]
@@ -75,9 +75,9 @@ fn foreign_signature_is_named_in_error() {
     );
     let disk = File::options().write(true).open(&file).unwrap();
     disk.write_all_at(b"EFI PART", 512).unwrap();
-    let says = ["holds a GPT partition table, not an Outrider volume"];
-    refused(&mut outrider(&["server", "--slot", "0", name]), 1, &says);
-    refused(&mut outrider(&["check", name]), 8, &says);
+    let expected = ["holds a GPT partition table, not an Outrider volume"];
+    refused(&mut outrider(&["server", "--slot", "0", name]), 1, &expected);
+    refused(&mut outrider(&["check", name]), 8, &expected);
 }
 
 #[test]
@@ -107,10 +107,10 @@ fn mount_errors_name_cause_and_use_callers_exit_code() {
     fs::create_dir(&at).unwrap();
     let helper = dir.path().join("mount.outrider");
     symlink(program(), &helper).unwrap();
-    let mount = |says: &[&str]| {
+    let mount = |expected: &[&str]| {
         let args = ["-o", "noserver=eio:1", &volume, at.to_str().unwrap()];
-        refused(outrider(&["mount"]).args(args), 1, says);
-        refused(Command::new(&helper).args(args), 32, says);
+        refused(outrider(&["mount"]).args(args), 1, expected);
+        refused(Command::new(&helper).args(args), 32, expected);
     };
     mount(&["no server of", "start one with outrider server"]);
     let mut server = Process::start(&mut outrider(&["server", "--slot", "0", &volume]));

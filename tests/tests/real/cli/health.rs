@@ -54,11 +54,11 @@ fn verdict_names_the_problem() {
     });
     // This host sees the cause. Other hosts see only an unresponsive client until its eviction.
     mount.process.signal(Signal::STOP);
-    let cure = format!(
+    let remedy = format!(
         "{} is hung because its process is paused; resume it with `kill -CONT ",
         at.display()
     );
-    await_verdict(&volume, 1, &format!("{cure}{}`", mount.process.id()));
+    await_verdict(&volume, 1, &format!("{remedy}{}`", mount.process.id()));
     await_reason(&volume, &format!(":{} is unresponsive and will be evicted in", at.display()));
     other.kill();
     await_reason(&volume, "the server of slot 1");

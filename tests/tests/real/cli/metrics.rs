@@ -148,8 +148,8 @@ fn slow_peers_delay_no_scrape_and_are_disconnected() {
 
 /// The resident pages of a process.
 fn resident(pid: u32) -> u64 {
-    let told = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap();
-    told.split(' ').nth(1).unwrap().parse().unwrap()
+    let reported = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap();
+    reported.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
 #[test]
@@ -175,8 +175,8 @@ fn mount_serves_metrics_without_memory_growth() {
         .args([volume.device(), volume.at("second")])
         .output()
         .unwrap();
-    let said = String::from_utf8(second.stderr).unwrap();
-    assert_eq!(said.lines().filter(|line| line.contains("the port is in use")).count(), 1);
+    let printed = String::from_utf8(second.stderr).unwrap();
+    assert_eq!(printed.lines().filter(|line| line.contains("the port is in use")).count(), 1);
     mount.stop();
     server.stop();
 }

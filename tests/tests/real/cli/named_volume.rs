@@ -11,8 +11,8 @@ use std::process::Command;
 /// The command's output (standard error if it fails) and exit code.
 fn outrider(args: &[&str]) -> (String, Option<i32>) {
     let output = Command::new(program()).args(args).output().unwrap();
-    let said = if output.status.success() { output.stdout } else { output.stderr };
-    (String::from_utf8(said).unwrap(), output.status.code())
+    let printed = if output.status.success() { output.stdout } else { output.stderr };
+    (String::from_utf8(printed).unwrap(), output.status.code())
 }
 
 /// Creates a volume on a loop device over `file`.
@@ -30,18 +30,18 @@ fn label_or_uuid_selects_a_unique_device() {
     let by_label = format!("LABEL={label}");
     assert!(outrider(&["check", &by_label]).0.contains("no device on this host holds"));
     let Some(first) = make(&dir.path().join("first"), &label) else { return };
-    let (said, status) = outrider(&["check", &by_label]);
-    assert!(status == Some(0) && said.starts_with(&format!("{} is clean", first.name())), "{said}");
+    let (printed, status) = outrider(&["check", &by_label]);
+    assert!(status == Some(0) && printed.starts_with(&format!("{} is clean", first.name())), "{printed}");
     let Some(second) = make(&dir.path().join("second"), &label) else { return };
     for (command, status) in [("status", 1), ("check", 8)] {
-        let (said, code) = outrider(&[command, &by_label]);
-        assert!(said.contains(first.name()) && said.contains(second.name()), "{said}");
-        assert_eq!((said.lines().count(), code), (1, Some(status)), "{said}");
+        let (printed, code) = outrider(&[command, &by_label]);
+        assert!(printed.contains(first.name()) && printed.contains(second.name()), "{printed}");
+        assert_eq!((printed.lines().count(), code), (1, Some(status)), "{printed}");
     }
     let properties = outrider(&["probe", "--udev", second.name()]).0;
     let uuid = properties.lines().find_map(|line| line.strip_prefix("ID_FS_UUID=")).unwrap();
-    let said = outrider(&["check", &format!("UUID={}", uuid.to_uppercase())]).0;
-    assert!(said.starts_with(&format!("{} is clean", second.name())), "{said}");
+    let printed = outrider(&["check", &format!("UUID={}", uuid.to_uppercase())]).0;
+    assert!(printed.starts_with(&format!("{} is clean", second.name())), "{printed}");
 }
 
 #[test]
@@ -53,12 +53,12 @@ fn blkid_sees_the_device_as_used() {
     File::create(&file).unwrap().set_len(64 << 20).unwrap();
     assert_eq!(blkid(), b"");
     assert_eq!(outrider(&["mkfs", name]).1, Some(0));
-    let said = String::from_utf8(blkid()).unwrap();
+    let printed = String::from_utf8(blkid()).unwrap();
     // blkid sees a partition table, and no mountable file system.
-    assert!(said.contains("PTTYPE=") && !said.contains(" TYPE="), "{said}");
+    assert!(printed.contains("PTTYPE=") && !printed.contains(" TYPE="), "{printed}");
     // mkfs recognizes the volume behind that marker.
-    let (said, status) = outrider(&["mkfs", name]);
-    assert!(status == Some(1) && said.contains("an Outrider volume"), "{said}");
+    let (printed, status) = outrider(&["mkfs", name]);
+    assert!(status == Some(1) && printed.contains("an Outrider volume"), "{printed}");
 }
 
 #[test]
@@ -71,11 +71,11 @@ fn udev_probe_reports_only_volumes() {
     assert_eq!(probe(), (String::new(), Some(0)));
     let label = "x\nID_FS_TYPE=ext4 \u{e9}";
     assert_eq!(outrider(&["mkfs", "-s", "64M", "-L", label, name]).1, Some(0));
-    let (said, _) = probe();
-    let said: Vec<&str> = said.lines().collect();
-    assert_eq!(said[..2], ["ID_FS_TYPE=outrider", "ID_FS_USAGE=filesystem"]);
+    let (printed, _) = probe();
+    let printed: Vec<&str> = printed.lines().collect();
+    assert_eq!(printed[..2], ["ID_FS_TYPE=outrider", "ID_FS_USAGE=filesystem"]);
     assert_eq!(
-        said[4..],
+        printed[4..],
         [
             "ID_FS_LABEL=x_ID_FS_TYPE=ext4_\u{e9}",
             "ID_FS_LABEL_ENC=x\\x0aID_FS_TYPE=ext4\\x20\u{e9}",

@@ -13,17 +13,17 @@ use std::process::Command;
 /// Unescaped, this would clear the screen in two ways, reverse the text, and start a new line.
 const ODD: &str = "odd\x1b[2J\u{9b}2J\u{202e}\r\nforged";
 
-fn assert_text(said: &str) {
-    assert!(said.contains("odd"), "the name is not in {said:?}");
-    let acts = said.contains(['\x1b', '\u{9b}', '\u{202e}', '\r']) || said.contains("\nforged");
-    assert!(!acts, "{said:?}");
+fn assert_text(printed: &str) {
+    assert!(printed.contains("odd"), "the name is not in {printed:?}");
+    let acts = printed.contains(['\x1b', '\u{9b}', '\u{202e}', '\r']) || printed.contains("\nforged");
+    assert!(!acts, "{printed:?}");
 }
 
 fn shown(words: &[&str]) -> String {
     let output = Command::new(program()).args(words).output().unwrap();
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert_text(&said);
-    said
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_text(&printed);
+    printed
 }
 
 #[test]

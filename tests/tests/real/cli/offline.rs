@@ -39,13 +39,13 @@ fn report(dir: &Path, args: &[&str]) -> Value {
     serde_json::from_str(&succeed(dir, args)).unwrap()
 }
 
-/// Asserts that the command exits with `status` and one line that contains `says`.
-fn refused(dir: &Path, args: &[&str], status: i32, says: &str) {
+/// Asserts that the command exits with `status` and one line that contains `expected`.
+fn refused(dir: &Path, args: &[&str], status: i32, expected: &str) {
     let output = outrider(dir, args);
-    let said = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(status), "{args:?}: {said}");
-    assert_eq!(said.lines().count(), 1, "{args:?}: {said}");
-    assert!(said.starts_with("outrider: ") && said.contains(says), "{args:?}: {said}");
+    let printed = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(status), "{args:?}: {printed}");
+    assert_eq!(printed.lines().count(), 1, "{args:?}: {printed}");
+    assert!(printed.starts_with("outrider: ") && printed.contains(expected), "{args:?}: {printed}");
     assert_eq!(text(&output.stdout), "", "{args:?}");
 }
 
@@ -152,11 +152,11 @@ fn mkfs_rejects_occupied_small_or_busy_device() {
         (510, &[0x55, 0xaa], "MBR"),
         (1_000_000, &[1], "data"),
     ];
-    for (at, bytes, says) in cases {
+    for (at, bytes, expected) in cases {
         holding(at, bytes);
         let before = content(dir, "other");
-        refused(dir, &["mkfs", "other"], 1, says);
-        assert_eq!(content(dir, "other"), before, "{says}");
+        refused(dir, &["mkfs", "other"], 1, expected);
+        assert_eq!(content(dir, "other"), before, "{expected}");
     }
     succeed(dir, &["mkfs", "-f", "other"]);
     succeed(dir, &["check", "other"]);
@@ -241,18 +241,18 @@ fn usage_errors_have_one_line_and_right_exit_code() {
 
 #[test]
 fn invalid_volume_is_rejected_unchanged() {
-    let change = |change: fn(&File), check: i32, says: &str| {
+    let change = |change: fn(&File), check: i32, expected: &str| {
         let dir = made();
         let dir = dir.path();
         change(&open(dir, "v"));
         let before = content(dir, "v");
-        refused(dir, &["print", "v"], 1, says);
+        refused(dir, &["print", "v"], 1, expected);
         if check == 8 {
-            refused(dir, &["check", "v"], 8, says);
+            refused(dir, &["check", "v"], 8, expected);
         } else {
-            assert_eq!(outrider(dir, &["check", "v"]).status.code(), Some(check), "{says}");
+            assert_eq!(outrider(dir, &["check", "v"]).status.code(), Some(check), "{expected}");
         }
-        assert_eq!(content(dir, "v"), before, "{says}");
+        assert_eq!(content(dir, "v"), before, "{expected}");
     };
     change(|file| file.set_len(0).unwrap(), 8, "holds no Outrider volume");
     change(|file| file.set_len(60_000).unwrap(), 8, "holds no Outrider volume");
@@ -302,8 +302,8 @@ fn corruption_is_reported_with_id_and_block() {
             let found: Value = serde_json::from_slice(&output.stdout).unwrap();
             let first = &found["findings"][0];
             let expected = (&id.into(), &blkno.into(), &1.into(), &"checksum".into());
-            let told = (&first["id"], &first["blkno"], &first["blocks"], &first["wrong"]);
-            assert_eq!(told, expected);
+            let reported = (&first["id"], &first["blkno"], &first["blocks"], &first["wrong"]);
+            assert_eq!(reported, expected);
             let more = found["findings"].as_array().unwrap().len();
             assert_eq!(more, if blkno == 65 { 2 } else { 1 }, "{found}");
             assert_eq!(outrider(dir, &["check", "v"]).status.code(), Some(4));
@@ -331,11 +331,11 @@ fn boot_fsck_is_quick_unless_volume_is_unusable() {
     };
     // The spare super block is not needed while the primary is valid.
     damage(spare_blkno(BLOCKS).0);
-    let (status, said) = fsck(&["-a", "v"]);
-    assert!(status == 0 && said.contains("is usable"), "{status} {said}");
+    let (status, printed) = fsck(&["-a", "v"]);
+    assert!(status == 0 && printed.contains("is usable"), "{status} {printed}");
     for whole in [&["-a", "-f", "v"][..], &["-f", "v"], &["v"]] {
-        let (status, said) = fsck(whole);
-        assert!(status == 4 && said.contains("E-SPARE"), "{whole:?}: {status} {said}");
+        let (status, printed) = fsck(whole);
+        assert!(status == 4 && printed.contains("E-SPARE"), "{whole:?}: {status} {printed}");
     }
     let roots = report(dir, &["print", "--json", "v", "roots"]);
     roots["roots"]
@@ -343,8 +343,8 @@ fn boot_fsck_is_quick_unless_volume_is_unusable() {
         .unwrap()
         .iter()
         .for_each(|root| damage(root["blkno"].as_u64().unwrap()));
-    let (status, said) = fsck(&["-a", "v"]);
-    assert!(status == 4 && said.contains("E-ROOT"), "{status} {said}");
+    let (status, printed) = fsck(&["-a", "v"]);
+    assert!(status == 4 && printed.contains("E-ROOT"), "{status} {printed}");
 }
 
 #[test]
@@ -429,11 +429,11 @@ fn independent_reader_agrees() {
         assert_eq!(checked["counts"]["records"], records);
         assert_eq!(checked["counts"]["items"], theirs["items"]);
         let items = report(dir, &["print", "--json", "v", "items", "3.1.0.0.0.0"]);
-        let (inode, told) = (&theirs["root"]["inode"], &items["items"][0]);
+        let (inode, reported) = (&theirs["root"]["inode"], &items["items"][0]);
         for field in ["nlink", "uid", "gid", "size", "meta_seq", "next_readdir_pos"] {
-            assert_eq!(inode[field], told[field], "{field}");
+            assert_eq!(inode[field], reported[field], "{field}");
         }
-        let mode = u64::from_str_radix(told["mode"].as_str().unwrap(), 8).unwrap();
+        let mode = u64::from_str_radix(reported["mode"].as_str().unwrap(), 8).unwrap();
         assert_eq!(inode["mode"], mode);
         assert_eq!(theirs["root"]["entries"], Value::Array(Vec::new()));
     }

@@ -76,13 +76,13 @@ impl Volume {
         }
     }
 
-    /// Asserts that the command fails with one line that contains `says`, and writes nothing.
-    fn refuses(&self, args: &[&str], says: &str) {
+    /// Asserts that the command fails with one line that contains `expected`, and writes nothing.
+    fn refuses(&self, args: &[&str], expected: &str) {
         let before = std::fs::read(self.path()).unwrap();
         let output = self.outrider(args);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(said.lines().count(), 1, "{args:?}: {said}");
-        assert!(said.starts_with("outrider: ") && said.contains(says), "{args:?}: {said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(printed.lines().count(), 1, "{args:?}: {printed}");
+        assert!(printed.starts_with("outrider: ") && printed.contains(expected), "{args:?}: {printed}");
         assert!(!output.status.success(), "{args:?}");
         assert!(std::fs::read(self.path()).unwrap() == before, "{args:?} wrote");
     }
@@ -97,18 +97,18 @@ fn sd_notify_reports_readiness_and_status() {
     let mut command = Command::new(program());
     command.args(["server", "--slot", "0", "v"]).current_dir(volume.dir.path());
     let mut server = Process::start(command.env("NOTIFY_SOCKET", &at));
-    let mut said = Vec::new();
-    let mut hear = |what: &str| {
-        while !said.iter().any(|heard: &String| heard.starts_with(what)) {
-            let mut heard = [0; 200];
-            let count = manager.recv(&mut heard).unwrap();
-            said.push(String::from_utf8(heard[..count].to_vec()).unwrap());
+    let mut printed = Vec::new();
+    let mut await_message = |what: &str| {
+        while !printed.iter().any(|received: &String| received.starts_with(what)) {
+            let mut received = [0; 200];
+            let count = manager.recv(&mut received).unwrap();
+            printed.push(String::from_utf8(received[..count].to_vec()).unwrap());
         }
     };
-    hear("READY=1");
-    hear("STATUS=leader in term");
+    await_message("READY=1");
+    await_message("STATUS=leader in term");
     server.signal(Signal::TERM);
-    hear("STATUS=shutting down");
+    await_message("STATUS=shutting down");
     assert!(server.wait().success());
 }
 
@@ -116,7 +116,7 @@ fn sd_notify_reports_readiness_and_status() {
 #[test]
 fn journal_lines_have_priorities_and_follow_verbosity() {
     let volume = volume();
-    let says = |options: &[&str]| -> Vec<String> {
+    let expected = |options: &[&str]| -> Vec<String> {
         let at = volume.dir.path().join("journal");
         let journal = File::create(&at).unwrap();
         let number = journal.metadata().unwrap();
@@ -130,12 +130,12 @@ fn journal_lines_have_priorities_and_follow_verbosity() {
         std::fs::read_to_string(at).unwrap().lines().map(str::to_owned).collect()
     };
     let has = |lines: &[String], what: &str| lines.iter().any(|line| line.starts_with(what));
-    let usual = says(&[]);
+    let usual = expected(&[]);
     assert!(has(&usual, "<5>slot 0: listens at"), "{usual:?}");
     assert!(usual.iter().all(|line| line.starts_with("<5>")), "{usual:?}");
-    let more = says(&["-v"]);
+    let more = expected(&["-v"]);
     assert!(has(&more, "<6>slot 0: elected in term") && has(&more, "<5>slot 0:"), "{more:?}");
-    assert_eq!(says(&["-q"]), Vec::<String>::new());
+    assert_eq!(expected(&["-q"]), Vec::<String>::new());
 }
 
 #[test]
@@ -147,12 +147,12 @@ fn busy_port_is_logged_once_and_retried() {
     assert!(server.expect_line(AT).contains("the port is in use"));
     // The server retries every second.
     std::thread::sleep(Duration::from_millis(2500));
-    let said = server.take_lines();
-    assert!(said.iter().any(|line| line.contains("serves in term")), "{said:?}");
-    assert!(!said.iter().any(|line| line.contains("listen")), "{said:?}");
+    let printed = server.take_lines();
+    assert!(printed.iter().any(|line| line.contains("serves in term")), "{printed:?}");
+    assert!(!printed.iter().any(|line| line.contains("listen")), "{printed:?}");
     drop(taken);
-    let said = server.lines_until("listens at");
-    assert!(said.iter().all(|line| !line.contains(AT)), "{said:?}");
+    let printed = server.lines_until("listens at");
+    assert!(printed.iter().all(|line| !line.contains(AT)), "{printed:?}");
     volume.assert_served();
     server.stop();
 }
@@ -232,14 +232,14 @@ fn running_server_excludes_second_server_and_mkfs() {
     let volume = volume();
     let mut server = volume.start();
     server.expect_line("memory");
-    for (args, says) in [
+    for (args, expected) in [
         (["server", "--slot", "0", "v"].as_slice(), "slot 0 of v is in use on this host"),
         (["mkfs", "-f", "v"].as_slice(), "in use"),
     ] {
         let output = volume.outrider(args);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && said.contains(says), "{said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && printed.contains(expected), "{printed}");
+        assert_eq!(printed.lines().count(), 1, "{printed}");
     }
     server.stop();
 }

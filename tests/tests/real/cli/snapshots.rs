@@ -119,11 +119,11 @@ fn snapshots_are_readable_beside_the_live_volume() {
     assert_eq!(leader(&volume)["clients"], clients);
     // The original's server is not mistaken for a server of the copy.
     let status = json(&["status", "--json"], &one);
-    let said = status["trouble"].as_str().unwrap_or_default();
-    assert!(said.contains("this device is a copy of the volume that it serves"), "{status}");
-    for (of, says) in [(&one, "this device is a copy"), (&mount.at, "has no server")] {
+    let printed = status["trouble"].as_str().unwrap_or_default();
+    assert!(printed.contains("this device is a copy of the volume that it serves"), "{status}");
+    for (of, expected) in [(&one, "this device is a copy"), (&mount.at, "has no server")] {
         let refused = outrider(&["fenced", of.to_str().unwrap()], Path::new("1"));
-        assert!(String::from_utf8_lossy(&refused.stderr).contains(says), "{refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(expected), "{refused:?}");
     }
     let metrics = String::from_utf8(outrider(&["metrics"], &mount.at).stdout).unwrap();
     let up = metrics.lines().find(|line| line.starts_with("outrider_up{")).unwrap();
@@ -146,9 +146,9 @@ fn snapshots_are_readable_beside_the_live_volume() {
 /// The error of a mount with these options, which must fail.
 fn refused(options: &str, device: &Path, at: &Path) -> String {
     let output = outrider(&["mount", "-o", options, device.to_str().unwrap()], at);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && said.lines().count() == 1, "{options}: {said}");
-    said
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && printed.lines().count() == 1, "{options}: {printed}");
+    printed
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn snapshot_mount_errors_name_the_cause() {
     assert!(refused("snapshot", &device, &at).contains("the device is in use"));
     assert!(refused("snapshot,rw", &device, &at).contains("snapshot conflicts with rw"));
     let copy = snapshot(&volume, "copy");
-    let said = refused("ro", &copy, &at);
-    assert!(said.contains("on another device") && said.contains("-o snapshot"), "{said}");
+    let printed = refused("ro", &copy, &at);
+    assert!(printed.contains("on another device") && printed.contains("-o snapshot"), "{printed}");
     used.stop();
     server.stop();
 
@@ -192,8 +192,8 @@ fn snapshot_mount_fails_once_a_server_starts() {
     let mut mount = read(&volume.device(), volume.at("read"));
     assert_eq!(fs::read_to_string(mount.at.join("file")).unwrap(), "text");
     let mut server = volume.serve();
-    let said = mount.process.expect_line("the device is in use");
-    assert!(said.contains("unmount the file system"), "{said}");
+    let printed = mount.process.expect_line("the device is in use");
+    assert!(printed.contains("unmount the file system"), "{printed}");
     assert_eq!(errno(fs::read(mount.at.join("file"))), Some(Errno::IO));
     let unmounted = outrider(&["umount"], &mount.at);
     assert!(String::from_utf8_lossy(&unmounted.stderr).contains("the device is in use"));

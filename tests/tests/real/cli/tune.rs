@@ -46,13 +46,13 @@ impl Volume {
         std::fs::read(self.dir.path().join("v")).unwrap()
     }
 
-    /// Asserts that the command fails with one line that contains `says`, and writes nothing.
-    fn refuses(&self, args: &[&str], status: i32, says: &str) {
+    /// Asserts that the command fails with one line that contains `expected`, and writes nothing.
+    fn refuses(&self, args: &[&str], status: i32, expected: &str) {
         let before = self.read();
         let output = self.outrider(args);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!((output.status.code(), said.lines().count()), (Some(status), 1), "{said}");
-        assert!(said.starts_with("outrider: ") && said.contains(says), "{args:?}: {said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert_eq!((output.status.code(), printed.lines().count()), (Some(status), 1), "{printed}");
+        assert!(printed.starts_with("outrider: ") && printed.contains(expected), "{args:?}: {printed}");
         assert!(self.read() == before, "{args:?} wrote");
     }
 
@@ -93,7 +93,7 @@ fn tune_changes_slots_timeouts_and_label() {
 fn invalid_changes_are_rejected() {
     let volume = Volume::make();
     let [zero, ..] = &volume.voters;
-    for (args, says) in [
+    for (args, expected) in [
         (&["tune", "v"][..], "no change was requested"),
         (&["tune", "-Q", zero, "-Q", "0,10.0.0.1,7", "v"], "slot 0 is given twice"),
         (&["tune", "-Q", "7,10.0.0.1,7", "v"], "NR must be at most 6"),
@@ -104,7 +104,7 @@ fn invalid_changes_are_rejected() {
         (&["tune", "--io-lifetime-ms", "0", "v"], "at least 1"),
         (&["tune", "-L", "x", "--fenced", "x", "v"], "32 hexadecimal digits"),
     ] {
-        volume.refuses(args, 2, says);
+        volume.refuses(args, 2, expected);
     }
 }
 
@@ -113,8 +113,8 @@ fn volume_in_use_is_not_changed() {
     let volume = Volume::make();
     let mut server = volume.serve("0");
     let refused = volume.outrider(&["tune", "-L", "x", "v"]);
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && said.contains("in use"), "{said}");
+    let printed = String::from_utf8(refused.stderr).unwrap();
+    assert!(!refused.status.success() && printed.contains("in use"), "{printed}");
     assert_eq!(volume.print("super")["generation"], 1);
     // A server that was killed on this host is certainly dead, so its claim is void.
     server.kill();
@@ -149,8 +149,8 @@ fn corrupt_newest_root_needs_forget_commits() {
     volume.serve("0").stop();
     let roots = volume.print("roots");
     let newest = roots.as_array().unwrap().iter().find(|root| root["newest"] == true).unwrap();
-    let says = &volume.print("quorum")[0];
-    assert_eq!((&says["confirmed"], &says["confirmed_term"]), (&newest["commit"], &newest["term"]));
+    let expected = &volume.print("quorum")[0];
+    assert_eq!((&expected["confirmed"], &expected["confirmed_term"]), (&newest["commit"], &newest["term"]));
     volume.succeeds(&["check", "v"]);
     let file = OpenOptions::new().write(true).open(volume.dir.path().join("v")).unwrap();
     let at = newest["blkno"].as_u64().unwrap() * BLOCK_BYTES as u64;
@@ -162,9 +162,9 @@ fn corrupt_newest_root_needs_forget_commits() {
     assert!(found.contains("E-ROOT "), "{found}");
     for slot in ["0", "1"] {
         let served = volume.outrider(&["server", "--slot", slot, "v"]);
-        let said = String::from_utf8(served.stderr).unwrap();
+        let printed = String::from_utf8(served.stderr).unwrap();
         let lost = format!("commit {} was confirmed", newest["commit"]);
-        assert!(!served.status.success() && said.contains(&lost), "slot {slot}: {said}");
+        assert!(!served.status.success() && printed.contains(&lost), "slot {slot}: {printed}");
     }
     // Neither slot is left claiming to lead, so no manual fence is needed.
     for slot in volume.print("quorum").as_array().unwrap() {

@@ -40,9 +40,9 @@ fn json(args: &[&str], at: &Path) -> Value {
 fn refusal(args: &[&str], at: &Path) -> String {
     let output = run(args, at);
     assert!(!output.status.success() && output.stdout.is_empty(), "{args:?}: {output:?}");
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(said.lines().count(), 1, "{said}");
-    said
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(printed.lines().count(), 1, "{printed}");
+    printed
 }
 
 /// A feed's entries as (sequence number, inode), in order.
@@ -157,10 +157,10 @@ fn no_entry_appears_below_the_stable_sequence_number() {
             let stable = report["stable"].as_u64().unwrap();
             let place = |at: &Value| (at["major"].as_u64().unwrap(), at["ino"].as_u64().unwrap());
             let now: BTreeSet<_> = report["inodes"].as_array().unwrap().iter().map(place).collect();
-            if let Some((told, before)) = known.get(feed) {
-                let new = now.iter().find(|at| at.0 <= *told && !before.contains(at));
-                assert_eq!(new, None, "{feed} up to {told} had been shown");
-                assert!(stable >= *told, "{stable} comes after {told}");
+            if let Some((reported, before)) = known.get(feed) {
+                let new = now.iter().find(|at| at.0 <= *reported && !before.contains(at));
+                assert_eq!(new, None, "{feed} up to {reported} had been shown");
+                assert!(stable >= *reported, "{stable} comes after {reported}");
             }
             known.insert(feed, (stable, now));
             reached = stable;

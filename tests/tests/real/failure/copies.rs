@@ -45,8 +45,8 @@ fn a_copy_is_not_served_by_the_server_of_its_original() {
     let in_use = copy_of(&volume, "in use");
     for copy in [in_use, at_rest] {
         let mut refused = mount(&copy, &volume.at("copy"));
-        let said = refused.lines_until(REFUSED);
-        assert_eq!(said.len(), 1, "{said:?}");
+        let printed = refused.lines_until(REFUSED);
+        assert_eq!(printed.len(), 1, "{printed:?}");
         assert!(!refused.wait().success());
         fs::remove_file(copy).unwrap();
     }

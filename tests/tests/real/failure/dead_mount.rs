@@ -19,16 +19,16 @@ fn dead_mount_fails_waiters_and_is_replaced() {
     let mut flock = Command::new("flock");
     let mut waiter = Process::start(flock.env("LC_ALL", "C").arg(at.join("file")).arg("true"));
     until("it waits", || {
-        let told = Command::new(program()).arg("counters").arg(&at).output().unwrap().stdout;
-        String::from_utf8(told).unwrap().contains("file_locks.awaited 1").then_some(())
+        let reported = Command::new(program()).arg("counters").arg(&at).output().unwrap().stdout;
+        String::from_utf8(reported).unwrap().contains("file_locks.awaited 1").then_some(())
     });
-    for (command, says) in [("status", "FILE LOCKS AT"), ("metrics", "file_locks_awaited{")] {
-        let told = Command::new(program()).arg(command).arg(&at).output().unwrap().stdout;
-        assert!(String::from_utf8(told).unwrap().contains(says), "{command}");
+    for (command, expected) in [("status", "FILE LOCKS AT"), ("metrics", "file_locks_awaited{")] {
+        let reported = Command::new(program()).arg(command).arg(&at).output().unwrap().stdout;
+        assert!(String::from_utf8(reported).unwrap().contains(expected), "{command}");
     }
     dying.process.kill();
-    let said = waiter.expect_line("flock");
-    assert!(said.contains("not connected") || !is_linux_at_least([6, 9]), "{said}");
+    let printed = waiter.expect_line("flock");
+    assert!(printed.contains("not connected") || !is_linux_at_least([6, 9]), "{printed}");
     let (again, _) = volume.mount("at");
     File::open(at.join("file")).unwrap().lock().unwrap();
     again.stop();

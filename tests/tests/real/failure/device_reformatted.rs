@@ -119,8 +119,8 @@ fn reformat_with(command: &str, what: &str) {
     drop(mount);
     // As after a restart of the service.
     for again in [&["server", "--slot", "0"][..], &["tune", "-L", "mine"]] {
-        let said = String::from_utf8(outrider(again, &volume.device()).stderr).unwrap();
-        assert!(said.contains(&format!("holds {what}")), "{said}");
+        let printed = String::from_utf8(outrider(again, &volume.device()).stderr).unwrap();
+        assert!(printed.contains(&format!("holds {what}")), "{printed}");
     }
     assert!(outrider(&["probe", "--udev"], &volume.device()).stdout.is_empty());
     assert!(start() == before, "{what} was written to");
@@ -177,12 +177,12 @@ fn mkfs_rejects_volume_served_by_another_host() {
     let Some((device, file, _dir)) = made_twice() else { return };
     let mut server = serve(&file);
     let refused = outrider(&["mkfs", "-f"], &device.0);
-    let said = String::from_utf8(refused.stderr).unwrap();
+    let printed = String::from_utf8(refused.stderr).unwrap();
     assert!(
-        !refused.status.success() && said.contains("the server of slot 0 is running"),
-        "{said}"
+        !refused.status.success() && printed.contains("the server of slot 0 is running"),
+        "{printed}"
     );
-    assert_eq!(said.lines().count(), 1, "{said}");
+    assert_eq!(printed.lines().count(), 1, "{printed}");
     assert!(outrider(&["status"], &file).status.success());
     // `-ff` overwrites the volume, and the server exits.
     let made = outrider(&["mkfs", "-ff"], &device.0);

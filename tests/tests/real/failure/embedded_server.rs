@@ -100,16 +100,16 @@ fn unavailable_slot_fails_the_mount() {
     let device = volume.device();
     let mut server = volume.serve();
     let at = volume.at("refused");
-    for (slot, says) in [("1", "has no server in slot 1"), ("0", "is in use on this host")] {
+    for (slot, expected) in [("1", "has no server in slot 1"), ("0", "is in use on this host")] {
         for front in [&["-f"][..], &[]] {
             let options = format!("quorum_slot_nr={slot}");
             let mut args = vec!["mount", "-o", &options];
             args.extend(front);
             args.push(device.to_str().unwrap());
             let refused = outrider(&args, &at);
-            let said = String::from_utf8(refused.stderr).unwrap();
-            assert!(!refused.status.success() && said.contains(says), "{said}");
-            assert!(said.lines().all(|line| line.contains(says)), "{said}");
+            let printed = String::from_utf8(refused.stderr).unwrap();
+            assert!(!refused.status.success() && printed.contains(expected), "{printed}");
+            assert!(printed.lines().all(|line| line.contains(expected)), "{printed}");
         }
     }
     server.stop();

@@ -80,9 +80,9 @@ fn exclusive_commands_name_the_holder_and_readers_succeed() {
     let user = format!("is in use by outrider server (process {})", server.id());
     for args in [&["mkfs", "-ff"][..], &["tune", "-L", "x"]] {
         let refused = outrider(&[args, &[device.name()]].concat());
-        let said = String::from_utf8(refused.stderr).unwrap();
-        assert!(!refused.status.success() && said.contains(&user), "{args:?}: {said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let printed = String::from_utf8(refused.stderr).unwrap();
+        assert!(!refused.status.success() && printed.contains(&user), "{args:?}: {printed}");
+        assert_eq!(printed.lines().count(), 1, "{printed}");
     }
     for command in ["status", "check", "print", "df"] {
         let done = outrider(&[command, device.name()]);

@@ -99,11 +99,11 @@ impl Volume {
         shown["clients"]["mounted"][0]["client"].to_string()
     }
 
-    fn refused(&self, args: &[&str], says: &str) {
+    fn refused(&self, args: &[&str], expected: &str) {
         let output = self.outrider(args);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && said.contains(says), "{args:?}: {said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && printed.contains(expected), "{args:?}: {printed}");
+        assert_eq!(printed.lines().count(), 1, "{printed}");
     }
 
     fn generation(&self) -> Value {
@@ -192,8 +192,8 @@ fn manual_fence_releases_a_dead_client() {
     volume.refused(&["fenced", "v", "4711"], "has no client 4711");
     mount.0.kill();
     until("its connection has ended", || (volume.leader()["clients_connected"] == 0).then_some(()));
-    let said = volume.outrider(&["fenced", "v", &client]);
-    assert!(said.status.success(), "{said:?}");
+    let printed = volume.outrider(&["fenced", "v", &client]);
+    assert!(printed.status.success(), "{printed:?}");
     // There was no wait for the recovery window, and nothing is quarantined.
     let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&0.into(), &0.into()));
@@ -214,14 +214,14 @@ fn tune_rejects_recorded_clients_unless_fenced() {
     volume.refused(&["tune", "-L", "copy", "v"], &format!("client {client} of v is recorded"));
     volume.refused(&["tune", "--forget-commits", "v"], "confirm with --fenced any");
     assert_eq!(volume.generation(), 1);
-    let said = volume.outrider(&["tune", "-L", "copy", "--fenced", "any", "v"]);
-    assert!(said.status.success(), "{said:?}");
+    let printed = volume.outrider(&["tune", "-L", "copy", "--fenced", "any", "v"]);
+    assert!(printed.status.success(), "{printed:?}");
     assert_eq!(volume.generation(), 2);
     let mut server = volume.serve(&[]);
-    let said = volume.outrider(&["fenced", "v", &client]);
-    assert!(said.status.success(), "{said:?}");
+    let printed = volume.outrider(&["fenced", "v", &client]);
+    assert!(printed.status.success(), "{printed:?}");
     server.stop();
     volume.assert_clean();
-    let said = volume.outrider(&["tune", "-L", "again", "v"]);
-    assert!(said.status.success(), "{said:?}");
+    let printed = volume.outrider(&["tune", "-L", "again", "v"]);
+    assert!(printed.status.success(), "{printed:?}");
 }

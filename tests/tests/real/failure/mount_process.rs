@@ -40,8 +40,8 @@ fn await_unmounted(at: &Path) {
 }
 
 /// Asserts that an unmount reports lost changes and fails.
-fn assert_lost(umount: &mut Process, says: &str) {
-    umount.expect_line(says);
+fn assert_lost(umount: &mut Process, expected: &str) {
+    umount.expect_line(expected);
     assert_eq!(umount.wait().code(), Some(1));
 }
 
@@ -110,9 +110,9 @@ fn dead_mount_is_reported_and_can_be_unmounted() {
         Command::new(program()).arg("mount").arg(volume.device()).arg(&at).output().unwrap()
     };
     let refused = again();
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && said.lines().count() == 1, "{said}");
-    assert!(said.contains(&format!("`umount -l {}`", at.display())), "{said}");
+    let printed = String::from_utf8(refused.stderr).unwrap();
+    assert!(!refused.status.success() && printed.lines().count() == 1, "{printed}");
+    assert!(printed.contains(&format!("`umount -l {}`", at.display())), "{printed}");
     assert_lost(&mut umount(&at), "its process died before it left the volume");
     assert!(again().status.success());
     // As umount(8) calls it.
@@ -132,8 +132,8 @@ fn umount_names_processes_in_other_namespaces() {
     let (mut mount, at) = volume.mount("at");
     let mut other = Namespace::new(&volume);
     let mut asked = umount(&at);
-    let told = asked.expect_line("still mounted in the mount namespaces of other processes");
-    assert!(told.contains(&format!("{} (perl)", other.holder.id())), "{told}");
+    let reported = asked.expect_line("still mounted in the mount namespaces of other processes");
+    assert!(reported.contains(&format!("{} (perl)", other.holder.id())), "{reported}");
     assert_eq!(asked.wait().code(), Some(1));
     other.holder.kill();
     assert!(mount.process.wait().success());

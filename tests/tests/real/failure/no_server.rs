@@ -68,7 +68,7 @@ fn requests_time_out_without_server_and_status_explains() {
 
     server.kill();
     // Without a server a request blocks, then fails at the timeout.
-    let (told, ended) = channel();
+    let (sender, ended) = channel();
     let asked = at.clone();
     thread::spawn(move || {
         // The mount answers from its cache until its lease expires.
@@ -79,7 +79,7 @@ fn requests_time_out_without_server_and_status_explains() {
                 .filter(|error| error.raw_os_error() != Some(Errno::NOENT.raw_os_error()));
             thread::sleep(Duration::from_millis(50));
         }
-        told.send(error.unwrap()).unwrap();
+        sender.send(error.unwrap()).unwrap();
     });
     // `status` accepts any path in the mount, and does not access it.
     for path in ["at", "at/dir/file", "link/dir"] {

@@ -42,14 +42,14 @@ use std::time::Duration;
 
 /// The device's size. Its start is filled with a pattern that must never be read back.
 const DEVICE_BYTES: u64 = 1 << 34;
-const SOILED_BYTES: usize = 64 << 20;
+const PREFILLED_BYTES: usize = 64 << 20;
 /// The simulation steps between two polls for answers.
 const STEPS: u32 = 300;
 
 /// A request in progress.
 struct Active {
     id: RequestId,
-    lent: Option<PoolBuf>,
+    op_buffer: Option<PoolBuf>,
 }
 
 /// The clients of one simulated world, each acting as the core of a dispatcher.
@@ -70,13 +70,13 @@ struct Cores {
 
 impl Cores {
     fn queue_answer(&mut self, (mount, task): (usize, u64), ended: Completed) {
-        let Some(Active { id, lent }) = self.active.remove(&(mount, task)) else { return };
+        let Some(Active { id, op_buffer }) = self.active.remove(&(mount, task)) else { return };
         let Completed { running, result, deleted } = ended;
         assert!(!deleted);
-        let buffer = lent.map(|piece| {
-            let (bytes, len) = running.lent.expect("the request has a buffer");
-            piece[..len].copy_from_slice(&bytes[..len]);
-            OpBuffer { buf: piece, len }
+        let buffer = op_buffer.map(|pool_buf| {
+            let (bytes, len) = running.op_buffer.expect("the request has a buffer");
+            pool_buf[..len].copy_from_slice(&bytes[..len]);
+            OpBuffer { buf: pool_buf, len }
         });
         self.answers[mount]
             .push_back((id, Answer::Done { result, buffer, ttl: ReplyTtl::default() }));
@@ -102,8 +102,8 @@ impl Cores {
             {
                 let id = self.active.get(&(mount, task)).map(|active| active.id);
                 let answer = match (wants, id) {
-                    (FrontEndWork::Zero(stretch), _) => {
-                        zero(&self.device, &stretch);
+                    (FrontEndWork::Zero(range), _) => {
+                        zero(&self.device, &range);
                         self.world.transferred(mount, task, true);
                         continue;
                     }
@@ -126,12 +126,12 @@ impl Cores {
 }
 
 /// Zeroes a range as a mount does, by rewriting its block.
-fn zero(device: &fs::File, stretch: &IoRange) {
-    let Place::Blocks(block) = stretch.place else { panic!("nothing to zero") };
-    let (from, at) = (stretch.at as usize % BLOCK_BYTES, block.0 * BLOCK_BYTES as u64);
+fn zero(device: &fs::File, range: &IoRange) {
+    let Place::Blocks(block) = range.place else { panic!("nothing to zero") };
+    let (from, at) = (range.at as usize % BLOCK_BYTES, block.0 * BLOCK_BYTES as u64);
     let mut bytes = Buffer::new(BLOCK_BYTES);
     device.read_exact_at(&mut bytes, at).unwrap();
-    bytes[from..from + stretch.len as usize].fill(0);
+    bytes[from..from + range.len as usize].fill(0);
     device.write_all_at(&bytes, at).unwrap();
 }
 
@@ -156,14 +156,14 @@ impl Core for Cores {
             Op::ReadPages { ino, handle, at, len, .. } => Op::Read { ino, handle, at, len },
             op => op,
         };
-        let copy = buffer.as_ref().map(|lent| (lent.buf.to_vec(), lent.len));
+        let copy = buffer.as_ref().map(|op_buffer| (op_buffer.buf.to_vec(), op_buffer.len));
         let credentials: (Caller, Vec<u32>) = (caller.clone(), Vec::new());
         let begun = self.world.begin(self.at, credentials, now, op.clone(), copy, Vec::new());
         let Some(task) = begun else {
             self.refused += 1;
             return Err(Request { caller, now, op, buffer });
         };
-        let active = Active { id, lent: buffer.map(|lent| lent.buf) };
+        let active = Active { id, op_buffer: buffer.map(|op_buffer| op_buffer.buf) };
         self.active.insert((self.at, task), active);
         Ok(())
     }
@@ -172,8 +172,8 @@ impl Core for Cores {
         self.answers[self.at].pop_front()
     }
 
-    fn note_write_behind(&mut self, behind: bool) {
-        assert!(!behind, "all of a transfer is on the device when it ends");
+    fn note_write_behind(&mut self, is_pending: bool) {
+        assert!(!is_pending, "all of a transfer is on the device when it ends");
     }
 
     fn resume(&mut self, _: Instant, id: RequestId, resume: Resume) {
@@ -199,13 +199,13 @@ impl Core for Cores {
 
     fn close_file_locks(&mut self, _: Ino, _: u64) {}
 
-    fn poll_recall(&mut self) -> Option<Invalidation> {
+    fn poll_invalidation(&mut self) -> Option<Invalidation> {
         None
     }
 
-    fn replies_applied(&mut self, _now: Instant, _recall: &Invalidation) {}
+    fn replies_applied(&mut self, _now: Instant, _invalidation: &Invalidation) {}
 
-    fn invalidated(&mut self, _now: Instant, _recall: &Invalidation) {}
+    fn invalidated(&mut self, _now: Instant, _invalidation: &Invalidation) {}
 
     fn state(&self) -> MountState {
         self.state
@@ -302,7 +302,7 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = dir.path().join("volume");
-    fs::write(&volume, vec![0xee; SOILED_BYTES]).unwrap();
+    fs::write(&volume, vec![0xee; PREFILLED_BYTES]).unwrap();
     fs::File::options().write(true).open(&volume).unwrap().set_len(DEVICE_BYTES).unwrap();
     let mut world = World::new(Vec::leak(memory(mounts)), mounts, seed, root_items());
     world.front_end = Some(VecDeque::new());
@@ -356,16 +356,16 @@ fn drive(
     while !ended.load(Ordering::SeqCst) {
         let mut cores = shared.0.lock().unwrap();
         cores.turn();
-        let said: Vec<_> = cores.answers.iter_mut().map(std::mem::take).collect();
-        if said.iter().all(VecDeque::is_empty) {
+        let taken: Vec<_> = cores.answers.iter_mut().map(std::mem::take).collect();
+        if taken.iter().all(VecDeque::is_empty) {
             // A mount that waits for another's lock continues after the holder's idle timeout.
             let pause = if cores.world.is_parked() { 20 } else { 1 };
             drop(shared.1.wait_timeout(cores, Duration::from_millis(pause)).unwrap());
             continue;
         }
         drop(cores);
-        for (front_end, mut said) in front_ends.iter().zip(said) {
-            front_end.handle_answers(&mut said);
+        for (front_end, mut taken) in front_ends.iter().zip(taken) {
+            front_end.handle_answers(&mut taken);
         }
     }
 }

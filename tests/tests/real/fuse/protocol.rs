@@ -39,7 +39,7 @@ struct Served {
     model: Mutex<Model>,
     replies: Replies,
     parked: Mutex<Vec<(RequestId, Request<Buffer>)>>,
-    news: Mutex<Sender<ParkEvent>>,
+    park_events: Mutex<Sender<ParkEvent>>,
     flushes: AtomicU32,
     links_read: AtomicU32,
     /// The connection is being aborted, so the kernel may no longer wait for a reply.
@@ -61,7 +61,7 @@ impl Served {
         let groups = if caller.uid == 0 { Vec::new() } else { groups.collect() };
         let user = User { uid: caller.uid, gid: caller.gid, groups };
         let (data, reply_capacity) = match &request.buffer {
-            Some(lent) => (&lent.buf[..lent.len], Some(lent.buf.len())),
+            Some(op_buffer) => (&op_buffer.buf[..op_buffer.len], Some(op_buffer.buf.len())),
             None => (&[][..], None),
         };
         let asked =
@@ -97,10 +97,10 @@ impl Filesystem for Served {
             Op::Lookup { name, .. } if name.bytes().starts_with(b"parked") => {
                 self.parked.lock().unwrap().push((id, request));
                 // If the receiver is gone, the test has already failed with its own message.
-                let _ = self.news.lock().unwrap().send(ParkEvent::Parked(id));
+                let _ = self.park_events.lock().unwrap().send(ParkEvent::Parked(id));
             }
             Op::Lookup { name, .. } if name.bytes() == b"panics" => {
-                self.news.lock().unwrap().send(ParkEvent::Parked(id)).unwrap();
+                self.park_events.lock().unwrap().send(ParkEvent::Parked(id)).unwrap();
                 panic!("the test asks for this panic");
             }
             _ => self.answer(id, &request),
@@ -118,7 +118,7 @@ impl Filesystem for Served {
     fn handle_interrupt(&self, id: RequestId) -> bool {
         let parked = self.parked.lock().unwrap().iter().any(|(parked, _)| *parked == id);
         if parked {
-            let _ = self.news.lock().unwrap().send(ParkEvent::Interrupted(id));
+            let _ = self.park_events.lock().unwrap().send(ParkEvent::Interrupted(id));
         }
         parked
     }
@@ -128,7 +128,7 @@ impl Filesystem for Served {
 struct Rig {
     mount: Mount,
     served: Arc<Served>,
-    news: Receiver<ParkEvent>,
+    park_events: Receiver<ParkEvent>,
     at: PathBuf,
     dir: tempfile::TempDir,
 }
@@ -157,8 +157,8 @@ fn rig_with(options: &Options) -> Option<Rig> {
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let at = dir.path().join("mount point");
     fs::create_dir(&at).unwrap();
-    let (mount, served, news) = serve(&at, options).unwrap();
-    Some(Rig { mount, served, news, at, dir })
+    let (mount, served, park_events) = serve(&at, options).unwrap();
+    Some(Rig { mount, served, park_events, at, dir })
 }
 
 fn serve(
@@ -172,7 +172,7 @@ fn serve(
             model: Mutex::new(Model::new(0o777, Time { sec: 1, nsec: 0 })),
             replies,
             parked: Mutex::default(),
-            news: Mutex::new(sender),
+            park_events: Mutex::new(sender),
             flushes: AtomicU32::new(0),
             links_read: AtomicU32::new(0),
             is_aborted: AtomicBool::new(false),
@@ -192,8 +192,8 @@ impl Rig {
         self.at.join(name)
     }
 
-    fn next_news(&self) -> ParkEvent {
-        self.news.recv_timeout(Duration::from_secs(10)).expect("something happens in 10 s")
+    fn next_park_event(&self) -> ParkEvent {
+        self.park_events.recv_timeout(Duration::from_secs(10)).expect("something happens in 10 s")
     }
 
     fn host(&self) -> Host {
@@ -398,9 +398,9 @@ fn xattrs_symlinks_and_statfs_work() {
 
     // The kernel requests the birth time only from Linux 6.6 on.
     if rig.mount.maps_shared() {
-        let told = fs::metadata(rig.path("f")).unwrap();
-        assert!(told.created().unwrap() <= told.modified().unwrap());
-        assert!(told.created().unwrap().elapsed().unwrap() < Duration::from_secs(600));
+        let reported = fs::metadata(rig.path("f")).unwrap();
+        assert!(reported.created().unwrap() <= reported.modified().unwrap());
+        assert!(reported.created().unwrap().elapsed().unwrap() < Duration::from_secs(600));
     }
 
     let target = "t".repeat(4095);
@@ -491,7 +491,7 @@ fn a_parked_request_is_answered_later_by_another_thread() {
     let at = rig.path("parked");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_park_event() else { panic!("not parked") };
         for _ in 0..10 {
             fs::metadata(rig.path("other")).unwrap();
         }
@@ -514,7 +514,7 @@ fn no_lookup_is_sent_without_search_permission() {
     let mut stat = Command::new("stat");
     let refused = stat.arg(rig.path("private/parked")).uid(1234).gid(1234).output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("Permission denied"), "{refused:?}");
-    assert!(rig.news.try_recv().is_err(), "a lookup was sent");
+    assert!(rig.park_events.try_recv().is_err(), "a lookup was sent");
 }
 
 #[test]
@@ -527,10 +527,10 @@ fn a_signal_ends_a_process_that_waits() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_park_event() else { panic!("not parked") };
         let status = Command::new("kill").args([signal, &child.id().to_string()]).status();
         assert!(status.unwrap().success());
-        assert_eq!(rig.next_news(), ParkEvent::Interrupted(id));
+        assert_eq!(rig.next_park_event(), ParkEvent::Interrupted(id));
         assert_eq!(child.try_wait().unwrap(), None);
         drop(rig.served.take_parked(id));
         let answered = rig.mount.replies().reply(id, Err(OpError::Interrupted), &[]);
@@ -573,7 +573,7 @@ fn abort_wakes_blocked_callers() {
     let at = rig.path("parked");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let ParkEvent::Parked(id) = rig.next_news() else { panic!("not parked") };
+        let ParkEvent::Parked(id) = rig.next_park_event() else { panic!("not parked") };
         rig.served.is_aborted.store(true, Ordering::SeqCst);
         rig.mount.abort().unwrap();
         assert!(waiter.join().unwrap().is_err());
@@ -589,7 +589,7 @@ fn panic_in_a_reader_thread_does_not_hang_unmount() {
     let at = rig.path("panics");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let ParkEvent::Parked(_) = rig.next_news() else { panic!("the lookup did not arrive") };
+        let ParkEvent::Parked(_) = rig.next_park_event() else { panic!("the lookup did not arrive") };
         fs::metadata(rig.path("")).unwrap();
         drop(rig);
         assert!(waiter.join().unwrap().is_err());

@@ -282,10 +282,10 @@ fn holders_and_waiters_are_listed_on_every_host() {
     };
     let text = || String::from_utf8(run(&b.join("file"), &[]).stdout).unwrap();
     let holders = |at: &Path| -> Vec<Value> {
-        let told: Value =
+        let reported: Value =
             serde_json::from_slice(&run(&at.join("file"), &["--json"]).stdout).unwrap();
         let fields = ["state", "mounted_at", "pid", "call", "kind", "first", "last"];
-        let holders = told["holders"].as_array().unwrap().iter();
+        let holders = reported["holders"].as_array().unwrap().iter();
         holders.map(|holder| json!(fields.map(|field| &holder[field]))).collect()
     };
     let (here, pid) = (open(&a, "file"), std::process::id());

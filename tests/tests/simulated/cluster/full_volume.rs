@@ -367,11 +367,11 @@ fn links_with_refill() -> Plan {
 }
 
 fn names_in_fragments() -> Plan {
-    Plan { fragments: true, room: 1600, ..Plan::plain(Filler::Attributes) }
+    Plan { fragments: true, free_blocks: 1600, ..Plan::plain(Filler::Attributes) }
 }
 
 fn logs_after_crash() -> Plan {
-    Plan { mounts: 2, room: 3000, mount_crashes: true, ..Plan::plain(Filler::Logs) }
+    Plan { mounts: 2, free_blocks: 3000, mount_crashes: true, ..Plan::plain(Filler::Logs) }
 }
 
 #[test]

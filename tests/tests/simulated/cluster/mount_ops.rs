@@ -532,7 +532,7 @@ impl<'m> Play<'m> {
         let (uid, gid) = (running.caller.uid, running.caller.gid);
         let user = User { uid, gid, groups: running.groups.clone() };
         let brings = matches!(op, Op::Symlink { .. } | Op::Setxattr { .. });
-        let lent = running.lent.as_ref();
+        let lent = running.op_buffer.as_ref();
         let data = match lent {
             Some((buf, len)) if brings => &buf[..*len],
             Some(_) | None => &running.data[..],
@@ -622,7 +622,7 @@ impl<'m> Play<'m> {
     }
 
     fn same_bytes(&mut self, mount: usize, running: &Running, expected: &[u8]) {
-        let (buf, len) = running.lent.as_ref().unwrap();
+        let (buf, len) = running.op_buffer.as_ref().unwrap();
         let bytes = &buf[..*len];
         match running.op {
             Op::Listxattr { .. } => {
@@ -857,7 +857,7 @@ fn list(
                 break ended;
             }
         };
-        let (buf, len) = ended.running.lent.unwrap();
+        let (buf, len) = ended.running.op_buffer.unwrap();
         let before = names.len();
         for entry in EntryReader::new(&buf[..len]) {
             names.push(String::from_utf8(entry.name.to_vec()).unwrap());
@@ -943,7 +943,7 @@ fn readdirplus_terminates_without_cached_locks() {
         world.begin(0, root, Time::default(), op, Some((vec![0; 200], 0)), vec![]).unwrap();
         let ended = (0..10_000).find_map(|_| world.step());
         let (_, ended) = ended.expect("it ends");
-        let (buf, len) = ended.running.lent.unwrap();
+        let (buf, len) = ended.running.op_buffer.unwrap();
         let listed = EntryReader::new(&buf[..len]).next().map(|entry| entry.name.to_vec());
         assert_eq!(listed.as_deref(), Some(text.as_bytes()));
     }

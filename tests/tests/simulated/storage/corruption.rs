@@ -81,10 +81,10 @@ fn populate(mount: &mut Walk<Cluster>, number: usize) {
 fn is_confirmed(image: &DiskImage, volume: &Super) -> bool {
     let slot = Slot::new(0).unwrap();
     let block = image.block(slot.blkno(QUORUM_BLKNO).0);
-    let said = parse(block, &volume.volume(), QUORUM_BLKNO, slot).unwrap().unwrap();
+    let parsed = parse(block, &volume.volume(), QUORUM_BLKNO, slot).unwrap().unwrap();
     let places = parts(image, volume);
     let root = places.iter().find(|place| place.part == Part::Root).unwrap();
-    said.confirmed == rank(image, root)
+    parsed.confirmed == rank(image, root)
 }
 
 /// The term and the number of a root's commit.
@@ -126,10 +126,10 @@ fn sample() -> Sample {
 fn set_confirmed(image: &mut DiskImage, volume: &Super, confirmed: Option<(Term, CommitNo)>) {
     let (slot, key) = (Slot::new(0).unwrap(), volume.volume());
     let blkno = slot.blkno(QUORUM_BLKNO);
-    let said = parse(image.block(blkno.0), &key, QUORUM_BLKNO, slot);
-    let last = said.unwrap().unwrap();
-    let stopped = stopped_record(slot, said, last.host, &[]).unwrap().unwrap_or(last);
-    let ballot = match confirmed {
+    let parsed = parse(image.block(blkno.0), &key, QUORUM_BLKNO, slot);
+    let last = parsed.unwrap().unwrap();
+    let stopped = stopped_record(slot, parsed, last.host, &[]).unwrap().unwrap_or(last);
+    let record = match confirmed {
         Some(confirmed) => {
             let highest_round = stopped.highest_round.max(confirmed.0.round());
             SlotRecord { confirmed, highest_round, ..stopped }
@@ -137,7 +137,7 @@ fn set_confirmed(image: &mut DiskImage, volume: &Super, confirmed: Option<(Term,
         None => forget_commits(stopped),
     };
     let mut block = Block::ZERO;
-    ballot.emit(&mut block, &key, QUORUM_BLKNO);
+    record.emit(&mut block, &key, QUORUM_BLKNO);
     image.write(blkno.0, Rc::new(block));
 }
 
@@ -180,12 +180,12 @@ impl Sample {
 
     /// Whether `check` reports this corruption for the block.
     fn is_found(&self, image: &DiskImage, place: &Place, what: Option<Corruption>) -> bool {
-        let says = |finding: &Finding| {
+        let is_expected = |finding: &Finding| {
             let Problem::Corrupt(wrong) = finding.wrong else { return false };
             let first = matches!(place.part, Part::Super | Part::Spare);
             finding.blkno == place.blkno && (first || what.is_none_or(|what| what == wrong))
         };
-        check(image, &self.volume).iter().any(says)
+        check(image, &self.volume).iter().any(is_expected)
     }
 
     /// Whether a server and a mount fail on this image. Otherwise they must see the original files,
@@ -464,7 +464,7 @@ fn lost_root_blocks_service_until_commits_are_forgotten() {
     let confirmed = rank(&sample.image, root);
     let mut lost = sample.corrupted(root, |block| *block = Block::ZERO);
     let newest = match refusal(&lost, &sample.volume) {
-        Some(Refusal::RootLost { confirmed: said, newest }) if said == confirmed => newest,
+        Some(Refusal::RootLost { confirmed: parsed, newest }) if parsed == confirmed => newest,
         other => panic!("{confirmed:?} is confirmed: {other:?}"),
     };
     assert!(newest < confirmed, "{newest:?} {confirmed:?}");

@@ -6,7 +6,7 @@ extern crate std;
 use super::{Items, LIMITS, Rig, SPACE, fresh, key, volume};
 use crate::block::{Cache, Pins, RequestId};
 use crate::btree::rig::carve;
-use crate::client::compact::choice;
+use crate::client::compact::parse_pick;
 use crate::error::Stop;
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
@@ -15,7 +15,7 @@ use crate::format::wire::message::{Compact, CompactRunRecord, CompactSpaceRecord
 use crate::format::{Block, BlockNo, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, POOL_MAX, Progress};
-use crate::lsm::picker::Choice;
+use crate::lsm::picker::Pick;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 use std::collections::BTreeMap;
 use std::vec::Vec;
@@ -103,15 +103,15 @@ fn lowers(rig: &mut Rig, newest: &mut Items) -> Vec<CompactRunRecord> {
 }
 
 /// The runs and blocks that a local compaction of the same inputs produces.
-fn compact_locally(rig: &Rig, choice: &Choice, asked: &Case) -> (Vec<Run>, BTreeMap<u64, Block>) {
+fn compact_locally(rig: &Rig, pick: &Pick, case: &Case) -> (Vec<Run>, BTreeMap<u64, Block>) {
     let (of, filter_key) = (volume().volume(), volume().fields().name_key);
     let limits = LIMITS.cache();
     let mut cache = carve(|arena| Cache::carve(arena, &limits, of));
     let mut pins = carve(|arena| Pins::carve(arena, &limits));
     let mut merge = carve(|arena| Merge::carve(arena, &of, &filter_key));
     (0..POOL_MAX).for_each(|_| merge.give_block(fresh()));
-    merge.begin(choice);
-    for (run, extent) in asked.message().spaces() {
+    merge.begin(pick);
+    for (run, extent) in case.message().spaces() {
         merge.give_space(run, extent).unwrap();
     }
     let request = RequestId { index: 0, generation: 1 };
@@ -169,25 +169,25 @@ fn remote_compaction_matches_model_and_local_compaction() {
     let (mut tails, mut drops, mut several) = (0, 0, 0);
     for seed in 0..120 {
         let mut rig = Rig::new(seed);
-        let asked = Case::any(&mut rig);
-        let choice = choice(&asked.message(), volume().blocks()).unwrap();
-        let (runs, blocks) = compact_locally(&rig, &choice, &asked);
-        rig.compactor.handle_compact(&asked.message()).unwrap();
+        let case = Case::any(&mut rig);
+        let pick = parse_pick(&case.message(), volume().blocks()).unwrap();
+        let (runs, blocks) = compact_locally(&rig, &pick, &case);
+        rig.compactor.handle_compact(&case.message()).unwrap();
         while !rig.compactor.has_result() {
             assert!(rig.turn() || rig.compactor.has_result(), "no progress");
         }
         let result = rig.compactor.result().unwrap();
         assert_eq!(result.error, None);
-        let said: Vec<_> = result.runs().copied().collect();
-        assert!(said.iter().eq(runs.iter().map(|run| &run.entry)), "seed {seed}");
+        let reported: Vec<_> = result.runs().copied().collect();
+        assert!(reported.iter().eq(runs.iter().map(|run| &run.entry)), "seed {seed}");
         for (blkno, block) in blocks {
             assert!(rig.disk[&blkno].0 == block.0, "seed {seed}: block {blkno}");
         }
-        assert_eq!(choice.check_outputs(&runs), Ok(()), "seed {seed}");
-        assert!(runs.iter().all(|run| run.order == asked.order), "order of the newest input");
-        assert!(read(&rig, &runs) == asked.expected(), "seed {seed}");
-        tails += u32::from(runs.iter().any(|run| run.level != asked.target));
-        drops += u32::from(asked.expected().len() < asked.newest.len());
+        assert_eq!(pick.check_outputs(&runs), Ok(()), "seed {seed}");
+        assert!(runs.iter().all(|run| run.order == case.order), "order of the newest input");
+        assert!(read(&rig, &runs) == case.expected(), "seed {seed}");
+        tails += u32::from(runs.iter().any(|run| run.level != case.target));
+        drops += u32::from(case.expected().len() < case.newest.len());
         several += u32::from(runs.len() > 2);
     }
     assert!(tails > 10 && drops > 10 && several > 3, "{tails} {drops} {several}");

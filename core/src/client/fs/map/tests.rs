@@ -82,12 +82,12 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
     }
     let is_data = |mapping: &Mapping| matches!(mapping, Mapping::Data(_));
     prop_assert_eq!(patch.online, count(&new, is_data) - count(old, is_data));
-    let gone = count(old, is_offline) - count(&new, is_offline);
-    prop_assert_eq!(patch.offline_gone as i64, gone);
+    let removed = count(old, is_offline) - count(&new, is_offline);
+    prop_assert_eq!(patch.offline_removed as i64, removed);
     let freed = patch.freed.iter().flat_map(|run| run.start().0..run.end().0);
-    let gone = old.iter().filter(|(block, _)| !new.contains_key(block));
-    let gone: Vec<u64> = gone.filter_map(|(_, mapping)| place(mapping)).collect();
-    prop_assert_eq!(freed.collect::<Vec<_>>(), gone);
+    let removed = old.iter().filter(|(block, _)| !new.contains_key(block));
+    let removed: Vec<u64> = removed.filter_map(|(_, mapping)| place(mapping)).collect();
+    prop_assert_eq!(freed.collect::<Vec<_>>(), removed);
     Ok(())
 }
 
@@ -134,5 +134,5 @@ fn patch_handles_the_highest_file_block() {
     let left = FileExtent { last: FileBlock(last.0 - 2), len: 2, ..extent };
     assert_eq!(patch.new, [left]);
     assert_eq!(patch.freed, [Extent::new(BlockNo(12), 2)]);
-    assert_eq!((patch.online, patch.offline_gone), (-2, 0));
+    assert_eq!((patch.online, patch.offline_removed), (-2, 0));
 }

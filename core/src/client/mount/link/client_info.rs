@@ -25,7 +25,7 @@ impl ClientInfoState {
     pub(super) fn clock_ms(&self, now: Instant) -> u64 {
         self.info
             .as_ref()
-            .map_or(0, |(given_at, card)| card.after(now.since(*given_at)).clock_ms.get())
+            .map_or(0, |(given_at, client_info)| client_info.after(now.since(*given_at)).clock_ms.get())
     }
 
     /// Marks it as unsent, for a new session.
@@ -37,20 +37,20 @@ impl ClientInfoState {
 impl Link<'_> {
     /// Sends the client information if the leader supports it and does not have it.
     pub(super) fn send_client_info(&mut self, now: Instant) {
-        let Some((given_at, card)) = self.client_info.info else { return };
+        let Some((given_at, client_info)) = self.client_info.info else { return };
         let session = &mut self.leader.session;
         let can = session.is_up() && session.has_features(FEATURE_CLIENT_INFO);
         if self.client_info.is_sent || !can || session.can_request(Kind::SetClientInfo).is_err() {
             return;
         }
-        let card = card.after(now.since(given_at));
-        self.client_info.is_sent = session.request(&ClientRequest::SetClientInfo(card)).is_ok();
+        let client_info = client_info.after(now.since(given_at));
+        self.client_info.is_sent = session.request(&ClientRequest::SetClientInfo(client_info)).is_ok();
     }
 }
 
 impl Mount<'_> {
     /// Sets the client information.
-    pub fn set_client_info(&mut self, now: Instant, card: &ClientInfo) {
-        self.link.client_info = ClientInfoState { info: Some((now, *card)), is_sent: false };
+    pub fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
+        self.link.client_info = ClientInfoState { info: Some((now, *client_info)), is_sent: false };
     }
 }

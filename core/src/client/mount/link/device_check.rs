@@ -192,7 +192,7 @@ impl<'m> DeviceCheck<'m> {
     fn check_quorum_block(&mut self, block: &Block) -> Finding {
         let slot = self.slot.expect("a leader is known");
         let seq = match parse(block, &self.volume, QUORUM_BLKNO, slot) {
-            Ok(Some(ballot)) if ballot.incarnation == self.leader => ballot.seq,
+            Ok(Some(slot_record)) if slot_record.incarnation == self.leader => slot_record.seq,
             // The leader did not write this block.
             Ok(_) | Err(_) => return Finding::Nothing,
         };

@@ -157,7 +157,7 @@ impl<'m> Mount<'m> {
             }
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Received::Failed(error),
             Some(Incoming::Request(request)) => match request {
-                ServerRequest::LockNotify(tell) => Received::Lock(tell),
+                ServerRequest::LockNotify(notify) => Received::Lock(notify),
                 ServerRequest::FileLockNotify(list) => {
                     self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                     Received::Answer(Answer::FileLockNotify)
@@ -182,8 +182,8 @@ impl<'m> Mount<'m> {
         let Some(ticket) = self.link.leader.session.take(now) else { return Ok(false) };
         match taken {
             Received::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
-            Received::Lock(tell) => {
-                self.on_lock_message(now, &tell)?;
+            Received::Lock(notify) => {
+                self.on_lock_message(now, &notify)?;
                 let done = Outcome::Done(ClientAnswer::LockNotify);
                 let _ = self.link.leader.session.answer(ticket, &done);
                 return Ok(true);
@@ -232,14 +232,14 @@ impl<'m> Mount<'m> {
     }
 
     /// Handles a lock message. A grant's root is recorded before the grant takes effect.
-    fn on_lock_message(&mut self, now: Instant, tell: &LockNotify) -> Result<(), Violation> {
-        let message = ToClient::parse(&tell.lock).map_err(|_| Violation)?;
+    fn on_lock_message(&mut self, now: Instant, notify: &LockNotify) -> Result<(), Violation> {
+        let message = ToClient::parse(&notify.lock).map_err(|_| Violation)?;
         self.trace_lock_received(now, &message);
         if self.shutdown.quiescing {
             // The farewell releases all locks.
             return Ok(());
         }
-        if let Some(root) = &tell.root {
+        if let Some(root) = &notify.root {
             self.note_root(root)?;
         }
         match self.locks.handle_message(now, self.link.leader.session.term(), &message) {

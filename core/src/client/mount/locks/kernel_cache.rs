@@ -170,18 +170,18 @@ impl Mount<'_> {
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
     /// [`poll_answer`](Self::poll_answer).
     pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
-        self.locks.poll_invalidation().inspect(|recall| self.trace_invalidation_started(recall))
+        self.locks.poll_invalidation().inspect(|invalidation| self.trace_invalidation_started(invalidation))
     }
 
     /// Reports that all threads have applied the replies that this invalidation covers.
-    pub fn replies_applied(&mut self, now: Instant, recall: &Invalidation) {
-        self.locks.replies_applied(now, recall);
+    pub fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
+        self.locks.replies_applied(now, invalidation);
     }
 
     /// Completes an invalidation.
-    pub fn invalidated(&mut self, now: Instant, recall: &Invalidation) {
-        self.trace_invalidation_finished(now, recall);
-        self.locks.invalidated(now, recall);
+    pub fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
+        self.trace_invalidation_finished(now, invalidation);
+        self.locks.invalidated(now, invalidation);
     }
 
     /// Reports that the kernel caches nothing, because the file system is unmounted.
@@ -219,8 +219,8 @@ impl Mount<'_> {
                 (Duration::ZERO, may(attr.ino))
             }
             (Op::Readdir { ino, plus: true, .. }, Ok(Reply::Bytes)) => {
-                let lent = body.request.buffer.as_ref();
-                let list = lent.map_or(&[][..], |lent| &lent.buf[..lent.len]);
+                let op_buffer = body.request.buffer.as_ref();
+                let list = op_buffer.map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
                 let (mut group, mut all) = (None, may(*ino));
                 for entry in EntryReader::new(list) {
                     let name = LockName::inode(entry.ino);

@@ -27,12 +27,12 @@ impl Mount<'_> {
                 }
                 self.locking.dropping = None;
                 self.counters.revokes += 1;
-                self.locks.caches_dropped(now, &name);
+                self.locks.items_dropped(now, &name);
             }
             match self.locks.poll_action() {
                 None => return More::No,
                 Some(Action::MakeDurable { name: _ }) => self.commit.request_for_revoke(),
-                Some(Action::DropCaches { name, to, pass: _ }) => {
+                Some(Action::DropItems { name, to, pass: _ }) => {
                     self.locking.dropping = Some((name, to))
                 }
             }

@@ -17,8 +17,8 @@ const ATTEMPTS_PER_STEP: u32 = 64;
 
 impl Ops<'_> {
     /// Queues an operation's answer for the platform.
-    pub(in crate::client::mount) fn set_answer(&mut self, at: usize, say: PendingAnswer) {
-        self.slots.body(at).answer = Some(say);
+    pub(in crate::client::mount) fn set_answer(&mut self, at: usize, answer: PendingAnswer) {
+        self.slots.body(at).answer = Some(answer);
         self.slots.set_stage(at, Stage::Answering);
     }
 

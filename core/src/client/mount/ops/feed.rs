@@ -168,7 +168,7 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
         let park = self.ops.walk_waits_for(self.journal.synced().data, self.journal.recorded());
         let request = &mut self.ops.slots.body(at).request;
-        let room = request.buffer.as_mut().map(|lent| PageWriter::new(lent.buf).is_some());
+        let room = request.buffer.as_mut().map(|op_buffer| PageWriter::new(op_buffer.buf).is_some());
         match (request.caller.uid, room) {
             (0, Some(true)) => self.ops.slots.set_stage(at, Stage::Parked(park)),
             (0, Some(false)) => self.finish(at, Err(OpError::Range)),
@@ -184,15 +184,15 @@ impl Mount<'_> {
             |park: &Park| matches!(park, Park::Feed { question } if *question <= answered);
         while let Some(at) = self.ops.slots.oldest_parked(is_answered) {
             let request = &mut self.ops.slots.body(at).request;
-            let (Op::Query(Query::Walk { feed, first, last }), Some(lent)) =
+            let (Op::Query(Query::Walk { feed, first, last }), Some(op_buffer)) =
                 (&request.op, &mut request.buffer)
             else {
                 return;
             };
             let (feed, first, last) = (*feed, *first, (*last).min(end(stable)));
             if first > last {
-                let writer = PageWriter::new(lent.buf).expect("run_walk checked the buffer");
-                lent.len = writer.finish(stable, last, true);
+                let writer = PageWriter::new(op_buffer.buf).expect("run_walk checked the buffer");
+                op_buffer.len = writer.finish(stable, last, true);
                 self.finish(at, Ok(Reply::Bytes));
                 continue;
             }
@@ -222,12 +222,12 @@ impl Mount<'_> {
     /// Copies the entries that were read into the request's page.
     fn fill_page(&mut self, at: usize, reading: &Reading) {
         let request = &mut self.ops.slots.body(at).request;
-        let (Op::Query(Query::Walk { first, .. }), Some(lent)) =
+        let (Op::Query(Query::Walk { first, .. }), Some(op_buffer)) =
             (&mut request.op, &mut request.buffer)
         else {
             return;
         };
-        let (Some(found), Some(mut writer)) = (self.reader.scanned(), PageWriter::new(lent.buf))
+        let (Some(found), Some(mut writer)) = (self.reader.scanned(), PageWriter::new(op_buffer.buf))
         else {
             return;
         };
@@ -245,7 +245,7 @@ impl Mount<'_> {
             let known = Park::Feed { question: self.ops.feed.answered };
             return self.ops.slots.set_stage(at, Stage::Parked(known));
         }
-        lent.len = writer.finish(reading.stable, through, is_end);
+        op_buffer.len = writer.finish(reading.stable, through, is_end);
         self.finish(at, Ok(Reply::Bytes));
     }
 }

@@ -68,13 +68,13 @@ impl<'m> Zeroing<'m> {
     }
 
     /// Starts to zero a range within one block. A job must be free.
-    pub(in crate::client::mount) fn begin(&mut self, slot: usize, stretch: &IoRange) {
+    pub(in crate::client::mount) fn begin(&mut self, slot: usize, io_range: &IoRange) {
         let idle = self.jobs.iter_mut().find(|job| job.stage == Stage::Idle);
         let job = idle.expect("has_room was checked");
-        let start = (stretch.at % BLOCK_BYTES as u64) as usize;
+        let start = (io_range.at % BLOCK_BYTES as u64) as usize;
         job.slot = slot;
-        job.bytes = start..start + stretch.len as usize;
-        match stretch.place {
+        job.bytes = start..start + io_range.len as usize;
+        match io_range.place {
             Place::Blocks(blkno) if job.bytes.end <= BLOCK_BYTES => {
                 job.blkno = blkno;
                 job.stage = Stage::ToRead;
@@ -153,9 +153,9 @@ impl Mount<'_> {
         self.end_zeroing();
         while self.ops.zeroing.has_room()
             && let Some(at) = self.ops.slots.next_to_zero()
-            && let Some(stretch) = self.ops.slots.body(at).zero.take()
+            && let Some(io_range) = self.ops.slots.body(at).zero.take()
         {
-            self.ops.zeroing.begin(at, &stretch);
+            self.ops.zeroing.begin(at, &io_range);
         }
     }
 

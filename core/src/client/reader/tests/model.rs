@@ -114,8 +114,8 @@ impl Mount {
         let mut bench = Bench::new(rng.next(), &limits, &items);
         bench.reader.inject(rng.one_in(2).then(|| Chaos::new(rng.next(), 12)));
         bench.read_errors = [0, 0, 20][rng.below(3) as usize];
-        bench.story.shared.segment.set([3, 5, 9][rng.below(3) as usize]);
-        *bench.story.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
+        bench.fixture.shared.segment.set([3, 5, 9][rng.below(3) as usize]);
+        *bench.fixture.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
         Mount {
             bench,
             truth: Model::new(),
@@ -159,7 +159,7 @@ impl Mount {
             29 if self.one_in(3) => self.advance(),
             30 => self.answer(),
             31 if self.one_in(3) => self.start_search(),
-            _ => self.bench.story.turn(),
+            _ => self.bench.fixture.turn(),
         }
     }
 
@@ -326,7 +326,7 @@ impl Mount {
             taken.insert(transmute!(item.key), value);
             self.bench.items.advance_snapshot();
         }
-        self.bench.story.record(taken);
+        self.bench.fixture.record(taken);
         self.make_story_durable();
         assert!(self.bench.items.snapshot_done(snapshot, self.bench.root().commit));
         self.grant_all();
@@ -364,14 +364,14 @@ impl Mount {
                 None => drop(self.truth.remove(key)),
             }
         }
-        self.bench.story.record(changes);
-        self.bench.story.settle();
+        self.bench.fixture.record(changes);
+        self.bench.fixture.settle();
     }
 
     fn merge(&mut self) {
         let rng = Rng(self.bench.rng.next());
-        let op = compact(self.bench.story.shared.clone(), rng);
-        self.bench.story.run(op);
+        let op = compact(self.bench.fixture.shared.clone(), rng);
+        self.bench.fixture.run(op);
     }
 
     /// Commits everything, and may or may not notify the client.
@@ -383,13 +383,13 @@ impl Mount {
     }
 
     fn make_story_durable(&mut self) {
-        self.bench.story.settle();
-        self.bench.story.commit();
+        self.bench.fixture.settle();
+        self.bench.fixture.commit();
     }
 
     /// Records that the reader knows the durable root.
     fn on_root(&mut self) {
-        self.root_items = self.bench.story.rig.durable.world.model.clone();
+        self.root_items = self.bench.fixture.rig.durable.world.model.clone();
         if let Some((_, models)) = &mut self.search {
             models.push(self.root_items.clone());
         }
@@ -398,8 +398,8 @@ impl Mount {
 
     /// Grants the client all locks, with the durable root.
     fn grant_all(&mut self) {
-        let durable = &self.bench.story.rig.durable.world;
-        if durable.next_order != self.bench.story.rig.world.next_order {
+        let durable = &self.bench.fixture.rig.durable.world;
+        if durable.next_order != self.bench.fixture.rig.world.next_order {
             return;
         }
         let root = self.bench.root();
@@ -517,7 +517,7 @@ fn run_seed(seed: u64, totals: &mut Totals) {
     totals.searches += mount.totals.searches;
     totals.scanned += mount.totals.scanned;
     totals.io_failures += mount.totals.io_failures;
-    totals.merges += mount.bench.story.shared.merges.get();
+    totals.merges += mount.bench.fixture.shared.merges.get();
 }
 
 #[test]

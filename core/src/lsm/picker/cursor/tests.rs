@@ -40,7 +40,7 @@ impl ModelRun {
 }
 
 /// Makes one pick, as the picker does. Returns the candidates examined, with the selected one last.
-fn choose(
+fn pick(
     turns: &mut Cursors,
     runs: &[ModelRun],
     idle: impl Fn(usize) -> bool,
@@ -93,25 +93,25 @@ proptest! {
         let idle = |at: usize| busy >> (at % 64) & 1 == 0;
         let all = (0..runs.len()).filter(|at| idle(*at)).count();
         let mut last = BTreeMap::new();
-        for choice in 0..3 * all * usize::from(ROUND_ROBIN_PERIOD) {
-            let Some(mut others) = choose(&mut turns, &runs, idle) else {
+        for round in 0..3 * all * usize::from(ROUND_ROBIN_PERIOD) {
+            let Some(mut others) = pick(&mut turns, &runs, idle) else {
                 panic!("of {all} none was taken");
             };
             let taken = others.pop().unwrap();
             prop_assert!(idle(taken) && others.len() < CANDIDATES_MAX as usize);
-            let is_turn = (choice + 1) % usize::from(ROUND_ROBIN_PERIOD) == 0;
+            let is_turn = (round + 1) % usize::from(ROUND_ROBIN_PERIOD) == 0;
             prop_assert!(!is_turn || others.is_empty());
             for other in others {
                 prop_assert!(!runs[other].is_cheaper(&runs[taken]));
             }
-            last.insert(taken, choice);
+            last.insert(taken, round);
         }
         if all == 0 {
-            prop_assert_eq!(choose(&mut turns, &runs, idle), None);
+            prop_assert_eq!(pick(&mut turns, &runs, idle), None);
         }
         // Of three round-robin cycles, the last two select each run at least once.
         prop_assert_eq!(last.len(), all);
-        prop_assert!(last.values().all(|choice| *choice >= all * usize::from(ROUND_ROBIN_PERIOD)));
+        prop_assert!(last.values().all(|round| *round >= all * usize::from(ROUND_ROBIN_PERIOD)));
     }
 }
 
@@ -119,9 +119,9 @@ proptest! {
 fn run_without_overlap_is_picked_immediately() {
     let runs = [ModelRun::new(0, 9, 90), ModelRun::new(1, 1, 0), ModelRun::new(2, 9, 0)];
     let mut turns = Cursors::new();
-    assert_eq!(choose(&mut turns, &runs, |_| true), Some(std::vec![0, 1]));
+    assert_eq!(pick(&mut turns, &runs, |_| true), Some(std::vec![0, 1]));
     // The next pick starts after it.
-    assert_eq!(choose(&mut turns, &runs, |_| true), Some(std::vec![2]));
+    assert_eq!(pick(&mut turns, &runs, |_| true), Some(std::vec![2]));
 }
 
 #[test]

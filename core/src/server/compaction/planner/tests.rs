@@ -7,7 +7,7 @@ use crate::format::ClientId;
 use crate::format::records::ManifestEntry;
 use crate::format::root::LEVELS;
 use crate::lsm::manifest::Run;
-use crate::lsm::picker::{Choice, Policy};
+use crate::lsm::picker::{Pick, Policy};
 use crate::server::limits::ServerLimits;
 use crate::server::timers::{REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
 use core::time::Duration;
@@ -24,11 +24,11 @@ fn planner() -> Planner<'static> {
 }
 
 /// A compaction of this many level 0 runs into level 1.
-fn choice(runs: u64) -> Choice {
+fn new_pick(runs: u64) -> Pick {
     let run = |order| Run { level: 0, order, entry: ManifestEntry::new_zeroed() };
     let uppers = (0..runs).map(run).collect();
     let lowers = heapless::Vec::new();
-    Choice { uppers, lowers, target: 1, tail_after: None, drop_tombstones: false }
+    Pick { uppers, lowers, target: 1, tail_after: None, drop_tombstones: false }
 }
 
 fn level_0(runs: u64) -> [u64; LEVELS] {
@@ -43,8 +43,8 @@ fn slow_remote_compaction_stops_throttling_writes() {
     let asked_at = Instant(0).plus(Duration::from_secs(100));
     assert!(planner.throttles_writes(&level_0(LIMIT), false), "a compaction is about to start");
     assert!(!planner.throttles_writes(&level_0(LIMIT - 1), true));
-    let choice = Some(choice(LIMIT));
-    planner.jobs[0] = Job { client: ClientId(1), id: 1, choice, asked_at, ..Job::NONE };
+    let pick = Some(new_pick(LIMIT));
+    planner.jobs[0] = Job { client: ClientId(1), id: 1, pick, asked_at, ..Job::NONE };
     assert!(planner.throttles_writes(&level_0(LIMIT), false));
     assert_eq!(planner.poll_timeout(), Some(asked_at.plus(THROTTLE_TIMEOUT)));
     planner.jobs[0].is_slow = true;

@@ -1,6 +1,6 @@
 //! Verdicts for healthy and unhealthy volumes.
 
-use super::{Observations, State, judge, why_no_leader};
+use super::{Observations, State, evaluate, why_no_leader};
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::status::names::Names;
@@ -75,9 +75,9 @@ fn verdict(
     let names = Names { here: vec![HostId(HERE)], client_infos };
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
-    let picture =
+    let observations =
         Observations { device, leader, voters, mounts_here, slowest_read, names, clock_ms };
-    let verdict = judge(&picture);
+    let verdict = evaluate(&observations);
     (verdict.state, verdict.reasons[0].clone())
 }
 
@@ -115,8 +115,8 @@ fn volume_without_leader_is_down() {
 
 #[test]
 fn missing_leader_names_server_to_start() {
-    let check = |standings: [SlotState; 2], has_led, words: &[&str]| {
-        let voters = [voter(0, standings[0]), voter(1, standings[1])];
+    let check = |states: [SlotState; 2], has_led, words: &[&str]| {
+        let voters = [voter(0, states[0]), voter(1, states[1])];
         let why = why_no_leader("/dev/sdb", &voters, has_led);
         words.iter().for_each(|word| assert!(why.contains(word), "{word:?} is not in {why:?}"));
         why
@@ -145,7 +145,7 @@ fn broken_local_mounts_are_reported() {
     let check = |health, words: &[&str]| {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
         let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
-        let verdict = judge(&Observations {
+        let verdict = evaluate(&Observations {
             device: "/dev/sdb",
             leader: Ok(&answer),
             voters: &voters,
@@ -211,11 +211,11 @@ fn full_volume_is_reported() {
 #[test]
 fn host_names_are_escaped_and_clock_skew_is_reported() {
     let mut answer = answer();
-    let card = |client: u64, clock_ms| ClientInfo {
+    let client_info = |client: u64, clock_ms| ClientInfo {
         client: client.into(),
         ..ClientInfo::new(b"web1\x1b[2J", b"/data", clock_ms)
     };
-    answer.client_infos = vec![card(4, NOON + 4000), card(5, NOON - 7_200_000)];
+    answer.client_infos = vec![client_info(4, NOON + 4000), client_info(5, NOON - 7_200_000)];
     let words = ["web1\\u001b[2J is 2 h 0 min behind this host's", "NTP"];
     assert_verdict(&of(&answer), State::Degraded, &words);
     answer.waits.push(wait(5, 4, 9));

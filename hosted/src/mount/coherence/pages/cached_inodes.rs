@@ -56,7 +56,7 @@ impl CachedInodes {
 
     /// All files, with or without those whose pages may be dirty.
     pub(super) fn all(&self, with_dirty: bool) -> Vec<Ino> {
-        let meant = |at: &Bits| if with_dirty { at.cached } else { at.cached & !at.writable };
-        self.0.iter().flat_map(|(word, bits)| inodes(*word, meant(bits))).collect()
+        let selected = |at: &Bits| if with_dirty { at.cached } else { at.cached & !at.writable };
+        self.0.iter().flat_map(|(word, bits)| inodes(*word, selected(bits))).collect()
     }
 }

@@ -33,9 +33,9 @@ fn complete(pages: &mut Pages, id: u64) -> Vec<Action> {
     pages.dequeue(FILE, RequestId(id), Some(100))
 }
 
-fn recall(pages: &mut Pages, kept: Mode) -> Action {
+fn start_invalidation(pages: &mut Pages, kept: Mode) -> Action {
     let name = LockName::inode(FILE);
-    pages.recall(Invalidation { name, number: 0, names: false, pages: Some(kept) }, kept)
+    pages.start_invalidation(Invalidation { name, number: 0, includes_entries: false, pages: Some(kept) }, kept)
 }
 
 fn attempted(next: &[Action]) -> InvalidationId {
@@ -51,8 +51,8 @@ fn invalidation_skips_blocked_reads_and_completes_once() {
     assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
     read(pages, 1, 0);
     complete(pages, 1);
-    assert!(matches!(recall(pages, Mode::Read), Action::Invalidated(_)), "nothing was stored");
-    let id = attempted(&[recall(pages, Mode::Null)]);
+    assert!(matches!(start_invalidation(pages, Mode::Read), Action::Invalidated(_)), "nothing was stored");
+    let id = attempted(&[start_invalidation(pages, Mode::Null)]);
     assert_eq!(pages.attempt(id).unwrap().ranges, [ALL]);
     assert_eq!(attempted(&read(pages, 2, 3)), id);
     assert_eq!(pages.attempt(id).unwrap().ranges, [0..3 * CHUNK, 4 * CHUNK..ALL.end]);
@@ -89,7 +89,7 @@ fn dirty_pages_are_invalidated_for_a_reader_and_kept_in_an_outage() {
     pages.close(FILE, Handle(1));
     assert!(pages.files.is_empty());
     assert!(pages.lose_lease(false).is_none() && pages.lose_lease(true).is_some());
-    attempted(&[recall(pages, Mode::Read)]);
+    attempted(&[start_invalidation(pages, Mode::Read)]);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn invalidation_skips_a_file_only_without_dirty_pages() {
         open(pages, 1, access);
         read(pages, 1, 0);
         complete(pages, 1);
-        recall(pages, Mode::Null);
+        start_invalidation(pages, Mode::Null);
         let next = pages.skip_file(FILE);
         assert_eq!(matches!(next[..], [Action::Invalidated(_), Action::Run(_)]), passes);
         assert!(pages.cached.has(FILE));

@@ -64,8 +64,8 @@ impl Fixture {
         let ((image, volume), root, survives) =
             (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
         let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
-        let atlas = FaultInjector::fixed(&root, promise, survives, 1_000_000);
-        let mut world = World::with_injector(&root, atlas, image);
+        let injector = FaultInjector::fixed(&root, promise, survives, 1_000_000);
+        let mut world = World::with_injector(&root, injector, image);
         for me in 0..SERVERS {
             world.add_host("server", ServerProgram::new(me, volume));
         }
