@@ -246,7 +246,7 @@ fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> 
         };
         let remedy = match client {
             _ if is_evicted => {
-                "it is evicted, and its writable ranges stay locked until it is fenced".to_owned()
+                "it is evicted, and keeps its write locks until it is fenced".to_owned()
             }
             Some(client) if client.is_connected() => {
                 "check the load on its host, or unmount it there".to_owned()

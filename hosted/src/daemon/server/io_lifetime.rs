@@ -42,8 +42,8 @@ impl IoLifetime {
             Some(_) | None => return,
         };
         notice(&format!(
-            "slot {slot}: I/O lifetime: {seconds} s ({source}); file ranges that an unfenced \
-             client could overwrite stay locked for that long"
+            "slot {slot}: I/O lifetime: {seconds} s ({source}); files that an unfenced \
+             client could still write stay locked for that long"
         ));
     }
 }
