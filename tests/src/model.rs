@@ -885,7 +885,13 @@ impl Model {
         Ok(Reply::Opened(self.add_handle(ino)).into())
     }
 
-    fn readdir(&mut self, ino: Ino, part: Range<u64>, plus: bool, capacity: usize) -> Result<OpOutput> {
+    fn readdir(
+        &mut self,
+        ino: Ino,
+        part: Range<u64>,
+        plus: bool,
+        capacity: usize,
+    ) -> Result<OpOutput> {
         let directory = self.directory(ino)?;
         let dots = [(0, &b"."[..], ino), (1, &b".."[..], directory.parent)];
         let dots = dots.into_iter().filter(|_| self.nodes[&ino].attr.nlink > 0);

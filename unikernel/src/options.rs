@@ -221,7 +221,11 @@ impl Options {
                 }
                 ("alone", None) => once(&mut options.alone, Exclusion::Volume, repeated)?,
                 ("fenced", Some(value)) => {
-                    once(&mut options.manual_fence, parse_fenced(value).ok_or(malformed)?, repeated)?;
+                    once(
+                        &mut options.manual_fence,
+                        parse_fenced(value).ok_or(malformed)?,
+                        repeated,
+                    )?;
                 }
                 ("trace", Some(value)) => {
                     let directives = Directives::parse(value).map_err(|_| malformed)?;

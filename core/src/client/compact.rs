@@ -46,7 +46,7 @@ use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
-use crate::lsm::picker::{Pick, LOWERS_MAX, UPPERS_DOWN_MAX, UPPERS_MAX};
+use crate::lsm::picker::{LOWERS_MAX, Pick, UPPERS_DOWN_MAX, UPPERS_MAX};
 use crate::node::More;
 use core::fmt;
 use heapless::{Deque, Vec};
@@ -572,11 +572,7 @@ fn parse_pick(compact: &Compact<'_>, volume_blocks: u64) -> Result<Pick, Corrupt
 
 /// Checks that the output extents lie within the volume and overlap neither each other nor an
 /// input.
-fn check_spaces(
-    compact: &Compact<'_>,
-    pick: &Pick,
-    volume_blocks: u64,
-) -> Result<(), Corruption> {
+fn check_spaces(compact: &Compact<'_>, pick: &Pick, volume_blocks: u64) -> Result<(), Corruption> {
     let mut taken: Vec<Extent, CHANGE_MAX> = pick.runs().map(|run| run.entry.extent()).collect();
     let mut runs: Vec<RunId, CHANGE_MAX> = pick.runs().map(Run::id).collect();
     for (run, extent) in compact.spaces() {

@@ -281,7 +281,8 @@ impl<'m> Mount<'m> {
             self.ops.slots.oldest_answering()?
         };
         let id = self.ops.slots.id(at);
-        let mut pending_answer = self.ops.slots.body(at).answer.take().expect("the slot has an answer");
+        let mut pending_answer =
+            self.ops.slots.body(at).answer.take().expect("the slot has an answer");
         if self.has_ended() && !matches!(pending_answer, PendingAnswer::Done(_)) {
             pending_answer = PendingAnswer::Done(Err(OpError::Io));
         }

@@ -629,11 +629,13 @@ impl Slot {
         let Range { first, last } = self.wanted;
         if let Some(below) = predecessor(&to.first).filter(|below| first <= *below) {
             let removed = Range { first, last: below.min(last) };
-            self.dropped[0] = Some(self.dropped[0].map_or(removed, |before| hull(&before, &removed)));
+            self.dropped[0] =
+                Some(self.dropped[0].map_or(removed, |before| hull(&before, &removed)));
         }
         if let Some(above) = successor(&to.last).filter(|above| *above <= last) {
             let removed = Range { first: above.max(first), last };
-            self.dropped[1] = Some(self.dropped[1].map_or(removed, |before| hull(&before, &removed)));
+            self.dropped[1] =
+                Some(self.dropped[1].map_or(removed, |before| hull(&before, &removed)));
         }
         self.wanted = Range { first: first.max(to.first), last: last.min(to.last) };
     }

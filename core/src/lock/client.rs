@@ -720,9 +720,7 @@ impl<'m> LockClient<'m> {
             let revoke = lock.revoke.as_mut().expect("it has a next phase");
             revoke.phase = phase;
             match phase {
-                Phase::Grace { .. }
-                | Phase::AwaitEntries
-                | Phase::Drain { notified: false } => {}
+                Phase::Grace { .. } | Phase::AwaitEntries | Phase::Drain { notified: false } => {}
                 Phase::InvalidatePages => {
                     self.actions.exclude(&mut self.in_actions, slot);
                 }
@@ -747,9 +745,7 @@ impl<'m> LockClient<'m> {
         match phase {
             Phase::Grace { until } => (now >= lock.grace_end(until, to, self.limits.linger))
                 .then_some(Phase::InvalidatePages),
-            Phase::InvalidatePages => {
-                (!lock.pages.are_beyond(to)).then_some(Phase::AwaitEntries)
-            }
+            Phase::InvalidatePages => (!lock.pages.are_beyond(to)).then_some(Phase::AwaitEntries),
             Phase::AwaitEntries => {
                 (now >= lock.entries_cached_until(to)).then_some(Phase::Drain { notified: false })
             }

@@ -786,7 +786,8 @@ fn long_runs_match_model() {
     for count in [operations, grants, revokes, reclaims, recovered, extra_passes] {
         assert!(count > 0, "the runs never produced one kind of event");
     }
-    let Counts { refused, stale_releases, failovers, unfenced, duplicates, stale_terms, .. } = total;
+    let Counts { refused, stale_releases, failovers, unfenced, duplicates, stale_terms, .. } =
+        total;
     for count in [refused, stale_releases, failovers, unfenced, duplicates, stale_terms] {
         assert!(count > 0, "the runs never produced one kind of event");
     }

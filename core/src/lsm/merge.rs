@@ -26,7 +26,7 @@
 
 use super::build::{BuildSpace, FILTER_BLOCKS_MAX, Refused, RunBuilder, Sealed, filter_blocks};
 use super::manifest::{CHANGE_MAX, Change, Run};
-use super::picker::{Pick, LOWERS_MAX, UPPERS_MAX};
+use super::picker::{LOWERS_MAX, Pick, UPPERS_MAX};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};

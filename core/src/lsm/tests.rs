@@ -11,7 +11,7 @@ use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run, pins_per_change};
 use super::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_MIN, Progress};
-use super::picker::{Pick, PINS_PER_PICK, PickProgress, Picker, PickerInput, Policy, move_down};
+use super::picker::{PINS_PER_PICK, Pick, PickProgress, Picker, PickerInput, Policy, move_down};
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::block::{Cache, Limits, Pins, RequestId};
@@ -825,7 +825,8 @@ fn deleting_all_keys_empties_deeper_levels() {
 #[test]
 fn compaction_output_shrinks_after_mass_deletion() {
     let mut fixture = Fixture::new(6, CHANGE_MAX as u32);
-    *fixture.shared.picker.borrow_mut() = Picker::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
+    *fixture.shared.picker.borrow_mut() =
+        Picker::new(Policy { level_0_runs: 1, ..Policy::STANDARD });
     let much = 2 * u64::from(FILTER_ITEMS);
     let inode = |n| KeyBytes::from(Key::inode(Ino(n)));
     fixture.record((1..=much).map(|n| (inode(n), Some(std::vec![1; 100]))).collect());

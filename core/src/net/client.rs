@@ -425,7 +425,8 @@ impl<'m> ClientSession<'m> {
             match self.phase {
                 Phase::Idle | Phase::Over(_) => return Ok(()),
                 Phase::Greeting(mut handshake) => {
-                    let admitted = handshake.advance(now, &self.config.cluster, &mut self.framed)?;
+                    let admitted =
+                        handshake.advance(now, &self.config.cluster, &mut self.framed)?;
                     self.phase = Phase::Greeting(handshake);
                     let Some(admitted) = admitted else { return Ok(()) };
                     self.on_admitted(now, &admitted)?;

@@ -1,23 +1,23 @@
 //! Request handlers and their shared types. Each handler is restartable: after a wait it runs again
 //! from the top.
 //!
-//! * [`table`]: the requests in progress.
-//! * [`execute`]: runs requests, commits them and answers them.
-//! * [`claims`]: the claim checks that confirm commits.
-//! * [`throttle`]: back-pressure.
-//! * [`jobs`]: background jobs.
-//! * [`greeting`]: creates the record of a new client.
-//! * [`load`]: loads the client records at the start of a term.
-//! * [`loan`]: lends space and ids to a client.
-//! * [`placement`]: picks the free extent for a loan.
-//! * [`recall_space`]: recalls unused loans when space is short.
-//! * [`transaction`]: commits a client's changes.
-//! * [`verify_runs`]: checks that a client's runs are on this server's device.
-//! * [`farewell`]: removes a client that no longer writes.
-//! * [`eviction`]: quarantines the loans of a client that may still write.
-//! * [`replay`]: replays the journal of a client in either case.
-//! * [`compaction`]: records the result of a remote compaction.
-//! * [`freed`]: returns freed extents to the free trees.
+//! * `table`: the requests in progress.
+//! * `execute`: runs requests, commits them and answers them.
+//! * `claims`: the claim checks that confirm commits.
+//! * `throttle`: back-pressure.
+//! * `jobs`: background jobs.
+//! * `greeting`: creates the record of a new client.
+//! * `load`: loads the client records at the start of a term.
+//! * `loan`: lends space and ids to a client.
+//! * `placement`: picks the free extent for a loan.
+//! * `recall_space`: recalls unused loans when space is short.
+//! * `transaction`: commits a client's changes.
+//! * `verify_runs`: checks that a client's runs are on this server's device.
+//! * `farewell`: removes a client that no longer writes.
+//! * `eviction`: quarantines the loans of a client that may still write.
+//! * `replay`: replays the journal of a client in either case.
+//! * `compaction`: records the result of a remote compaction.
+//! * `freed`: returns freed extents to the free trees.
 //!
 //! # Invariants
 //!

@@ -171,7 +171,12 @@ impl Server<'_> {
     }
 
     #[inline]
-    pub(super) fn trace_lock_received(&mut self, now: Instant, client: ClientId, lock_request: &ToServer) {
+    pub(super) fn trace_lock_received(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        lock_request: &ToServer,
+    ) {
         let event = match *lock_request {
             ToServer::Request { name: lock, mode } => {
                 TraceEvent::LockRequestReceived { client, lock, mode }

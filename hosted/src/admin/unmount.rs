@@ -114,8 +114,7 @@ fn still_mounted(dir: &Path, foreign: &[ForeignProcess]) -> Failure {
              the client leaves the volume when that use ends"
         ));
     }
-    let named =
-        foreign.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
+    let named = foreign.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
     let mut named = named.collect::<Vec<_>>().join(", ");
     if let Some(more) = foreign.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
         named.push_str(&format!(" and {more} more"));

@@ -112,7 +112,9 @@ pub(super) fn line(finding: &Finding) -> String {
         place += &format!(" {} item {key}", item(key));
     }
     let what = match &finding.wrong {
-        Problem::Count { stored: stored_count, expected: is } => format!("found {stored_count}, expected {is}"),
+        Problem::Count { stored: stored_count, expected: is } => {
+            format!("found {stored_count}, expected {is}")
+        }
         other => wrong(other).to_owned(),
     };
     format!("{}{place}: {}: {what}\n", id.name(), meaning(id))

@@ -131,7 +131,14 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
-                show::page(&super_block, mounted, leader.as_ref(), &observations, &verdict, &journals)
+                show::page(
+                    &super_block,
+                    mounted,
+                    leader.as_ref(),
+                    &observations,
+                    &verdict,
+                    &journals,
+                )
             }
         };
         output::put_verbatim(before.as_bytes())?;
@@ -141,7 +148,8 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let lifetime = IoLifetime::of(&target.device, &super_block);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let running = voters.iter().filter(|voter| voter.state == SlotState::Running);
-    let leader = leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &observations.names));
+    let leader =
+        leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &observations.names));
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,

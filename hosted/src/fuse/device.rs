@@ -112,7 +112,12 @@ pub struct Replies(pub(super) Arc<Device>);
 impl Replies {
     /// Replies with an operation's result and the contents of its buffer. Attributes get the
     /// [shortest TTL](BRIEF).
-    pub fn reply(&self, id: RequestId, result: Result<Reply, OpError>, op_buffer: &[u8]) -> Delivery {
+    pub fn reply(
+        &self,
+        id: RequestId,
+        result: Result<Reply, OpError>,
+        op_buffer: &[u8],
+    ) -> Delivery {
         self.reply_with_ttl(
             id,
             result,

@@ -270,7 +270,10 @@ impl Coherence {
     pub fn start_invalidation(&self, invalidation: Invalidation) -> Option<Action> {
         match invalidation.pages {
             Some(kept) => Some(locked(&self.pages).start_invalidation(invalidation, kept)),
-            None => self.metadata.admit(invalidation).then(|| Work::InvalidateMetadata(invalidation).into()),
+            None => self
+                .metadata
+                .admit(invalidation)
+                .then(|| Work::InvalidateMetadata(invalidation).into()),
         }
     }
 

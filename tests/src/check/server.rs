@@ -451,7 +451,9 @@ impl ServerChecker {
                 }
             }
         }
-        if let Some(client) = log.parted.iter().find(|client| accounting.clients.contains_key(client)) {
+        if let Some(client) =
+            log.parted.iter().find(|client| accounting.clients.contains_key(client))
+        {
             return Err(format!("client {client} has left, and has a record"));
         }
         self.add_applied(&mut log, &accounting)?;
@@ -479,7 +481,11 @@ impl ServerChecker {
     }
 
     /// Records the transactions that have been applied by now.
-    fn add_applied(&mut self, log: &mut Log, accounting: &BlockAccounting<'_>) -> Result<(), String> {
+    fn add_applied(
+        &mut self,
+        log: &mut Log,
+        accounting: &BlockAccounting<'_>,
+    ) -> Result<(), String> {
         let mut later = BTreeMap::new();
         for ((client, number), planned) in std::mem::take(&mut log.planned) {
             // A client that has no record and was not evicted has unmounted, after its last

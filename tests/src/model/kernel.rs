@@ -620,7 +620,8 @@ impl Kernel {
         );
         let capacity = takes.then_some(REQUEST_BUFFER_BYTES);
         let call = Call { user: user.clone(), now, op, data };
-        let ticket = round.and_then(|round| history.begin_call(round, state.instance, &call, capacity));
+        let ticket =
+            round.and_then(|round| history.begin_call(round, state.instance, &call, capacity));
         let stage = Stage::Queued;
         // A pending signal interrupts every request until the system call returns.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);

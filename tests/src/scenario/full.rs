@@ -210,7 +210,8 @@ impl Run {
     /// Takes all but the plan's free blocks. Returns how many blocks the users can fill.
     async fn prepare(&mut self, owner: &mut User) -> Result<u64, String> {
         self.port.sleep(SECOND * 5).await;
-        let taken = if self.plan.fragments { 2 * self.plan.free_blocks } else { self.plan.free_blocks };
+        let taken =
+            if self.plan.fragments { 2 * self.plan.free_blocks } else { self.plan.free_blocks };
         let available = owner.available().await?;
         owner.allocate(available - taken).await?;
         if self.plan.fragments {

@@ -403,7 +403,10 @@ impl Program for MountProgram {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut platform = Platform::carve(&mut arena, &self.limits, &config).expect("measured");
         if let Some(snapshot) = &self.snapshot {
-            assert!(platform.mount.mount_snapshot(boot.now, snapshot), "it was read from the volume");
+            assert!(
+                platform.mount.mount_snapshot(boot.now, snapshot),
+                "it was read from the volume"
+            );
         }
         if self.evicts_at_random {
             platform.mount.inject(Chaos::new(boot.entropy.number(), 4));

@@ -96,7 +96,11 @@ fn populate(mut world: World, seed: u64, volume: Super) -> World {
     });
     let rng = Rng::new(seed).fork("users");
     world.set_workload(Users { users: users.collect(), rng, log: Rc::clone(&log) });
-    world.add_checker(Registers { log, evictions: BTreeMap::new(), reads_when_faults_stopped: RefCell::new(None) });
+    world.add_checker(Registers {
+        log,
+        evictions: BTreeMap::new(),
+        reads_when_faults_stopped: RefCell::new(None),
+    });
     world.add_checker(LeaderChecker::new(volume));
     world
 }

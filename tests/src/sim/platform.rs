@@ -353,7 +353,8 @@ impl Platform {
                     running.block_ios = pieces(&transfer);
                     running.transfer_result = Some(Ok(()));
                     if transfer.direction == Direction::Write {
-                        let written = running.block_ios.iter().filter_map(|block_io| block_io.blkno);
+                        let written =
+                            running.block_ios.iter().filter_map(|block_io| block_io.blkno);
                         written.for_each(|blkno| drop(self.block_cache.remove(&blkno)));
                     }
                     if transfer.direction == Direction::Write && id.is_multiple_of(2) {
@@ -510,7 +511,8 @@ impl Platform {
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
-                if let Some(Epochs { since, now }) = block_io.epochs.filter(|_| done.result.is_ok()) {
+                if let Some(Epochs { since, now }) = block_io.epochs.filter(|_| done.result.is_ok())
+                {
                     match self.block_cache.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
                         Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
                         None => drop(self.block_cache.insert(blkno, (now, buffer.0.to_vec()))),

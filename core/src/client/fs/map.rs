@@ -74,7 +74,8 @@ impl Patch {
     pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
-        let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_removed: 0 };
+        let mut patch =
+            Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_removed: 0 };
         let (first, last) = (first.0, last.0);
         let mut filling = match change {
             Change::Fill(at) => Some(FileExtent {

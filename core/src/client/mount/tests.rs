@@ -237,8 +237,13 @@ impl Rig {
             *block = Block::ZERO;
         } else if at == SUPER_BLKNO {
             self.volume.seal(block, at);
-        } else if let Some(slot_record) = slot_record.filter(|it| at == it.slot.blkno(QUORUM_BLKNO)) {
-            let seq = if slot_record.state == State::Elected { self.now.0 >> 20 } else { slot_record.seq };
+        } else if let Some(slot_record) = slot_record.filter(|it| at == it.slot.blkno(QUORUM_BLKNO))
+        {
+            let seq = if slot_record.state == State::Elected {
+                self.now.0 >> 20
+            } else {
+                slot_record.seq
+            };
             SlotRecord { seq, ..slot_record }.emit(block, &self.volume.volume(), QUORUM_BLKNO);
         }
         if self.script.replaced {

@@ -15,7 +15,7 @@ use crate::format::key::{Key as Fields, KeyBytes};
 use crate::format::super_block::{Identity, Super, tests::identity};
 use crate::format::wire::message::ManifestRoot;
 use crate::lsm::manifest::CHANGE_MAX;
-use crate::lsm::tests::{FILTER_KEY, Items, Fixture, VOLUME_BLOCKS};
+use crate::lsm::tests::{FILTER_KEY, Fixture, Items, VOLUME_BLOCKS};
 use crate::lsm::window::{WindowLimits, WindowLimitsError};
 use crate::node::More;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, IoError};

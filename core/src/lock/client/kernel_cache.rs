@@ -282,7 +282,12 @@ impl LockClient<'_> {
         let name = self.table.name(slot).expect("the lock is being revoked");
         if let pages @ Some(_) = self.locks[slot as usize].start_page_invalidation() {
             self.relist(slot);
-            return Some(Invalidation { name, number: self.invalidations, includes_entries: false, pages });
+            return Some(Invalidation {
+                name,
+                number: self.invalidations,
+                includes_entries: false,
+                pages,
+            });
         }
         self.invalidations += 1;
         let cached = &mut self.locks[slot as usize].cached;
@@ -342,8 +347,13 @@ impl LockClient<'_> {
         let ttl = if request.includes_entries { &mut cached.lasting } else { &mut cached.brief };
         if ttl.invalidation == request.number {
             if request.includes_entries {
-                let backoff_time = self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
-                self.backoff.set_hold_time(now, request.name, backoff_time.min(self.limits.backoff_max));
+                let backoff_time =
+                    self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
+                self.backoff.set_hold_time(
+                    now,
+                    request.name,
+                    backoff_time.min(self.limits.backoff_max),
+                );
             }
             *ttl = Ttl::NOTHING;
             cached.has_acls &= request.includes_entries;

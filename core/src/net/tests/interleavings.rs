@@ -137,14 +137,14 @@ fn generated_operations_cover_the_failure_cases() {
         ("resumed", 300),
         ("renewed", 300),
         ("client Closed", 100),
-        ("client Silent", 10),
-        ("client Late", 10),
+        ("client IdleTimeout", 10),
+        ("client GreetingTimeout", 10),
         ("client Refused { error: Stale, proven: true }", 10),
         ("client Record(Checksum)", 10),
         ("server Record(Checksum)", 10),
         ("server Refusing(Stale)", 5),
         ("server Replaced", 10),
-        ("server Silent", 10),
+        ("server IdleTimeout", 10),
     ] {
         assert!(reached.get(what).is_some_and(|count| *count >= least), "{what}: {reached:#?}");
     }

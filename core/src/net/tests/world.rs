@@ -385,7 +385,9 @@ impl<'m> World<'m> {
             None => return,
             Some(Incoming::Request(request)) => {
                 let (name, serial) = match request {
-                    ServerRequest::LockNotify(notify) => (notify.lock.name, notify.lock.generation.get()),
+                    ServerRequest::LockNotify(notify) => {
+                        (notify.lock.name, notify.lock.generation.get())
+                    }
                     ServerRequest::Recover(from) => (from, from.second.get()),
                     other => panic!("unexpected request: {other:?}"),
                 };

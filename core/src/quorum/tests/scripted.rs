@@ -370,8 +370,9 @@ fn two_candidates_claim_at_once_and_one_leads() {
         sim.start(1);
         let is_candidate = |sim: &Sim<'_>, node| matches!(role(sim, node), Role::Candidate(_));
         let end = sim.now + 4 * SECOND;
-        let go_on =
-            |sim: &Sim<'_>| sim.listening().is_none() && !(is_candidate(sim, 0) && is_candidate(sim, 1));
+        let go_on = |sim: &Sim<'_>| {
+            sim.listening().is_none() && !(is_candidate(sim, 0) && is_candidate(sim, 1))
+        };
         sim.run_while(end, go_on);
         collisions += u64::from(sim.listening().is_none());
         sim.run_until_leader();

@@ -355,7 +355,8 @@ impl Voter<'_> {
         let own = self.scan.view(self.config.slot).record();
         let is_claim_intact = own.is_some_and(|record| record.seq == self.seq);
         let has_rival = self.others().any(|record| record.term.round() >= term.round());
-        if !is_claim_intact || has_rival || self.has_live_leader() || self.unknown_slot().is_some() {
+        if !is_claim_intact || has_rival || self.has_live_leader() || self.unknown_slot().is_some()
+        {
             self.withdraw(now);
         } else {
             self.floor = self.confirmed;

@@ -46,15 +46,23 @@ impl<'m> ClientInfoTable<'m> {
 
     /// Stores a client's information. Replaces its previous entry, or else that of a departed
     /// client.
-    fn insert(&mut self, now: Instant, client: ClientId, client_info: &ClientInfo, members: &Members<'_>) {
+    fn insert(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        client_info: &ClientInfo,
+        members: &Members<'_>,
+    ) {
         let is_in_use = |entry: &Entry| {
             members.all().iter().any(|member| member.client.0 == entry.info.client.get())
         };
         let own = self.0.iter().position(|entry| entry.info.client.get() == client.0);
         let place = own.or_else(|| self.0.iter().position(|entry| !is_in_use(entry)));
         if let Some(place) = place {
-            self.0[place] =
-                Entry { info: ClientInfo { client: client.into(), ..*client_info }, received_at: now };
+            self.0[place] = Entry {
+                info: ClientInfo { client: client.into(), ..*client_info },
+                received_at: now,
+            };
         }
     }
 

@@ -40,7 +40,7 @@ use crate::format::wire::message::RUNS_MAX;
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{Manifest, Run};
 use crate::lsm::picker::{
-    Bounds, Pick, LOWERS_MAX, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
+    Bounds, LOWERS_MAX, Pick, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
 };
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Members;
@@ -393,11 +393,7 @@ impl<'m> Planner<'m> {
         if self.place.is_some() && self.executor == Executor::Server {
             return None;
         }
-        self.jobs
-            .iter_mut()
-            .find(|job| job.needs_local_retry && job.pick.is_some())?
-            .pick
-            .take()
+        self.jobs.iter_mut().find(|job| job.needs_local_retry && job.pick.is_some())?.pick.take()
     }
 
     /// Drops this client's jobs.

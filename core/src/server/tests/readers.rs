@@ -61,7 +61,8 @@ fn pinned_runs_are_not_freed_until_reader_ends() {
         rig.compact_all();
         let since = rig.commit();
         let later = rig.store.current_commit();
-        let pinned_range = PinnedRange { since: later, upto: later, runs: rig.store.trees.next_run };
+        let pinned_range =
+            PinnedRange { since: later, upto: later, runs: rig.store.trees.next_run };
         rig.store.set_pinned(Some(pinned_range));
         assert_eq!(rig.commit(), since.next());
         let read = rig.run_blocks();

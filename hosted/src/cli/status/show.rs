@@ -121,8 +121,11 @@ fn journals(text: &mut String, journals: &[Journal], observations: &Observations
     let bytes = |blocks: u64| size::show(blocks * BLOCK_BYTES as u64);
     let mut rows = vec![heading(["JOURNAL OF", "SIZE", "FILLED", "OLDEST UNCOMMITTED"])];
     for journal in journals {
-        let info =
-            observations.names.client_infos.iter().find(|info| info.client.get() == journal.client.0);
+        let info = observations
+            .names
+            .client_infos
+            .iter()
+            .find(|info| info.client.get() == journal.client.0);
         let clock_ms = info.map_or(observations.clock_ms, |info| info.clock_ms.get());
         let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
         rows.push(vec![

@@ -155,7 +155,9 @@ fn remedy(device: &str, voter: &ServerSlot) -> String {
 fn corrupt(observations: &Observations<'_>) -> Vec<String> {
     let corrupt = observations.voters.iter().filter(|voter| voter.state == SlotState::Corrupt);
     corrupt
-        .map(|voter| format!("changes cannot become durable: {}", remedy(observations.device, voter)))
+        .map(|voter| {
+            format!("changes cannot become durable: {}", remedy(observations.device, voter))
+        })
         .collect()
 }
 
@@ -239,7 +241,8 @@ fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> 
     }
     let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
         let client = answer.clients.iter().find(|client| client.client.get() == holder);
-        let name = client.map_or(format!("client {holder}"), |client| observations.names.client(client));
+        let name =
+            client.map_or(format!("client {holder}"), |client| observations.names.client(client));
         let what = match count {
             1 => "1 request".to_owned(),
             many => format!("{many} requests"),
@@ -305,7 +308,8 @@ fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String
 fn clocks(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let mut named = Vec::new();
     for client in &answer.clients {
-        let Some(clock) = observations.names.client_info(client).map(|info| info.clock_ms.get()) else {
+        let Some(clock) = observations.names.client_info(client).map(|info| info.clock_ms.get())
+        else {
             continue;
         };
         let apart = Duration::from_millis(clock.abs_diff(observations.clock_ms));

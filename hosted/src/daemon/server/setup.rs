@@ -73,7 +73,8 @@ pub(super) fn node_config(
     let failed = |error| Failure::new(format!("cannot identify this host: {error}"));
     let mut entropy = SystemEntropy::open().map_err(failed)?;
     let exited_here = || {
-        let blocks = DeviceReader::open(config.device).and_then(|reader| QuorumBlocks::read(&reader));
+        let blocks =
+            DeviceReader::open(config.device).and_then(|reader| QuorumBlocks::read(&reader));
         blocks.ok()?.exited_here(volume, config.slot)
     };
     let fenced = config.fenced.or_else(exited_here).unwrap_or(ManualFence::None);

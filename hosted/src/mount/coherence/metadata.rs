@@ -198,10 +198,14 @@ impl Metadata {
         let (mut taken, awaited) = {
             let mut state = locked(&self.0);
             state.last_invalidation = invalidation.number.max(state.last_invalidation);
-            (state.records.take(kernel.now(), &invalidation), state.barrier.under(&invalidation.name))
+            (
+                state.records.take(kernel.now(), &invalidation),
+                state.barrier.under(&invalidation.name),
+            )
         };
         if !is_active(Mutant::BarrierSkipped) {
-            self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform).await;
+            self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform)
+                .await;
         }
         if !taken.entries.is_empty() {
             perform(Action::RepliesApplied(invalidation));
@@ -211,7 +215,11 @@ impl Metadata {
             let expiry = locked(&self.0).records.last_expiry(now);
             kernel.sleep(expiry.since(now)).await;
         }
-        let next = if invalidation.includes_entries { locked(&self.0).next_invalidation(&invalidation.name) } else { None };
+        let next = if invalidation.includes_entries {
+            locked(&self.0).next_invalidation(&invalidation.name)
+        } else {
+            None
+        };
         perform(Action::Invalidated(invalidation));
         next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
     }

@@ -338,7 +338,8 @@ impl Pages {
     /// file has no dirty pages. Its pages stay recorded, and are invalidated as soon as possible.
     pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
         let invalidations = self.invalidations.iter_mut();
-        let mut invalidations = invalidations.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
+        let mut invalidations =
+            invalidations.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
         let found = invalidations.find(|(_, at)| at.files.last() == Some(&ino));
         let Some((&id, invalidation)) = found.filter(|_| !self.cached.may_be_dirty(ino)) else {
             return Vec::new();

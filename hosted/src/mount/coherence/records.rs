@@ -242,7 +242,10 @@ mod tests {
         ttls.dedup();
         assert_eq!(ttls, [long, SHORT_TTL, Duration::ZERO]);
         assert!(records.take(now, &invalidation_of(false)).entries.is_empty());
-        assert_eq!(records.take(now.plus(long), &invalidation_of(true)).entries.len(), ENTRIES_MAX / 2);
+        assert_eq!(
+            records.take(now.plus(long), &invalidation_of(true)).entries.len(),
+            ENTRIES_MAX / 2
+        );
         assert_eq!(records.limit_entry_ttl(1, long), long);
     }
 

@@ -10,7 +10,10 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Starts the invalidations that the core requests. Does not block.
     pub fn start_invalidations(&self, invalidations: impl IntoIterator<Item = Invalidation>) {
         for invalidation in invalidations {
-            self.coherence.start_invalidation(invalidation).into_iter().for_each(|action| self.defer(action));
+            self.coherence
+                .start_invalidation(invalidation)
+                .into_iter()
+                .for_each(|action| self.defer(action));
         }
     }
 

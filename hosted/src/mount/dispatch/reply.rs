@@ -54,14 +54,14 @@ impl<H: CoreHandle> Dispatcher<H> {
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let result = result.map_err(|error| self.kernel_error(error, &pending));
             let tracked = std::mem::take(&mut pending.tracked);
-            let bytes = op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
+            let bytes =
+                op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let outcome = Outcome { result: &result, listing: bytes, ttl };
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
-            let actions =
-                self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
-                    caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
-                    self.write_reply(replies, id, result, bytes, pending.kind, ttl);
-                });
+            let actions = self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
+                caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
+                self.write_reply(replies, id, result, bytes, pending.kind, ttl);
+            });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));
         }

@@ -93,7 +93,11 @@ pub(crate) fn build(top: &Path, number: u64, operate: &mut Operate<'_>) -> io::R
         operate(&mut || {
             let output = command.current_dir(&dir).output()?;
             let printed = String::from_utf8_lossy(&output.stderr);
-            if output.status.success() { Ok(()) } else { Err(io::Error::other(printed.into_owned())) }
+            if output.status.success() {
+                Ok(())
+            } else {
+                Err(io::Error::other(printed.into_owned()))
+            }
         })
     };
     for name in &sources {

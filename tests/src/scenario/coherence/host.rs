@@ -2,7 +2,7 @@
 //! mount's front end that performs the coherence module's actions.
 
 use super::vfs::Caches;
-use super::{Log, INVALIDATIONS, STALLS};
+use super::{INVALIDATIONS, Log, STALLS};
 use crate::model::kernel::threads::{Progress, until};
 use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform};
@@ -167,7 +167,9 @@ impl Host {
                     request.submitted = Some(platform.call_checked(call, caller.pid));
                 }
                 Action::Run(task) => connection.tasks.push(task),
-                Action::RepliesApplied(invalidation) => platform.mount.replies_applied(now, &invalidation),
+                Action::RepliesApplied(invalidation) => {
+                    platform.mount.replies_applied(now, &invalidation)
+                }
                 Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
             }
         }

@@ -356,8 +356,7 @@ impl Host {
                 (_, Err(OpError::Stale)) => continue,
                 (_, Err(_)) => {}
                 (Op::Link { dir, name, .. }, Ok(_)) => {
-                    self.instantiate(thread, &(*dir, name.clone()), &result, &ttl, u64::MAX)
-                        .await;
+                    self.instantiate(thread, &(*dir, name.clone()), &result, &ttl, u64::MAX).await;
                 }
                 (Op::Unlink { dir, name }, Ok(_)) => {
                     self.caches.borrow_mut().dentries.remove(&(*dir, name.clone()));

@@ -81,7 +81,9 @@ pub struct ApplicationLog {
 impl ApplicationLog {
     fn has_done_enough(&self, host: HostId) -> bool {
         let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
-        self.calls_when_faults_stopped.as_ref().is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
+        self.calls_when_faults_stopped
+            .as_ref()
+            .is_some_and(|calm| count(&self.calls) - count(calm) >= GOAL)
     }
 
     /// How many calls failed with this error.
@@ -161,7 +163,10 @@ impl Applications {
     /// credentials.
     #[must_use]
     pub fn with_users(mut self, visibilities: &[Visibility]) -> Applications {
-        self.app_hosts.iter_mut().zip(visibilities).for_each(|(app_host, it)| app_host.visibility = *it);
+        self.app_hosts
+            .iter_mut()
+            .zip(visibilities)
+            .for_each(|(app_host, it)| app_host.visibility = *it);
         let changes_modes = visibilities.iter().all(|it| *it == Visibility::Full);
         self.calls = Calls::Users { changes_modes };
         self.seen.borrow().history.borrow_mut().share_directories();
@@ -202,7 +207,14 @@ impl Applications {
             let rng = Rng::new(self.rng.number());
             let kernel = Kernel::new(life, Rc::clone(&seen.borrow().history), rng);
             let (threads, processes) = (Threads::default(), Vec::new());
-            Mounted { kernel, threads, processes, cut: false, clock: None, clock_frozen_until: None }
+            Mounted {
+                kernel,
+                threads,
+                processes,
+                cut: false,
+                clock: None,
+                clock_frozen_until: None,
+            }
         });
         let enough = self.seen.borrow().has_done_enough(app_host.host);
         mounted.processes.retain(|process| !process.has_ended());
@@ -248,7 +260,9 @@ impl Applications {
     /// Exchanges requests and replies, and runs the processes.
     fn advance(&mut self, world: &mut World, at: usize) {
         let app_host = &mut self.app_hosts[at];
-        let Some(mounted) = app_host.mounted.as_mut().filter(|mounted| !mounted.cut) else { return };
+        let Some(mounted) = app_host.mounted.as_mut().filter(|mounted| !mounted.cut) else {
+            return;
+        };
         let kernel = mounted.kernel.clone();
         let clock = (world.now(), world.clock(app_host.host));
         if mounted.clock.replace(clock).is_some_and(|before| is_slow(before, clock)) {
@@ -309,7 +323,9 @@ impl Workload for Applications {
             self.drive(world, at);
         }
         let seen = self.seen.borrow();
-        if seen.calls_when_faults_stopped.is_some() && self.app_hosts.iter().all(|app_host| seen.has_done_enough(app_host.host)) {
+        if seen.calls_when_faults_stopped.is_some()
+            && self.app_hosts.iter().all(|app_host| seen.has_done_enough(app_host.host))
+        {
             seen.history.borrow_mut().close();
         }
         Some(TICK)

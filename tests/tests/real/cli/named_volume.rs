@@ -31,7 +31,10 @@ fn label_or_uuid_selects_a_unique_device() {
     assert!(outrider(&["check", &by_label]).0.contains("no device on this host holds"));
     let Some(first) = make(&dir.path().join("first"), &label) else { return };
     let (printed, status) = outrider(&["check", &by_label]);
-    assert!(status == Some(0) && printed.starts_with(&format!("{} is clean", first.name())), "{printed}");
+    assert!(
+        status == Some(0) && printed.starts_with(&format!("{} is clean", first.name())),
+        "{printed}"
+    );
     let Some(second) = make(&dir.path().join("second"), &label) else { return };
     for (command, status) in [("status", 1), ("check", 8)] {
         let (printed, code) = outrider(&[command, &by_label]);

@@ -15,7 +15,8 @@ const ODD: &str = "odd\x1b[2J\u{9b}2J\u{202e}\r\nforged";
 
 fn assert_text(printed: &str) {
     assert!(printed.contains("odd"), "the name is not in {printed:?}");
-    let acts = printed.contains(['\x1b', '\u{9b}', '\u{202e}', '\r']) || printed.contains("\nforged");
+    let acts =
+        printed.contains(['\x1b', '\u{9b}', '\u{202e}', '\r']) || printed.contains("\nforged");
     assert!(!acts, "{printed:?}");
 }
 

@@ -82,7 +82,10 @@ impl Volume {
         let output = self.outrider(args);
         let printed = String::from_utf8(output.stderr).unwrap();
         assert_eq!(printed.lines().count(), 1, "{args:?}: {printed}");
-        assert!(printed.starts_with("outrider: ") && printed.contains(expected), "{args:?}: {printed}");
+        assert!(
+            printed.starts_with("outrider: ") && printed.contains(expected),
+            "{args:?}: {printed}"
+        );
         assert!(!output.status.success(), "{args:?}");
         assert!(std::fs::read(self.path()).unwrap() == before, "{args:?} wrote");
     }

@@ -52,7 +52,10 @@ impl Volume {
         let output = self.outrider(args);
         let printed = String::from_utf8(output.stderr).unwrap();
         assert_eq!((output.status.code(), printed.lines().count()), (Some(status), 1), "{printed}");
-        assert!(printed.starts_with("outrider: ") && printed.contains(expected), "{args:?}: {printed}");
+        assert!(
+            printed.starts_with("outrider: ") && printed.contains(expected),
+            "{args:?}: {printed}"
+        );
         assert!(self.read() == before, "{args:?} wrote");
     }
 
@@ -150,7 +153,10 @@ fn corrupt_newest_root_needs_forget_commits() {
     let roots = volume.print("roots");
     let newest = roots.as_array().unwrap().iter().find(|root| root["newest"] == true).unwrap();
     let expected = &volume.print("quorum")[0];
-    assert_eq!((&expected["confirmed"], &expected["confirmed_term"]), (&newest["commit"], &newest["term"]));
+    assert_eq!(
+        (&expected["confirmed"], &expected["confirmed_term"]),
+        (&newest["commit"], &newest["term"])
+    );
     volume.succeeds(&["check", "v"]);
     let file = OpenOptions::new().write(true).open(volume.dir.path().join("v")).unwrap();
     let at = newest["blkno"].as_u64().unwrap() * BLOCK_BYTES as u64;

@@ -589,7 +589,9 @@ fn panic_in_a_reader_thread_does_not_hang_unmount() {
     let at = rig.path("panics");
     thread::scope(|scope| {
         let waiter = scope.spawn(move || fs::metadata(at));
-        let ParkEvent::Parked(_) = rig.next_park_event() else { panic!("the lookup did not arrive") };
+        let ParkEvent::Parked(_) = rig.next_park_event() else {
+            panic!("the lookup did not arrive")
+        };
         fs::metadata(rig.path("")).unwrap();
         drop(rig);
         assert!(waiter.join().unwrap().is_err());

@@ -23,7 +23,9 @@ struct Cluster([MountHandle; 2]);
 
 impl Cluster {
     fn new() -> Cluster {
-        let world = Rc::new(RefCell::new(fault_free(1, 2, MountLimits::small())));
+        let mut world = fault_free(1, 2, MountLimits::small());
+        world.run_until(MINUTE, |world| (0..3).all(|host| world.is_running(HostId(host)))).unwrap();
+        let world = Rc::new(RefCell::new(world));
         Cluster([1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) }))
     }
 

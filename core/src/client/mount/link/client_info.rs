@@ -23,9 +23,9 @@ pub(super) struct ClientInfoState {
 impl ClientInfoState {
     /// The host's wall clock in milliseconds since 1970; 0 if unknown.
     pub(super) fn clock_ms(&self, now: Instant) -> u64 {
-        self.info
-            .as_ref()
-            .map_or(0, |(given_at, client_info)| client_info.after(now.since(*given_at)).clock_ms.get())
+        self.info.as_ref().map_or(0, |(given_at, client_info)| {
+            client_info.after(now.since(*given_at)).clock_ms.get()
+        })
     }
 
     /// Marks it as unsent, for a new session.
@@ -44,7 +44,8 @@ impl Link<'_> {
             return;
         }
         let client_info = client_info.after(now.since(given_at));
-        self.client_info.is_sent = session.request(&ClientRequest::SetClientInfo(client_info)).is_ok();
+        self.client_info.is_sent =
+            session.request(&ClientRequest::SetClientInfo(client_info)).is_ok();
     }
 }
 

@@ -260,6 +260,11 @@ impl<'m> Mount<'m> {
         Ok(())
     }
 
+    /// Requests the volume's statistics. Returns false if the session cannot take the request now.
+    pub(in crate::client::mount) fn send_statfs(&mut self) -> bool {
+        self.link.send(&ClientRequest::Statfs)
+    }
+
     fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
         self.emit(now, TraceEvent::ServerRefused { kind, error });
         let later = now.plus(self.config.timing.retry);

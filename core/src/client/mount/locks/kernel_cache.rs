@@ -170,7 +170,9 @@ impl Mount<'_> {
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
     /// [`poll_answer`](Self::poll_answer).
     pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
-        self.locks.poll_invalidation().inspect(|invalidation| self.trace_invalidation_started(invalidation))
+        self.locks
+            .poll_invalidation()
+            .inspect(|invalidation| self.trace_invalidation_started(invalidation))
     }
 
     /// Reports that all threads have applied the replies that this invalidation covers.

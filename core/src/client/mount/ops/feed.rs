@@ -168,7 +168,8 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn run_walk(&mut self, at: usize) {
         let park = self.ops.walk_waits_for(self.journal.synced().data, self.journal.recorded());
         let request = &mut self.ops.slots.body(at).request;
-        let room = request.buffer.as_mut().map(|op_buffer| PageWriter::new(op_buffer.buf).is_some());
+        let room =
+            request.buffer.as_mut().map(|op_buffer| PageWriter::new(op_buffer.buf).is_some());
         match (request.caller.uid, room) {
             (0, Some(true)) => self.ops.slots.set_stage(at, Stage::Parked(park)),
             (0, Some(false)) => self.finish(at, Err(OpError::Range)),
@@ -227,7 +228,8 @@ impl Mount<'_> {
         else {
             return;
         };
-        let (Some(found), Some(mut writer)) = (self.reader.scanned(), PageWriter::new(op_buffer.buf))
+        let (Some(found), Some(mut writer)) =
+            (self.reader.scanned(), PageWriter::new(op_buffer.buf))
         else {
             return;
         };

@@ -12,7 +12,7 @@ use crate::client::mount::Mount;
 use crate::client::mount::ops::slots::Park;
 use crate::client::op;
 use crate::format::Ino;
-use crate::format::wire::message::{ClientRequest, Statfs};
+use crate::format::wire::message::Statfs;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -138,7 +138,7 @@ impl Mount<'_> {
             }
             known.freed += freed.in_flight_blocks();
         }
-        if self.link.send(&ClientRequest::Statfs) {
+        if self.send_statfs() {
             self.counters.statfs += 1;
             let statfs = &mut self.space.statfs;
             (statfs.asked, statfs.is_stale, statfs.deferred_since) = (Some(known), false, None);

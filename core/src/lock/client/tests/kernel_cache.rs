@@ -57,8 +57,10 @@ fn lock_serves_readers_until_invalidation_completes() {
     client.invalidated(soon, &invalidation);
     assert_eq!(client.poll_invalidation(), None, "a user is left");
     client.release_all(soon, OpId(1));
-    let last =
-        client.poll_invalidation().filter(|last| !last.includes_entries).expect("attributes are cached");
+    let last = client
+        .poll_invalidation()
+        .filter(|last| !last.includes_entries)
+        .expect("attributes are cached");
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, None);
     client.invalidated(soon, &last);
     assert_eq!(pass(&mut client, soon.plus(LIMITS.grace)).1, drops(Mode::Null, 0));
@@ -148,8 +150,10 @@ fn acl_invalidation_has_no_time_limit() {
     let now = now.plus(10 * TTL);
     revoke(&mut client, now, 5, Mode::Null);
     assert_eq!(pass(&mut client, FOREVER), (FOREVER, None));
-    let invalidation =
-        client.poll_invalidation().filter(|invalidation| !invalidation.includes_entries).expect("the ACL is invalidated");
+    let invalidation = client
+        .poll_invalidation()
+        .filter(|invalidation| !invalidation.includes_entries)
+        .expect("the ACL is invalidated");
     client.invalidated(now, &invalidation);
     assert_eq!(client.poll_action(), drops(Mode::Null, 0));
 }

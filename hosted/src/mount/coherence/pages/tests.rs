@@ -35,7 +35,10 @@ fn complete(pages: &mut Pages, id: u64) -> Vec<Action> {
 
 fn start_invalidation(pages: &mut Pages, kept: Mode) -> Action {
     let name = LockName::inode(FILE);
-    pages.start_invalidation(Invalidation { name, number: 0, includes_entries: false, pages: Some(kept) }, kept)
+    pages.start_invalidation(
+        Invalidation { name, number: 0, includes_entries: false, pages: Some(kept) },
+        kept,
+    )
 }
 
 fn attempted(next: &[Action]) -> InvalidationId {
@@ -51,7 +54,10 @@ fn invalidation_skips_blocked_reads_and_completes_once() {
     assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
     read(pages, 1, 0);
     complete(pages, 1);
-    assert!(matches!(start_invalidation(pages, Mode::Read), Action::Invalidated(_)), "nothing was stored");
+    assert!(
+        matches!(start_invalidation(pages, Mode::Read), Action::Invalidated(_)),
+        "nothing was stored"
+    );
     let id = attempted(&[start_invalidation(pages, Mode::Null)]);
     assert_eq!(pages.attempt(id).unwrap().ranges, [ALL]);
     assert_eq!(attempted(&read(pages, 2, 3)), id);
