@@ -6,7 +6,7 @@
 //! * No replay has found a corrupt journal.
 
 use crate::check::Checker;
-use crate::crash::recovery::first_corruption;
+use crate::check::image::first_corruption;
 use crate::sim::world::World;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;

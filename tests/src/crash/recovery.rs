@@ -14,17 +14,12 @@
 
 use super::Recording;
 use super::volume::{Cluster, Tree, read_tree, tails_are_zero};
+use crate::check::image::check;
 use crate::sim::disk_image::{DiskImage, Reads};
-use crate::sim::region::Region;
-use outrider_core::arena::Arena;
-use outrider_core::check::{Check, Finding, Id};
+use outrider_core::check::Finding;
 use outrider_core::format::super_block::Super;
-use outrider_core::node::{Action, Event, More, Node};
-use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant};
+use outrider_hal::Block;
 use std::rc::Rc;
-
-/// Number of steps after which a check counts as hung.
-const STEPS_MAX: u64 = 1 << 24;
 
 /// The result of recovering a disk.
 #[derive(Debug)]
@@ -33,54 +28,6 @@ pub struct Recovered {
     pub findings: Vec<Finding>,
     /// The files, or the error that prevented reading them.
     pub tree: Result<Tree, String>,
-}
-
-/// Checks an image, all of it.
-///
-/// # Panics
-///
-/// When the check hangs.
-#[must_use]
-pub fn check(image: &DiskImage, volume: &Super) -> Vec<Finding> {
-    let mut measure = Arena::measuring();
-    drop(Check::carve(&mut measure, volume));
-    let mut region = Region::new(measure.bytes_used());
-    let (memory, lease) = region.lend();
-    let mut arena = Arena::new(memory).expect("regions are aligned");
-    let mut check = Check::carve(&mut arena, volume).expect("measured");
-    let mut findings = Vec::new();
-    let now = Instant(1);
-    for _ in 0..STEPS_MAX {
-        let more = check.step(now);
-        let mut acted = more == More::Yes;
-        while let Some(finding) = check.poll_finding() {
-            findings.push(finding);
-            acted = true;
-        }
-        while let Some(action) = check.poll_action() {
-            acted = true;
-            let Action::Block(BlockRequest { tag, mut op }) = action else { continue };
-            if let BlockOp::Read(blkno, block) = &mut op {
-                block.0 = image.block(blkno.0).0;
-            }
-            check.handle(now, Event::Completed(Completion { tag, op, result: Ok(()) }));
-        }
-        if check.is_done() {
-            drop(check);
-            drop(lease);
-            return findings;
-        }
-        assert!(acted, "the check hangs");
-    }
-    panic!("the check does not terminate");
-}
-
-/// The first finding on a volume that a cluster has left. Torn root and quorum blocks are ignored,
-/// because a crash during their write is expected to leave them.
-#[must_use]
-pub fn first_corruption(image: &DiskImage, volume: &Super) -> Option<Finding> {
-    let is_wrong = |finding: &Finding| !matches!(finding.id, Id::Ring | Id::Quorum);
-    check(image, volume).into_iter().find(is_wrong)
 }
 
 /// Boots a cluster on an image and reads all files.

@@ -30,7 +30,6 @@ use std::time::Duration;
 
 mod calls;
 mod host;
-mod vfs;
 
 const HOSTS: u16 = 3;
 /// How long threads start new calls.

@@ -17,8 +17,10 @@
 //!                          ^------- error, again ---'
 //! ```
 
-use crate::check::counter::CounterChecker;
+pub mod checker;
+
 use crate::scenario::Scenario;
+use crate::scenario::counter::checker::CounterChecker;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::net::Net;

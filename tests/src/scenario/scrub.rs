@@ -8,8 +8,10 @@
 //! * A host knows the last version that it has written to each of its blocks since it booted. A
 //!   read that returns an older one, or no valid block, counts as detected corruption.
 
-use crate::check::scrub::ScrubChecker;
+pub mod checker;
+
 use crate::scenario::Scenario;
+use crate::scenario::scrub::checker::ScrubChecker;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultSet};
 use crate::sim::node::{Boot, Guest, Program};

@@ -14,6 +14,7 @@
 //! A crashed voter has no late writes, because starting a voter requires that its predecessor's I/O
 //! has ended. A paused voter does have them.
 
+pub mod checker;
 mod compact;
 mod locking;
 pub mod merge;
@@ -25,9 +26,9 @@ use crate::check::compaction::{
     BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
 use crate::check::leaders::LeaderChecker;
-use crate::check::server::{Log, ServerChecker};
 use crate::scenario::Scenario;
 use crate::scenario::leader_link::LeaderConnection;
+use crate::scenario::server::checker::{Log, ServerChecker};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::net::Net;

@@ -21,7 +21,9 @@
 //! The disk never references node memory: data is copied at submission and at completion.
 //! (data is copied in at submission, and out at completion by the host).
 
-use crate::crash::{Recording, Step};
+pub mod recording;
+
+use self::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultInjector};
 use crate::sim::rng::{Chance, Rng};

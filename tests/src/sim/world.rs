@@ -14,7 +14,9 @@
 //!   An action emitted before the pause is executed after it, before the node can react.
 //! * Once [`settle`](World::settle) has begun, no fault is injected and every machine runs.
 
-use crate::check::{Checker, Violation};
+pub mod checker;
+
+use self::checker::{Checker, Violation};
 use crate::sim::disk::{Command, Disk, DiskCompletion};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Coverage, Fault, FaultBudget, FaultInjector};

@@ -36,8 +36,9 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Frame, Kind};
 use outrider_core::format::{BLOCK_BYTES, Block, RunId};
 use outrider_core::lock::{Held, ToClient, ToServer};
+use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, parts};
-use outrider_tests::crash::recovery::{check, tree};
+use outrider_tests::crash::recovery::tree;
 use outrider_tests::crash::volume::LIVELOCK;
 use outrider_tests::crash::workload::BaseVolume;
 use outrider_tests::sim::disk_image::DiskImage;

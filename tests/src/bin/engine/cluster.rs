@@ -6,7 +6,6 @@
 //! * The server's time is the CPU time of its own calls, without the device's or the mount's.
 
 use crate::device::{Device, Traffic};
-use crate::measure::cpu_time;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::{Mount, MountConfig, MountLimits, MountState, MountTiming};
 use outrider_core::client::op::{Op, OpError};
@@ -404,4 +403,10 @@ fn server_config(volume: Super, rng: &mut Rng) -> ServerConfig {
         timing: ServerTiming::NORMAL,
         secret,
     }
+}
+
+/// This thread's CPU time, which is meaningful on a busy machine too.
+pub(crate) fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }

@@ -16,7 +16,7 @@
 //! The speed of a shared machine varies, and a large volume takes minutes. The baseline create rate
 //! is therefore measured both before and after it: see [`pace`].
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, cpu_time};
 use crate::device::{Device, KINDS, Traffic};
 use crate::volume::{content, format};
 use outrider_core::client::op::{
@@ -572,12 +572,6 @@ pub(crate) fn cold(all: Vec<(Traffic, Duration)>) -> ColdReads {
         median: times.get(times.len() / 2).copied().unwrap_or_default(),
         slow: times.get(times.len() * 99 / 100).copied().unwrap_or_default(),
     }
-}
-
-/// This thread's CPU time, which is meaningful on a busy machine too.
-pub(crate) fn cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
 /// Peak memory of this process.

@@ -12,7 +12,8 @@
 //!
 //! Symlinks inside a path are not followed.
 
-use super::permissions::{READ, SEARCH, WRITE};
+mod permissions;
+
 use super::sema::RwMode;
 use super::threads::until;
 use super::{Failure, IO_BYTES, Kernel, LockGuard, Pid, Pin, Signal};
@@ -24,6 +25,7 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
+use permissions::{READ, SEARCH, WRITE};
 
 /// A path: its components from the root.
 pub type Path = Vec<NameBuf>;

@@ -14,10 +14,10 @@
 //!   was evicted. A mount whose clock stopped may even reply without a lease, so its replies prove
 //!   nothing until it has renewed the lease.
 
+use super::instance::MountInstance;
 use super::linearizability::{Operation, Outcome, Verdict, check, is_compared};
 use crate::model::{OpOutput, User};
 use crate::sim::platform::Call;
-use crate::sim::trace::HostId;
 use outrider_core::client::op::{Op, OpError};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
@@ -28,15 +28,6 @@ const ROUND_OPERATIONS: usize = 160;
 
 /// The permissions of a round's directory that only root uses.
 pub const DIR_PERMISSIONS: u16 = 0o755;
-
-/// Identifies one mount, from mounting to unmount or crash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MountInstance {
-    /// Its host.
-    pub host: HostId,
-    /// The mount's number on its host.
-    pub number: u32,
-}
 
 /// Identifies an operation in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

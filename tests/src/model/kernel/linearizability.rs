@@ -17,7 +17,7 @@
 //!   permission. Other requests name an inode that the kernel has checked, and run as root.
 //! * A search that exceeds `TRIES_MAX` is reported as undecided, never as linearizable.
 
-use super::history::MountInstance;
+use super::instance::MountInstance;
 use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};
 use outrider_core::client::op::{
     Attr, EntryReader, FallocateMode, Handle, Op, OpError, Reply, SetAttr, WriteAt,

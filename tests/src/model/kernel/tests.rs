@@ -2,7 +2,8 @@
 //! call must complete under any interleaving.
 
 use super::calls::{OpenFlags, Path, Process};
-use super::history::{History, MountInstance};
+use super::history::History;
+use super::instance::MountInstance;
 use super::threads::Threads;
 use super::{Failure, Kernel, Pid, Request, Stage};
 use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};

@@ -15,8 +15,8 @@
 //! * No result is delivered if the requesting server has restarted.
 
 use super::FaultCounts;
-use crate::check::server::Log;
 use crate::scenario::server::SERVERS;
+use crate::scenario::server::checker::Log;
 use crate::sim::net::Net;
 use crate::sim::rng::Rng;
 use crate::sim::time::Time;

@@ -5,7 +5,7 @@
 
 use super::BUSY;
 use super::host::Host;
-use super::vfs::{Place, acl_name, page_bytes};
+use super::host::vfs::{Place, acl_name, page_bytes};
 use crate::model::kernel::threads::{Threads, until};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI};

@@ -1,7 +1,8 @@
 //! One host: the FUSE connection between its model kernel and its mount, and the part of the
 //! mount's front end that performs the coherence module's actions.
 
-use super::vfs::Caches;
+pub(super) mod vfs;
+
 use super::{INVALIDATIONS, Log, STALLS};
 use crate::model::kernel::threads::{Progress, until};
 use crate::model::{OpOutput, User};
@@ -23,6 +24,7 @@ use std::io;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
+use vfs::Caches;
 
 /// The longest stall before a reply is applied: below the delay that the mount allows for.
 const STALL_MAX: Duration = Duration::from_millis(120);

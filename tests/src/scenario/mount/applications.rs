@@ -12,7 +12,8 @@
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
 use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
-use crate::model::kernel::history::{History, MountInstance};
+use crate::model::kernel::history::History;
+use crate::model::kernel::instance::MountInstance;
 use crate::model::kernel::threads::Threads;
 use crate::model::kernel::{Counts, Failure, Kernel, Pid, Signal};
 use crate::sim::platform::{Platform, Visibility};

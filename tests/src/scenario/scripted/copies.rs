@@ -7,7 +7,7 @@
 
 use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
-use crate::crash::recovery::first_corruption;
+use crate::check::image::first_corruption;
 use crate::scenario::mount::{self, BLOCKS, MountProgram, ServerProgram};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};

@@ -7,7 +7,7 @@
 //! * The lease counts from when the request was sent, so it expires well before the server may
 //!   evict.
 
-use crate::check::server::Log;
+use crate::scenario::server::checker::Log;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::arena::{Arena, REGION_ALIGN};

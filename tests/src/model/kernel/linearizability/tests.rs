@@ -2,7 +2,8 @@
 
 use super::{Operation, Outcome, Verdict, check};
 use crate::model::OpOutput;
-use crate::model::kernel::history::{DIR_PERMISSIONS, MountInstance};
+use crate::model::kernel::history::DIR_PERMISSIONS;
+use crate::model::kernel::instance::MountInstance;
 use crate::sim::trace::HostId;
 use outrider_core::client::op::{
     Attr, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,

@@ -8,7 +8,7 @@
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
 use super::super::partition;
 use crate::check::Violation;
-use crate::crash::recovery::first_corruption;
+use crate::check::image::first_corruption;
 use crate::fixtures::journals::{self, Journal};
 use crate::scenario::leader;
 use crate::scenario::mount::{MountProgram, ServerProgram, formatted};

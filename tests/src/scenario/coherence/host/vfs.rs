@@ -11,11 +11,11 @@
 //!   not when a new name leads to the inode.
 //! * A page is locked while it is read or written back. A new `mtime` drops all pages.
 
-use super::CACHE_HITS;
-use super::host::Host;
+use super::Host;
 use crate::model::OpOutput;
 use crate::model::kernel::sema::{RwMode, RwSem};
 use crate::model::kernel::threads::until;
+use crate::scenario::coherence::CACHE_HITS;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
     Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, ReplyTtl, WriteAt, XattrNameBuf,
@@ -35,7 +35,7 @@ use std::time::Duration;
 const TICKS: Duration = Duration::from_millis(8);
 
 /// A directory and a name in it.
-pub(super) type Place = (Ino, NameBuf);
+pub(in crate::scenario::coherence) type Place = (Ino, NameBuf);
 
 #[derive(Debug)]
 struct Dentry {
@@ -72,7 +72,7 @@ struct Page {
 
 /// The caches of one kernel.
 #[derive(Debug, Default)]
-pub(super) struct Caches {
+pub(in crate::scenario::coherence) struct Caches {
     dentries: BTreeMap<Place, Rc<Dentry>>,
     inodes: BTreeMap<Ino, Inode>,
     /// By inode and offset.
@@ -84,7 +84,7 @@ pub(super) struct Caches {
 
 impl Caches {
     /// Whether all that is usable is covered by these locks.
-    pub(super) fn check(
+    pub(in crate::scenario::coherence) fn check(
         &self,
         now: Instant,
         modes: &BTreeMap<LockName, Mode>,
@@ -112,7 +112,7 @@ impl Caches {
     }
 
     /// The notification that invalidates attributes and ACLs.
-    pub(super) fn invalidate(&mut self, ino: Ino) -> Notified {
+    pub(in crate::scenario::coherence) fn invalidate(&mut self, ino: Ino) -> Notified {
         let version = self.next();
         let Some(inode) = self.inodes.get_mut(&ino) else { return Notified::Unknown };
         (inode.version, inode.expiry, inode.acl) = (version, Instant(0), Acl::NotCached);
@@ -120,20 +120,20 @@ impl Caches {
     }
 
     /// Reclaims an entry, as under memory pressure.
-    pub(super) fn reclaim_entry(&mut self, place: &Place) {
+    pub(in crate::scenario::coherence) fn reclaim_entry(&mut self, place: &Place) {
         if self.dentries.get(place).is_some_and(|dentry| Rc::strong_count(dentry) == 1) {
             self.dentries.remove(place);
         }
     }
 
     /// Reclaims an inode that no call has a reference to, unless an entry leads to it.
-    pub(super) fn reclaim_inode(&mut self, ino: Ino) {
+    pub(in crate::scenario::coherence) fn reclaim_inode(&mut self, ino: Ino) {
         if self.dentries.values().all(|dentry| dentry.ino != Some(ino)) {
             self.inodes.remove(&ino);
         }
     }
 
-    pub(super) fn has_inode(&self, ino: Ino) -> bool {
+    pub(in crate::scenario::coherence) fn has_inode(&self, ino: Ino) -> bool {
         self.inodes.contains_key(&ino)
     }
 
@@ -166,11 +166,11 @@ impl Drop for DirLock<'_> {
     }
 }
 
-pub(super) fn page_bytes() -> u64 {
+pub(in crate::scenario::coherence) fn page_bytes() -> u64 {
     rustix::param::page_size() as u64
 }
 
-pub(super) fn acl_name() -> XattrNameBuf {
+pub(in crate::scenario::coherence) fn acl_name() -> XattrNameBuf {
     XattrNameBuf::parse(AclKind::Access.name().bytes()).expect("a name")
 }
 
@@ -199,7 +199,7 @@ impl Host {
     }
 
     /// The notification that expires an entry.
-    pub(super) async fn expire(&self, dir: Ino, name: &[u8]) -> Notified {
+    pub(in crate::scenario::coherence) async fn expire(&self, dir: Ino, name: &[u8]) -> Notified {
         let _lock = self.lock_dir(dir, RwMode::Exclusive).await;
         // A listing also has `.` and `..`, which are no entries.
         let Ok(name) = NameBuf::parse(name) else { return Notified::Unknown };
@@ -229,7 +229,11 @@ impl Host {
     }
 
     /// Resolves a name.
-    pub(super) async fn lookup(&self, thread: u32, place: &Place) -> Option<Ino> {
+    pub(in crate::scenario::coherence) async fn lookup(
+        &self,
+        thread: u32,
+        place: &Place,
+    ) -> Option<Ino> {
         let op = || Op::Lookup { dir: place.0, name: place.1.clone() };
         let cached = self.caches.borrow().dentries.get(place).cloned();
         if let Some(dentry) = cached {
@@ -275,7 +279,7 @@ impl Host {
     }
 
     /// The attributes by which the kernel checks permissions and seeks to the end of a file.
-    pub(super) async fn attributes(&self, thread: u32, ino: Ino) -> Attr {
+    pub(in crate::scenario::coherence) async fn attributes(&self, thread: u32, ino: Ino) -> Attr {
         if self.caches.borrow().inodes.get(&ino).is_some_and(|inode| inode.expiry > self.now()) {
             self.log.borrow_mut().count(CACHE_HITS);
         } else {
@@ -290,7 +294,7 @@ impl Host {
     }
 
     /// The access ACL of a cached inode; empty if it has none.
-    pub(super) async fn acl(&self, thread: u32, ino: Ino) -> Vec<u8> {
+    pub(in crate::scenario::coherence) async fn acl(&self, thread: u32, ino: Ino) -> Vec<u8> {
         let with_acl = |act: &mut dyn FnMut(&mut Acl)| {
             act(&mut self.caches.borrow_mut().inodes.get_mut(&ino).expect("it is open").acl);
         };
@@ -315,7 +319,13 @@ impl Host {
     }
 
     /// Sends a request that changes an inode, and drops what the kernel has cached of it.
-    pub(super) async fn change(&self, thread: u32, ino: Ino, op: Op, data: Vec<u8>) {
+    pub(in crate::scenario::coherence) async fn change(
+        &self,
+        thread: u32,
+        ino: Ino,
+        op: Op,
+        data: Vec<u8>,
+    ) {
         let (result, ttl) = self.request(thread, op, data).await;
         self.preempt().await;
         self.caches.borrow_mut().invalidate(ino);
@@ -325,7 +335,7 @@ impl Host {
     }
 
     /// Lists a directory, with attributes.
-    pub(super) async fn list(&self, thread: u32, ino: Ino, handle: Handle) {
+    pub(in crate::scenario::coherence) async fn list(&self, thread: u32, ino: Ino, handle: Handle) {
         let _lock = self.lock_dir(ino, RwMode::Shared).await;
         let op = Op::Readdir { ino, handle, from: 0, plus: true };
         let (result, ttl, version) = self.call(thread, op).await;
@@ -339,7 +349,7 @@ impl Host {
     }
 
     /// Sends LINK, UNLINK or RENAME. After ESTALE, walks to the directory and tries once more.
-    pub(super) async fn change_names(&self, thread: u32, op: Op) {
+    pub(in crate::scenario::coherence) async fn change_names(&self, thread: u32, op: Op) {
         let mut dirs: Vec<Ino> = op.changed_dirs().into_iter().flatten().collect();
         dirs.sort_unstable();
         dirs.dedup();
@@ -376,7 +386,7 @@ impl Host {
 
     /// Touches the mapped page at this offset, after a fault if it is not cached. `store` gives the
     /// bytes to put at an offset within it. Returns the page.
-    pub(super) async fn touch_page(
+    pub(in crate::scenario::coherence) async fn touch_page(
         &self,
         thread: u32,
         (ino, handle, at): (Ino, Handle, u64),
@@ -405,7 +415,12 @@ impl Host {
     }
 
     /// Drops the pages of a range in ascending order, after writing back the dirty ones.
-    pub(super) async fn drop_pages(&self, thread: u32, ino: Ino, mut bytes: Range<u64>) {
+    pub(in crate::scenario::coherence) async fn drop_pages(
+        &self,
+        thread: u32,
+        ino: Ino,
+        mut bytes: Range<u64>,
+    ) {
         while !bytes.is_empty() {
             let keys = (ino, bytes.start)..(ino, bytes.end);
             let Some(key) = self.caches.borrow().pages.range(keys).next().map(|(key, _)| *key)

@@ -8,8 +8,8 @@
 //!   under the name by the time the request runs.
 //! * Root has all capabilities, and every user may search the mount's root.
 
-use super::calls::Process;
-use super::{Failure, Pin};
+use super::Process;
+use crate::model::kernel::{Failure, Pin};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{Attr, OpError};
 use outrider_core::format::item::FileKind;
