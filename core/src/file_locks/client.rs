@@ -559,7 +559,8 @@ impl<'m> FileLockClient<'m> {
         while let Some((slot, due)) = self.requests.next_retry() {
             match due {
                 None => {
-                    self.requests.set_stage(slot, Stage::RetryAt(Some(now.plus(FLOCK_RETRY_DELAY))))
+                    self.requests
+                        .set_stage(slot, Stage::RetryAt(Some(now.plus(FLOCK_RETRY_DELAY))));
                 }
                 Some(due) if due <= now => self.requests.set_stage(slot, Stage::New),
                 Some(_) => return,

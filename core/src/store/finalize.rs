@@ -144,10 +144,10 @@ impl Finalizer {
             } else if !space.kept().is_empty() {
                 match is_short {
                     false => {
-                        self.spill(FreedClass::Deferred, commit, trees, cache, pins, deferred)?
+                        self.spill(FreedClass::Deferred, commit, trees, cache, pins, deferred)?;
                     }
                     true if may_fill => {
-                        self.refill_or_drop_pins(trees, cache, pins, deferred, earlier)?
+                        self.refill_or_drop_pins(trees, cache, pins, deferred, earlier)?;
                     }
                     true => deferred.drop_pins(),
                 }

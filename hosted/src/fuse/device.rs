@@ -139,7 +139,7 @@ impl Replies {
         let mut body = Vec::new();
         match result {
             Err(OpError::NotFound) if !ttl.names.is_zero() => {
-                encode::negative_entry(ttl, &mut body)
+                encode::negative_entry(ttl, &mut body);
             }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
             Ok(reply) => encode::encode(&reply, format, op_buffer, ttl, &mut body),

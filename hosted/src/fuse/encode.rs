@@ -33,7 +33,7 @@ pub(super) fn encode(
         Reply::Empty => {}
         Reply::Entry(attr) => body.extend(entry(attr, ttl).as_bytes()),
         Reply::Attr(attr) if format == ReplyFormat::Statx => {
-            body.extend(statx(attr, ttl).as_bytes())
+            body.extend(statx(attr, ttl).as_bytes());
         }
         Reply::Attr(attr) => {
             if let ReplyFormat::Ioctl(getter) = format {

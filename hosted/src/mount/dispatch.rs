@@ -127,12 +127,12 @@ impl<H: CoreHandle> Dispatcher<H> {
             dispatcher.spawn(format!("io-{index}"), |this| {
                 this.workers.run(
                     |id, data, result| {
-                        this.handle_answers(&mut this.end_transfer(id, Some(data), result))
+                        this.handle_answers(&mut this.end_transfer(id, Some(data), result));
                     },
                     || {
                         this.drive_core(|core, _| {
                             core.note_write_behind(this.workers.has_pending_writes())
-                        })
+                        });)
                     },
                 );
             })?;

@@ -28,7 +28,7 @@ fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> String {
     for c in text.chars() {
         match needs_escape(c) {
             true => {
-                write!(shown, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail")
+                write!(shown, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail");
             }
             false => shown.push(c),
         }

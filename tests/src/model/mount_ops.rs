@@ -464,7 +464,7 @@ impl<'m> World<'m> {
             match action {
                 Action::MakeDurable { .. } => mount.wants_durable = true,
                 Action::DropItems { name, to, pass: _ } => {
-                    mount.pending_drops.push_back((name, to))
+                    mount.pending_drops.push_back((name, to));
                 }
             }
         }

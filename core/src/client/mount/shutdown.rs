@@ -146,7 +146,7 @@ impl Mount<'_> {
     pub(super) fn on_farewell_done(&mut self) {
         match self.lifecycle {
             Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {
-                self.lifecycle = Lifecycle::Left
+                self.lifecycle = Lifecycle::Left;
             }
             Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {}
         }
@@ -168,7 +168,7 @@ impl Mount<'_> {
             Lifecycle::Evicted | Lifecycle::Refused
                 if self.shutdown.is_complete || !self.is_drained() => {}
             Lifecycle::Evicted | Lifecycle::Refused if self.is_unrecorded() => {
-                self.on_farewell_done()
+                self.on_farewell_done();
             }
             Lifecycle::Refused => self.send_farewell(now),
             Lifecycle::Evicted => {

@@ -432,7 +432,7 @@ impl<'m> Planner<'m> {
             },
             (Stage::Declined, _) => self.defer(now),
             (Stage::Failed(error), _) => {
-                self.on_failed(now, COMPACTION_RETRY_DELAY, error == Error::NoSpace)
+                self.on_failed(now, COMPACTION_RETRY_DELAY, error == Error::NoSpace);
             }
             (
                 Stage::Resting

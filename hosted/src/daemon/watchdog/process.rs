@@ -151,7 +151,7 @@ impl WatchdogState {
             Message::Named(name) => self.name = Some(name),
             Message::Left => self.name = None,
             Message::Mounted(connection) => {
-                self.fuse = Some(SpareConnection::take(&self.node, connection))
+                self.fuse = Some(SpareConnection::take(&self.node, connection));
             }
         }
     }

@@ -35,7 +35,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             },
             Action::Run(_) => self.defer(action),
             Action::RepliesApplied(invalidation) => {
-                self.drive_core(|core, now| core.replies_applied(now, &invalidation))
+                self.drive_core(|core, now| core.replies_applied(now, &invalidation));
             }
             Action::Invalidated(invalidation) => {
                 self.drive_core(|core, now| core.invalidated(now, &invalidation));

@@ -332,7 +332,7 @@ impl IoPool {
         match waiting.work {
             Work::Small(_) if before < MERGED_MAX => jobs.coalescer.note_write(before == 0),
             Work::Small(_) | Work::WriteBehind(..) | Work::Readahead(..) => {
-                jobs.coalescer.end_delay()
+                jobs.coalescer.end_delay();
             }
             Work::Sync(_) => jobs.coalescer.reset(),
         }

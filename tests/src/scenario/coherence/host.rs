@@ -170,7 +170,7 @@ impl Host {
                 }
                 Action::Run(task) => connection.tasks.push(task),
                 Action::RepliesApplied(invalidation) => {
-                    platform.mount.replies_applied(now, &invalidation)
+                    platform.mount.replies_applied(now, &invalidation);
                 }
                 Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
             }

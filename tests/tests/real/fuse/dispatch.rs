@@ -183,7 +183,7 @@ impl Core for Cores {
                 self.world.transferred(self.at, task, result.is_ok());
             }
             Resume::Verdict(question, verdict) => {
-                self.world.answer_question(self.at, task, question, verdict)
+                self.world.answer_question(self.at, task, question, verdict);
             }
             Resume::Interrupted => {
                 if let Some(ended) = self.world.interrupt(self.at, task) {

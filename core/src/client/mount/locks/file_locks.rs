@@ -50,7 +50,7 @@ impl Mount<'_> {
         match self.lifecycle {
             Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {}
             Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
-                self.locking.file_locks.handle_eviction()
+                self.locking.file_locks.handle_eviction();
             }
         }
         Ok(())

@@ -33,7 +33,7 @@ impl Mount<'_> {
                 None => return More::No,
                 Some(Action::MakeDurable { name: _ }) => self.commit.request_for_revoke(),
                 Some(Action::DropItems { name, to, pass: _ }) => {
-                    self.locking.dropping = Some((name, to))
+                    self.locking.dropping = Some((name, to));
                 }
             }
         }

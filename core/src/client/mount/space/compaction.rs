@@ -36,7 +36,7 @@ impl Mount<'_> {
         match self.lifecycle {
             Lifecycle::Joining | Lifecycle::Mounted => {}
             Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
-                self.space.compactor.close()
+                self.space.compactor.close();
             }
         }
         let more = if self.may_submit() { self.space.compactor.step() } else { More::No };
