@@ -131,8 +131,8 @@ impl<H: CoreHandle> Dispatcher<H> {
                     },
                     || {
                         this.drive_core(|core, _| {
-                            core.note_write_behind(this.workers.has_pending_writes())
-                        });)
+                            core.note_write_behind(this.workers.has_pending_writes());
+                        });
                     },
                 );
             })?;

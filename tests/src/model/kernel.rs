@@ -471,11 +471,22 @@ impl Kernel {
         }
     }
 
-    /// Drops all unused dentries and inodes, as an unmount does.
+    /// Drops all unused dentries and inodes, as an unmount does. Those that an invalidation in
+    /// progress still uses remain for a later call.
+    ///
+    /// # Panics
+    ///
+    /// If dentries remain although nothing uses them: they form a cycle.
     pub fn shrink_all(&self) {
         let mut state = self.0.borrow_mut();
         while !state.names.is_empty() {
+            let before = (state.names.len(), state.inodes.len());
             state.shrink(Chance::ALWAYS);
+            if before == (state.names.len(), state.inodes.len()) {
+                let in_use = |inode: &Inode| inode.pins > 0 || !inode.sema.is_idle();
+                assert!(state.inodes.values().any(in_use), "dentry cycle: {:?}", state.names);
+                return;
+            }
         }
         state.shrink(Chance::ALWAYS);
     }
