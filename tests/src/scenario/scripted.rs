@@ -341,8 +341,10 @@ pub const MOUNT_PARTITIONED_BRIEFLY: Script =
     Script { name: "a mount's lease expires temporarily", run: || mount_partitioned(SECOND * 6) };
 
 fn mount_partitioned(how_long: Duration) -> Result<(), Violation> {
-    // The seed varies which cached values are read during the partition.
-    for seed in 6..12 {
+    // The seed varies which cached values are read during the partition. A mutant may need all
+    // six. Without mutants one seed takes 12 s, so the others are left to the nightly run.
+    let seeds = if cfg!(outrider_mutants) { 6 } else { crate::trials::trials(1).min(6) };
+    for seed in 6..6 + seeds {
         let mut world = register::quiet(seed);
         for turn in 0..3 {
             run(&mut world, SECOND * 10)?;
