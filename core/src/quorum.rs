@@ -1,8 +1,8 @@
 //! Leader election that uses only the shared device.
 //!
-//! Each voter owns one quorum block, which holds its [`Ballot`](crate::format::quorum::Ballot), and
-//! writes no other block. A [`Voter`] claims a term, renews its lease and resigns by writing its
-//! block. It learns the state of the other voters by reading all quorum blocks (a *scan*). A
+//! Each voter owns one quorum block, which holds its [`Ballot`](crate::format::quorum::SlotRecord),
+//! and writes no other block. A [`Voter`] claims a term, renews its lease and resigns by writing
+//! its block. It learns the state of the other voters by reading all quorum blocks (a *scan*). A
 //! [`Watcher`] only reads. No votes are exchanged and no majority is needed, so one running voter
 //! out of seven can lead. A voter's *owner* is the server that drives it.
 //!
@@ -144,7 +144,7 @@
 //! proportion to the number of live voters in lower slots. There is no delay if all other
 //! configured slots are blank or stopped.
 //!
-//! When a client has lost its connection to the leader ([`ServerSlot::start_fast_polling`]), a
+//! When a client has lost its connection to the leader ([`Voter::start_fast_polling`]), a
 //! follower briefly scans more often. It still trusts only the blocks. If the leader was killed,
 //! the follower sees the last renewal early and waits little longer than necessary. If the leader
 //! resigned, the follower sees that early.

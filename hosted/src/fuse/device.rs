@@ -320,7 +320,7 @@ impl Mount {
     }
 
     /// Identifies the connection to a process that may have to [shut it
-    /// down](super::Spare::shut_down).
+    /// down](super::SpareConnection::shut_down).
     #[must_use]
     pub fn connection(&self) -> Connection {
         Connection { fd: self.device.fd.as_raw_fd(), number: self.point.number() }

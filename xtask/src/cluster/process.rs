@@ -108,7 +108,7 @@ impl Process {
         self.end_unless(timeout, &|| false)
     }
 
-    /// Like [`Process::wait`], but kills it as soon as `is_forced` returns true.
+    /// Like [`Process::end`], but kills it as soon as `is_forced` returns true.
     pub(crate) fn end_unless(
         mut self,
         timeout: Duration,
