@@ -1,10 +1,11 @@
 //! Leader election that uses only the shared device.
 //!
-//! Each voter owns one quorum block, which holds its [`Ballot`](crate::format::quorum::SlotRecord),
-//! and writes no other block. A [`Voter`] claims a term, renews its lease and resigns by writing
-//! its block. It learns the state of the other voters by reading all quorum blocks (a *scan*). A
-//! [`Watcher`] only reads. No votes are exchanged and no majority is needed, so one running voter
-//! out of seven can lead. A voter's *owner* is the server that drives it.
+//! Each voter owns one quorum block, which holds its
+//! [`SlotRecord`](crate::format::quorum::SlotRecord), and writes no other block. A [`Voter`] claims
+//! a term, renews its lease and resigns by writing its block. It learns the state of the other
+//! voters by reading all quorum blocks (a *scan*). A [`Watcher`] only reads. No votes are exchanged
+//! and no majority is needed, so one running voter out of seven can lead. A voter's *owner* is the
+//! server that drives it.
 //!
 //! ```text
 //!   claim   CLAIMING r+1, flush | scan: no rival, no live lease | ELECTED, flush | read the roots

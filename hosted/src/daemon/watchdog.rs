@@ -34,8 +34,8 @@
 //! * If a client exits for any reason without having left the volume, [`monitor`] returns its name.
 //!   It no longer has I/O in flight, so the leader can treat it as fenced.
 //! * Where the system permits, the watchdog also holds the mount's FUSE connection. It
-//!   [shuts that down](outrider_hosted::fuse::Spare::shut_down) when the mount's process has
-//!   exited, or cannot exit otherwise.
+//!   [shuts that down](outrider_hosted::fuse::SpareConnection::shut_down) when the mount's process
+//!   has exited, or cannot exit otherwise.
 //!
 //! # Limits
 //!
