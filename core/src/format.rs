@@ -13,6 +13,7 @@
 //! * A field for which every value is valid is read as is. Any other field is parsed into a type
 //!   that cannot hold an invalid value.
 
+pub mod bad_block;
 pub mod block;
 pub mod btree;
 pub mod extent;

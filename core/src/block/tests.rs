@@ -62,7 +62,7 @@ impl Cache<'_> {
     }
 }
 
-const VOLUME: Volume = Volume { fsid: 3, crc_seed: 4 };
+const VOLUME: Volume = Volume { fsid: 3, crc_seed: 4, is_redundant: false };
 const LIMITS: Limits =
     Limits { frames: 7, dirty: 4, pins: 3, creates: 1, requests: 4, fresh: 2, freed: 3 };
 

@@ -17,7 +17,8 @@ use std::boxed::Box;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::vec::Vec;
 
-pub(crate) const VOLUME: Volume = Volume { fsid: 0x0123_4567_89ab_cdef, crc_seed: 0xfeed_beef };
+pub(crate) const VOLUME: Volume =
+    Volume { fsid: 0x0123_4567_89ab_cdef, crc_seed: 0xfeed_beef, is_redundant: false };
 
 /// Splitmix64 (Steele, Lea, Flood 2014).
 #[derive(Clone)]

@@ -227,7 +227,7 @@ mod tests {
     use crate::format::{Block, BlockNo, CommitNo, Term};
     use zerocopy::FromBytes;
 
-    const VOLUME: Volume = Volume { fsid: 3, crc_seed: 4 };
+    const VOLUME: Volume = Volume { fsid: 3, crc_seed: 4, is_redundant: false };
     const BLOCKS: u64 = 1 << 16;
     const TERM: Term = Term::new(70, 2);
 

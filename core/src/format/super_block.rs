@@ -33,8 +33,11 @@ pub const SIGNATURE: [u8; 16] = *b"Outrider volume\n";
 pub const INCOMPAT_ACLS: u64 = 1;
 /// Incompatible feature: client journals, which hold changes that are not yet in any root.
 pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
+/// Incompatible feature: redundant metadata. Runs have a parity block, and tree nodes and roots
+/// have a second copy.
+pub const INCOMPAT_REDUNDANCY: u64 = 1 << 6;
 /// The supported incompatible features. A volume with any other cannot be used.
-pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS;
+pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY;
 /// The supported read-only-compatible features. A volume with any other can only be read.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -264,7 +267,7 @@ impl<'a> Unverified<'a> {
             return Err(SuperError::NoVolume);
         }
         let fields = self.fields();
-        let volume = Volume { fsid: fields.header.fsid.get(), crc_seed: 0 };
+        let volume = Volume { fsid: fields.header.fsid.get(), crc_seed: 0, is_redundant: false };
         let promise = ExpectedHeader { magic: Magic::Super, blkno, seq: None };
         block::open(self.0, &volume, &promise).map_err(SuperError::Corrupt)?;
         // Features first: with unknown ones the other fields may mean something else.
@@ -404,7 +407,7 @@ impl Super {
     /// Fills a block with this super block, to be written at `blkno`.
     pub fn seal(&self, block: &mut Block, blkno: BlockNo) {
         block.0.copy_from_slice(self.0.as_bytes());
-        let volume = Volume { fsid: self.fsid(), crc_seed: 0 };
+        let volume = Volume { fsid: self.fsid(), crc_seed: 0, is_redundant: false };
         block::seal(block, &volume, Magic::Super, blkno, self.generation());
     }
 
@@ -429,7 +432,17 @@ impl Super {
     /// The parameters for sealing and verifying the volume's other blocks.
     #[must_use]
     pub fn volume(&self) -> Volume {
-        Volume { fsid: self.fsid(), crc_seed: self.0.crc_seed.get() }
+        Volume {
+            fsid: self.fsid(),
+            crc_seed: self.0.crc_seed.get(),
+            is_redundant: self.is_redundant(),
+        }
+    }
+
+    /// Whether the volume has [`INCOMPAT_REDUNDANCY`].
+    #[must_use]
+    pub fn is_redundant(&self) -> bool {
+        self.0.incompat.get() & INCOMPAT_REDUNDANCY != 0
     }
 
     /// Size in blocks.

@@ -1,9 +1,10 @@
 //! Names of a volume's incompatible features.
 
-use outrider_core::format::super_block::{INCOMPAT_ACLS, INCOMPAT_JOURNALS};
+use outrider_core::format::super_block::{INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY};
 
 /// Each name is also the `tune` option that enables the feature.
-const NAMES: [(u64, &str); 2] = [(INCOMPAT_ACLS, "acls"), (INCOMPAT_JOURNALS, "journals")];
+const NAMES: [(u64, &str); 3] =
+    [(INCOMPAT_ACLS, "acls"), (INCOMPAT_JOURNALS, "journals"), (INCOMPAT_REDUNDANCY, "redundancy")];
 
 /// The names of the features in `incompat`. A feature of a newer version is named `bitN`.
 pub(crate) fn names(incompat: u64) -> Vec<String> {
@@ -21,7 +22,7 @@ mod tests {
 
     #[test]
     fn supported_features_have_names_and_others_have_numbers() {
-        assert_eq!(names(INCOMPAT_KNOWN), ["acls", "journals"]);
+        assert_eq!(names(INCOMPAT_KNOWN), ["acls", "journals", "redundancy"]);
         assert_eq!(names(1 | 1 << 63), ["acls", "bit63"]);
         assert!(names(0).is_empty());
     }

@@ -63,7 +63,7 @@ fn medians<const N: usize>(mut works: [&mut dyn FnMut(); N]) -> [Duration; N] {
 /// Block verification, as the cache does it after each read.
 fn block_open() {
     const BLOCKS: usize = 4096;
-    const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2 };
+    const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2, is_redundant: false };
     let mut blocks = vec![Block([0x5a; BLOCK_BYTES]); BLOCKS];
     for (blkno, block) in (0..).zip(&mut blocks) {
         seal(block, &VOLUME, Magic::Btree, BlockNo(blkno), 3);

@@ -10,7 +10,7 @@ use crate::format::wire::message::PoolPart;
 use crate::mutant::activate;
 use std::vec::Vec;
 
-const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9 };
+const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9, is_redundant: false };
 const START: BlockNo = BlockNo(1000);
 const AUTHOR: JournalOwner = JournalOwner { client: ClientId(3), nonce: [5; 16] };
 

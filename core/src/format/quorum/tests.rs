@@ -8,7 +8,8 @@ use proptest::prelude::*;
 use std::string::String;
 use std::vec::Vec;
 
-const VOLUME: Volume = Volume { fsid: 0x1122_3344_5566_7788, crc_seed: 0xcafe_f00d };
+const VOLUME: Volume =
+    Volume { fsid: 0x1122_3344_5566_7788, crc_seed: 0xcafe_f00d, is_redundant: false };
 const BASE: BlockNo = BlockNo(18);
 
 fn at(text: &str) -> Endpoint {

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::vec::Vec;
 
-const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2 };
+const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2, is_redundant: false };
 const AT: RunBlock = RunBlock { blkno: BlockNo(700), run: RunId(8), index: 3 };
 
 type Model = BTreeMap<KeyBytes, Option<Vec<u8>>>;

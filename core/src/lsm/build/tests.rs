@@ -21,7 +21,7 @@ use std::boxed::Box;
 use std::collections::BTreeMap;
 use std::vec::Vec;
 
-const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2 };
+const VOLUME: Volume = Volume { fsid: 1, crc_seed: 2, is_redundant: false };
 const FILTER_KEY: [u8; 16] = [3; 16];
 const START: BlockNo = BlockNo(5000);
 

@@ -31,7 +31,7 @@ use std::string::String;
 use std::vec::Vec;
 use std::{format, vec};
 
-pub(super) const VOLUME: Volume = Volume { fsid: 7, crc_seed: 0x5eed };
+pub(super) const VOLUME: Volume = Volume { fsid: 7, crc_seed: 0x5eed, is_redundant: false };
 pub(super) const BASE: BlockNo = BlockNo(18);
 pub(super) const MS: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1000 * MS;
