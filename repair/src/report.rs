@@ -1,0 +1,243 @@
+//! The report of a repair: what it did to the volume's structures, and to each file.
+//!
+//! # Invariants
+//!
+//! * Each inode that repair removes, moves or changes has one [`AffectedFile`]. The exceptions are
+//!   the root directory and `lost+found`, if they only gain entries.
+//! * Where files or names may have been lost without a trace, there is a [`Gap`].
+//! * Paths are bytes, and start at the volume's root with `/`. If a path cannot be followed up to
+//!   the root, it starts with `<INO>`, the number of the highest directory that is known.
+
+use outrider_core::format::item::FileKind;
+use outrider_core::format::{BlockNo, Ino};
+use std::fmt;
+
+/// What a repair did, or would do.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Report {
+    /// What was wrong with the structures that hold the items, and what was done about it.
+    pub notes: Vec<Note>,
+    /// The affected inodes, by number.
+    pub files: Vec<AffectedFile>,
+    /// The places where more may be missing than `files` lists.
+    pub gaps: Vec<Gap>,
+    /// The number of inodes after the repair.
+    pub inodes: u64,
+}
+
+impl Report {
+    /// Whether there is nothing to report.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.notes.is_empty() && self.files.is_empty() && self.gaps.is_empty()
+    }
+
+    /// The number of inodes with this outcome.
+    #[must_use]
+    pub fn count(&self, outcome: Outcome) -> usize {
+        self.files.iter().filter(|file| file.outcome == outcome).count()
+    }
+
+    /// The files to restore from a backup, or at least to compare with one.
+    pub fn to_restore(&self) -> impl Iterator<Item = &AffectedFile> {
+        self.files.iter().filter(|file| file.outcome != Outcome::Corrected)
+    }
+
+    /// Whether anything was lost, or may have been.
+    #[must_use]
+    pub fn has_loss(&self) -> bool {
+        self.to_restore().next().is_some()
+            || !self.gaps.is_empty()
+            || self.notes.iter().any(|note| note.may_lose_data)
+    }
+}
+
+/// A structure of the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoteKind {
+    /// The super block or its spare.
+    SuperBlock,
+    /// A quorum block.
+    Quorum,
+    /// A root.
+    Root,
+    /// The manifest of runs.
+    Manifest,
+    /// Another of the server's trees.
+    Tree,
+    /// A run.
+    Run,
+    /// A client's journal.
+    Journal,
+    /// The accounting of space.
+    Space,
+    /// The change indices and the orphan entries.
+    Index,
+}
+
+impl NoteKind {
+    /// A stable name for programs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            NoteKind::SuperBlock => "super_block",
+            NoteKind::Quorum => "quorum",
+            NoteKind::Root => "root",
+            NoteKind::Manifest => "manifest",
+            NoteKind::Tree => "tree",
+            NoteKind::Run => "run",
+            NoteKind::Journal => "journal",
+            NoteKind::Space => "space",
+            NoteKind::Index => "index",
+        }
+    }
+}
+
+/// A finding or an action that is not about one file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Note {
+    /// The structure concerned.
+    pub kind: NoteKind,
+    /// The block concerned, if it is one block.
+    pub blkno: Option<BlockNo>,
+    /// What was wrong and what was done, without a final full stop.
+    pub text: String,
+    /// Whether changes may have been lost that no [`AffectedFile`] or [`Gap`] describes.
+    pub may_lose_data: bool,
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.blkno {
+            Some(blkno) => write!(f, "block {}: {}", blkno.0, self.text),
+            None => f.write_str(&self.text),
+        }
+    }
+}
+
+/// An inode that repair removed, moved or changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AffectedFile {
+    /// Its number, which repair never changes.
+    pub ino: Ino,
+    /// Its type, if any item tells it.
+    pub kind: Option<FileKind>,
+    /// The paths that it had, as far as any item tells them. Several for a file with hard links.
+    pub old_paths: Vec<Vec<u8>>,
+    /// A path that it has now. `None` if it has no name.
+    pub new_path: Option<Vec<u8>>,
+    /// The summary of `changes`.
+    pub outcome: Outcome,
+    /// What was lost or changed. Sorted, and never empty.
+    pub changes: Vec<Change>,
+}
+
+/// What became of an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outcome {
+    /// Only what can be derived was corrected. Nothing is lost.
+    Corrected,
+    /// It is in place, but lost attributes, names or permissions.
+    Changed,
+    /// It is now in `lost+found`.
+    Moved,
+    /// It is gone.
+    Removed,
+}
+
+impl Outcome {
+    /// A stable name, for people and programs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Outcome::Corrected => "corrected",
+            Outcome::Changed => "changed",
+            Outcome::Moved => "moved",
+            Outcome::Removed => "removed",
+        }
+    }
+}
+
+macro_rules! changes {
+    ($( $change:ident $name:literal $text:literal, )*) => {
+        /// Something that an inode lost, or that repair changed in it.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Change { $( #[doc = concat!("Reported as \"", $text, "\".")] $change, )* }
+
+        impl Change {
+            /// All changes.
+            pub const ALL: &[Change] = &[ $( Change::$change, )* ];
+
+            /// A stable name for programs.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self { $( Change::$change => $name, )* }
+            }
+        }
+
+        impl fmt::Display for Change {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(match self { $( Change::$change => $text, )* })
+            }
+        }
+    };
+}
+
+changes! {
+    InodeLost "inode_lost" "its inode was lost, with owner, mode and times",
+    MaybeDeleted "maybe_deleted" "it may have been deleted before",
+    DataLost "data_lost" "some or all of its data are lost",
+    DataDoubtful "data_doubtful" "its data may be outdated, or those of another file",
+    DataShared "data_shared" "it shared blocks with another file",
+    TargetLost "target_lost" "its target is lost",
+    NameLost "name_lost" "a name is lost",
+    NameDuplicate "name_duplicate" "another entry had the same name",
+    Cycle "cycle" "it was its own ancestor",
+    EntriesLost "entries_lost" "entries of the directory are lost",
+    XattrsLost "xattrs_lost" "extended attributes or ACLs may be lost",
+    AccessRestricted "access_restricted" "its owner or permissions were restricted",
+    Displaced "displaced" "it had the name lost+found, but was not root's private directory",
+    ItemsRemoved "items_removed" "items that did not fit its type were removed",
+    EntryRebuilt "entry_rebuilt" "a directory entry was rebuilt from its other copies",
+    CountsCorrected "counts_corrected" "its link count, size or counters were corrected",
+}
+
+impl Change {
+    /// Whether the change only restores what other items imply.
+    #[must_use]
+    pub fn is_lossless(self) -> bool {
+        matches!(self, Change::EntryRebuilt | Change::CountsCorrected)
+    }
+}
+
+/// A place where files or names may have been lost without a trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Gap {
+    /// Inodes with numbers in this range may be missing.
+    Inodes {
+        /// The lowest number.
+        first: Ino,
+        /// The highest number.
+        last: Ino,
+    },
+    /// Entries of this directory may be missing.
+    Entries {
+        /// The directory.
+        dir: Ino,
+        /// Its path before the repair.
+        path: Vec<u8>,
+    },
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Gap::Inodes { first, last } => {
+                write!(f, "files with inode numbers {first} to {last} may be missing")
+            }
+            Gap::Entries { path, .. } => {
+                write!(f, "entries of {} may be missing", path.escape_ascii())
+            }
+        }
+    }
+}
