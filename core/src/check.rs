@@ -456,6 +456,9 @@ impl<'m> Check<'m> {
                     self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), stale);
                 }
                 self.records.begin(root);
+                if let Some(ring) = self.volume.mirror_ring() {
+                    self.records.claim(ring, Holder::Reserve, None, &mut self.counts);
+                }
                 self.phase = Phase::Reserves(0);
             }
             None => {

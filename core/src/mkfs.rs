@@ -76,6 +76,8 @@ pub struct MkfsParams {
     pub identity: Identity,
     /// The current time, for the root directory's timestamps.
     pub now: Time,
+    /// Whether the volume gets redundant metadata.
+    pub is_redundant: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +127,8 @@ impl<'m> Mkfs<'m> {
         recipe: &MkfsParams,
     ) -> Result<Result<Mkfs<'m>, Corruption>, ArenaFull> {
         let volume = match Super::new(&recipe.identity) {
-            Ok(volume) => volume,
+            Ok(volume) if recipe.is_redundant => volume,
+            Ok(volume) => volume.without_redundancy(),
             Err(what) => return Ok(Err(what)),
         };
         let store = Store::carve(arena, &LIMITS, &volume, STORE_JOB)?;
@@ -172,7 +175,11 @@ impl<'m> Mkfs<'m> {
         match self.phase {
             Phase::Wipe | Phase::Publish => (index == 0).then_some(SUPER_BLKNO),
             Phase::Clear if index == SUPER_BLKNO.0 => Some(spare),
-            Phase::Clear => (index < FIRST_BLKNO.0).then_some(BlockNo(index)),
+            Phase::Clear if index < FIRST_BLKNO.0 => Some(BlockNo(index)),
+            Phase::Clear => {
+                let ring = self.volume.mirror_ring()?;
+                Some(ring.start().plus(index - FIRST_BLKNO.0)).filter(|at| ring.contains(*at))
+            }
             Phase::Spare => (index == 0).then_some(spare),
             Phase::Record | Phase::Commit | Phase::Done | Phase::Failed => None,
         }

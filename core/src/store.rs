@@ -56,10 +56,11 @@ use self::trees::Trees;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Limits, Margin, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop, Wait};
+use crate::format::block::Volume;
 use crate::format::extent::Extent;
 use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, ROOT_PAIRS, spare_blkno};
 use crate::format::records::FreedKey;
-use crate::format::root::{Root, RootBlock, TAKEOVER_BLOCKS, TAKEOVER_ROUNDS};
+use crate::format::root::{Root, RootBlock, TAKEOVER_ROUNDS, takeover_blocks};
 use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
@@ -326,12 +327,14 @@ impl<'m> Store<'m> {
             extent
         };
         let reserve = cut(RESERVE_TARGET);
-        self.takeover = core::array::from_fn(|_| cut(TAKEOVER_BLOCKS).start().0);
+        let length = takeover_blocks(&self.volume.volume());
+        self.takeover = core::array::from_fn(|_| cut(length).start().0);
         self.term = Term::NONE;
         self.commit = CommitNo(1);
         self.begin_commit(&[reserve], MARGIN);
-        self.front =
-            Front::Formatting(Extent::new(next, spare_blkno(self.volume.blocks()).0 - next.0));
+        let spare = spare_blkno(self.volume.blocks());
+        let end = self.volume.mirror_ring().map_or(spare, |ring| ring.start());
+        self.front = Front::Formatting(Extent::between(next, end));
     }
 
     fn step_formatting(&mut self, free: Extent) -> More {
@@ -516,7 +519,7 @@ impl<'m> Store<'m> {
         match job.run(root, settling, trees, cache, pins, kept) {
             Ok(Outcome::Done(taken)) => {
                 if let Some(taken) = taken {
-                    let rest = name_rounds(taken, &mut self.takeover);
+                    let rest = name_rounds(taken, &self.volume.volume(), &mut self.takeover);
                     self.finalizer.taken = Vec::from_slice(&[rest]).expect("room for one");
                 }
                 self.cache.close_commit();
@@ -737,13 +740,13 @@ fn shifted(root: &Root, term: Term) -> [u64; TAKEOVER_ROUNDS] {
 
 /// Cuts takeover reserves for the rounds that have none from the end of an extent, as long as it
 /// stays large enough for a commit. Returns the remainder.
-fn name_rounds(taken: Extent, takeover: &mut [u64; TAKEOVER_ROUNDS]) -> Extent {
-    let mut blocks = taken.len();
+fn name_rounds(taken: Extent, volume: &Volume, takeover: &mut [u64; TAKEOVER_ROUNDS]) -> Extent {
+    let (mut blocks, length) = (taken.len(), takeover_blocks(volume));
     for start in takeover.iter_mut().filter(|start| **start == 0) {
-        if blocks < RESERVE_MIN + TAKEOVER_BLOCKS {
+        if blocks < RESERVE_MIN + length {
             break;
         }
-        blocks -= TAKEOVER_BLOCKS;
+        blocks -= length;
         *start = taken.start().0 + blocks;
     }
     Extent::new(taken.start(), blocks)

@@ -8,9 +8,13 @@
 //!        48       eviction epoch block: changes whenever a client with a journal is evicted
 //!        64..128  ring of 32 pairs of roots
 //!        256..    everything else: metadata blocks, runs, file data
+//!        last-64  mirror ring: a copy of each root, on a volume with redundancy
 //!        last     spare copy of the super block
 //! ```
+//!
+//! The super block has the address of the mirror ring, which is elsewhere if it was added later.
 
+use super::block::Volume;
 use super::{BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 
@@ -28,6 +32,8 @@ pub const EVICTION_EPOCH_BLKNO: BlockNo = BlockNo(48);
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
 /// Number of root pairs in the ring. Round `r` writes pair `r % ROOT_PAIRS`.
 pub const ROOT_PAIRS: u64 = 32;
+/// Number of blocks in a ring.
+pub const RING_BLOCKS: u64 = 2 * ROOT_PAIRS;
 /// The first allocatable block.
 pub const FIRST_BLKNO: BlockNo = BlockNo(256);
 /// Minimum volume size: about twice the space of the reserves in [`super::root`].
@@ -35,12 +41,26 @@ pub const BLOCKS_MIN: u64 = (64 << 20) / super::BLOCK_BYTES as u64;
 /// Maximum volume size, and thus the highest address plus one: 2^52 blocks (16 EiB).
 pub const BLOCKS_MAX: u64 = 1 << 52;
 
+impl Volume {
+    /// The blocks of a btree node: the node and, with redundancy, its mirror in the next block.
+    #[must_use]
+    pub const fn node_blocks(&self) -> u64 {
+        if self.is_redundant { 2 } else { 1 }
+    }
+}
+
 /// The address of this commit's root. Commits alternate between the two blocks of the round's pair.
 #[must_use]
 pub fn root_blkno(term: Term, commit: CommitNo) -> BlockNo {
     let pair = if is_active(Mutant::SharedRoots) { 0 } else { term.round() % ROOT_PAIRS };
     let which = if is_active(Mutant::RootInPlace) { 0 } else { commit.0 % 2 };
     ROOT_BLKNO.plus(2 * pair + which)
+}
+
+/// The first block of the mirror ring on a new volume of this many blocks.
+#[must_use]
+pub fn default_mirror_ring(blocks: u64) -> BlockNo {
+    BlockNo(blocks.saturating_sub(1 + RING_BLOCKS))
 }
 
 /// The spare super block of a device of this many blocks.

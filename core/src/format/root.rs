@@ -5,6 +5,8 @@
 //! * Election round r writes only pair `r mod 32` of the ring, alternating between the two blocks
 //!   by commit number. Readers use the valid root with the highest (term, commit) of all 64, so a
 //!   deposed leader's late write can neither outrank nor overwrite a newer root.
+//! * With redundancy, each root is also written to the same position of the mirror ring. The two
+//!   copies differ only in the address and checksum of their headers.
 //! * A root lists *in advance* every block that may be written before the next root: `reserve` for
 //!   its own leader's next commit, and `takeover` for the first commit of each of the next 31
 //!   rounds.
@@ -15,6 +17,7 @@ use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::btree::{HEIGHT_MAX, TreeRoot};
 use super::extent::Extent;
 use super::layout::root_blkno;
+use super::super_block::Super;
 use super::{Block, BlockNo, ClientId, CommitNo, Term};
 use crate::error::Corruption;
 use crate::record;
@@ -24,12 +27,18 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 /// Number of rounds for which a root lists a takeover reserve: all rounds that fit in the ring
 /// besides its own.
 pub const TAKEOVER_ROUNDS: usize = 31;
-/// Size of a takeover reserve, in blocks. `store::takeover` derives the needs of a first commit.
-pub const TAKEOVER_BLOCKS: u64 = 48;
+/// Size of a takeover reserve, in nodes. `store::takeover` derives the needs of a first commit.
+pub const TAKEOVER_NODES: u64 = 48;
 /// Maximum number of extents in the commit reserve.
 pub const RESERVE_EXTENTS: usize = 64;
 /// Number of LSM levels. With a fanout of 8, the target size of the last is 8^9 segments (128 TiB).
 pub const LEVELS: usize = 10;
+
+/// Size of a takeover reserve of this volume, in blocks.
+#[must_use]
+pub const fn takeover_blocks(volume: &Volume) -> u64 {
+    TAKEOVER_NODES * volume.node_blocks()
+}
 
 record! {
     /// A root.
@@ -81,11 +90,31 @@ record! {
 
 /// A verified root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Root(RootBlock);
+pub struct Root {
+    fields: RootBlock,
+    /// The [`takeover_blocks`] of its volume.
+    takeover_blocks: u64,
+}
 
 impl Root {
-    /// Checks a block that was read from `blkno` of a volume of `blocks` blocks.
+    /// Checks a block that was read from `blkno` in the first ring of a volume of `blocks` blocks.
     pub fn open(
+        block: &Block,
+        volume: &Volume,
+        blkno: BlockNo,
+        blocks: u64,
+    ) -> Result<Root, Corruption> {
+        Root::verify(block, volume, blkno, blocks)?.belonging_at(blkno)
+    }
+
+    /// Checks a block that was read from `blkno` in either ring.
+    pub fn open_copy(block: &Block, volume: &Super, blkno: BlockNo) -> Result<Root, Corruption> {
+        let is_mirror = volume.mirror_ring().is_some_and(|ring| ring.contains(blkno));
+        let first = volume.other_root_copy(blkno).filter(|_| is_mirror).unwrap_or(blkno);
+        Root::verify(block, &volume.volume(), blkno, volume.blocks())?.belonging_at(first)
+    }
+
+    fn verify(
         block: &Block,
         volume: &Volume,
         blkno: BlockNo,
@@ -93,12 +122,16 @@ impl Root {
     ) -> Result<Root, Corruption> {
         block::open(block, volume, &ExpectedHeader { magic: Magic::Root, blkno, seq: None })?;
         let fields = RootBlock::ref_from_bytes(&block.0).expect("a root has the size of a block");
-        fields.check(blocks)?;
-        let root = Root(*fields);
-        if root_blkno(root.term(), root.commit()) != blkno {
-            return Err(Corruption::Misdirected);
+        fields.check(volume, blocks)?;
+        Ok(Root { fields: *fields, takeover_blocks: takeover_blocks(volume) })
+    }
+
+    /// This root, if `blkno` is its address in the first ring.
+    fn belonging_at(self, blkno: BlockNo) -> Result<Root, Corruption> {
+        match root_blkno(self.term(), self.commit()) == blkno {
+            true => Ok(self),
+            false => Err(Corruption::Misdirected),
         }
-        Ok(root)
     }
 
     /// Seals the root of this commit into `block` and returns the address to write it to.
@@ -114,22 +147,35 @@ impl Root {
         blkno
     }
 
+    /// Like [`seal`](Self::seal), for the mirror ring. `None` if the volume has none.
+    pub fn seal_mirror(
+        fields: &RootBlock,
+        volume: &Super,
+        commit: CommitNo,
+        block: &mut Block,
+    ) -> Option<BlockNo> {
+        let blkno = volume.other_root_copy(root_blkno(fields.term.into(), commit))?;
+        block.0.copy_from_slice(fields.as_bytes());
+        block::seal(block, &volume.volume(), Magic::Root, blkno, commit.0);
+        Some(blkno)
+    }
+
     /// The raw on-disk fields.
     #[must_use]
     pub fn fields(&self) -> &RootBlock {
-        &self.0
+        &self.fields
     }
 
     /// The term of the leader that wrote it.
     #[must_use]
     pub fn term(&self) -> Term {
-        self.0.term.into()
+        self.fields.term.into()
     }
 
     /// The commit that this root completes.
     #[must_use]
     pub fn commit(&self) -> CommitNo {
-        CommitNo(self.0.header.seq.get())
+        CommitNo(self.fields.header.seq.get())
     }
 
     /// The key by which roots are compared: the highest is the newest.
@@ -141,22 +187,22 @@ impl Root {
     /// ID of the next new client.
     #[must_use]
     pub fn next_client(&self) -> ClientId {
-        self.0.next_client.into()
+        self.fields.next_client.into()
     }
 
     /// The takeover reserve for this round, if the root lists one.
     #[must_use]
     pub fn takeover(&self, round: u64) -> Option<Extent> {
         let index = round.checked_sub(self.term().round() + 1)?;
-        let start = self.0.takeover.get(usize::try_from(index).ok()?)?.get();
-        (start != 0).then(|| Extent::new(BlockNo(start), TAKEOVER_BLOCKS))
+        let start = self.fields.takeover.get(usize::try_from(index).ok()?)?.get();
+        (start != 0).then(|| Extent::new(BlockNo(start), self.takeover_blocks))
     }
 
     /// The extents of the commit reserve.
     #[must_use]
     pub fn reserve(&self) -> &[Extent] {
-        let used = self.0.reserve.iter().take_while(|extent| !extent.is_empty()).count();
-        &self.0.reserve[..used]
+        let used = self.fields.reserve.iter().take_while(|extent| !extent.is_empty()).count();
+        &self.fields.reserve[..used]
     }
 }
 
@@ -167,7 +213,7 @@ impl RootBlock {
         RootBlock::new_zeroed()
     }
 
-    fn check(&self, blocks: u64) -> Result<(), Corruption> {
+    fn check(&self, volume: &Volume, blocks: u64) -> Result<(), Corruption> {
         if self.reserved_end.iter().any(|byte| *byte != 0) {
             return Err(Corruption::Reserved);
         }
@@ -185,14 +231,15 @@ impl RootBlock {
             &self.freed,
             &self.quarantine,
         ];
-        trees.iter().try_for_each(|tree| check_tree(tree, blocks))?;
+        trees.iter().try_for_each(|tree| check_tree(tree, volume, blocks))?;
         let used = self.reserve.iter().take_while(|extent| !extent.is_empty()).count();
         let (used, unused) = self.reserve.split_at(used);
         if unused.iter().any(|extent| *extent != Extent::NONE) {
             return Err(Corruption::Value);
         }
         let starts = self.takeover.iter().filter(|start| start.get() != 0);
-        let mut takeover = starts.map(|start| Extent::new(BlockNo(start.get()), TAKEOVER_BLOCKS));
+        let length = takeover_blocks(volume);
+        let mut takeover = starts.map(|start| Extent::new(BlockNo(start.get()), length));
         if !used.iter().copied().chain(&mut takeover).all(|extent| extent.is_inside(blocks)) {
             return Err(Corruption::Bounds);
         }
@@ -203,11 +250,11 @@ impl RootBlock {
     }
 }
 
-fn check_tree(tree: &TreeRoot, blocks: u64) -> Result<(), Corruption> {
+fn check_tree(tree: &TreeRoot, volume: &Volume, blocks: u64) -> Result<(), Corruption> {
     if tree.reserved != [0; 7] {
         return Err(Corruption::Reserved);
     }
-    let node = Extent::new(tree.node.blkno(), 1);
+    let node = Extent::new(tree.node.blkno(), volume.node_blocks());
     match usize::from(tree.height) {
         0 if *tree == TreeRoot::EMPTY => Ok(()),
         0 => Err(Corruption::Value),

@@ -13,7 +13,11 @@
 //!   checks every field.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
-use super::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, SUPER_BLKNO, spare_blkno};
+use super::extent::Extent;
+use super::layout::{
+    BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
+    spare_blkno,
+};
 use super::quorum::LEASE_MS_MAX;
 use super::{Block, BlockNo};
 use crate::error::Corruption;
@@ -90,8 +94,10 @@ record! {
         limits: ClusterLimits,
         /// The voters, by slot.
         voters: [VoterSlot; SLOTS],
+        /// First block of the mirror ring; 0 without redundancy.
+        mirror_ring: U64,
         /// Zero.
-        reserved_end: [u8; 3680],
+        reserved_end: [u8; 3672],
     }
 
     /// Limits and timeouts that apply to all nodes of a volume.
@@ -350,7 +356,7 @@ pub fn is_super_of(block: &Block, fsid: u64) -> bool {
 pub struct Super(SuperBlock);
 
 impl Super {
-    /// Builds the super block of a new volume. Fails if `identity` is invalid.
+    /// Builds the super block of a new volume with all features. Fails if `identity` is invalid.
     pub fn new(identity: &Identity) -> Result<Super, Corruption> {
         let fields = SuperBlock {
             header: BlockHeader {
@@ -373,7 +379,8 @@ impl Super {
             cluster_key: identity.cluster_key,
             limits: identity.limits,
             voters: identity.voters.map(|voter| voter.map_or(VoterSlot::EMPTY, VoterSlot::at)),
-            reserved_end: [0; 3680],
+            mirror_ring: default_mirror_ring(identity.blocks).0.into(),
+            reserved_end: [0; 3672],
         };
         fields.check()?;
         Ok(Super(fields))
@@ -402,6 +409,22 @@ impl Super {
         set(&mut limits.io_lifetime_ms, changes.io_lifetime_ms);
         fields.check()?;
         Ok(Super(fields))
+    }
+
+    /// This super block, in the same generation, with redundancy and the mirror ring at `ring`.
+    /// Fails if the ring is not in the allocatable area.
+    pub fn with_redundancy(&self, ring: BlockNo) -> Result<Super, Corruption> {
+        let incompat = (self.0.incompat.get() | INCOMPAT_REDUNDANCY).into();
+        let fields = SuperBlock { incompat, mirror_ring: ring.0.into(), ..self.0 };
+        fields.check()?;
+        Ok(Super(fields))
+    }
+
+    /// This super block, in the same generation, without redundancy.
+    #[must_use]
+    pub fn without_redundancy(&self) -> Super {
+        let incompat = (self.0.incompat.get() & !INCOMPAT_REDUNDANCY).into();
+        Super(SuperBlock { incompat, mirror_ring: 0.into(), ..self.0 })
     }
 
     /// Fills a block with this super block, to be written at `blkno`.
@@ -443,6 +466,27 @@ impl Super {
     #[must_use]
     pub fn is_redundant(&self) -> bool {
         self.0.incompat.get() & INCOMPAT_REDUNDANCY != 0
+    }
+
+    /// The blocks of the mirror ring, if the volume has redundancy.
+    #[must_use]
+    pub fn mirror_ring(&self) -> Option<Extent> {
+        self.is_redundant().then(|| Extent::new(BlockNo(self.0.mirror_ring.get()), RING_BLOCKS))
+    }
+
+    /// The addresses of all roots: the first ring, then the mirror ring if there is one.
+    pub fn root_blknos(&self) -> impl Iterator<Item = BlockNo> + use<> {
+        let rings = [Some(ROOT_BLKNO), self.mirror_ring().map(|ring| ring.start())];
+        rings.into_iter().flatten().flat_map(|ring| (0..RING_BLOCKS).map(move |at| ring.plus(at)))
+    }
+
+    /// The block at the same position of the other ring. `None` if `blkno` is in neither ring, or
+    /// there is only one.
+    #[must_use]
+    pub fn other_root_copy(&self, blkno: BlockNo) -> Option<BlockNo> {
+        let (first, mirror) = (Extent::new(ROOT_BLKNO, RING_BLOCKS), self.mirror_ring()?);
+        let (from, to) = if first.contains(blkno) { (first, mirror) } else { (mirror, first) };
+        from.contains(blkno).then(|| to.start().plus(blkno.0 - from.start().0))
     }
 
     /// Size in blocks.
@@ -501,6 +545,13 @@ impl SuperBlock {
         {
             return Err(Corruption::Value);
         }
+        let ring = Extent::new(BlockNo(self.mirror_ring.get()), RING_BLOCKS);
+        match self.incompat.get() & INCOMPAT_REDUNDANCY {
+            0 if ring.start().0 != 0 => return Err(Corruption::Reserved),
+            0 => {}
+            _ if ring.start().0 < blocks && ring.is_inside(blocks) => {}
+            _ => return Err(Corruption::Bounds),
+        }
         self.voters.iter().try_for_each(VoterSlot::check)
     }
 }
@@ -515,7 +566,7 @@ pub(crate) mod tests {
     use crate::error::Corruption;
     use crate::format::layout::{SUPER_BLKNO, spare_blkno};
     use core::net::Ipv4Addr;
-    use outrider_hal::{Block, Endpoint};
+    use outrider_hal::{Block, BlockNo, Endpoint};
     use zerocopy::FromBytes;
 
     pub(crate) const BLOCKS: u64 = 1 << 20;
@@ -613,6 +664,26 @@ pub(crate) mod tests {
         let mut misplaced = Block::ZERO;
         verify(&sealed()).unwrap().seal(&mut misplaced, SUPER_BLKNO.plus(1));
         assert_eq!(verify(&misplaced), corrupt(Corruption::Misdirected));
+    }
+
+    #[test]
+    fn mirror_ring_goes_with_the_feature() {
+        let corrupt = |what| Err(SuperError::Corrupt(what));
+        let new = verify(&sealed()).unwrap();
+        let ring = new.mirror_ring().unwrap();
+        assert_eq!((ring.end(), new.root_blknos().count()), (spare_blkno(BLOCKS), 128));
+        assert_eq!(new.other_root_copy(BlockNo(127)), Some(ring.last()));
+        assert_eq!(new.other_root_copy(ring.start()), Some(BlockNo(64)));
+        assert_eq!(new.other_root_copy(BlockNo(128)), None);
+        let plain = new.without_redundancy();
+        assert_eq!((plain.mirror_ring(), plain.root_blknos().count()), (None, 64));
+        assert_eq!(plain.other_root_copy(BlockNo(64)), None);
+        assert_eq!(plain.with_redundancy(ring.start()), Ok(new));
+        for start in [0, 255, BLOCKS - 64, u64::MAX] {
+            assert_eq!(plain.with_redundancy(BlockNo(start)), Err(Corruption::Bounds));
+            assert_eq!(altered(|s| s.mirror_ring = start.into()), corrupt(Corruption::Bounds));
+        }
+        assert_eq!(altered(|s| s.incompat = 1.into()), corrupt(Corruption::Reserved));
     }
 
     /// Whether these timeouts are accepted. Asserts that creation, reconfiguration and verification

@@ -78,7 +78,7 @@ impl Disk {
 
 pub(crate) fn recipe() -> MkfsParams {
     let identity = Identity { blocks: BLOCKS, ..identity() };
-    MkfsParams { identity, now: Time { sec: 1_700_000_000, nsec: 5 } }
+    MkfsParams { identity, now: Time { sec: 1_700_000_000, nsec: 5 }, is_redundant: true }
 }
 
 fn carve(recipe: &MkfsParams) -> Result<Mkfs<'static>, Corruption> {

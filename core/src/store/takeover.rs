@@ -18,7 +18,7 @@
 //! | some of these lists in the tree of freed extents instead: a path | 6 |
 //! | one extent out of a tree by address: a path | 6 |
 //! | the same out of the tree by length: two paths, a sibling on each level, one split | 12 + 5 + 7 |
-//! | | 47 of [`TAKEOVER_BLOCKS`] |
+//! | | 47 of [`TAKEOVER_NODES`] |
 //!
 //! * Our round's pair of the ring is used only if all earlier leaders with the same pair are
 //!   fenced, as shown by the quorum area or by the absence of their quarantined space. The latest
@@ -34,7 +34,7 @@ use crate::error::Stop;
 use crate::format::extent::Extent;
 use crate::format::layout::ROOT_PAIRS;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey};
-use crate::format::root::{Root, TAKEOVER_BLOCKS, TAKEOVER_ROUNDS};
+use crate::format::root::{Root, TAKEOVER_NODES, TAKEOVER_ROUNDS};
 use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use zerocopy::{FromBytes, IntoBytes};
@@ -130,7 +130,7 @@ impl TakeoverJob {
                 Step::Fill => {
                     let rounds = self.term.round() - root.term().round();
                     let rounds = rounds.min(TAKEOVER_ROUNDS as u64);
-                    let blocks = RESERVE_TARGET + rounds * TAKEOVER_BLOCKS;
+                    let blocks = RESERVE_TARGET + rounds * TAKEOVER_NODES;
                     let earlier =
                         EarlierLeaders { round: self.term.round(), fenced: self.fenced.clone() };
                     let taken = settling.refill(blocks, trees, cache, pins, deferred, &earlier)?;

@@ -402,7 +402,7 @@ fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
         });
     }
     for start in root.takeover.iter().filter(|start| start.get() != 0) {
-        let blocks = crate::format::root::TAKEOVER_BLOCKS;
+        let blocks = crate::format::root::takeover_blocks(&volume().volume());
         block_owners.add(Extent::new(BlockNo(start.get()), blocks), "takeover reserve");
     }
     for extent in root.reserve.iter().filter(|extent| !extent.is_empty()) {

@@ -54,6 +54,12 @@ pub(crate) struct Options {
     /// A client that cannot reach a server keeps working for a third of this time, then blocks.
     #[arg(long, value_name = "MS")]
     recovery_ms: Option<u32>,
+    /// Store metadata without parity blocks and second copies.
+    ///
+    /// A bad metadata block then needs `outrider repair` and can lose files. Programs that do not
+    /// know the feature `redundancy` can use the volume.
+    #[arg(long)]
+    no_redundancy: bool,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
 }
@@ -114,7 +120,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
     let (label, size, force) =
         (options.label.map_or([0; 64], |label| label.0), options.size, options.force);
-    let config = Config { voters, limits, label, uuid: options.uuid, size, force };
+    let is_redundant = !options.no_redundancy;
+    let config = Config { voters, limits, label, uuid: options.uuid, size, force, is_redundant };
     let (uuid, blocks) = create(path, &config)?;
     let name = plain(path.display());
     let bytes = size::show(blocks * BLOCK_BYTES as u64);

@@ -36,6 +36,8 @@ pub(crate) struct Config {
     pub(crate) size: Option<u64>,
     /// How many times `-f` was given.
     pub(crate) force: u8,
+    /// Whether the volume gets redundant metadata.
+    pub(crate) is_redundant: bool,
 }
 
 /// Creates a volume at `path`, and returns its UUID and its size in blocks.
@@ -89,7 +91,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let blocks = (bytes / BLOCK_BYTES as u64).min(BLOCKS_MAX);
     let identity = identity(config, blocks)?;
     let uuid = Uuid::from_bytes(identity.uuid);
-    format(path, identity).map(|()| (uuid, blocks))
+    format(path, identity, config.is_redundant).map(|()| (uuid, blocks))
 }
 
 /// Refuses to overwrite a volume whose server is running on any host.
@@ -152,11 +154,11 @@ fn identity(config: &Config, blocks: u64) -> Result<Identity, Failure> {
     Ok(identity)
 }
 
-fn format(path: &Path, identity: Identity) -> Result<(), Failure> {
+fn format(path: &Path, identity: Identity, is_redundant: bool) -> Result<(), Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let now = Time { sec, nsec: since.subsec_nanos() };
-    let recipe = MkfsParams { identity, now };
+    let recipe = MkfsParams { identity, now, is_redundant };
     let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
         Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;

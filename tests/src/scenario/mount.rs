@@ -199,7 +199,7 @@ fn recipe(servers: u16, blocks: u64) -> MkfsParams {
         voters,
         limits: ClusterLimits::standard(),
     };
-    MkfsParams { identity, now: FileTime { sec: 1_000_000, nsec: 0 } }
+    MkfsParams { identity, now: FileTime { sec: 1_000_000, nsec: 0 }, is_redundant: true }
 }
 
 /// Formats a device. Returns its image and super block.

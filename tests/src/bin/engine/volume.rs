@@ -32,7 +32,7 @@ pub(crate) fn format(device: &mut Device) -> Super {
         voters,
         limits: ClusterLimits::standard(),
     };
-    let recipe = MkfsParams { identity, now: Time { sec: 1_000_000, nsec: 0 } };
+    let recipe = MkfsParams { identity, now: Time { sec: 1_000_000, nsec: 0 }, is_redundant: true };
     let mut measure = Arena::measuring();
     drop(Mkfs::carve(&mut measure, &recipe));
     // The process ends soon.

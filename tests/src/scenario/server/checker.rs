@@ -28,7 +28,7 @@ use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, Length, LengthKey, LoanKey,
     ManifestEntry, ManifestKey, OwnerKind, Pool, QuarantineKey, extent, list,
 };
-use outrider_core::format::root::{LEVELS, Root, TAKEOVER_BLOCKS};
+use outrider_core::format::root::{LEVELS, Root, TAKEOVER_NODES};
 use outrider_core::format::wire::message::{Payload, ServerAnswer};
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::format::{BlockNo, ClientId, CommitNo, Seq, Term};
@@ -705,7 +705,7 @@ impl<'w> BlockAccounting<'w> {
         })?;
         self.tree(&fields.open_seqs, &mut |_, _, _| Ok(()))?;
         for start in fields.takeover.iter().filter(|start| start.get() != 0) {
-            let reserve = Extent::new(BlockNo(start.get()), TAKEOVER_BLOCKS);
+            let reserve = Extent::new(BlockNo(start.get()), 2 * TAKEOVER_NODES);
             self.add(reserve, "a takeover reserve")?;
         }
         root.reserve().iter().try_for_each(|extent| self.add(*extent, "the commit reserve"))
