@@ -262,6 +262,8 @@ mutants! {
     CancelWakesNoWaiter,
     /// A mount reports more file locks than the new leader has room for.
     SmallLeaderOverfilled,
+    /// A mount releases any number of file locks with one message.
+    UnlockInOneMessage,
     /// A mount goes on yielding files to a leader that has no room for their locks.
     FullLeaderRetried,
     /// One user may fill a whole table of a mount.

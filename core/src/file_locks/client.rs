@@ -15,6 +15,8 @@
 //!   consider a released lock still held, but never the reverse.
 //! * An unlock takes effect here at once, whether or not the leader is reachable. The lock is never
 //!   reported to a new leader.
+//! * One message releases at most [`UNLOCKS_PER_MESSAGE`] locks, so that the exit of a program with
+//!   many locks does not keep the leader from renewing its lease.
 //! * Locks are granted only in [`step`](FileLockClient::step), whose caller holds the lease.
 //! * Every grant fits in the table: a request that might not fit is refused before it is sent.
 //!   Releasing all of an owner's locks on a file always fits.
@@ -44,6 +46,9 @@ mod requests;
 
 /// The delay before a refused flock is retried, to let another host's release reach the leader.
 pub const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
+
+/// The most locks that one message releases at the leader.
+pub const UNLOCKS_PER_MESSAGE: usize = 64;
 
 /// The caller's id for a request, valid until it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -267,6 +272,7 @@ impl<'m> FileLockClient<'m> {
             }
         };
         if (want, stage) == (LockCommand::Unlock, Stage::New) {
+            self.unlock_leading_parts(&lock);
             self.unlock(&lock);
         }
         self.requests.push(Some(id), user, want, lock, stage);
@@ -392,8 +398,24 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
+    /// Releases the first of the locks in a span, in requests of their own, until the rest fit in one
+    /// message.
+    fn unlock_leading_parts(&mut self, lock: &FileLock) {
+        if self.is_delegated(lock.file) || is_active(Mutant::UnlockInOneMessage) {
+            return;
+        }
+        loop {
+            let next = self.held.owned(lock.file, lock.owner, lock.span).nth(UNLOCKS_PER_MESSAGE);
+            let Some(last) = next.map(|next| next.span.first - 1) else { return };
+            let part = FileLock { span: Span { last, ..lock.span }, ..*lock };
+            self.unlock(&part);
+            self.requests.push(None, 0, LockCommand::Unlock, part, Stage::New);
+        }
+    }
+
     /// Releases one or more complete locks, without a call that waits for the answer.
     fn unlock_detached(&mut self, lock: &FileLock) {
+        self.unlock_leading_parts(lock);
         self.unlock(lock);
         if !self.is_delegated(lock.file) {
             self.requests.push(None, 0, LockCommand::Unlock, *lock, Stage::New);

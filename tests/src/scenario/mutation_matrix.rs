@@ -239,6 +239,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::GrantWakesNoWaiter
         | Mutant::CancelWakesNoWaiter
         | Mutant::SmallLeaderOverfilled
+        | Mutant::UnlockInOneMessage
         | Mutant::FullLeaderRetried => {
             (None, Detector::Core("mutants_of_file_lock_limits_are_caught"))
         }

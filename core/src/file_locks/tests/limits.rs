@@ -257,9 +257,42 @@ fn full_leader_causes_quick_refusals_until_it_has_room() {
     assert!(survives_full_leader());
 }
 
+/// Releases 1000 locks that the leader holds. Returns whether each message released few of them.
+fn releases_in_parts(release: fn(&mut Pair)) -> bool {
+    let mut pair = Pair::new(Tables::Large);
+    for at in 0..1000 {
+        assert_eq!(pair.call(USER, LockCommand::Try, byte(2 * at, 10)), Some(Outcome::Done));
+    }
+    pair.ask(ClientOp::Try, byte(1, 0));
+    assert!(pair.settle());
+    let held = |pair: &Pair| pair.leader.held().filter(|lock| lock.owner.client == MOUNT).count();
+    assert_eq!(held(&pair), 1000);
+
+    release(&mut pair);
+    pair.mount.step();
+    let mut most = 0;
+    for message in &pair.mount.poll_batch() {
+        let before = held(&pair);
+        pair.leader.handle(MOUNT, message).unwrap();
+        most = most.max(before - held(&pair));
+    }
+    assert_eq!(held(&pair), 0);
+    most <= client::UNLOCKS_PER_MESSAGE
+}
+
+#[test]
+fn many_locks_are_released_in_several_messages() {
+    assert!(releases_in_parts(|pair| pair.mount.close(RANGES.ino, 0)));
+    assert!(releases_in_parts(|pair| pair.mount.release(RANGES.ino, 10)));
+    assert!(releases_in_parts(|pair| {
+        pair.begin(USER, LockCommand::Unlock, FileLock { span: Span::ALL, ..byte(0, 10) });
+    }));
+}
+
 #[test]
 fn mutants_of_file_lock_limits_are_caught() {
-    let checks: [(Mutant, fn() -> bool); 4] = [
+    let checks: [(Mutant, fn() -> bool); 5] = [
+        (Mutant::UnlockInOneMessage, || releases_in_parts(|pair| pair.mount.close(RANGES.ino, 0))),
         (Mutant::GrantWakesNoWaiter, || queue_is_served(30)),
         (Mutant::CancelWakesNoWaiter, cancel_wakes_next),
         (Mutant::SmallLeaderOverfilled, outlives_small_leader),
