@@ -81,8 +81,8 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES,
-    FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
+    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_HOLDERS,
+    FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -136,7 +136,8 @@ impl Cluster {
                 | FEATURE_FILE_LOCKS
                 | FEATURE_HOLDERS
                 | FEATURE_LARGE_LOCK_TABLES
-                | FEATURE_LOAN_PURPOSE,
+                | FEATURE_LOAN_PURPOSE
+                | FEATURE_BAD_BLOCKS,
             features_required: 0,
             server: Incarnation([0; 16]),
         }

@@ -36,6 +36,7 @@
 //!   answers reachability probes and publishes their count in its quorum block. A standby refuses
 //!   all other connections.
 
+mod bad_blocks;
 mod clients;
 mod compaction;
 mod config;
@@ -67,6 +68,7 @@ use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::store::Store;
+use bad_blocks::BadBlocks;
 use events::Events;
 use heapless::Deque;
 use net::Network;
@@ -102,6 +104,7 @@ pub struct Server<'m> {
     phase: Phase,
     /// The state that the server uses while it leads.
     leader: LeaderState<'m>,
+    bad_blocks: BadBlocks,
     timers: Timers,
     transfers: Transfers<'m>,
     actions: Deque<Action<'m>, ACTIONS>,
@@ -154,6 +157,7 @@ impl<'m> Server<'m> {
             sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
             phase: Phase::Following,
             leader: LeaderState::carve(arena, limits, config)?,
+            bad_blocks: BadBlocks::default(),
             timers: Timers::new(config),
             transfers: Transfers::default(),
 

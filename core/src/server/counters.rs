@@ -74,4 +74,8 @@ pub struct Counters {
     pub pins_lost: u64,
     /// Recalls of unused blocks sent to clients.
     pub recalls: u64,
+    /// Bad blocks listed.
+    pub bad_blocks: u64,
+    /// Listed blocks whose contents were rewritten.
+    pub bad_blocks_healed: u64,
 }

@@ -5,6 +5,7 @@
 //! * At most [`EVENTS`] events are queued. If the driver does not poll, the oldest are dropped.
 
 use crate::error::Error;
+use crate::format::bad_block::BadBlock;
 use crate::format::wire::ErrorCode;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
@@ -16,6 +17,9 @@ use outrider_hal::{BlockResult, Endpoint};
 
 /// Capacity of the queue.
 const EVENTS: usize = 32;
+
+/// The advice for a block whose contents are lost.
+const REPAIR: &str = "unmount the volume everywhere, stop its servers and run outrider repair";
 
 /// An event for the operator's log. `Display` gives the log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +54,16 @@ pub enum ServerEvent {
     CompactionFailed(ClientId, ErrorCode),
     /// A run cannot be compacted because one of its blocks is unreadable or corrupt.
     RunUnreadable(RunId, Error),
+    /// The leader has listed a bad block, or has found that the contents of a listed one are lost.
+    BadBlock(BadBlock),
+    /// The contents of a listed block were rewritten.
+    BlockHealed(BadBlock),
+    /// A listed block is valid again, or no longer in use.
+    BlockCleared(BadBlock),
+    /// The server ends its term because its store failed with this error.
+    StoreFailed(Error),
+    /// The server has stopped and released its slot, because this block ended three of its terms.
+    GaveUp(BadBlock),
     /// The server lost its term.
     Deposed(Term, Loss),
     /// The end of the server's term is durable.
@@ -61,6 +75,15 @@ pub enum ServerEvent {
 }
 
 impl ServerEvent {
+    /// Whether the server ends with an error after this event.
+    #[must_use]
+    pub fn is_fatal(&self) -> bool {
+        matches!(
+            self,
+            ServerEvent::Refused(_) | ServerEvent::GaveUp(_) | ServerEvent::Stopped(Err(_))
+        )
+    }
+
     /// The event's log level.
     #[must_use]
     pub fn level(&self) -> Level {
@@ -72,15 +95,21 @@ impl ServerEvent {
             | ServerEvent::Left(_)
             | ServerEvent::Replayed(..)
             | ServerEvent::CompactionFailed(..)
+            | ServerEvent::BlockHealed(_)
+            | ServerEvent::BlockCleared(_)
             | ServerEvent::Resigned(_)
             | ServerEvent::Stopped(Ok(())) => Level::Notice,
             ServerEvent::Evicted(_)
             | ServerEvent::DuplicateMachineId(..)
             | ServerEvent::FileLocksOverflow(_)
             | ServerEvent::RunUnreadable(..)
+            | ServerEvent::BadBlock(BadBlock { is_recovered: true, .. })
             | ServerEvent::Deposed(..) => Level::Warning,
             ServerEvent::JournalUnreadable(..)
             | ServerEvent::JournalCorrupt(_)
+            | ServerEvent::BadBlock(_)
+            | ServerEvent::StoreFailed(_)
+            | ServerEvent::GaveUp(_)
             | ServerEvent::Refused(_)
             | ServerEvent::Stopped(Err(_)) => Level::Error,
         }
@@ -129,6 +158,21 @@ impl fmt::Display for ServerEvent {
                 "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
                  all other runs are still compacted"
             ),
+            ServerEvent::BadBlock(bad) if bad.is_recovered => {
+                write!(f, "{bad}; its contents are available from other blocks")
+            }
+            ServerEvent::BadBlock(bad) => write!(f, "{bad}; {REPAIR}"),
+            ServerEvent::BlockHealed(bad) => {
+                write!(f, "healed block {}: its contents were rewritten", bad.blkno)
+            }
+            ServerEvent::BlockCleared(bad) => {
+                write!(f, "block {} is valid again, or no longer in use", bad.blkno)
+            }
+            ServerEvent::StoreFailed(error) => {
+                f.write_str("resigning: ")?;
+                write_error(f, error)
+            }
+            ServerEvent::GaveUp(bad) => write!(f, "cannot serve the volume: {bad}; {REPAIR}"),
             ServerEvent::Deposed(term, loss) => {
                 write!(f, "deposed from term {term}: ")?;
                 write_loss(f, loss)
@@ -143,6 +187,17 @@ impl fmt::Display for ServerEvent {
                 "stopped, but could not record that in the slot ({error:?}); the next start on \
                  another host needs the fenced option"
             ),
+        }
+    }
+}
+
+fn write_error(f: &mut fmt::Formatter<'_>, error: Error) -> fmt::Result {
+    match error {
+        Error::Corrupt { blkno, what } => write!(f, "block {blkno} is corrupt ({what:?})"),
+        Error::Io { blkno, error } => write!(f, "I/O error at block {blkno} ({error:?})"),
+        Error::NoSpace => f.write_str("the volume has no space for a commit"),
+        Error::Exists | Error::NotFound => {
+            write!(f, "the trees are inconsistent ({error:?}); run outrider check")
         }
     }
 }

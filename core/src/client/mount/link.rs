@@ -1,6 +1,7 @@
 //! The connection to the leader: discovery, messages, the lease, and the checks that both use one
 //! device.
 
+mod bad_blocks;
 mod client_info;
 pub(super) mod device_check;
 mod leader;
@@ -13,6 +14,7 @@ use crate::arena::Arena;
 use crate::format::wire::Kind;
 use crate::format::wire::message::ClientRequest;
 use crate::net::ClientSessionLimits;
+use bad_blocks::BadBlocks;
 use client_info::ClientInfoState;
 use device_check::DeviceCheck;
 use leader::LeaderLink;
@@ -25,6 +27,7 @@ pub(super) struct Link<'m> {
     pub(super) lease: Lease,
     device_check: DeviceCheck<'m>,
     client_info: ClientInfoState,
+    bad_blocks: BadBlocks,
 }
 
 impl<'m> Link<'m> {
@@ -45,6 +48,7 @@ impl<'m> Link<'m> {
             lease: Lease::NONE,
             device_check: DeviceCheck::carve(arena, volume, config.timing.lease, check_tag)?,
             client_info: ClientInfoState::default(),
+            bad_blocks: BadBlocks::default(),
         })
     }
 

@@ -65,6 +65,8 @@ pub struct Counters {
     pub revokes: u64,
     /// Keys that could not be read.
     pub reads_failed: u64,
+    /// Bad blocks met.
+    pub bad_blocks: u64,
     /// Flushes of the device that failed, each of which may have lost data of any file.
     pub flushes_failed: u64,
     /// Items that were dirty when the mount was evicted or refused.

@@ -149,6 +149,8 @@ pub const FEATURE_LOAN_PURPOSE: u64 = 16;
 /// In [`Hello::features`]: the server's tables of file locks have room for 16 mounts at their large
 /// limits. A server with small tables does not offer it.
 pub const FEATURE_LARGE_LOCK_TABLES: u64 = 32;
+/// In [`Hello::features`]: the leader takes reports of bad blocks, and lists them.
+pub const FEATURE_BAD_BLOCKS: u64 = 64;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -19,6 +19,7 @@
 //! abandons the previous server's compactions, and sends [`Kind::CompactReady`] once none of their
 //! writes is in flight. All other requests are idempotent.
 
+mod bad_block;
 mod client_info;
 mod compact;
 mod content;
@@ -31,6 +32,7 @@ mod pin;
 mod space;
 mod status;
 
+pub use bad_block::{BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict};
 pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
 pub use compact::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_DROP_TOMBSTONES, COMPACT_INPUTS_MAX,
@@ -58,6 +60,7 @@ pub use status::{
 
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
+use crate::format::bad_block::BadBlock;
 use crate::format::key::KeyBytes;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
@@ -111,6 +114,15 @@ messages! {
         /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks. Requires
         /// `FEATURE_HOLDERS`.
         Holders = 18, ONE.for_admin(), (query: HoldersRecord) -> (holders: FileLockList<'p>);
+        /// Reports a block that is corrupt or unreadable. Answered when the leader has checked it.
+        /// Requires `FEATURE_BAD_BLOCKS`.
+        ReportBadBlock = 20, ONE.term_scoped().for_admin(), (bad: BadBlock) -> (verdict: Verdict);
+        /// Requests the first listed bad block at or after this address. Requires
+        /// `FEATURE_BAD_BLOCKS`.
+        ListBadBlocks = 21, SHARED.for_admin(), (from: u64) -> (entry: BadBlockEntry);
+        /// Reports that a scrub has read all metadata and reported all bad blocks. Requires
+        /// `FEATURE_BAD_BLOCKS`.
+        ScrubFinished = 22, SHARED.term_scoped().for_admin(), (scrub: ScrubRecord) -> ();
     }
 
     /// A request from the server.

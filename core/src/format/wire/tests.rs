@@ -6,14 +6,15 @@ use super::greeting::{
     Admission, Challenge, Greeting, Hello, MAC_BYTES, Machine, Proof, RANDOM_BYTES, Role, Welcome,
 };
 use super::message::{
-    AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX, ClientAnswer,
-    ClientInfo, ClientInfoList, ClientList, ClientRequest, ClientStatusRecord, Compact,
-    CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX,
+    AT_ONCE_MAX, BadBlockEntry, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX,
+    ClientAnswer, ClientInfo, ClientInfoList, ClientList, ClientRequest, ClientStatusRecord,
+    Compact, CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX,
     FenceConfirmation, FileLockList, FileLockRecord, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord,
     HeldRecord, HoldersRecord, INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest,
     LockNotify, LockRecord, LockWaitRecord, OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool,
-    PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ServerAnswer,
-    ServerRequest, Statfs, Status, Transaction, TransactionDone, USED_MAX, WaitList,
+    PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord,
+    ServerAnswer, ServerRequest, Statfs, Status, Transaction, TransactionDone, USED_MAX, Verdict,
+    WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -184,7 +185,7 @@ fn client_requests<'p>(
     extents: PoolParts<'p>,
     runs: &'p [RunRecord],
     inos: Inos<'p>,
-) -> [(&'static str, ClientRequest<'p>); 22] {
+) -> [(&'static str, ClientRequest<'p>); 25] {
     let transaction =
         Transaction::new(12, Seq(0x99), CommitNo(0x1121), runs, extents, extents).unwrap();
     let [new, renew, end] = PinRequest::samples();
@@ -220,10 +221,13 @@ fn client_requests<'p>(
         ("request listclientinfo", ClientRequest::ListClientInfo(ClientId(0x1235))),
         ("request holders", ClientRequest::Holders(HoldersRecord::SAMPLE)),
         ("request filelocks", ClientRequest::FileLocks(file_locks())),
+        ("request reportbadblock", ClientRequest::ReportBadBlock(BadBlockEntry::BLOCK)),
+        ("request listbadblocks", ClientRequest::ListBadBlocks(0x2000)),
+        ("request scrubfinished", ClientRequest::ScrubFinished(ScrubRecord::new(0x1122, 0x33, 4))),
     ]
 }
 
-fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18] {
+fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 21] {
     [
         ("answer lockrequest", ServerAnswer::LockRequest),
         ("answer orphans", ServerAnswer::Orphans(InoSet(0b010))),
@@ -249,6 +253,9 @@ fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 18]
         ),
         ("answer holders", ServerAnswer::Holders(file_locks())),
         ("answer filelocks", ServerAnswer::FileLocks(file_locks())),
+        ("answer reportbadblock", ServerAnswer::ReportBadBlock(Verdict::Recoverable)),
+        ("answer listbadblocks", ServerAnswer::ListBadBlocks(BadBlockEntry::SAMPLE)),
+        ("answer scrubfinished", ServerAnswer::ScrubFinished),
     ]
 }
 
@@ -512,6 +519,11 @@ fn invalid_values_are_rejected() {
     assert_eq!(refused("request compacted", 10, 3), Malformed::Count);
     assert_eq!(refused("request compactready", 0, AT_ONCE_MAX + 1), Malformed::Count);
     assert_eq!(refused("request loan", 32 + 12, Pool::Compaction as u8), Malformed::Value);
+    // A bad block of an unknown kind, with an unknown cause or flag, and an unknown verdict.
+    for (at, value) in [(16, 0), (20, 0), (20, 13), (21, 2)] {
+        assert_eq!(refused("request reportbadblock", at, value), Malformed::Value);
+    }
+    assert_eq!(refused("answer reportbadblock", 0, 5), Malformed::Value);
     assert_eq!(refused("greeting hello", 1, 0), Malformed::Value);
     assert_eq!(refused("greeting hello", 2, 4), Malformed::Value);
     assert_eq!(refused("greeting hello", 4, 3), Malformed::Range);

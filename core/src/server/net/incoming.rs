@@ -227,6 +227,10 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_fence_request(session, ticket, &request);
             }
+            ClientRequest::ReportBadBlock(bad) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_bad_block_report(session, ticket, bad);
+            }
             ClientRequest::Clients(from) => {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.report_clients(now, session, ticket, from);
@@ -247,6 +251,13 @@ impl Server<'_> {
             ClientRequest::SetClientInfo(client_info) => {
                 self.leader.clients.set_info(now, client, &client_info);
                 Outcome::Done(ServerAnswer::SetClientInfo)
+            }
+            ClientRequest::ListBadBlocks(from) => {
+                Outcome::Done(ServerAnswer::ListBadBlocks(self.bad_block_entry(from)))
+            }
+            ClientRequest::ScrubFinished(scrub) => {
+                self.on_scrub_finished(scrub);
+                Outcome::Done(ServerAnswer::ScrubFinished)
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),

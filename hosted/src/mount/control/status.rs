@@ -312,6 +312,7 @@ impl RequestStats {
             transactions_durable,
             revokes,
             reads_failed,
+            bad_blocks,
             flushes_failed,
             items_lost,
             compaction,
@@ -337,6 +338,7 @@ impl RequestStats {
             ("commits", transactions_durable),
             ("revokes", revokes),
             ("reads_failed", reads_failed),
+            ("bad_blocks", bad_blocks),
             ("flushes_failed", flushes_failed),
             ("items_lost", items_lost),
         ] {

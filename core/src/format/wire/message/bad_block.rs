@@ -1,0 +1,252 @@
+//! Payloads about bad blocks: reports to the leader, and the leader's list.
+//!
+//! A report is a hint. The leader reads the block itself before it lists it.
+
+use super::super::{Malformed, exact, reserved, take};
+use super::content::{Bytes, Content, Emitter, Structure};
+use crate::error::Corruption;
+use crate::format::BlockNo;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
+use crate::record;
+use core::fmt;
+use zerocopy::little_endian::{U32, U64};
+
+record! {
+    /// A metadata block that is corrupt or unreadable.
+    pub struct BadBlockRecord [24] {
+        /// The block's address.
+        blkno: U64,
+        /// The `seq` that its header should have; 0 if unknown.
+        seq: U64,
+        /// The `magic` that its header should have.
+        magic: U32,
+        /// 1 if the device cannot read it; from 2 on, the check that it fails.
+        cause: u8,
+        /// [`RECOVERABLE`](BadBlockRecord::RECOVERABLE).
+        flags: u8,
+        /// Zero.
+        reserved: [u8; 2],
+    }
+
+    /// The end of a scrub that has read all metadata.
+    pub struct ScrubRecord [24] {
+        /// The wall clock at its end, in milliseconds since the Unix epoch.
+        finished_ms: U64,
+        /// Its duration in milliseconds, until this request.
+        duration_ms: U64,
+        /// Number of its findings, including those that are not bad blocks.
+        findings: U32,
+        /// Zero.
+        reserved: [u8; 4],
+    }
+
+    /// The leader's statistics of bad blocks.
+    pub struct BadBlockSummary [40] {
+        /// Bad blocks that this server has listed since it started.
+        found: U64,
+        /// Those of them that are healed.
+        healed: U64,
+        /// `finished_ms` of the last scrub that this server knows; 0 if there is none.
+        scrub_finished_ms: U64,
+        /// `findings` of that scrub.
+        scrub_findings: U32,
+        /// Number of listed blocks whose contents are lost.
+        lost: U32,
+        /// Number of listed blocks whose contents are recoverable.
+        recoverable: U32,
+        /// Number of reports that the full list had no room for.
+        overflow: U32,
+    }
+}
+
+impl BadBlockRecord {
+    /// In `flags`: the block's contents are available from other blocks.
+    pub const RECOVERABLE: u8 = 1;
+}
+
+/// The causes, in the order of their wire values from 1, with their descriptions.
+const CAUSES: [(Cause, &str); 12] = [
+    (Cause::Unreadable, "the device cannot read it"),
+    (Cause::Corrupt(Corruption::Checksum), "bad checksum"),
+    (Cause::Corrupt(Corruption::Kind), "it holds another kind of block"),
+    (Cause::Corrupt(Corruption::Volume), "it holds a block of another volume"),
+    (Cause::Corrupt(Corruption::Misdirected), "it holds a block for another address"),
+    (Cause::Corrupt(Corruption::Stale), "it holds another version"),
+    (Cause::Corrupt(Corruption::Bounds), "a length or offset is out of bounds"),
+    (Cause::Corrupt(Corruption::Order), "its keys are out of order"),
+    (Cause::Corrupt(Corruption::Level), "it has the wrong tree level"),
+    (Cause::Corrupt(Corruption::Reserved), "a reserved byte is not zero"),
+    (Cause::Corrupt(Corruption::Value), "a field is invalid"),
+    (Cause::Corrupt(Corruption::Mismatch), "it contradicts another structure"),
+];
+
+/// The kinds of blocks, with their descriptions.
+const KINDS: [(Magic, &str); 9] = [
+    (Magic::Super, "super block"),
+    (Magic::Quorum, "quorum block"),
+    (Magic::Root, "root block"),
+    (Magic::Btree, "tree node"),
+    (Magic::RunItems, "item block"),
+    (Magic::RunIndex, "index block"),
+    (Magic::RunFilter, "filter block"),
+    (Magic::JournalEntry, "journal entry"),
+    (Magic::EvictionEpoch, "eviction epoch block"),
+];
+
+impl fmt::Display for BadBlock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = KINDS.iter().find(|(kind, _)| *kind == self.kind).map_or("", |kind| kind.1);
+        let cause = CAUSES.iter().find(|(cause, _)| *cause == self.cause).map_or("", |it| it.1);
+        write!(f, "block {} ({kind}", self.blkno)?;
+        if let Some(run) = self.run() {
+            write!(f, " of run {run}")?;
+        }
+        let state = if self.cause == Cause::Unreadable { "unreadable" } else { "corrupt" };
+        write!(f, ") is {state}: {cause}")
+    }
+}
+
+impl Content<'_> for BadBlock {
+    const BYTES: Bytes = Bytes::of::<BadBlockRecord>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<BadBlockRecord>()];
+
+    fn parse(payload: &[u8]) -> Result<BadBlock, Malformed> {
+        let record: &BadBlockRecord = exact(payload)?;
+        reserved(&record.reserved)?;
+        if record.flags & !BadBlockRecord::RECOVERABLE != 0 {
+            return Err(Malformed::Value);
+        }
+        let kind = KINDS.iter().find(|(kind, _)| *kind as u32 == record.magic.get());
+        let cause = CAUSES.get(usize::from(record.cause).wrapping_sub(1));
+        Ok(BadBlock {
+            blkno: BlockNo(record.blkno.get()),
+            kind: kind.ok_or(Malformed::Value)?.0,
+            seq: record.seq.get(),
+            cause: cause.ok_or(Malformed::Value)?.0,
+            is_recovered: record.flags != 0,
+        })
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        let cause = CAUSES.iter().position(|(cause, _)| *cause == self.cause);
+        to.put(&BadBlockRecord {
+            blkno: self.blkno.0.into(),
+            seq: self.seq.into(),
+            magic: (self.kind as u32).into(),
+            cause: cause.expect("every cause has a wire value") as u8 + 1,
+            flags: if self.is_recovered { BadBlockRecord::RECOVERABLE } else { 0 },
+            reserved: [0; 2],
+        });
+    }
+}
+
+/// The result of the leader's check of a reported block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The block is bad and in use, and its contents are lost.
+    Lost = 1,
+    /// The block is bad and in use, and its contents are available from other blocks.
+    Recoverable = 2,
+    /// The leader can read the block, and it is valid.
+    Valid = 3,
+    /// The volume does not use this version of the block: it is healed, or the reporter's root was
+    /// stale.
+    Unused = 4,
+}
+
+impl Content<'_> for Verdict {
+    const BYTES: Bytes = u64::BYTES;
+
+    fn parse(payload: &[u8]) -> Result<Verdict, Malformed> {
+        let number = u64::parse(payload)?;
+        let all = [Verdict::Lost, Verdict::Recoverable, Verdict::Valid, Verdict::Unused];
+        all.into_iter().find(|verdict| *verdict as u64 == number).ok_or(Malformed::Value)
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        (*self as u64).emit(to);
+    }
+}
+
+impl ScrubRecord {
+    /// Describes a scrub that has just finished.
+    #[must_use]
+    pub fn new(finished_ms: u64, duration_ms: u64, findings: u32) -> ScrubRecord {
+        ScrubRecord {
+            finished_ms: finished_ms.into(),
+            duration_ms: duration_ms.into(),
+            findings: findings.into(),
+            reserved: [0; 4],
+        }
+    }
+}
+
+impl Content<'_> for ScrubRecord {
+    const BYTES: Bytes = Bytes::of::<ScrubRecord>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<ScrubRecord>()];
+
+    fn parse(payload: &[u8]) -> Result<ScrubRecord, Malformed> {
+        let record: &ScrubRecord = exact(payload)?;
+        reserved(&record.reserved)?;
+        Ok(*record)
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        to.put(self);
+    }
+}
+
+/// One entry of the leader's list of bad blocks. A longer reply would enlarge every session's
+/// buffers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BadBlockEntry {
+    /// The statistics of the whole list.
+    pub summary: BadBlockSummary,
+    /// The first listed block at or after the requested address; `None` at the end.
+    pub block: Option<BadBlock>,
+}
+
+impl Content<'_> for BadBlockEntry {
+    const BYTES: Bytes = Bytes::of::<BadBlockSummary>().and::<BadBlockRecord>(0, 1);
+    const RECORDS: &'static [Structure] =
+        &[Structure::of::<BadBlockSummary>(), Structure::of::<BadBlockRecord>()];
+
+    fn parse(payload: &[u8]) -> Result<BadBlockEntry, Malformed> {
+        let (summary, rest) = take::<BadBlockSummary>(payload)?;
+        let block = (!rest.is_empty()).then(|| BadBlock::parse(rest)).transpose()?;
+        Ok(BadBlockEntry { summary: *summary, block })
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        to.put(&self.summary);
+        if let Some(block) = &self.block {
+            block.emit(to);
+        }
+    }
+}
+
+/// Sample values for the golden test vectors.
+#[cfg(test)]
+impl BadBlockEntry {
+    pub(in crate::format::wire) const BLOCK: BadBlock = BadBlock {
+        blkno: BlockNo(0x2003),
+        kind: Magic::RunItems,
+        seq: 77,
+        cause: Cause::Corrupt(Corruption::Checksum),
+        is_recovered: true,
+    };
+
+    pub(in crate::format::wire) const SAMPLE: BadBlockEntry = BadBlockEntry {
+        summary: BadBlockSummary {
+            found: U64::new(9),
+            healed: U64::new(6),
+            scrub_finished_ms: U64::new(0x1122),
+            scrub_findings: U32::new(4),
+            lost: U32::new(2),
+            recoverable: U32::new(1),
+            overflow: U32::new(3),
+        },
+        block: Some(BadBlockEntry::BLOCK),
+    };
+}
