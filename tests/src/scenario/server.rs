@@ -870,6 +870,9 @@ impl Mount {
                 | ServerAnswer::ListClientInfo(_)
                 | ServerAnswer::FileLocks(_)
                 | ServerAnswer::Holders(_)
+                | ServerAnswer::ReportBadBlock(_)
+                | ServerAnswer::ListBadBlocks(_)
+                | ServerAnswer::ScrubFinished
                 | ServerAnswer::Pin(_) => {}
             },
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {
