@@ -17,6 +17,9 @@
 //!   then.
 //! * A block is verified once, when its read completes. The frame's contents are trusted
 //!   afterwards.
+//! * A bad block that has a mirror or a parity block is recovered before the read counts as failed.
+//!   The `recovery` module does that, and records each bad block for
+//!   [`poll_bad_block`](Cache::poll_bad_block).
 //! * At most one frame is hashed under each address. A frame whose block becomes stale or is freed
 //!   while it is pinned is an *orphan*: `get` cannot find it, and dropping its last pin frees it.
 //! * Only *idle* frames (free, or clean and unpinned) are reused for another block. The `idle`
@@ -63,10 +66,12 @@
 //!
 //! The cache checks each block in isolation. The node decides when commits open and close.
 
+mod bad_blocks;
 mod commit;
 mod idle;
 mod limits;
 mod pins;
+mod recovery;
 pub mod space;
 mod wait;
 
@@ -77,14 +82,15 @@ pub use space::{Space, SpaceFull};
 
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Corruption, Error, Stop, Wait};
-use crate::format::RunId;
-use crate::format::block::{ExpectedHeader, Magic, Volume, open};
-use crate::format::btree::{self, BlockRef};
-use crate::format::run::{Filter, Index, Items, RunBlock};
+use crate::format::block::{Magic, Volume, header};
+use crate::format::btree::BlockRef;
+use crate::format::run::RunBlock;
 use crate::list::{Link, Linked, List};
+use bad_blocks::BadBlocks;
 use commit::Commit;
 use idle::Idle;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
+use recovery::{Failure, Recovery, Redundancy};
 use wait::{Waiters, WaitingFor};
 
 /// Identifies a request by its index in the node's table and the generation of that entry.
@@ -124,6 +130,9 @@ struct Frame<'m> {
     magic: Magic,
     /// Index of the block within its sorted run; 0 for other blocks.
     index: u32,
+    redundancy: Redundancy,
+    /// Why the read of the block itself failed, if the block is being recovered or was recovered.
+    failure: Option<Failure>,
     state: State,
     pins: u32,
     /// Id of the last plan that accounted for changing this block.
@@ -132,7 +141,7 @@ struct Frame<'m> {
     parent: Option<(FrameId, usize)>,
     /// Next frame in the same hash bucket.
     chain: Option<FrameId>,
-    /// Link in the idle list, the dirty list, or the I/O queue.
+    /// Link in the idle list, the dirty list, the I/O queue, or the recovery queue.
     link: Link,
     /// Requests waiting for the frame's I/O.
     waiters: List,
@@ -185,6 +194,8 @@ pub struct Cache<'m> {
     commit: Commit,
     space: Space<'m>,
     scratch: Option<&'m mut Block>,
+    recovery: Option<Recovery<'m>>,
+    bad_blocks: BadBlocks,
     plans: u64,
     chaos: Option<Chaos>,
 }
@@ -203,11 +214,14 @@ impl<'m> Cache<'m> {
         assert!(limits.validate().is_ok(), "the node validates its limits first");
         let mut buffers = arena.slice(limits.frames, |_| Block::ZERO)?.iter_mut();
         let scratch = arena.one(Block::ZERO)?;
+        let recovery = Recovery::carve(arena)?;
         let frames = arena.slice(limits.frames, |_| Frame {
             buffer: buffers.next(),
             at: BlockRef::NONE,
             magic: Magic::Btree,
             index: 0,
+            redundancy: Redundancy::None,
+            failure: None,
             state: State::Free,
             pins: 0,
             plan: 0,
@@ -232,6 +246,8 @@ impl<'m> Cache<'m> {
             commit: Commit::CLOSED,
             space: Space::carve(arena, limits)?,
             scratch,
+            recovery,
+            bad_blocks: BadBlocks::default(),
             plans: 0,
             chaos: None,
         })
@@ -245,25 +261,29 @@ impl<'m> Cache<'m> {
     /// Returns the frame that holds a block, and pins it until the request is released.
     ///
     /// Stops with [`Wait::Block`] while the block's I/O is pending, with [`Wait::Frame`] while no
-    /// frame is available, and with the error if the read that this request waited for failed.
+    /// frame is available, and with the error if the read that this request waited for failed. On a
+    /// redundant volume, a bad btree node is read from its mirror.
     pub fn get(
         &mut self,
         at: BlockRef,
         magic: Magic,
         pins: &mut Pins<'_>,
     ) -> Result<FrameId, Stop> {
-        self.obtain(at, magic, 0, pins)
+        let is_mirrored = magic == Magic::Btree && self.volume.is_redundant;
+        let redundancy = if is_mirrored { Redundancy::Mirror } else { Redundancy::None };
+        self.obtain(at, magic, 0, redundancy, pins)
     }
 
     /// Like [`get`](Self::get), for a block of a sorted run. The block's structure has been
-    /// verified too, so it may be accessed with `Items::opened` and similar functions.
+    /// verified too, so it may be accessed with `Items::opened` and similar functions. Use
+    /// [`get_items`](Self::get_items) to have a bad item block recovered.
     pub fn get_run(
         &mut self,
         at: &RunBlock,
         magic: Magic,
         pins: &mut Pins<'_>,
     ) -> Result<FrameId, Stop> {
-        self.obtain(BlockRef::new(at.blkno, at.run.0), magic, at.index, pins)
+        self.obtain(BlockRef::new(at.blkno, at.run.0), magic, at.index, Redundancy::None, pins)
     }
 
     fn obtain(
@@ -271,6 +291,7 @@ impl<'m> Cache<'m> {
         at: BlockRef,
         magic: Magic,
         index: u32,
+        redundancy: Redundancy,
         pins: &mut Pins<'_>,
     ) -> Result<FrameId, Stop> {
         if self.chaos.as_mut().is_some_and(Chaos::triggers) {
@@ -290,6 +311,10 @@ impl<'m> Cache<'m> {
                     return Ok(id);
                 }
                 (State::Reading | State::Writing, None) => {
+                    // A prefetch does not know the block's redundancy.
+                    if frame.redundancy == Redundancy::None {
+                        self.frames[id.0 as usize].redundancy = redundancy;
+                    }
                     self.pin(id, pins);
                     return Err(self.wait_for(id, pins));
                 }
@@ -314,6 +339,7 @@ impl<'m> Cache<'m> {
         }
         self.wait_for_frames(1, pins)?;
         let id = self.start_read(at, magic, index);
+        self.frames[id.0 as usize].redundancy = redundancy;
         self.pin(id, pins);
         Err(self.wait_for(id, pins))
     }
@@ -348,13 +374,14 @@ impl<'m> Cache<'m> {
     /// [`handle_completion`](Self::handle_completion).
     pub fn poll_transfer(&mut self) -> Option<BlockRequest<'m>> {
         let index = self.transfers.pop_front(self.frames)?;
+        let source = self.read_address(FrameId(index));
         let frame = &mut self.frames[index as usize];
-        let blkno = frame.at.blkno();
         let buffer = frame.buffer.take().expect("a queued frame has its buffer");
         self.in_flight += 1;
         let op = match frame.state {
-            State::Reading | State::Doomed => BlockOp::Read(blkno, buffer),
-            State::Writing => BlockOp::Write(blkno, buffer),
+            State::Reading | State::Doomed => BlockOp::Read(source, buffer),
+            // A block is written to the address that it was sealed for, which may be its mirror's.
+            State::Writing => BlockOp::Write(BlockNo(header(buffer).blkno.get()), buffer),
             State::Free | State::Clean | State::Dirty | State::Orphan => {
                 unreachable!("a queued frame needs no I/O")
             }
@@ -373,11 +400,14 @@ impl<'m> Cache<'m> {
         frame.buffer = Some(buffer);
         self.in_flight -= 1;
         let blkno = frame.at.blkno();
-        let result = completion.result.map_err(|error| Error::Io { blkno, error });
         match frame.state {
-            State::Reading => self.on_read(id, result),
-            State::Writing => self.on_written(id, result),
+            State::Reading => self.on_read(id, completion.result),
+            State::Writing => {
+                frame.failure = None;
+                self.on_written(id, completion.result.map_err(|error| Error::Io { blkno, error }));
+            }
             State::Doomed => {
+                self.leave_recovery(id);
                 self.vacate(id);
                 self.wake_waiters(id, None);
             }
@@ -386,40 +416,6 @@ impl<'m> Cache<'m> {
             }
         }
         self.waiters.wake_frame_waiter(self.idle.len());
-    }
-
-    fn on_read(&mut self, id: FrameId, result: Result<(), Error>) {
-        let frame = &self.frames[id.0 as usize];
-        let (at, blkno) = (frame.at, frame.at.blkno());
-        let verdict =
-            result.and_then(|()| self.verify(frame).map_err(|what| Error::Corrupt { blkno, what }));
-        match verdict {
-            Ok(()) => self.mark_clean(id),
-            Err(_) => {
-                self.hash_remove(id);
-                self.vacate(id);
-            }
-        }
-        self.wake_waiters(id, verdict.err().map(|error| (at, error)));
-    }
-
-    /// Verifies the block that was just read into a frame.
-    fn verify(&self, frame: &Frame<'_>) -> Result<(), Corruption> {
-        let block = frame.buffer.as_deref().expect("the transfer has ended");
-        let (blkno, seq, volume) = (frame.at.blkno(), frame.at.seq(), &self.volume);
-        let of_run = RunBlock { blkno, run: RunId(seq), index: frame.index };
-        let promise = ExpectedHeader { magic: frame.magic, blkno, seq: Some(seq) };
-        match frame.magic {
-            Magic::Btree => open(block, volume, &promise).and_then(|()| btree::parse(block)),
-            Magic::RunItems => Items::open(block, volume, &of_run).map(drop),
-            Magic::RunIndex => Index::open(block, volume, &of_run).map(drop),
-            Magic::RunFilter => Filter::open(block, volume, &of_run).map(drop),
-            Magic::Super
-            | Magic::Quorum
-            | Magic::Root
-            | Magic::JournalEntry
-            | Magic::EvictionEpoch => open(block, volume, &promise),
-        }
     }
 
     /// Returns the next request to run again. Call this until it returns `None` after any other
@@ -470,6 +466,7 @@ impl<'m> Cache<'m> {
         self.commit = Commit::CLOSED;
         self.space.clear();
         self.buckets.fill(None);
+        self.recovery.iter_mut().for_each(Recovery::clear);
         (self.idle, self.transfers) = (Idle::new(self.limits.frames), List::EMPTY);
         for index in 0..self.frames.len() as u32 {
             let frame = &mut self.frames[index as usize];
@@ -588,6 +585,7 @@ impl<'m> Cache<'m> {
         }
         let frame = &mut self.frames[id.0 as usize];
         (frame.plan, frame.index) = (0, 0);
+        (frame.redundancy, frame.failure) = (Redundancy::None, None);
         id
     }
 

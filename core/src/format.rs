@@ -25,6 +25,7 @@ pub mod journal;
 pub mod key;
 pub mod layout;
 pub mod marker;
+pub mod parity;
 pub mod quorum;
 pub mod records;
 pub mod root;

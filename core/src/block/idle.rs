@@ -2,12 +2,13 @@
 //!
 //! Item blocks of sorted runs are numerous, and their reader keeps the items it needs. All other
 //! blocks lead to them, are few, and are used repeatedly. Item blocks therefore must not evict
-//! other blocks: when the others need the frames, only a small share of idle item blocks is kept.
+//! other blocks: when the others need the frames, only a small share of idle item blocks is kept. A
+//! recovered item block counts among the others, because reading it again means reading its run.
 //!
 //! # Invariants
 //!
 //! * An idle frame is free, or clean and unpinned. It is in exactly one of `items` and `others`,
-//!   determined by its `magic` and `state`.
+//!   determined by its `magic`, `failure` and `state`.
 //! * Free frames are reused first. Next come item blocks in LRU order while more than `items_max`
 //!   are idle, then all other blocks in LRU order, then the remaining item blocks.
 
@@ -65,7 +66,9 @@ impl Idle {
 
     fn list_of(&mut self, frame: &Frame<'_>) -> &mut List {
         match frame.state {
-            State::Clean if frame.magic == Magic::RunItems => &mut self.items,
+            State::Clean if frame.magic == Magic::RunItems && frame.failure.is_none() => {
+                &mut self.items
+            }
             State::Clean | State::Free => &mut self.others,
             State::Reading | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
                 unreachable!("an idle frame is free or clean")

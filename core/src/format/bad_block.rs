@@ -48,7 +48,10 @@ impl BadBlock {
     /// The run that the block belongs to, if any.
     #[must_use]
     pub fn run(&self) -> Option<RunId> {
-        let of_run = matches!(self.kind, Magic::RunItems | Magic::RunIndex | Magic::RunFilter);
+        let of_run = matches!(
+            self.kind,
+            Magic::RunItems | Magic::RunIndex | Magic::RunFilter | Magic::RunParity
+        );
         of_run.then_some(RunId(self.seq))
     }
 }

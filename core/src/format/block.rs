@@ -45,6 +45,8 @@ pub enum Magic {
     RunIndex = u32::from_le_bytes(*b"ORrx"),
     /// A Bloom filter block of a run.
     RunFilter = u32::from_le_bytes(*b"ORrf"),
+    /// The parity block of a run.
+    RunParity = u32::from_le_bytes(*b"ORrp"),
     /// An entry of a client's journal.
     JournalEntry = u32::from_le_bytes(*b"ORje"),
     /// The eviction epoch block.

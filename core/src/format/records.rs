@@ -26,6 +26,7 @@
 use super::btree::VALUE_BYTES_MAX;
 use super::extent::Extent;
 use super::key::KeyBytes;
+use super::parity::{Stripe, UNINDEXED_BLOCKS_MAX};
 use super::run::{INDEX_KEYS, SEGMENT_BLOCKS};
 use super::{BlockNo, ClientId, RunId};
 use crate::error::Corruption;
@@ -82,8 +83,8 @@ record! {
         index_blocks: U16,
         /// Number of filter blocks.
         filter_blocks: U16,
-        /// Zero.
-        reserved: U16,
+        /// Number of parity blocks: 0 or 1.
+        parity_blocks: U16,
         /// The smallest and largest key in each zone: index, private, fs and lock. Both are zero if
         /// the run has no keys in the zone.
         zones: [ZoneRange; 4],
@@ -340,7 +341,7 @@ impl ManifestEntry {
     /// Total size of the run, in blocks.
     #[must_use]
     pub fn blocks(&self) -> u64 {
-        let parts = [self.item_blocks, self.index_blocks, self.filter_blocks];
+        let parts = [self.item_blocks, self.index_blocks, self.filter_blocks, self.parity_blocks];
         parts.iter().map(|part| u64::from(part.get())).sum()
     }
 
@@ -356,6 +357,17 @@ impl ManifestEntry {
         self.run.into()
     }
 
+    /// The run's item blocks and parity block, if it has one. The entry must be valid.
+    #[must_use]
+    pub fn stripe(&self) -> Option<Stripe> {
+        (self.parity_blocks.get() > 0).then(|| Stripe {
+            run: self.run(),
+            start: BlockNo(self.blkno.get()),
+            item_blocks: self.item_blocks.get(),
+            parity_index: (self.blocks() - 1) as u16,
+        })
+    }
+
     /// The run's smallest and largest key over all zones.
     #[must_use]
     pub fn range(&self) -> Option<(KeyBytes, KeyBytes)> {
@@ -366,13 +378,12 @@ impl ManifestEntry {
 
     /// Checks that the entry describes a valid run in a volume of `blocks` blocks.
     pub fn check(&self, blocks: u64) -> Result<(), Corruption> {
-        let items = usize::from(self.item_blocks.get());
-        if self.reserved.get() != 0 {
-            return Err(Corruption::Reserved);
-        }
+        let (items, indexes) = (self.item_blocks.get(), self.index_blocks.get());
+        let needs_index = self.parity_blocks.get() == 0 || items > UNINDEXED_BLOCKS_MAX;
         if self.run().0 == 0
             || items == 0
-            || usize::from(self.index_blocks.get()) != items.div_ceil(INDEX_KEYS)
+            || self.parity_blocks.get() > 1
+            || (indexes != items.div_ceil(INDEX_KEYS as u16) && (needs_index || indexes > 0))
             || self.blocks() > SEGMENT_BLOCKS
             || self.tombstones > self.items
             || self.items.get() < u32::from(self.item_blocks.get())
@@ -485,7 +496,16 @@ mod tests {
         assert_eq!(altered(|e| e.filter_blocks = 200.into()), Err(Corruption::Value));
         assert_eq!(altered(|e| e.tombstones = 401.into()), Err(Corruption::Value));
         assert_eq!(altered(|e| e.blkno = (BLOCKS - 100).into()), Err(Corruption::Bounds));
-        assert_eq!(altered(|e| e.reserved = 1.into()), Err(Corruption::Reserved));
+        assert_eq!(altered(|e| e.parity_blocks = 1.into()), Ok(()));
+        assert_eq!(altered(|e| e.parity_blocks = 2.into()), Err(Corruption::Value));
+        let unindexed = |items: u16, parity: u16| {
+            let (item_blocks, parity_blocks) = (items.into(), parity.into());
+            ManifestEntry { item_blocks, index_blocks: 0.into(), parity_blocks, ..run() }
+        };
+        assert_eq!(unindexed(8, 1).check(BLOCKS), Ok(()));
+        assert_eq!(unindexed(8, 1).extent(), Extent::new(BlockNo(1000), 10));
+        assert_eq!(unindexed(9, 1).check(BLOCKS), Err(Corruption::Value));
+        assert_eq!(unindexed(8, 0).check(BLOCKS), Err(Corruption::Value));
         assert_eq!(altered(|e| e.zones[2] = ZoneRange::EMPTY), Err(Corruption::Order));
         assert_eq!(altered(|e| e.zones.swap(1, 2)), Err(Corruption::Order));
         assert_eq!(altered(|e| e.zones[2].last.zone = 4), Err(Corruption::Order));

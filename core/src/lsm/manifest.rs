@@ -15,6 +15,7 @@ use crate::btree::{self, Above, Edit, Item, PINS_PER_UPDATE, Tree, UPDATES_MAX};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::block::Magic;
 use crate::format::key::{Key, KeyBytes};
+use crate::format::parity::Stripe;
 use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::root::LEVELS;
 use crate::format::run::{INDEX_KEYS, RunBlock};
@@ -134,6 +135,7 @@ impl Run {
             item_blocks: self.entry.item_blocks.get(),
             index_blocks: self.entry.index_blocks.get(),
             filter_blocks: self.entry.filter_blocks.get(),
+            has_parity: self.entry.parity_blocks.get() > 0,
         }
     }
 }
@@ -146,6 +148,7 @@ pub struct RunPlace {
     item_blocks: u16,
     index_blocks: u16,
     filter_blocks: u16,
+    has_parity: bool,
 }
 
 impl RunPlace {
@@ -156,10 +159,21 @@ impl RunPlace {
     /// The block that is written last, and its type.
     #[must_use]
     pub fn last_block(&self) -> (RunBlock, Magic) {
+        if let Some(stripe) = self.stripe() {
+            return (stripe.parity(), Magic::RunParity);
+        }
         match self.filter_blocks {
             0 => (self.index(self.index_blocks - 1), Magic::RunIndex),
             filters => (self.filter(filters - 1), Magic::RunFilter),
         }
+    }
+
+    /// The item blocks and the parity block, if the run has one.
+    #[must_use]
+    pub fn stripe(&self) -> Option<Stripe> {
+        let RunPlace { run, start, item_blocks, index_blocks, filter_blocks, has_parity } = *self;
+        let parity_index = item_blocks + index_blocks + filter_blocks;
+        has_parity.then_some(Stripe { run, start, item_blocks, parity_index })
     }
 
     /// Number of item blocks; at least one.
@@ -174,7 +188,7 @@ impl RunPlace {
         self.filter_blocks
     }
 
-    /// Number of index blocks.
+    /// Number of index blocks. A small run with a parity block has none.
     #[must_use]
     pub fn index_blocks(&self) -> u16 {
         self.index_blocks
