@@ -2,7 +2,7 @@
 //! contain.
 //!
 //! ```text
-//! hal <- core <- {unikernel, hosted <- tests}         xtask depends on none of them
+//! hal <- core <- {unikernel, repair <- hosted <- tests}    xtask depends on none of them
 //!
 //! inside core, above arena, crc32c, error, node:
 //!   format <- {block, net, quorum, lock}
@@ -40,8 +40,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("hal", &[]),
     ("core", &["hal"]),
     ("unikernel", &["hal", "core"]),
-    ("hosted", &["hal", "core"]),
-    ("tests", &["hal", "core", "hosted"]),
+    ("repair", &["hal", "core"]),
+    ("hosted", &["hal", "core", "repair"]),
+    ("tests", &["hal", "core", "repair", "hosted"]),
     ("xtask", &[]),
 ];
 

@@ -1,0 +1,118 @@
+//! The reasons why a repair, or its reversal, stops.
+
+use outrider_core::check::Finding;
+use outrider_core::format::super_block::SuperError;
+use outrider_hal::{BlockNo, IoError};
+use std::fmt;
+
+/// The reason why an operation stopped. The device is unchanged unless
+/// [`is_device_written`](Error::is_device_written) says otherwise.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Error {
+    /// Neither the super block nor its spare is usable.
+    Super(SuperError),
+    /// The volume has features that this program cannot write.
+    ReadOnly,
+    /// No root is left, and the scan found no manifest either.
+    NoManifest,
+    /// More inodes or entries are affected than repair's table holds.
+    TooCorrupt {
+        /// The size of the table.
+        limit: usize,
+    },
+    /// The volume has too little unused space for the new metadata.
+    NoSpace,
+    /// A counter of the volume is so high that no number is left.
+    NoNumbers,
+    /// A block that verified earlier no longer does.
+    Unstable(BlockNo),
+    /// The checker found errors in the planned result. These are the first of them.
+    NotClean(Vec<Finding>),
+    /// The volume must be repaired first.
+    NeedsRepair,
+    /// The file of the overlay cannot be read or written.
+    Overlay(IoError),
+    /// The file is not a complete undo file, or is corrupt.
+    BadUndoFile,
+    /// The undo file belongs to another volume.
+    OtherVolume,
+    /// The volume has changed since the repair that wrote the undo file.
+    Changed,
+    /// A block of the device cannot be written.
+    Write {
+        /// The block.
+        blkno: BlockNo,
+        /// The device's error.
+        error: IoError,
+    },
+    /// A flush of the device failed.
+    Flush(IoError),
+    /// This error occurred after a part of the changes had been written.
+    Interrupted(Box<Error>),
+}
+
+impl Error {
+    /// Whether the device may have been written. The same operation can then be run again.
+    #[must_use]
+    pub fn is_device_written(&self) -> bool {
+        matches!(self, Error::Write { .. } | Error::Flush(_) | Error::Interrupted(_))
+    }
+
+    /// The same error, for a device that has been written.
+    pub(crate) fn after_writes(self) -> Error {
+        if self.is_device_written() { self } else { Error::Interrupted(Box::new(self)) }
+    }
+}
+
+fn describe(error: IoError) -> &'static str {
+    match error {
+        IoError::OutOfRange => "past the end",
+        IoError::Device => "I/O error",
+        IoError::Unsupported => "not supported, or read-only",
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Super(SuperError::Truncated { volume, device }) => {
+                write!(f, "the volume has {volume} blocks, but the device only {device}")
+            }
+            Error::Super(SuperError::UnknownFeatures(bits)) => {
+                write!(f, "the volume has features that this version lacks ({bits:#x})")
+            }
+            Error::Super(_) => f.write_str("neither the super block nor its spare is valid"),
+            Error::ReadOnly => {
+                f.write_str("the volume has features that this version cannot write")
+            }
+            Error::NoManifest => f.write_str("no root and no manifest of runs was found"),
+            Error::TooCorrupt { limit } => {
+                write!(f, "more than {limit} inodes or entries are affected")
+            }
+            Error::NoSpace => f.write_str("the volume has too little space for the new metadata"),
+            Error::NoNumbers => f.write_str("a counter of the volume has no numbers left"),
+            Error::Unstable(blkno) => {
+                write!(f, "block {blkno} changes between reads: the device is failing or in use")
+            }
+            Error::NotClean(findings) => {
+                f.write_str("the repaired volume would still have errors:")?;
+                let mut findings = findings.iter();
+                findings.try_for_each(|at| write!(f, " {} (block {})", at.id.name(), at.blkno))
+            }
+            Error::NeedsRepair => f.write_str("the volume has errors, and must be repaired first"),
+            Error::Overlay(error) => {
+                write!(f, "the file for the new blocks failed: {}", describe(*error))
+            }
+            Error::BadUndoFile => f.write_str("the file is not a complete, intact undo file"),
+            Error::OtherVolume => f.write_str("the undo file belongs to another volume"),
+            Error::Changed => f.write_str("the volume has changed since that repair"),
+            Error::Write { blkno, error } => {
+                write!(f, "block {blkno} cannot be written: {}", describe(*error))
+            }
+            Error::Flush(error) => write!(f, "the device failed to flush: {}", describe(*error)),
+            Error::Interrupted(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for Error {}

@@ -1,0 +1,80 @@
+//! What the caller gives to a repair, and hears from it while it runs.
+
+use outrider_core::format::item::Time;
+
+/// The inputs of a repair other than the device. The result depends on nothing else.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The volume's new cluster key: random.
+    pub cluster_key: [u8; 32],
+    /// The time for the inodes that repair creates or changes.
+    pub now: Time,
+}
+
+/// A part of the work. Phases may be skipped or repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Searching the device, because a root or a part of the manifest is lost.
+    Scan,
+    /// Verifying every block of every run.
+    Runs,
+    /// Merging all items and deciding on corrections.
+    Items,
+    /// Building the new runs and trees in the overlay.
+    Build,
+    /// Running the checker.
+    Check,
+    /// Saving the old contents of blocks in the undo file.
+    Save,
+    /// Writing the device.
+    Write,
+}
+
+impl Phase {
+    /// A few words for a progress bar.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Phase::Scan => "scanning the device",
+            Phase::Runs => "verifying runs",
+            Phase::Items => "checking files",
+            Phase::Build => "building metadata",
+            Phase::Check => "checking the volume",
+            Phase::Save => "saving old blocks",
+            Phase::Write => "writing",
+        }
+    }
+}
+
+/// The state of the work. It is reported about once for each request to the device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Progress {
+    /// The current phase.
+    pub phase: Phase,
+    /// Blocks done in this phase; at most `total`.
+    pub done: u64,
+    /// An estimate of the blocks in this phase.
+    pub total: u64,
+}
+
+/// Counts the blocks of the current phase for the caller's callback.
+pub(crate) struct Meter<'a> {
+    callback: &'a mut dyn FnMut(Progress),
+    state: Progress,
+}
+
+impl<'a> Meter<'a> {
+    pub(crate) fn new(callback: &'a mut dyn FnMut(Progress)) -> Meter<'a> {
+        Meter { callback, state: Progress { phase: Phase::Runs, done: 0, total: 0 } }
+    }
+
+    pub(crate) fn begin(&mut self, phase: Phase, total: u64) {
+        self.state = Progress { phase, done: 0, total };
+        (self.callback)(self.state);
+    }
+
+    pub(crate) fn advance(&mut self, blocks: u64) {
+        self.state.done = self.state.total.min(self.state.done + blocks);
+        (self.callback)(self.state);
+    }
+}
