@@ -9,5 +9,6 @@ pub(crate) mod reader;
 pub(crate) mod run_cursor;
 pub(crate) mod servers;
 pub(crate) mod signature;
+mod spare;
 pub(crate) mod tag;
 pub(crate) mod tune;

@@ -21,7 +21,11 @@ use crate::virtio::Disk;
 use core::net::Ipv6Addr;
 use core::time::Duration;
 use outrider_core::arena::Arena;
-use outrider_core::format::layout::SUPER_BLKNO;
+use outrider_core::format::head::{HEAD_BLKNOS, label, remnant};
+use outrider_core::format::layout::{
+    MARKER_BLKNO, QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, spare_blkno,
+};
+use outrider_core::format::marker;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::net;
@@ -31,7 +35,9 @@ use outrider_core::server::{
     Server, ServerConfig, ServerEvent, ServerLimits, ServerTiming, StartError,
 };
 use outrider_core::trace::Traced;
-use outrider_hal::{Block, BlockDevice, BlockOp, BlockRequest, Clock, Endpoint, Entropy, Tag};
+use outrider_hal::{
+    Block, BlockDevice, BlockNo, BlockOp, BlockRequest, Clock, Endpoint, Entropy, IoError, Tag,
+};
 use outrider_unikernel::net::NetLimits;
 
 /// The console byte that requests a clean shutdown.
@@ -88,15 +94,20 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
 
 /// The first disk with an Outrider super block, valid or not.
 fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Super) {
-    let mut examined = 0;
+    let (mut examined, mut has_remains) = (0, false);
+    let mut buffer = arena.slice(1, |_| Block::ZERO).ok().and_then(<[Block]>::first_mut);
     loop {
         let mut disk = open_disk(platform, arena);
         examined += 1;
-        if let Some(volume) = read_super(&mut disk, &mut platform.clock, arena) {
+        if let Some(volume) = read_super(&mut disk, &mut platform.clock, &mut buffer) {
             return (disk, volume);
         }
+        has_remains |= find_remains(&mut disk, &mut platform.clock, &mut buffer);
         match (platform.devices.disks.is_empty(), examined) {
             (false, _) => {}
+            (true, _) if has_remains => {
+                refuse!("the volume's super block is missing; run outrider repair");
+            }
             (true, 1) => refuse!("the disk holds no Outrider volume; outrider mkfs makes one"),
             (true, disks) => {
                 refuse!("none of {disks} disks holds an Outrider volume; outrider mkfs makes one");
@@ -105,16 +116,35 @@ fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Su
     }
 }
 
-/// Reads the super block. `None` if the disk holds no volume.
-fn read_super(
+/// The buffer for reads at startup; `None` while one is in flight.
+type Buffer = Option<&'static mut Block>;
+
+/// Whether the disk has a spare super block, a quorum block, a root, or the marker without a
+/// foreign label.
+fn find_remains(disk: &mut Disk, clock: &mut MachineClock, buffer: &mut Buffer) -> bool {
+    let blocks = disk.blocks();
+    let mut has = |blkno: BlockNo, test: &dyn Fn(&Block) -> bool| {
+        blkno.0 < blocks && read(disk, clock, buffer, blkno).is_ok_and(test)
+    };
+    if HEAD_BLKNOS.into_iter().any(|at| has(at, &|block| label(at, &block.0).is_some())) {
+        return false;
+    }
+    let mut fixed = (QUORUM_BLKNO.0..ROOT_BLKNO.0 + 2 * ROOT_PAIRS).map(BlockNo);
+    has(MARKER_BLKNO, &|block| block.0.starts_with(&marker::SECTOR))
+        || has(spare_blkno(blocks.max(1)), &|block| Unverified::new(block).has_signature())
+        || fixed.any(|at| has(at, &|block| remnant(at, block).is_some()))
+}
+
+fn read<'b>(
     disk: &mut Disk,
     clock: &mut MachineClock,
-    arena: &mut Arena<'static>,
-) -> Option<Super> {
-    let Some(block) = arena.slice(1, |_| Block::ZERO).ok().and_then(<[Block]>::first_mut) else {
+    buffer: &'b mut Buffer,
+    blkno: BlockNo,
+) -> Result<&'b Block, IoError> {
+    let Some(block) = buffer.take() else {
         refuse!("not enough memory for a block");
     };
-    let request = BlockRequest { tag: Tag(0), op: BlockOp::Read(SUPER_BLKNO, block) };
+    let request = BlockRequest { tag: Tag(0), op: BlockOp::Read(blkno, block) };
     if disk.submit(request).is_err() {
         refuse!("the disk accepts no requests");
     }
@@ -126,22 +156,29 @@ fn read_super(
             break done;
         }
         if clock.now() > deadline {
-            refuse!("reading the super block timed out");
+            refuse!("reading block {blkno} timed out");
         }
         clock.arm(Duration::from_millis(10));
         wait_for_interrupt();
     };
-    let BlockOp::Read(blkno, block) = done.op else {
+    let BlockOp::Read(_, block) = done.op else {
         refuse!("the disk completed a request that was not submitted");
     };
-    if let Err(error) = done.result {
-        refuse!("the super block can't be read: {error:?}");
-    }
-    match Unverified::new(block).verify(blkno, disk.blocks()) {
+    let block = buffer.insert(block);
+    done.result.map(|()| &**block)
+}
+
+/// Reads the super block. `None` if the disk has none.
+fn read_super(disk: &mut Disk, clock: &mut MachineClock, buffer: &mut Buffer) -> Option<Super> {
+    let block = match read(disk, clock, buffer, SUPER_BLKNO) {
+        Ok(block) => block,
+        Err(error) => refuse!("the super block can't be read: {error:?}; run outrider repair"),
+    };
+    match Unverified::new(block).verify(SUPER_BLKNO, disk.blocks()) {
         Ok(volume) => Some(volume),
         Err(SuperError::NoVolume) => None,
         Err(SuperError::Corrupt(what)) => {
-            refuse!("the super block is corrupt ({what:?}); outrider check shows what is left")
+            refuse!("the super block is corrupt ({what:?}); run outrider repair")
         }
         Err(SuperError::UnknownFeatures(bits)) => {
             refuse!("the volume has features that this server doesn't know: {bits:#x}")

@@ -12,6 +12,7 @@
 //! Foreign formats are recognized by magic number only. The offsets come from each format's
 //! documentation and from blkid.
 
+use super::block::{Magic, header};
 use super::{BLOCK_BYTES, Block, BlockNo, marker};
 use crate::mutant::{Mutant, is_active};
 
@@ -58,6 +59,15 @@ pub fn label(blkno: BlockNo, block: &[u8]) -> Option<&'static str> {
     let known = LABELS.iter().find(|(_, offset, magic)| matches_at(*offset, magic));
     let is_table = blkno == HEAD_BLKNOS[0] && marker::has_partitions(block);
     known.map(|(name, ..)| *name).or(is_table.then_some("an MBR partition table"))
+}
+
+/// The kind of a block that has the header of a quorum block or a root with this address. Such a
+/// block shows that the device held a volume, even if both super blocks are lost.
+#[must_use]
+pub fn remnant(blkno: BlockNo, block: &Block) -> Option<Magic> {
+    let header = header(block);
+    let kind = [Magic::Quorum, Magic::Root].into_iter().find(|it| *it as u32 == header.magic.get());
+    kind.filter(|_| header.blkno.get() == blkno.0)
 }
 
 /// The head blocks that a node has seen blank.

@@ -33,7 +33,7 @@ pub(crate) fn check_volume(
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
     let reader = DeviceReader::open(device)?;
-    let volume = reader.volume_or_spare()?;
+    let volume = reader.volume()?;
     let mut check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.

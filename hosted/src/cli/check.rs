@@ -12,7 +12,7 @@ use super::progress::Progress;
 use super::{findings, output};
 use crate::admin::check::{Checked, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
-use crate::volume::device::DeviceReader;
+use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
 use clap::Args;
 use outrider_core::check::{Check, Counts, Holder, Limit};
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Repair errors (not implemented).
+    /// Refused: `outrider repair` does that.
     #[arg(long, short = 'r', alias = "yes", short_alias = 'y', hide = true)]
     repair: bool,
     /// Only verify that the volume is usable, as fsck(8) does at boot.
@@ -53,7 +53,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.repair {
-        let what = "--repair is not implemented; check without it, and restore from a backup";
+        let what = "check changes nothing; outrider repair repairs a volume";
         return Err(Failure { status: FSCK_USAGE, what: what.to_owned() });
     }
     if options.at_boot > 0
@@ -72,10 +72,14 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     Ok(if check.limit().is_some() { errors | OPERATIONAL_ERROR } else { errors })
 }
 
-/// Returns the message for a usable volume. Fails if the newest confirmed root is missing.
+/// Returns the message for a usable volume. Fails if the super block is bad, or the newest
+/// confirmed root is missing.
 fn usable(device: &Path) -> Result<String, Failure> {
     let reader = DeviceReader::open(device)?;
-    let super_block = reader.volume()?;
+    let super_block = match reader.volume_to_repair()? {
+        Found { volume, bad_primary: None, .. } => volume,
+        Found { .. } => return Err(Failure::new("the super block is bad")),
+    };
     let volume = Volume { device: reader, super_block };
     let (commit, name) = (volume.confirmed_root()?.commit(), volume.device.name());
     Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))

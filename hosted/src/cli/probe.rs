@@ -3,15 +3,17 @@
 //! # Invariants
 //!
 //! * A label is untrusted input. It is escaped so that it cannot end a line or be expanded by udev.
-//! * An unusable volume (corrupt, with unknown features, or on a truncated device) is reported
-//!   without its label and UUID. It must not be found by them, and must not pass for an empty
-//!   device.
+//! * An unusable volume (with no valid super block or spare, with unknown features, or on a
+//!   truncated device) is reported without its label and UUID. It must not be found by them, and
+//!   must not pass for an empty device.
+//! * A device that was reformatted, or whose start was wiped, is not reported as a volume.
 
 use super::output;
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::{DeviceReader, uuid};
 use clap::Args;
+use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::super_block::{Super, SuperError};
 use std::path::PathBuf;
@@ -41,14 +43,22 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let reader = DeviceReader::open(device)?;
     if options.udev {
         // A reformatted device belongs to its new contents.
-        let found = if reader.foreign_label().is_some() {
-            Err(SuperError::NoVolume)
-        } else {
-            reader.verify()?
+        let found = match reader.find()? {
+            Ok(found) if found.is_claimed() && found.foreign.is_none() => Ok(found.volume),
+            Ok(_) => Err(SuperError::NoVolume),
+            Err(_) if reader.foreign_format().is_some() => Err(SuperError::NoVolume),
+            Err(SuperError::NoVolume) if reader.has_remains() => {
+                Err(SuperError::Corrupt(Corruption::Kind))
+            }
+            Err(error) => Err(error),
         };
         return output::put_verbatim(properties(&found).as_bytes());
     }
-    let volume = reader.volume()?;
+    let volume = match reader.volume_to_repair()?.is_claimed() {
+        true => reader.volume()?,
+        // This fails, and explains what is left.
+        false => reader.volume_to_use()?,
+    };
     let label = match volume.label() {
         "" => String::new(),
         label => format!(" {label:?}"),

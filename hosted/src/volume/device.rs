@@ -4,13 +4,16 @@
 //!
 //! * A command that only reads opens the device read-only.
 //! * Reads use direct I/O where possible, because the page cache would hide other hosts' writes.
+//! * A command that only reads uses the spare super block if the primary is bad, and says so once.
+//!   A command that writes needs the primary, unless it is `repair`.
+//! * No message suggests mkfs while any part of a volume is recognizable.
 
-use super::signature;
+use super::{signature, spare};
 use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::error::Corruption;
 use outrider_core::format::head::{HEAD_BLKNOS, label};
-use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
+use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
     LEASE_MS_MIN, Super, SuperError, Unverified, recovery_ms_min,
@@ -22,6 +25,7 @@ use outrider_hosted::platform::disk::{Access, FileDevice, open_file};
 use outrider_hosted::platform::memory::region;
 use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use rustix::fs::ioctl_blksszget;
 use rustix::process::geteuid;
 use std::cell::Cell;
@@ -30,6 +34,7 @@ use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -40,6 +45,26 @@ pub(crate) struct DeviceReader {
     path: PathBuf,
     name: String,
     slowest_read: Cell<Duration>,
+}
+
+/// A volume that was found on a device.
+pub(crate) struct Found {
+    /// The primary super block if it is valid, otherwise the spare.
+    pub(crate) volume: Super,
+    /// What is wrong with the primary, if anything: "corrupt (checksum)", "zero" or "unreadable".
+    pub(crate) bad_primary: Option<String>,
+    /// The quorum blocks and the first ring of roots are gone too, perhaps on purpose.
+    pub(crate) is_wiped: bool,
+    /// The foreign format that was written over the volume, if any.
+    pub(crate) foreign: Option<&'static str>,
+}
+
+impl Found {
+    /// Whether udev and lookups by label or UUID take the device for this volume. They do not if
+    /// only its spare super block is left, or if it was reformatted over the primary.
+    pub(crate) fn is_claimed(&self) -> bool {
+        !self.is_wiped && (self.bad_primary.is_none() || self.foreign.is_none())
+    }
 }
 
 /// The failure for a system error on `path`. `doing` is the verb of the message.
@@ -122,71 +147,129 @@ impl DeviceReader {
 
     /// The foreign format whose label is on the device, if one was written over the volume without
     /// touching its super block.
-    pub(crate) fn foreign_label(&self) -> Option<&'static str> {
+    fn foreign_label(&self) -> Option<&'static str> {
         HEAD_BLKNOS.into_iter().find_map(|blkno| label(blkno, &self.read(blkno).ok()?.0))
     }
 
-    /// The volume on the device. Fails if the device has been reformatted.
+    /// The volume on the device, for a command that writes to it. Fails if the primary super block
+    /// is bad, or if the device has been reformatted.
     pub(crate) fn volume_to_use(&self) -> Result<Super, Failure> {
-        let (volume, name) = (self.volume()?, &self.name);
-        let Some(what) = self.foreign_label() else { return Ok(volume) };
-        Err(Failure::new(format!(
-            "{name} now holds {what}, written over a volume; if that was a mistake, run outrider \
-             check, and remove the signature with wipefs -a"
-        )))
+        let (found, name) = (self.volume_to_repair()?, &self.name);
+        match (&found.bad_primary, found.foreign) {
+            (None, None) => Ok(found.volume),
+            (None, Some(what)) => Err(Failure::new(format!(
+                "{name} now holds {what}, written over a volume; if that was a mistake, run \
+                 outrider check, and remove the signature with wipefs -a"
+            ))),
+            (Some(_), Some(what)) => Err(self.reformatted(what)),
+            (Some(bad), None) => Err(Failure::new(format!(
+                "the super block of {name} is {bad}, but its spare is valid; run outrider repair"
+            ))),
+        }
     }
 
-    /// Reads and verifies the super block.
-    pub(crate) fn verify(&self) -> Result<Result<Super, SuperError>, Failure> {
+    /// The volume on the device, for a command that only reads. Warns if the spare is used.
+    pub(crate) fn volume(&self) -> Result<Super, Failure> {
+        static WARNING: Once = Once::new();
+        let found = self.volume_to_repair()?;
+        if let Some(what) = found.foreign.filter(|_| found.is_wiped) {
+            return Err(self.reformatted(what));
+        }
+        if let Some(bad) = &found.bad_primary {
+            WARNING.call_once(|| {
+                log::warn(&format!(
+                    "the super block of {} (block {SUPER_BLKNO}) is {bad}; using the spare. \
+                     outrider repair restores it",
+                    self.name
+                ));
+            });
+        }
+        Ok(found.volume)
+    }
+
+    /// The volume's super block, or the spare if the primary is bad. Prints nothing.
+    pub(crate) fn volume_or_spare(&self) -> Result<Super, Failure> {
+        self.volume_to_repair().map(|found| found.volume)
+    }
+
+    /// The volume on the device, whatever has been written over it, if either super block is valid.
+    /// Prints nothing.
+    pub(crate) fn volume_to_repair(&self) -> Result<Found, Failure> {
+        self.find()?.map_err(|error| self.explain(error))
+    }
+
+    /// Reads and verifies the super block, and the spare if necessary. Without a spare, the error
+    /// is that of the primary.
+    pub(crate) fn find(&self) -> Result<Result<Found, SuperError>, Failure> {
         if self.blocks <= SUPER_BLKNO.0 {
             return Ok(Err(SuperError::NoVolume));
         }
-        let block = self.read(SUPER_BLKNO)?;
-        Ok(Unverified::new(&block).verify(SUPER_BLKNO, self.blocks))
-    }
-
-    /// The volume's verified super block.
-    pub(crate) fn volume(&self) -> Result<Super, Failure> {
-        self.verify()?.map_err(|error| self.explain(error))
-    }
-
-    /// The volume's super block, or the spare if the primary is corrupt.
-    pub(crate) fn volume_or_spare(&self) -> Result<Super, Failure> {
-        let error = match self.verify()? {
-            Ok(volume) => return Ok(volume),
-            Err(error) => error,
-        };
-        let is_corrupt = match error {
-            SuperError::Corrupt(_) => true,
-            // Zeros are not corruption: mkfs was interrupted, or the device was wiped.
-            SuperError::NoVolume => {
-                self.blocks > SUPER_BLKNO.0 && self.read(SUPER_BLKNO)?.0 != [0; BLOCK_BYTES]
+        let block = self.read(SUPER_BLKNO);
+        let verify = |block: &Block| Unverified::new(block).verify(SUPER_BLKNO, self.blocks);
+        let (bad, error) = match block.as_deref().map(|block| (verify(block), block)) {
+            Ok((Ok(volume), _)) => {
+                let foreign = self.foreign_label();
+                return Ok(Ok(Found { volume, bad_primary: None, is_wiped: false, foreign }));
             }
-            SuperError::UnknownFeatures(_)
-            | SuperError::Truncated { .. }
-            | SuperError::Times { .. } => false,
+            Ok((Err(error @ SuperError::Corrupt(what)), _)) => {
+                (format!("corrupt ({})", corruption_name(what)), error)
+            }
+            Ok((Err(error @ SuperError::NoVolume), block)) => {
+                let bad = if block.0 == [0; BLOCK_BYTES] { "zero" } else { "corrupt (kind)" };
+                (bad.to_owned(), error)
+            }
+            Ok((Err(error), _)) => return Ok(Err(error)),
+            Err(_) => ("unreadable".to_owned(), SuperError::NoVolume),
         };
-        if !is_corrupt {
-            return Err(self.explain(error));
-        }
-        let at = spare_blkno(self.blocks);
-        let spare = self.read(at)?;
-        Unverified::new(&spare).verify(at, self.blocks).map_err(|_| self.explain(error))
+        let remains = self.remains();
+        let Some((_, volume)) = remains.spare else { return block.map(|_| Err(error)) };
+        let (is_wiped, foreign) = (!remains.has_fixed_blocks, self.foreign_format());
+        Ok(Ok(Found { volume, bad_primary: Some(bad), is_wiped, foreign }))
+    }
+
+    /// Whether a quorum block or a root of some volume is on the device.
+    pub(crate) fn has_remains(&self) -> bool {
+        self.remains().has_fixed_blocks
+    }
+
+    fn remains(&self) -> spare::Remains {
+        spare::find(&|blkno| self.read(blkno).ok(), self.blocks)
+    }
+
+    /// What the signatures on the device describe, if they can be read.
+    fn signature(&self) -> Option<&'static str> {
+        // Buffered reads will do: a foreign format is not shared with other hosts.
+        let bytes = self.blocks.saturating_mul(BLOCK_BYTES as u64);
+        File::open(&self.path).and_then(|file| signature::find(&file, bytes)).ok()?
+    }
+
+    /// The foreign format on a device that has no valid primary super block.
+    pub(crate) fn foreign_format(&self) -> Option<&'static str> {
+        self.foreign_label().or_else(|| self.signature().filter(|it| signature::is_foreign(it)))
+    }
+
+    fn reformatted(&self, what: &str) -> Failure {
+        Failure::new(format!(
+            "{} holds {what}, not an Outrider volume; specify the device or partition with the \
+             volume. If it was written over that volume by mistake, run outrider repair --force",
+            self.name
+        ))
     }
 
     fn no_volume(&self) -> Failure {
         let name = &self.name;
-        // Buffered reads will do: a foreign format is not shared with other hosts.
-        let bytes = self.blocks.saturating_mul(BLOCK_BYTES as u64);
-        let other = File::open(&self.path).and_then(|file| signature::foreign(&file, bytes));
-        Failure::new(match other {
-            Ok(Some(what)) => format!(
+        Failure::new(match self.foreign_format() {
+            Some(what) => format!(
                 "{name} holds {what}, not an Outrider volume; specify the device or partition with \
                  the volume"
             ),
-            Ok(None) | Err(_) => {
-                format!("{name} holds no Outrider volume; outrider mkfs creates one")
+            None if self.has_remains() || self.signature().is_some_and(signature::is_ours) => {
+                format!(
+                    "{name} holds the remains of an Outrider volume, but no valid super block and \
+                     no spare; restore the device's size if it has shrunk, or restore a backup"
+                )
             }
+            None => format!("{name} holds no Outrider volume; outrider mkfs creates one"),
         })
     }
 
@@ -195,7 +278,8 @@ impl DeviceReader {
         Failure::new(match error {
             SuperError::NoVolume => return self.no_volume(),
             SuperError::Corrupt(what) => format!(
-                "the super block of {name} is corrupt ({}); run outrider check",
+                "the super block of {name} is corrupt ({}), and no valid spare was found; restore \
+                 the device's size if it has shrunk, or restore a backup",
                 corruption_name(what)
             ),
             SuperError::UnknownFeatures(bits) => format!(

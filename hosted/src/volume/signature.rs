@@ -65,18 +65,22 @@ pub(crate) fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     if let Some(name) = label.or_else(|| named(MAGICS, &start)) {
         return Ok(Some(name));
     }
-    if start.iter().any(|byte| *byte != 0) {
-        return Ok(Some(UNKNOWN));
-    }
-    let Some(end_at) = (size / END_BYTES).checked_sub(1) else { return Ok(None) };
     let mut end = vec![0; END_BYTES as usize];
-    file.read_exact_at(&mut end, end_at * END_BYTES)?;
-    Ok(named(END_MAGICS, &end))
+    if let Some(end_at) = (size / END_BYTES).checked_sub(1) {
+        file.read_exact_at(&mut end, end_at * END_BYTES)?;
+    }
+    let has_data = start.iter().any(|byte| *byte != 0);
+    Ok(named(END_MAGICS, &end).or(has_data.then_some(UNKNOWN)))
 }
 
-/// Describes the contents of a device of `size` bytes, if they are a known foreign format.
-pub(crate) fn foreign(file: &File, size: u64) -> io::Result<Option<&'static str>> {
-    Ok(find(file, size)?.filter(|what| ![OURS, UNKNOWN, REST].contains(what)))
+/// Whether a result of [`find`] is a volume or a part of one.
+pub(crate) fn is_ours(what: &str) -> bool {
+    [OURS, REST].contains(&what)
+}
+
+/// Whether a result of [`find`] is a known foreign format.
+pub(crate) fn is_foreign(what: &str) -> bool {
+    !is_ours(what) && what != UNKNOWN
 }
 
 #[cfg(test)]

@@ -112,9 +112,9 @@ impl std::fmt::Display for Tag {
 }
 
 fn probe(device: &Path) -> Probe {
-    match DeviceReader::open(device).and_then(|reader| reader.verify()) {
-        Ok(Ok(volume)) => Probe::Volume(Box::new(volume)),
-        Ok(Err(_)) => Probe::Other,
+    match DeviceReader::open(device).and_then(|reader| reader.find()) {
+        Ok(Ok(found)) if found.is_claimed() => Probe::Volume(Box::new(found.volume)),
+        Ok(_) => Probe::Other,
         Err(_) => Probe::Failed,
     }
 }

@@ -1,0 +1,100 @@
+//! The search for a volume's spare super block, when the primary is bad.
+//!
+//! The spare is the last block of the volume. That is the device's last block, unless the device
+//! has grown. In that case the size field of the corrupt primary may still point to it. Otherwise
+//! it follows the last free extent, to which the roots lead.
+//!
+//! # Invariants
+//!
+//! * If any quorum block or root is left, a spare counts only if one of them verifies with its
+//!   secret seed. So neither an earlier volume's spare nor file data can pass for it.
+//! * If none is left, only the device's last block is tried.
+//! * Unverified blocks only suggest where to look, and the number of reads is bounded.
+
+use outrider_core::format::block::{self, ExpectedHeader, Magic, header};
+use outrider_core::format::btree::{self, Node};
+use outrider_core::format::head::remnant;
+use outrider_core::format::layout::{
+    BLOCKS_MIN, QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS, SLOTS, SUPER_BLKNO, spare_blkno,
+};
+use outrider_core::format::records::BlockKey;
+use outrider_core::format::root::RootBlock;
+use outrider_core::format::super_block::{Super, SuperBlock, Unverified};
+use outrider_hal::{Block, BlockNo};
+use zerocopy::FromBytes;
+
+/// Number of blocks after the last free extent that are searched: 64 MiB.
+const TAIL_BLOCKS: u64 = 1 << 14;
+
+/// Reads a block; `None` if it is unreadable.
+pub(super) type Read<'a> = dyn Fn(BlockNo) -> Option<Box<Block>> + 'a;
+
+/// What is left of a volume on a device without a valid primary super block.
+pub(super) struct Remains {
+    /// The spare super block and its address.
+    pub(super) spare: Option<(BlockNo, Super)>,
+    /// Whether a quorum block or a root is left.
+    pub(super) has_fixed_blocks: bool,
+}
+
+/// A block that has the header of a quorum block or a root.
+struct Fixed {
+    expected: ExpectedHeader,
+    block: Box<Block>,
+}
+
+/// Examines a device of `blocks` blocks.
+pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
+    let fixed = fixed_blocks(read);
+    let spare_at = |blkno: BlockNo| {
+        let block = read(blkno).filter(|_| blkno != SUPER_BLKNO)?;
+        let spare = Unverified::new(&block).verify(blkno, blocks).ok()?;
+        let verifies = |of: &Fixed| block::open(&of.block, &spare.volume(), &of.expected).is_ok();
+        (fixed.is_empty() || fixed.iter().any(verifies)).then_some((blkno, spare))
+    };
+    let mut spare = (blocks >= BLOCKS_MIN).then(|| spare_blkno(blocks)).and_then(spare_at);
+    if !fixed.is_empty() {
+        spare = spare.or_else(|| spare_at(named_by_primary(read)?)).or_else(|| {
+            let first = last_free_block(read, &fixed)?;
+            let end = first.saturating_add(TAIL_BLOCKS).min(blocks);
+            (first..end).map(BlockNo).find_map(spare_at)
+        });
+    }
+    Remains { spare, has_fixed_blocks: !fixed.is_empty() }
+}
+
+fn fixed_blocks(read: &Read<'_>) -> Vec<Fixed> {
+    let quorum = (0..SLOTS as u64).map(|slot| QUORUM_BLKNO.plus(slot));
+    let ring = (0..2 * ROOT_PAIRS).map(|at| ROOT_BLKNO.plus(at));
+    let fixed = |blkno| {
+        let block = read(blkno)?;
+        let magic = remnant(blkno, &block)?;
+        Some(Fixed { expected: ExpectedHeader { magic, blkno, seq: None }, block })
+    };
+    quorum.chain(ring).filter_map(fixed).collect()
+}
+
+/// The spare's address according to the corrupt primary.
+fn named_by_primary(read: &Read<'_>) -> Option<BlockNo> {
+    let blocks = SuperBlock::ref_from_bytes(&read(SUPER_BLKNO)?.0).ok()?.blocks.get();
+    (blocks >= BLOCKS_MIN).then(|| spare_blkno(blocks))
+}
+
+/// The last free block according to the newest root.
+fn last_free_block(read: &Read<'_>, fixed: &[Fixed]) -> Option<u64> {
+    let roots = fixed.iter().filter(|of| of.expected.magic == Magic::Root);
+    let roots = roots.filter_map(|of| RootBlock::ref_from_bytes(&of.block.0).ok());
+    let tree = roots.max_by_key(|root| (root.term.get(), root.header.seq.get()))?.free_by_block;
+    let mut blkno = tree.node.blkno();
+    for _ in 0..tree.height {
+        let block = read(blkno).filter(|it| header(it).magic.get() == Magic::Btree as u32)?;
+        btree::parse(&block).ok()?;
+        let node = Node::new(&block);
+        let last = node.count().checked_sub(1)?;
+        if node.level() == 0 {
+            return Some(BlockKey::ref_from_bytes(node.key(last)).ok()?.last.get());
+        }
+        blkno = node.child(last).blkno();
+    }
+    None
+}
