@@ -5,6 +5,7 @@ pub mod escape;
 pub mod host;
 pub mod log;
 pub mod mountinfo;
+pub mod priority;
 pub mod procfs;
 pub mod sd_notify;
 pub mod signals;

@@ -5,6 +5,7 @@ use crate::daemon::watchdog::{monitor, report_exit};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_hosted::sys::log::to_system_log;
+use outrider_hosted::sys::priority;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     if options.log {
         to_system_log();
     }
+    priority::raise();
     let grace = Duration::from_millis(options.grace_ms);
     let reports = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let name = reports

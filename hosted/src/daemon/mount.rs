@@ -48,6 +48,7 @@ use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log::{control, warn};
+use outrider_hosted::sys::priority;
 use outrider_hosted::sys::signals::Signals;
 use status::Shared;
 use std::io;
@@ -98,6 +99,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
         let _ = rustix::process::setsid();
     }
     set_io_flusher();
+    priority::exempt_from_oom_killer();
     share_heap();
     let metrics = options.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, config.volume)?;
@@ -113,7 +115,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let mut exit_report = ExitReport::new().map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
-    let (pump, data) = setup::build_node(config, &node_waker)?;
+    let (pump, data) = priority::with_raised(|| setup::build_node(config, &node_waker))?;
     let watchdog = WatchdogFeed::start(config)?;
     let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals);
     let server = options.quorum_slot.map(start).transpose()?;
@@ -123,7 +125,8 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let syncs = SyncQueue::new(syncs, timeout);
     let driver = MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
     let requests_slot = driver.requests();
-    let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
+    let runner =
+        priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;
     let node = runner.handle();
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     keep_resident();

@@ -36,6 +36,7 @@ use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::control;
+use outrider_hosted::sys::priority;
 use outrider_hosted::sys::signals::Signals;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -94,6 +95,8 @@ pub(crate) fn check_slot(device: &Path, volume: &Super, slot: Slot) -> Result<En
 fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let Config { device, slot, .. } = *config;
     let failed = |error| system_error(device, "serve", &error);
+    priority::raise();
+    priority::exempt_from_oom_killer();
     let volume = DeviceReader::open(device)?.volume_to_use()?;
     let configured = check_slot(device, &volume, slot)?;
     if let Some(program) = config.fence.filter(|program| !is_program(program)) {

@@ -1,5 +1,6 @@
 //! Crashes, evictions, fencing, shutdowns, and misuse of the device.
 
+pub(crate) mod busy_host;
 pub(crate) mod copies;
 pub(crate) mod dead_mount;
 pub(crate) mod device_reformatted;

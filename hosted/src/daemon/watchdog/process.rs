@@ -170,11 +170,13 @@ impl WatchdogState {
             Ok(()) | Err(Errno::SRCH) => {}
             Err(error) => return Err(error.into()),
         }
+        // A client's lease follows from the recovery window.
+        let setting = if self.name.is_some() { "--recovery-ms" } else { "--lease-ms" };
         warn(&match self.last_report {
             Report::Idle => return Ok(()),
             Report::Active(until) => format!(
                 "watchdog killed process {pid}: its lease expired {} ms ago, and it is \
-                 unresponsive",
+                 unresponsive. If its host is only busy, raise the lease: outrider tune {setting}",
                 now.since(until).as_millis()
             ),
             Report::Suspended(since) => format!(
