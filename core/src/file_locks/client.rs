@@ -398,8 +398,8 @@ impl<'m> FileLockClient<'m> {
         }
     }
 
-    /// Releases the first of the locks in a span, in requests of their own, until the rest fit in one
-    /// message.
+    /// Releases the first of the locks in a span, in requests of their own, until the rest fit in
+    /// one message.
     fn unlock_leading_parts(&mut self, lock: &FileLock) {
         if self.is_delegated(lock.file) || is_active(Mutant::UnlockInOneMessage) {
             return;

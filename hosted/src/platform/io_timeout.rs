@@ -8,12 +8,15 @@
 //!
 //! * The result never underestimates the known timeouts: the slowest path counts, and a disabled
 //!   timeout counts as infinite.
+//! * A delay is [bounded](WriteDelay::is_bounded) only if the driver of every path fails a request
+//!   that has timed out.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Retries of a timed-out request: `SD_MAX_RETRIES` for Linux's SCSI disks, `max_retries` for NVMe.
+/// Retries of a timed-out request, where the kernel does not show them: its default for SCSI disks
+/// and for NVMe.
 const RETRIES: u32 = 5;
 /// The value for an infinite timeout: the longest that can be reported.
 const INFINITE: Duration = Duration::from_millis(u32::MAX as u64);
@@ -28,27 +31,100 @@ const TRANSPORTS: [(&str, &str, &[&str]); 3] = [
 /// The corresponding timeouts of NVMe over fabrics.
 const CONTROLLER: [&str; 2] = ["fast_io_fail_tmo", "ctrl_loss_tmo"];
 
-/// The longest write delay of the block device with this number. `None` if its driver reports no
-/// timeout.
-#[must_use]
-pub fn max_write_delay(sys: &Path, device: u64) -> Option<Duration> {
-    let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    device_delay(sys, &sys.join("dev/block").join(number).canonicalize().ok()?)
+/// SCSI host drivers that show a request timeout, but restart the timer when it expires.
+const RESTARTING_HOSTS: [&str; 3] = ["virtio_scsi", "storvsc_host", "storvsc"];
+
+/// How long a device may hold a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteDelay {
+    /// The sum of the timeouts of its slowest path. `None` if no driver reports one.
+    pub timeouts: Option<Duration>,
+    /// Whether a write fails after these timeouts. Otherwise it may wait for as long as a
+    /// hypervisor or a server does.
+    pub is_bounded: bool,
 }
 
-/// The longest write delay of the device at this sysfs directory.
-fn device_delay(sys: &Path, device: &Path) -> Option<Duration> {
-    let device = match device.join("partition").exists() {
-        true => device.parent()?,
-        false => device,
-    };
-    let parts = entries(&device.join("slaves"));
-    if !parts.is_empty() {
-        return parts.iter().filter_map(|part| device_delay(sys, &part.canonicalize().ok()?)).max();
+impl WriteDelay {
+    const UNKNOWN: WriteDelay = WriteDelay { timeouts: None, is_bounded: false };
+
+    /// The delay of a device that may use any of these paths.
+    fn slowest(paths: impl Iterator<Item = WriteDelay>) -> WriteDelay {
+        let both = |one: WriteDelay, other: WriteDelay| WriteDelay {
+            timeouts: one.timeouts.max(other.timeouts),
+            is_bounded: one.is_bounded && other.is_bounded,
+        };
+        paths.reduce(both).unwrap_or(WriteDelay::UNKNOWN)
     }
-    let request: u32 = text(&device.join("queue/io_timeout"))?.parse().ok()?;
-    let requests = Duration::from_millis(request.into()) * (RETRIES + 1);
-    Some(requests.saturating_add(path_loss_timeout(sys, device)).min(INFINITE))
+
+    fn plus(self, more: Duration) -> WriteDelay {
+        let timeouts = self.timeouts.map(|time| time.saturating_add(more).min(INFINITE));
+        WriteDelay { timeouts, ..self }
+    }
+}
+
+/// The longest write delay of the block device with this number.
+#[must_use]
+pub fn max_write_delay(sys: &Path, device: u64) -> WriteDelay {
+    let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    device_delay(sys, &sys.join("dev/block").join(number))
+}
+
+/// The longest write delay of the device at this sysfs directory, or at a link to it.
+fn device_delay(sys: &Path, device: &Path) -> WriteDelay {
+    let Ok(mut device) = device.canonicalize() else { return WriteDelay::UNKNOWN };
+    if device.join("partition").exists() {
+        device.pop();
+    }
+    let paths = [entries(&device.join("slaves")), nvme_paths(&device)].concat();
+    if !paths.is_empty() {
+        // From Linux 6.16 on, an NVMe namespace can queue requests after its last path is gone.
+        let queueing = number(&device.join("delayed_removal_secs")).unwrap_or(0);
+        let paths = paths.iter().map(|path| device_delay(sys, path));
+        return WriteDelay::slowest(paths).plus(Duration::from_secs(queueing.into()));
+    }
+    let Some(request) = number(&device.join("queue/io_timeout")) else {
+        return WriteDelay::UNKNOWN;
+    };
+    let request = Duration::from_millis(request.into());
+    let requests = retries(sys, &device).map(|retries| request * retries.saturating_add(1));
+    let timeouts = Some(requests.unwrap_or(INFINITE));
+    WriteDelay { timeouts, is_bounded: !restarts_timer(&device) }
+        .plus(path_loss_timeout(sys, &device))
+}
+
+fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// The paths of an NVMe namespace with native multipath. `nvme0n1` has no queue of its own, and its
+/// paths are the hidden disks `nvme0cXn1` of the controllers of its subsystem.
+fn nvme_paths(device: &Path) -> Vec<PathBuf> {
+    let numbers = name(device).strip_prefix("nvme").and_then(|rest| rest.split_once('n'));
+    let Some((subsystem, namespace)) = numbers else { return Vec::new() };
+    let (start, end) = (format!("nvme{subsystem}c"), format!("n{namespace}"));
+    let controllers = entries(&device.join("device"));
+    let disks = controllers.iter().flat_map(|controller| entries(controller));
+    disks.filter(|disk| name(disk).starts_with(&start) && name(disk).ends_with(&end)).collect()
+}
+
+/// How often the driver retries a request that has timed out. `None` if there is no limit.
+fn retries(sys: &Path, device: &Path) -> Option<u32> {
+    let setting = match name(device).starts_with("nvme") {
+        true => Some(sys.join("module/nvme_core/parameters")),
+        false => entries(&device.join("device/scsi_disk")).pop(),
+    };
+    match setting.and_then(|at| text(&at.join("max_retries"))) {
+        Some(retries) => retries.parse().ok(),
+        None => Some(RETRIES),
+    }
+}
+
+/// Whether the driver may restart the timer of a request instead of failing it. NBD does so unless
+/// its client has set a timeout, which sysfs does not show.
+fn restarts_timer(device: &Path) -> bool {
+    let hosts = device.ancestors().flat_map(|above| entries(&above.join("scsi_host")));
+    let mut drivers = hosts.filter_map(|host| text(&host.join("proc_name")));
+    name(device).starts_with("nbd") || drivers.any(|it| RESTARTING_HOSTS.contains(&it.as_str()))
 }
 
 /// How long requests wait for a lost path.
@@ -61,14 +137,8 @@ fn path_loss_timeout(sys: &Path, device: &Path) -> Duration {
         let (_, class, times) = TRANSPORTS.iter().find(matches)?;
         Some(first_enabled(&sys.join("class").join(class).join(name), times))
     });
-    // With several controllers, the device belongs to their subsystem.
-    let owner = device.join("device");
-    let controllers = entries(&owner).into_iter().chain([owner]);
-    let controllers = controllers.filter(|at| at.join("ctrl_loss_tmo").exists());
-    transports
-        .chain(controllers.map(|at| first_enabled(&at, &CONTROLLER)))
-        .max()
-        .unwrap_or_default()
+    let controller = Some(device.join("device")).filter(|at| at.join("ctrl_loss_tmo").exists());
+    transports.chain(controller.map(|at| first_enabled(&at, &CONTROLLER))).max().unwrap_or_default()
 }
 
 /// The first enabled timeout among `times`.
@@ -85,106 +155,9 @@ fn text(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{INFINITE, max_write_delay};
-    use std::fs;
-    use std::os::unix::fs::symlink;
-    use std::path::Path;
-    use std::time::Duration;
-
-    /// A fake sysfs.
-    struct Sysfs(tempfile::TempDir);
-
-    impl Sysfs {
-        fn new() -> Sysfs {
-            let sysfs = Sysfs(tempfile::tempdir().unwrap());
-            fs::create_dir_all(sysfs.0.path().join("dev/block")).unwrap();
-            sysfs
-        }
-
-        fn set(&self, file: &str, what: &str) {
-            let file = self.0.path().join(file);
-            fs::create_dir_all(file.parent().unwrap()).unwrap();
-            fs::write(file, format!("{what}\n")).unwrap();
-        }
-
-        /// Adds a device with a request timeout of 30 s.
-        fn device(&self, minor: u32, at: &str) {
-            self.set(&format!("{at}/queue/io_timeout"), "30000");
-            self.number(minor, at);
-        }
-
-        fn number(&self, minor: u32, at: &str) {
-            let root = self.0.path();
-            symlink(root.join(at), root.join(format!("dev/block/8:{minor}"))).unwrap();
-        }
-
-        fn seconds(&self, minor: u32) -> Option<u64> {
-            self.delay(minor).map(|time| time.as_secs())
-        }
-
-        fn delay(&self, minor: u32) -> Option<Duration> {
-            max_write_delay(self.0.path(), rustix::fs::makedev(8, minor))
-        }
-    }
-
-    const ISCSI: &str = "devices/host2/session1/target2:0:0/2:0:0:0/block/sda";
-
-    #[test]
-    fn delay_includes_retries() {
-        let sysfs = Sysfs::new();
-        sysfs.device(0, "devices/pci0/host0/target0:0:0/0:0:0:0/block/sda");
-        assert_eq!(sysfs.seconds(0), Some(180));
-        sysfs.set("devices/pci0/host0/target0:0:0/0:0:0:0/block/sda/sda1/partition", "1");
-        sysfs.number(1, "devices/pci0/host0/target0:0:0/0:0:0:0/block/sda/sda1");
-        assert_eq!(sysfs.seconds(1), Some(180));
-    }
-
-    #[test]
-    fn delay_includes_path_loss_timeout() {
-        let sysfs = Sysfs::new();
-        sysfs.device(0, ISCSI);
-        sysfs.set("class/iscsi_session/session1/recovery_tmo", "120");
-        assert_eq!(sysfs.seconds(0), Some(300));
-        sysfs.set("class/iscsi_session/session1/recovery_tmo", "-1");
-        assert_eq!(sysfs.delay(0), Some(INFINITE));
-        sysfs.device(1, "devices/host3/rport-3:0-1/target3:0:1/3:0:1:0/block/sdb");
-        sysfs.set("class/fc_remote_ports/rport-3:0-1/fast_io_fail_tmo", "off");
-        sysfs.set("class/fc_remote_ports/rport-3:0-1/dev_loss_tmo", "60");
-        assert_eq!(sysfs.seconds(1), Some(240));
-        sysfs.set("class/fc_remote_ports/rport-3:0-1/fast_io_fail_tmo", "5");
-        assert_eq!(sysfs.seconds(1), Some(185));
-    }
-
-    #[test]
-    fn the_slowest_controller_of_a_subsystem_counts() {
-        let sysfs = Sysfs::new();
-        let root = sysfs.0.path();
-        sysfs.device(0, "devices/virtual/nvme-subsystem/nvme-subsys0/nvme0n1");
-        let owner = Path::new("devices/virtual/nvme-subsystem/nvme-subsys0");
-        symlink(root.join(owner), root.join(owner).join("nvme0n1/device")).unwrap();
-        for (controller, time) in [("nvme0", "600"), ("nvme1", "60")] {
-            let at = format!("devices/virtual/nvme-fabrics/ctl/{controller}");
-            sysfs.set(&format!("{at}/ctrl_loss_tmo"), time);
-            sysfs.set(&format!("{at}/fast_io_fail_tmo"), "off");
-            symlink(root.join(at), root.join(owner).join(controller)).unwrap();
-        }
-        assert_eq!(sysfs.seconds(0), Some(780));
-    }
-
-    #[test]
-    fn stacked_device_inherits_delay_and_unknown_driver_has_none() {
-        let sysfs = Sysfs::new();
-        sysfs.device(0, ISCSI);
-        sysfs.set("class/iscsi_session/session1/recovery_tmo", "5");
-        let map = sysfs.0.path().join("devices/virtual/block/dm-0/slaves");
-        fs::create_dir_all(&map).unwrap();
-        symlink(sysfs.0.path().join(ISCSI), map.join("sda")).unwrap();
-        sysfs.number(9, "devices/virtual/block/dm-0");
-        assert_eq!(sysfs.seconds(9), Some(185));
-        sysfs.set("devices/virtio1/block/vda/size", "9");
-        sysfs.number(16, "devices/virtio1/block/vda");
-        assert_eq!((sysfs.delay(16), sysfs.delay(17)), (None, None));
-    }
+fn number(path: &Path) -> Option<u32> {
+    text(path)?.parse().ok()
 }
+
+#[cfg(test)]
+mod tests;

@@ -15,16 +15,17 @@ pub(crate) struct IoLifetime {
     volume: Duration,
     /// The longest I/O timeout of the block device's drivers on this host.
     pub(crate) device: Option<Duration>,
-    is_file: bool,
+    /// It is a block device whose drivers may hold a write for longer than any timeout.
+    is_unbounded: bool,
 }
 
 impl IoLifetime {
     pub(crate) fn of(path: &Path, volume: &Super) -> IoLifetime {
-        let device = device_number(path);
+        let delay = device_number(path).map(|device| max_write_delay(Path::new("/sys"), device));
         IoLifetime {
             volume: ServerTiming::of(volume).io_lifetime,
-            device: device.and_then(|device| max_write_delay(Path::new("/sys"), device)),
-            is_file: device.is_none(),
+            device: delay.and_then(|delay| delay.timeouts),
+            is_unbounded: delay.is_some_and(|delay| !delay.is_bounded),
         }
     }
 
@@ -33,12 +34,17 @@ impl IoLifetime {
         self.device.map_or(self.volume, |device| device.max(self.volume))
     }
 
-    /// Logs the value if the device's timeout exceeds the volume's setting, or is unknown.
+    /// Logs the value if the device's timeout exceeds the volume's setting, or bounds nothing.
     pub(super) fn log(&self, path: &Path, slot: Slot) {
         let (name, seconds) = (path.display(), self.longest().as_secs());
         let source = match self.device {
+            Some(_) if self.is_unbounded => {
+                format!("{name} can hold a write for longer; configure a fencing program")
+            }
             Some(device) if device > self.volume => format!("the I/O timeout of {name}"),
-            None if !self.is_file => format!("the volume's setting; {name} reports no I/O timeout"),
+            None if self.is_unbounded => {
+                format!("the volume's setting; {name} reports no I/O timeout")
+            }
             Some(_) | None => return,
         };
         notice(&format!(

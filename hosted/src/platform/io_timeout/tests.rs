@@ -1,0 +1,113 @@
+//! Tests on a sysfs tree that was captured from a guest.
+
+use super::{INFINITE, WriteDelay, max_write_delay};
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const VIRTIO_BLK: &str = "254:0";
+const VIRTIO_SCSI: &str = "8:0";
+const ISCSI: &str = "8:16";
+const NBD: &str = "43:0";
+const NVME_PCI: &str = "259:1";
+const NVME_TCP: &str = "259:4";
+
+struct Sysfs(tempfile::TempDir);
+
+impl Sysfs {
+    fn captured() -> Sysfs {
+        let sysfs = Sysfs(tempfile::tempdir().unwrap());
+        sysfs.add(include_str!("linux-6.1.txt"));
+        sysfs
+    }
+
+    fn add(&self, listing: &str) {
+        for line in listing.lines().filter(|line| !line.starts_with('#')) {
+            match (line.split_once(" = "), line.split_once(" -> ")) {
+                (Some((file, text)), _) => fs::write(self.at(file), format!("{text}\n")).unwrap(),
+                (_, link) => symlink(link.unwrap().1, self.at(link.unwrap().0)).unwrap(),
+            }
+        }
+    }
+
+    fn at(&self, path: &str) -> PathBuf {
+        let path = self.0.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        path
+    }
+
+    fn delay(&self, number: &str) -> WriteDelay {
+        let (major, minor) = number.split_once(':').unwrap();
+        let device = rustix::fs::makedev(major.parse().unwrap(), minor.parse().unwrap());
+        max_write_delay(self.0.path(), device)
+    }
+}
+
+fn bounded(seconds: u64) -> WriteDelay {
+    WriteDelay { timeouts: Some(Duration::from_secs(seconds)), is_bounded: true }
+}
+
+fn unbounded(seconds: u64) -> WriteDelay {
+    WriteDelay { is_bounded: false, ..bounded(seconds) }
+}
+
+#[test]
+fn delays_of_captured_devices() {
+    let sysfs = Sysfs::captured();
+    assert_eq!(sysfs.delay(ISCSI), bounded(300));
+    assert_eq!(sysfs.delay(NVME_PCI), bounded(180));
+    assert_eq!(sysfs.delay(NVME_TCP), bounded(780));
+    assert_eq!(sysfs.delay(VIRTIO_SCSI), unbounded(180));
+    assert_eq!(sysfs.delay(NBD), unbounded(180));
+    assert_eq!(sysfs.delay(VIRTIO_BLK), WriteDelay::UNKNOWN);
+    assert_eq!(sysfs.delay("1:1"), WriteDelay::UNKNOWN);
+}
+
+#[test]
+fn delay_follows_scsi_settings() {
+    let sysfs = Sysfs::captured();
+    sysfs.add("dev/block/8:16/device/scsi_disk/1:0:0:0/max_retries = 1");
+    assert_eq!(sysfs.delay(ISCSI), bounded(180));
+    sysfs.add("class/iscsi_session/session1/recovery_tmo = -1");
+    assert_eq!(sysfs.delay(ISCSI).timeouts, Some(INFINITE));
+    sysfs.add("class/iscsi_session/session1/recovery_tmo = 5");
+    sysfs.add("dev/block/8:16/device/scsi_disk/1:0:0:0/max_retries = -1");
+    assert_eq!(sysfs.delay(ISCSI).timeouts, Some(INFINITE));
+}
+
+#[test]
+fn delay_follows_nvme_settings_and_the_slowest_path() {
+    let sysfs = Sysfs::captured();
+    sysfs.add("dev/block/259:1/device/nvme1/nvme0c1n1/queue/io_timeout = 60000");
+    assert_eq!(sysfs.delay(NVME_PCI), bounded(360));
+    sysfs.add("dev/block/259:4/device/nvme2/fast_io_fail_tmo = 5");
+    assert_eq!(sysfs.delay(NVME_TCP), bounded(185));
+    sysfs.add("module/nvme_core/parameters/max_retries = 9");
+    assert_eq!(sysfs.delay(NVME_TCP), bounded(305));
+    sysfs.add("dev/block/259:4/delayed_removal_secs = 100");
+    assert_eq!(sysfs.delay(NVME_TCP), bounded(405));
+}
+
+/// These devices are not from the capture.
+#[test]
+fn partitions_stacked_devices_and_fibre_channel() {
+    let sysfs = Sysfs::captured();
+    sysfs.add("dev/block/8:16/sdb1/partition = 1\ndev/block/8:17 -> 8:16/sdb1");
+    assert_eq!(sysfs.delay("8:17"), bounded(300));
+
+    sysfs.add(
+        "devices/host3/rport-3:0-1/target3:0:1/3:0:1:0/block/sdc/queue/io_timeout = 30000\n\
+         dev/block/8:32 -> ../../devices/host3/rport-3:0-1/target3:0:1/3:0:1:0/block/sdc\n\
+         class/fc_remote_ports/rport-3:0-1/fast_io_fail_tmo = off\n\
+         class/fc_remote_ports/rport-3:0-1/dev_loss_tmo = 60",
+    );
+    assert_eq!(sysfs.delay("8:32"), bounded(240));
+    sysfs.add("class/fc_remote_ports/rport-3:0-1/fast_io_fail_tmo = 5");
+    assert_eq!(sysfs.delay("8:32"), bounded(185));
+
+    sysfs.add("dev/block/253:0/slaves/sdb -> ../../8:16\ndev/block/253:0/slaves/sdc -> ../../8:32");
+    assert_eq!(sysfs.delay("253:0"), bounded(300));
+    sysfs.add("dev/block/253:0/slaves/vda -> ../../254:0");
+    assert_eq!(sysfs.delay("253:0"), unbounded(300));
+}
