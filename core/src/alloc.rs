@@ -75,6 +75,11 @@ impl FreeSpace {
         root.free_blocks = self.free_blocks.into();
     }
 
+    /// Both trees, for changes that leave their items as they are.
+    pub(crate) fn trees_mut(&mut self) -> [&mut Tree; 2] {
+        [&mut self.by_block, &mut self.by_length]
+    }
+
     /// Blocks in all free extents.
     #[must_use]
     pub fn free_blocks(&self) -> u64 {

@@ -57,9 +57,11 @@
 //! Keys and values are opaque to this module, and the caller stores the roots.
 
 mod node;
+mod rewrite;
 mod update;
 mod walk;
 
+pub use rewrite::Search;
 pub use update::Edit;
 pub use walk::{Above, Item, Key};
 

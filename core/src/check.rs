@@ -21,9 +21,9 @@
 //!
 //! # What is checked
 //!
-//! * The super block and its spare, all quorum blocks, and all roots of the ring.
-//! * Starting from the newest root: every node (checksum, kind, level, order, range), every record
-//!   of every tree, the consistency of each client's records, that both free trees hold the same
+//! * The super block and its spare, all quorum blocks, and the root rings (`ring`).
+//! * Starting from the newest root: every node (checksum, kind, level, order, range, mirror), every
+//!   record of every tree, the consistency of each client's records, that both free trees hold the same
 //!   extents and add up to `free_blocks`, the run count of each level, and that runs overlap only
 //!   where they may.
 //! * Every block of every run, and every item in isolation: order, index, filter, key, value.
@@ -65,7 +65,7 @@
 //! * One unit of work handles one node, a bounded number of items, or one pass over a table.
 //!
 //! A root torn by a power failure cannot be distinguished from one that was corrupted later. Both
-//! are reported as [`Id::Ring`].
+//! are reported as [`Id::Ring`] or, if the root has a valid copy, as [`Id::RootCopy`].
 
 mod clients;
 mod differences;
@@ -77,6 +77,7 @@ mod map;
 mod merge;
 mod names;
 mod records;
+mod ring;
 mod run;
 mod runs;
 mod table;
@@ -91,7 +92,7 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::btree::TreeRoot;
 use crate::format::extent::Extent;
 use crate::format::layout::spare_blkno;
-use crate::format::layout::{FIRST_BLKNO, QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO};
+use crate::format::layout::{FIRST_BLKNO, QUORUM_BLKNO, RING_BLOCKS, ROOT_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{self, SLOTS, Slot};
 use crate::format::root::{RESERVE_EXTENTS, Root, RootBlock, TAKEOVER_ROUNDS};
 use crate::format::super_block::{Super, SuperError, Unverified};
@@ -101,8 +102,9 @@ use clients::Clients;
 use finding::FindingQueue;
 use items::Items;
 use map::Map;
-use outrider_hal::{BlockOp, BlockRequest, Completion, IoError, Tag};
+use outrider_hal::{BlockOp, BlockRequest, BlockResult, Completion, Tag};
 use records::{Claim, Context, Records};
+use ring::Rings;
 use run::{Progress, RunCheck};
 use runs::{RunConflict, Runs};
 use walk::{Advance, Walk};
@@ -115,9 +117,8 @@ const READS: u32 = 3;
 const BATCH: u32 = 128;
 const JOB: RequestId = RequestId { index: 0, generation: 0 };
 const TAG_FIXED: Tag = Tag(Cache::TAGS);
-const ROOTS: u64 = 2 * ROOT_PAIRS;
-/// Number of fixed blocks: the super block, its spare, the quorum blocks and the ring.
-const FIXED: u64 = 2 + SLOTS as u64 + ROOTS;
+/// Number of fixed blocks before the rings: the super block, its spare and the quorum blocks.
+const RINGS_FROM: u64 = 2 + SLOTS as u64;
 
 /// The cache limits for checking a volume of `blocks` blocks.
 const fn limits(blocks: u64) -> Limits {
@@ -219,6 +220,7 @@ pub struct Check<'m> {
     buffer: Option<&'m mut Block>,
     /// Number of failed reads of the current fixed block.
     reads: u32,
+    rings: Rings,
     root: Option<Root>,
     /// The newest commit that a voter has seen confirmed.
     confirmed: (Term, CommitNo),
@@ -258,6 +260,7 @@ impl<'m> Check<'m> {
             map: Map::carve(arena, blocks)?,
             buffer: arena.one(Block::ZERO)?,
             reads: 0,
+            rings: Rings::default(),
             root: None,
             confirmed: (Term::NONE, CommitNo(0)),
             is_outdated: false,
@@ -353,15 +356,13 @@ impl<'m> Check<'m> {
 
     /// The fixed block that the current phase reads.
     fn fixed_blkno(&self) -> Option<BlockNo> {
-        let ring = 2 + SLOTS as u64;
         match self.phase {
             Phase::Fixed(0) => Some(SUPER_BLKNO),
             Phase::Fixed(1) => Some(spare_blkno(self.volume.blocks())),
-            Phase::Fixed(number) if number < ring => Some(QUORUM_BLKNO.plus(number - 2)),
-            Phase::Fixed(number) if number < FIXED => Some(ROOT_BLKNO.plus(number - ring)),
-            Phase::Reread(number) if number < ROOTS => Some(ROOT_BLKNO.plus(number)),
-            Phase::Fixed(_)
-            | Phase::Reserves(_)
+            Phase::Fixed(number @ 2..RINGS_FROM) => Some(QUORUM_BLKNO.plus(number - 2)),
+            Phase::Fixed(number) => ring::address(&self.volume, number - RINGS_FROM),
+            Phase::Reread(number) => ring::address(&self.volume, number),
+            Phase::Reserves(_)
             | Phase::Trees(_)
             | Phase::Clients(_)
             | Phase::FreeTrees(_)
@@ -369,43 +370,36 @@ impl<'m> Check<'m> {
             | Phase::Runs(_)
             | Phase::Items
             | Phase::Leaks(_)
-            | Phase::Reread(_)
             | Phase::ConfirmPin
             | Phase::Done
             | Phase::Busy => None,
         }
     }
 
-    fn on_fixed(
-        &mut self,
-        number: u64,
-        blkno: BlockNo,
-        block: &Block,
-        result: &Result<(), IoError>,
-    ) {
+    fn on_fixed(&mut self, number: u64, blkno: BlockNo, block: &Block, result: BlockResult) {
         let id = match number {
             0 => Id::Super,
             1 => Id::Spare,
-            number if number < 2 + SLOTS as u64 => Id::Quorum,
-            _ => Id::Ring,
+            2..RINGS_FROM => Id::Quorum,
+            RINGS_FROM.. => Id::Ring,
         };
-        let verdict = match result {
-            Err(error) => Err(Problem::Io(*error)),
-            Ok(()) => self.verify_fixed(id, blkno, block).map_err(Problem::Corrupt),
-        };
+        let verdict = result.map_err(Problem::Io).and_then(|()| match id {
+            Id::Ring => self.rings.verify(&self.volume, blkno, block),
+            _ => self.verify_fixed(id, blkno, block).map(|()| None).map_err(Problem::Corrupt),
+        });
         self.reads += 1;
         match verdict {
             // A write to the block may be in flight; read it again.
             Err(_) if self.reads < READS => return,
+            _ if id == Id::Ring => self.rings.record(&self.volume, blkno, verdict, &mut self.log),
             Err(wrong) => self.log.put(id, Extent::new(blkno, 1), wrong),
-            Ok(()) => {}
+            Ok(_) => {}
         }
         (self.phase, self.reads) = (Phase::Fixed(number + 1), 0);
     }
 
     fn on_reread(&mut self, number: u64, blkno: BlockNo, block: &Block) {
-        let (volume, blocks) = (self.volume.volume(), self.volume.blocks());
-        let root = Root::open(block, &volume, blkno, blocks).ok();
+        let root = Root::open_copy(block, &self.volume, blkno).ok();
         let newest = self.root.as_ref().map(Root::rank);
         self.is_outdated |= root.is_some_and(|root| Some(root.rank()) > newest);
         let term = self.root.as_ref().map(Root::term);
@@ -413,6 +407,7 @@ impl<'m> Check<'m> {
         self.phase = Phase::Reread(number + 1);
     }
 
+    /// Verifies a super block or a quorum block.
     fn verify_fixed(&mut self, id: Id, blkno: BlockNo, block: &Block) -> Result<(), Corruption> {
         let (volume, blocks) = (self.volume.volume(), self.volume.blocks());
         match id {
@@ -427,7 +422,7 @@ impl<'m> Check<'m> {
                 Err(SuperError::NoVolume) => Err(Corruption::Kind),
                 Err(SuperError::Corrupt(what)) => Err(what),
             },
-            Id::Quorum => {
+            _ => {
                 let slot = (blkno.0 - QUORUM_BLKNO.0) as u8;
                 let slot = Slot::new(slot).expect("one of the slots' blocks");
                 let record = quorum::parse(block, &volume, QUORUM_BLKNO, slot)?;
@@ -435,25 +430,18 @@ impl<'m> Check<'m> {
                 self.confirmed = self.confirmed.max(confirmed.unwrap_or_default());
                 Ok(())
             }
-            _ if block.0 == [0; 4096] => Ok(()),
-            _ => {
-                let root = Root::open(block, &volume, blkno, blocks)?;
-                self.counts.roots += 1;
-                if self.root.as_ref().is_none_or(|best| root.rank() > best.rank()) {
-                    self.root = Some(root);
-                }
-                Ok(())
-            }
         }
     }
 
     /// Continues after the ring has been read and the newest root, if any, is known.
     fn begin_reserves(&mut self) {
+        self.rings.check_copies(self.confirmed, &mut self.log);
+        (self.root, self.counts.roots) = (self.rings.newest, self.rings.roots);
         match &self.root {
             Some(root) => {
                 if root.rank() < self.confirmed {
                     let stale = Problem::Corrupt(Corruption::Stale);
-                    self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), stale);
+                    self.log.put(Id::Root, Extent::new(ROOT_BLKNO, RING_BLOCKS), stale);
                 }
                 self.records.begin(root);
                 if let Some(ring) = self.volume.mirror_ring() {
@@ -462,7 +450,7 @@ impl<'m> Check<'m> {
                 self.phase = Phase::Reserves(0);
             }
             None => {
-                self.log.put(Id::Root, Extent::new(ROOT_BLKNO, ROOTS), Problem::MISMATCH);
+                self.log.put(Id::Root, Extent::new(ROOT_BLKNO, RING_BLOCKS), Problem::MISMATCH);
                 (self.phase, self.items_partial) = (Phase::Done, true);
             }
         }
@@ -471,7 +459,7 @@ impl<'m> Check<'m> {
     /// Discards all results and starts the next attempt.
     fn restart(&mut self) {
         self.attempt += 1;
-        (self.phase, self.root) = (Phase::Fixed(0), None);
+        (self.phase, self.rings, self.root) = (Phase::Fixed(0), Rings::default(), None);
         self.confirmed = (Term::NONE, CommitNo(0));
         (self.is_outdated, self.is_of_old_term, self.is_pinned) = (false, false, false);
         self.map.clear();
@@ -520,7 +508,7 @@ impl<'m> Check<'m> {
     /// Checks the root's totals against the trees.
     fn check_sums(&mut self) {
         let root = self.root.as_ref().expect("there is a root");
-        let extent = Extent::new(root_blkno(root), 1);
+        let extent = Extent::new(root.blkno(), 1);
         let (fields, records) = (root.fields(), &self.records);
         let (stored, expected) = (fields.free_blocks.get(), records.free_sums[0].blocks);
         if !records.is_partial(TreeName::FreeByBlock) && stored != expected {
@@ -539,10 +527,11 @@ impl<'m> Check<'m> {
 
     fn step_tree(&mut self, number: usize) -> Result<(), Stop> {
         let name = TreeName::ALL[number];
-        match self.walk.advance(&mut self.cache, &mut self.pins)? {
+        match self.walk.advance(self.volume.is_redundant(), &mut self.cache, &mut self.pins)? {
             Advance::Node(blkno) => {
                 let extent = Extent::new(blkno, 1);
-                if !extent.is_inside(self.volume.blocks()) {
+                let copies = Extent::new(blkno, self.volume.volume().node_blocks());
+                if !copies.is_inside(self.volume.blocks()) {
                     self.records.set_partial(name);
                     self.log.put(Id::Node, extent, Corruption::Bounds);
                     self.walk.refuse();
@@ -552,7 +541,7 @@ impl<'m> Check<'m> {
                     self.walk.refuse();
                 } else {
                     self.counts.nodes += 1;
-                    self.records.claim(extent, Holder::Nodes, None, &mut self.counts);
+                    self.records.claim(copies, Holder::Nodes, None, &mut self.counts);
                 }
             }
             Advance::Item(blkno, key, value) => {
@@ -572,6 +561,9 @@ impl<'m> Check<'m> {
             Advance::Corrupt(error) => {
                 self.records.set_partial(name);
                 self.log.put(Id::Node, Extent::new(failed_at(error), 1), error);
+            }
+            Advance::BadCopy(error) => {
+                self.log.put(Id::NodeCopy, Extent::new(failed_at(error), 1), error);
             }
             Advance::Passed => {}
             Advance::End => self.enter_tree(number + 1),
@@ -738,8 +730,8 @@ impl<'m> Check<'m> {
 
     fn step_phase(&mut self) -> Result<(), Stop> {
         match self.phase {
-            Phase::Fixed(FIXED) => self.begin_reserves(),
-            Phase::Reread(ROOTS) => self.finish(),
+            Phase::Fixed(_) if self.fixed_blkno().is_none() => self.begin_reserves(),
+            Phase::Reread(_) if self.fixed_blkno().is_none() => self.finish(),
             Phase::Fixed(_) | Phase::Reread(_) | Phase::ConfirmPin | Phase::Done | Phase::Busy => {
                 self.runnable = false;
             }
@@ -785,11 +777,6 @@ impl<'m> Check<'m> {
     }
 }
 
-/// The address of this root.
-fn root_blkno(root: &Root) -> BlockNo {
-    BlockNo(root.fields().header.blkno.get())
-}
-
 /// Whether two super blocks are equal apart from their address and checksum.
 fn is_same(one: &Super, other: &Super) -> bool {
     let without_address = |read: &Super| {
@@ -832,7 +819,7 @@ impl<'m> OnDevice<'m> for Check<'m> {
             unreachable!("a check doesn't flush")
         };
         match self.phase {
-            Phase::Fixed(number) => self.on_fixed(number, blkno, buffer, &completion.result),
+            Phase::Fixed(number) => self.on_fixed(number, blkno, buffer, completion.result),
             Phase::Reread(number) => self.on_reread(number, blkno, buffer),
             _ => {}
         }

@@ -22,6 +22,16 @@ mutants! {
     SharedRoots,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
+    /// A node's mirror is allocated but not written.
+    MirrorNotWritten,
+    /// A node's mirror is not freed with the node.
+    MirrorNotFreed,
+    /// A root is written only to the first ring.
+    MirrorRootNotWritten,
+    /// A new leader reads only the first ring.
+    MirrorRingNotRead,
+    /// A commit reserve takes an extent whose last block cannot hold a mirrored node.
+    OddReserve,
     /// The first commit of a term writes to the rest of the previous leader's reserve.
     TakeoverOutsideReserve,
     /// A new leader uses the previous leader's reserve even if that leader is not fenced.

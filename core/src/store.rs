@@ -7,6 +7,7 @@
 //! * [`loans`]: a client's loans from one pool.
 //! * [`reserves`]: the space that must stay free.
 //! * [`takeover`]: the first commit of a term, which quarantines what earlier leaders may write.
+//! * [`heal`]: the replacement of a node or root that has a bad copy.
 //! * [`fenced`]: the leaders of earlier rounds that can no longer write.
 //!
 //! ```text
@@ -30,6 +31,8 @@
 //!
 //! * Blocks are flushed before the root that references them is written. The root is flushed before
 //!   `StoreEvent::Durable` is reported.
+//! * With redundancy, both copies of each node precede the first flush, and both copies of the root
+//!   the second. A failed write of either copy fails the commit.
 //! * The open commit writes only to the reserve that the last root names. It writes nothing until
 //!   that root is durable and [`confirm`](Store::confirm)ed, which means that no later leader has a
 //!   claim. Until then its changes are in memory only.
@@ -42,8 +45,10 @@ pub mod deferred_frees;
 pub mod edits;
 pub mod fenced;
 pub mod finalize;
+pub mod heal;
 pub mod loans;
 pub mod reserves;
+mod ring;
 pub mod takeover;
 pub mod trees;
 
@@ -51,32 +56,33 @@ pub mod trees;
 mod tests;
 
 use self::edits::Edits;
+use self::ring::{ROOTS, RingScan};
 use self::takeover::{Outcome, TakeoverJob, usable_round};
 use self::trees::Trees;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Limits, Margin, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop, Wait};
+use crate::format::bad_block::BadBlock;
 use crate::format::block::Volume;
 use crate::format::extent::Extent;
-use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, ROOT_PAIRS, spare_blkno};
+use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, spare_blkno};
 use crate::format::records::FreedKey;
 use crate::format::root::{Root, RootBlock, TAKEOVER_ROUNDS, takeover_blocks};
 use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
+use core::cmp::Reverse;
 use deferred_frees::{DeferredFrees, PinnedRange};
 use fenced::FencedLeaders;
-use finalize::{EarlierLeaders, Finalizer, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve};
+use finalize::{
+    EarlierLeaders, Finalizer, MARGIN, RESERVE_MIN, RESERVE_TARGET, Reserve, with_mirrors,
+};
 use heapless::Vec;
-use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest, Completion, Tag};
+use outrider_hal::{BlockOp, BlockRequest, BlockResult, Completion, Tag};
 
 /// Blocks that one step seals for writing.
 const SEALS_PER_STEP: u32 = 16;
-/// Roots in the ring.
-const ROOTS: u64 = 2 * ROOT_PAIRS;
-/// The number of times that a ring block is read if it is neither blank nor a valid root.
-const READS: u32 = 3;
 
 /// An event of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +110,7 @@ pub enum TakeoverError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Front {
     Closed,
-    Loading(RingScan),
+    Loading,
     /// The newest root is known; no term has begun.
     Loaded,
     /// Adding the takeover's changes to the commit.
@@ -115,28 +121,6 @@ enum Front {
     Finalizing,
     Writing,
     Failed,
-}
-
-/// One pass over the ring of roots. The masks have one bit for each block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct RingScan {
-    /// The number of this pass, from 1.
-    number: u32,
-    unsent: u64,
-    /// Blocks that were neither blank nor a valid root.
-    invalid: u64,
-}
-
-impl RingScan {
-    const FIRST: RingScan = RingScan { number: 1, unsent: u64::MAX, invalid: 0 };
-
-    /// The next pass, if one is needed. A torn root reads the same every time, but a valid one that
-    /// was corrupted in transit does not, and the leader must not continue from its predecessor.
-    fn next(self) -> Option<RingScan> {
-        let RingScan { number, invalid, .. } = self;
-        let needed = invalid != 0 && number < READS;
-        needed.then_some(RingScan { number: number + 1, unsent: invalid, invalid: 0 })
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,7 +164,11 @@ pub struct Store<'m> {
     sealed: Option<Root>,
     root_blkno: BlockNo,
     root_buffer: Option<&'m mut Block>,
+    /// The buffers for reading the rings. One of them later serves for writing the mirror ring.
     ring_buffers: &'m mut [Option<&'m mut Block>],
+    scan: RingScan,
+    /// A bad copy of the loaded root that has not been reported.
+    bad_root: Option<BadBlock>,
     /// A root write or a flush that is to be submitted.
     wanted: Option<Wanted>,
     job: RequestId,
@@ -193,19 +181,19 @@ pub struct Store<'m> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wanted {
     Root,
+    MirrorRoot,
     Flush,
 }
 
 const TAG_ROOT: Tag = Tag(Cache::TAGS);
 const TAG_FLUSH: Tag = Tag(Cache::TAGS + 1);
-/// Reads of the ring have this tag and those after it.
-const TAG_RING: u64 = Cache::TAGS + 2;
+const TAG_MIRROR_ROOT: Tag = Tag(Cache::TAGS + 2);
+/// Reads of the rings have this tag and those after it.
+const TAG_RING: u64 = Cache::TAGS + 3;
 /// Tags of the store's requests lie below this.
-const TAGS: u64 = TAG_RING + ROOTS;
+const TAGS: u64 = TAG_RING + ROOTS as u64;
 /// The maximum number of ring reads in flight.
 const RING_READS: u32 = 8;
-
-const _: () = assert!(ROOTS == u64::BITS as u64);
 
 impl core::fmt::Debug for Store<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
@@ -258,6 +246,8 @@ impl<'m> Store<'m> {
             root_blkno: ROOT_BLKNO,
             root_buffer,
             ring_buffers: arena.slice(RING_READS, |_| buffers.next())?,
+            scan: RingScan::new(volume),
+            bad_root: None,
             wanted: None,
             job,
             pins,
@@ -269,7 +259,7 @@ impl<'m> Store<'m> {
     /// Starts the search for the newest root.
     pub fn load(&mut self) {
         assert!(matches!(self.front, Front::Closed | Front::Loaded));
-        self.front = Front::Loading(RingScan::FIRST);
+        (self.front, self.scan) = (Front::Loading, RingScan::new(&self.volume));
         self.root = None;
     }
 
@@ -326,7 +316,7 @@ impl<'m> Store<'m> {
             next = extent.end();
             extent
         };
-        let reserve = cut(RESERVE_TARGET);
+        let reserve = cut(with_mirrors(RESERVE_TARGET, self.volume.volume().node_blocks()));
         let length = takeover_blocks(&self.volume.volume());
         self.takeover = core::array::from_fn(|_| cut(length).start().0);
         self.term = Term::NONE;
@@ -353,7 +343,8 @@ impl<'m> Store<'m> {
     }
 
     fn begin_commit(&mut self, reserve: &[Extent], margin: Margin) {
-        finalize::give(reserve, &mut self.cache).expect("limits have room for a root's reserve");
+        finalize::give(reserve, &self.volume.volume(), &mut self.cache)
+            .expect("limits have room for a root's reserve");
         self.finalizer = Finalizer::default();
         self.cache.open_commit(self.commit.0, margin);
         self.cache.space().keep_to(self.deferred.version(self.commit));
@@ -453,8 +444,7 @@ impl<'m> Store<'m> {
     /// Drops the term and its changes; [`load`](Self::load) finds the durable state again. Every
     /// request must have been released, and no I/O of the store may be in flight.
     pub fn reset(&mut self) {
-        let returned = self.root_buffer.is_some() && self.ring_buffers.iter().all(Option::is_some);
-        assert!(returned && self.cache.in_flight() == 0, "a request is in flight");
+        assert!(self.has_all_buffers() && self.cache.in_flight() == 0, "a request is in flight");
         self.cache.release(&mut self.pins);
         self.pins.begin(self.job);
         self.cache.reset(self.volume.volume());
@@ -475,6 +465,12 @@ impl<'m> Store<'m> {
         self.event.take()
     }
 
+    /// Returns the next block that was found corrupt or unreadable: a copy of the loaded root,
+    /// which the term's first commit supersedes, or a block of the [cache](Cache::poll_bad_block).
+    pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
+        self.bad_root.take().or_else(|| self.cache.poll_bad_block())
+    }
+
     /// Does a bounded amount of work.
     pub fn step(&mut self) -> More {
         match self.front {
@@ -489,7 +485,7 @@ impl<'m> Store<'m> {
             Front::Finalizing if self.runnable => self.step_finalizing(),
             Front::Writing => self.step_writing(),
             Front::Closed
-            | Front::Loading(_)
+            | Front::Loading
             | Front::Loaded
             | Front::TakingOver
             | Front::Formatting(_)
@@ -624,21 +620,30 @@ impl<'m> Store<'m> {
         if self.front == Front::Failed {
             return None;
         }
-        if let Front::Loading(reading) = &mut self.front
-            && reading.unsent != 0
+        if self.front == Front::Loading
+            && !self.scan.is_submitted()
             && let Some(buffer) = self.ring_buffers.iter_mut().find_map(Option::take)
         {
-            let number = u64::from(reading.unsent.trailing_zeros());
-            reading.unsent &= !(1 << number);
-            let op = BlockOp::Read(ROOT_BLKNO.plus(number), buffer);
-            return Some(BlockRequest { tag: Tag(TAG_RING + number), op });
+            let (number, blkno) = self.scan.next_read(&self.volume);
+            let op = BlockOp::Read(blkno, buffer);
+            return Some(BlockRequest { tag: Tag(TAG_RING + number as u64), op });
         }
         match self.wanted.take() {
             Some(Wanted::Flush) => Some(BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush }),
             Some(Wanted::Root) => {
                 let buffer = self.root_buffer.take().expect("sealed");
                 let op = BlockOp::Write(self.root_blkno, buffer);
+                if self.volume.is_redundant() && !is_active(Mutant::MirrorRootNotWritten) {
+                    self.wanted = Some(Wanted::MirrorRoot);
+                }
                 Some(BlockRequest { tag: TAG_ROOT, op })
+            }
+            Some(Wanted::MirrorRoot) => {
+                let root = self.sealed.as_ref().expect("sealed");
+                let buffer = self.ring_buffers[0].take().expect("the rings have been read");
+                let blkno = Root::seal_mirror(root.fields(), &self.volume, root.commit(), buffer);
+                let op = BlockOp::Write(blkno.expect("the volume has a mirror ring"), buffer);
+                Some(BlockRequest { tag: TAG_MIRROR_ROOT, op })
             }
             None => self.cache.poll_transfer(),
         }
@@ -654,13 +659,12 @@ impl<'m> Store<'m> {
         match completion.op {
             BlockOp::Flush => self.on_flushed(failed(BlockNo(0))),
             BlockOp::Write(blkno, buffer) => {
-                self.root_buffer = Some(buffer);
-                match failed(blkno) {
-                    Some(error) => self.fail(error),
-                    None => (self.tail, self.wanted) = (Tail::FlushingRoot, Some(Wanted::Flush)),
-                }
+                self.on_root_written(completion.tag, buffer, failed(blkno));
             }
-            BlockOp::Read(blkno, buffer) => self.on_ring_read(blkno, buffer, failed(blkno)),
+            BlockOp::Read(_, buffer) => {
+                let number = (completion.tag.0 - TAG_RING) as usize;
+                self.on_ring_read(number, buffer, completion.result);
+            }
         }
     }
 
@@ -685,39 +689,52 @@ impl<'m> Store<'m> {
         }
     }
 
-    fn on_ring_read(&mut self, blkno: BlockNo, buffer: &'m mut Block, failed: Option<Error>) {
-        let found = if let Some(error) = failed {
-            // An unreadable root may be the newest, so the leader must not continue from an older
-            // one.
-            self.fail(error);
-            None
-        } else if buffer.0 == [0; BLOCK_BYTES] {
-            None
-        } else {
-            Some(Root::open(buffer, &self.volume.volume(), blkno, self.volume.blocks()))
-        };
-        let is_invalid = matches!(found, Some(Err(_)));
-        let newer = |found: &Root| self.root.as_ref().is_none_or(|best| found.rank() > best.rank());
-        if let Some(found) = found.and_then(Result::ok).filter(newer) {
-            self.root = Some(found);
+    fn on_root_written(&mut self, tag: Tag, buffer: &'m mut Block, failed: Option<Error>) {
+        match tag {
+            TAG_ROOT => self.root_buffer = Some(buffer),
+            _ => self.return_ring_buffer(buffer),
         }
+        if let Some(error) = failed {
+            return self.fail(error);
+        }
+        if self.wanted.is_none() && self.has_all_buffers() {
+            (self.tail, self.wanted) = (Tail::FlushingRoot, Some(Wanted::Flush));
+        }
+    }
+
+    fn return_ring_buffer(&mut self, buffer: &'m mut Block) {
         let slot = self.ring_buffers.iter_mut().find(|slot| slot.is_none());
         *slot.expect("as many slots as buffers") = Some(buffer);
-        let Front::Loading(reading) = &mut self.front else { return };
-        reading.invalid |= u64::from(is_invalid) << (blkno.0 - ROOT_BLKNO.0);
-        if reading.unsent == 0 && self.ring_buffers.iter().all(Option::is_some) {
-            match reading.next() {
-                Some(next) => *reading = next,
-                None => self.on_loaded(),
-            }
+    }
+
+    /// Whether no read or write of a root is in flight.
+    fn has_all_buffers(&self) -> bool {
+        self.root_buffer.is_some() && self.ring_buffers.iter().all(Option::is_some)
+    }
+
+    fn on_ring_read(&mut self, number: usize, buffer: &'m mut Block, result: BlockResult) {
+        let found = self.scan.on_read(&self.volume, number, buffer, result);
+        self.return_ring_buffer(buffer);
+        // Of two copies the first ring's wins, whichever read completes first.
+        let order = |root: &Root| (root.rank(), Reverse(root.blkno()));
+        if found.as_ref().map(order) > self.root.as_ref().map(order) {
+            self.root = found;
+        }
+        let is_read = self.scan.is_submitted() && self.has_all_buffers();
+        if self.front == Front::Loading && is_read && !self.scan.repeat() {
+            self.on_loaded();
         }
     }
 
     fn on_loaded(&mut self) {
+        if let Err(error) = self.scan.check_readable(&self.volume) {
+            return self.fail(error);
+        }
         let corrupt = |what| Error::Corrupt { blkno: ROOT_BLKNO, what };
         let Some(root) = &self.root else {
             return self.fail(corrupt(Corruption::Mismatch));
         };
+        self.bad_root = self.scan.bad_copy(&self.volume, root);
         match Trees::open(root.fields(), self.volume.blocks()) {
             Ok(trees) => {
                 self.trees = trees;
@@ -743,7 +760,7 @@ fn shifted(root: &Root, term: Term) -> [u64; TAKEOVER_ROUNDS] {
 fn name_rounds(taken: Extent, volume: &Volume, takeover: &mut [u64; TAKEOVER_ROUNDS]) -> Extent {
     let (mut blocks, length) = (taken.len(), takeover_blocks(volume));
     for start in takeover.iter_mut().filter(|start| **start == 0) {
-        if blocks < RESERVE_MIN + length {
+        if blocks < RESERVE_MIN * volume.node_blocks() + length {
             break;
         }
         blocks -= length;

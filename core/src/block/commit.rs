@@ -17,15 +17,18 @@
 //! * Everything that a reservation grants is available, so apply takes frames and blocks without
 //!   further checks. A reservation is used in the same attempt that made it, so no other request
 //!   intervenes.
+//! * Plans and margins count nodes. With redundancy a node has two blocks, and its frame is written
+//!   to one after the other. It is clean only when both writes have succeeded.
 //! * Ordinary plans never use `margin`, which is reserved for closing the commit.
 //!
 //! The caller writes the root and makes the commit durable.
 
 use super::{Cache, FrameId, Pins, RequestId, Space, State};
 use crate::error::{Corruption, Error, Stop, Wait};
-use crate::format::block::{Magic, seal};
+use crate::format::block::{Magic, header, seal};
 use crate::format::btree::BlockRef;
 use crate::list::List;
+use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use outrider_hal::Block;
 
@@ -44,7 +47,7 @@ enum Phase {
 pub struct Margin {
     /// Frames that may still become dirty.
     pub dirty: u32,
-    /// Blocks that can still be allocated.
+    /// Nodes that can still be allocated.
     pub blocks: u64,
     /// Extents that may still be freed.
     pub freed: u32,
@@ -162,6 +165,9 @@ impl<'m> Cache<'m> {
     }
 
     pub(super) fn on_written(&mut self, id: FrameId, result: Result<(), Error>) {
+        if result.is_ok() && self.queue_mirror(id) {
+            return;
+        }
         self.commit.writes -= 1;
         match result {
             Ok(()) => self.mark_clean(id),
@@ -172,6 +178,21 @@ impl<'m> Cache<'m> {
             }
         }
         self.wake_waiters(id, None);
+    }
+
+    /// Queues the write of a node's mirror, if the frame has just been written to the node's first
+    /// block. Returns whether it did.
+    fn queue_mirror(&mut self, id: FrameId) -> bool {
+        let frame = &mut self.frames[id.0 as usize];
+        let block = frame.buffer.as_deref_mut().expect("the transfer has ended");
+        let is_due = self.space.node_blocks() > 1
+            && header(block).blkno.get() == frame.at.blkno().0
+            && !is_active(Mutant::MirrorNotWritten);
+        if is_due {
+            seal(block, &self.volume, frame.magic, frame.at.blkno().plus(1), frame.at.seq());
+            self.transfers.push_back(self.frames, id.0);
+        }
+        is_due
     }
 
     /// Returns the result of writeback once every write has completed. After an error the unwritten

@@ -2,6 +2,8 @@
 //!
 //! # Invariants
 //!
+//! * Space is allocated and freed by the node: one block or, with redundancy, two adjacent ones.
+//!   Every extent in these lists holds a whole number of nodes.
 //! * Blocks are allocated only from `fresh`, the extents given to the commit, which the last
 //!   durable root lists.
 //! * A block that was in use when the commit began and that the commit frees is not reused in this
@@ -30,6 +32,8 @@ pub struct SpaceFull;
 
 /// The blocks that a commit may write, and those it has freed.
 pub struct Space<'m> {
+    /// The blocks of one node.
+    node_blocks: u64,
     fresh: &'m mut [Extent],
     fresh_at: usize,
     fresh_end: usize,
@@ -48,6 +52,7 @@ impl<'m> Space<'m> {
     /// the kept ones, and one returned block per dirty frame.
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<Space<'m>, ArenaFull> {
         Ok(Space {
+            node_blocks: 1,
             fresh: arena.slice(limits.fresh, |_| Extent::NONE)?,
             fresh_at: 0,
             fresh_end: 0,
@@ -61,6 +66,18 @@ impl<'m> Space<'m> {
         })
     }
 
+    /// Empties all lists, for a volume whose nodes have `node_blocks` blocks.
+    pub fn begin(&mut self, node_blocks: u64) {
+        self.clear();
+        self.node_blocks = node_blocks;
+    }
+
+    /// Returns the number of blocks of one node.
+    #[must_use]
+    pub fn node_blocks(&self) -> u64 {
+        self.node_blocks
+    }
+
     /// Empties all lists.
     pub fn clear(&mut self) {
         (self.fresh_at, self.fresh_end, self.fresh_blocks) = (0, 0, 0);
@@ -69,8 +86,10 @@ impl<'m> Space<'m> {
         self.kept.clear();
     }
 
-    /// Gives the commit an extent to write to. Empty extents are ignored.
+    /// Gives the commit an extent to write to. Empty extents are ignored, and so is a remainder
+    /// that is too short for a node.
     pub fn give(&mut self, extent: Extent) -> Result<(), SpaceFull> {
+        let (extent, _) = extent.split(extent.len() - extent.len() % self.node_blocks);
         if extent.is_empty() {
             return Ok(());
         }
@@ -80,10 +99,10 @@ impl<'m> Space<'m> {
         Ok(())
     }
 
-    /// Returns the number of blocks that can still be allocated.
+    /// Returns the number of nodes that can still be allocated.
     #[must_use]
     pub fn available(&self) -> u64 {
-        self.fresh_blocks + self.returned_len as u64
+        self.fresh_blocks / self.node_blocks + self.returned_len as u64
     }
 
     /// Returns the number of extents that the available blocks form, which is how many
@@ -99,7 +118,7 @@ impl<'m> Space<'m> {
         !self.touched
     }
 
-    /// Allocates a block, if one is available.
+    /// Allocates the blocks of a node, if they are available, and returns the first.
     pub fn take(&mut self) -> Option<BlockNo> {
         self.touched = true;
         if self.returned_len > 0 {
@@ -107,12 +126,12 @@ impl<'m> Space<'m> {
             return Some(self.returned[self.returned_len]);
         }
         let extent = self.fresh[..self.fresh_end].get_mut(self.fresh_at)?;
-        let (first, rest) = extent.split(1);
+        let (first, rest) = extent.split(self.node_blocks);
         *extent = rest;
         if rest.is_empty() {
             self.fresh_at += 1;
         }
-        self.fresh_blocks -= 1;
+        self.fresh_blocks -= self.node_blocks;
         Some(first.start())
     }
 
@@ -123,32 +142,32 @@ impl<'m> Space<'m> {
         fresh.iter().any(|extent| extent.contains(blkno))
     }
 
-    /// Returns a block that was allocated in this commit, for reuse.
+    /// Returns a node that was allocated in this commit, for reuse.
     pub fn put_back(&mut self, blkno: BlockNo) {
         self.returned[self.returned_len] = blkno;
         self.returned_len += 1;
     }
 
-    /// Returns the number of blocks that were allocated and put back.
+    /// Returns the number of nodes that were allocated and put back.
     #[must_use]
     pub fn returned(&self) -> usize {
         self.returned_len
     }
 
-    /// Moves up to `blocks` returned blocks to the freed list, using at most half of its
+    /// Moves up to `nodes` returned nodes to the freed list, using at most half of its
     /// [room](Self::freed_room).
-    pub fn free_returned(&mut self, blocks: usize) {
-        let blocks = blocks.min(self.returned_len).min(self.freed_room() as usize / 2);
-        for _ in 0..blocks {
+    pub fn free_returned(&mut self, nodes: usize) {
+        let nodes = nodes.min(self.returned_len).min(self.freed_room() as usize / 2);
+        for _ in 0..nodes {
             self.returned_len -= 1;
-            list(&mut self.freed, Extent::new(self.returned[self.returned_len], 1));
+            list(&mut self.freed, Extent::new(self.returned[self.returned_len], self.node_blocks));
         }
     }
 
     /// Removes and returns the next extent that was given to the commit but not used.
     pub fn pop_unused(&mut self) -> Option<Extent> {
         if self.returned_len > 0 {
-            return self.take().map(|blkno| Extent::new(blkno, 1));
+            return self.take().map(|blkno| Extent::new(blkno, self.node_blocks));
         }
         let extent = *self.fresh[..self.fresh_end].get(self.fresh_at)?;
         self.fresh_at += 1;
@@ -198,7 +217,7 @@ impl<'m> Space<'m> {
         }
     }
 
-    /// Frees a block of this version that was in use when the commit began. There must be
+    /// Frees a node of this version that was in use when the commit began. There must be
     /// [room](Self::freed_room) for it.
     pub fn free(&mut self, blkno: BlockNo, version: u64) {
         self.touched = true;
@@ -206,7 +225,8 @@ impl<'m> Space<'m> {
             return self.put_back(blkno);
         }
         let set = if version <= self.keep_to { &mut self.kept } else { &mut self.freed };
-        list(set, Extent::new(blkno, 1));
+        let blocks = if is_active(Mutant::MirrorNotFreed) { 1 } else { self.node_blocks };
+        list(set, Extent::new(blkno, blocks));
     }
 }
 

@@ -346,7 +346,12 @@ impl Tree {
     }
 
     /// Dirties every node on the key's path in the open commit.
-    fn dirty_path(&mut self, key: &[u8], update: &Reservation, cache: &mut Cache<'_>) -> Path {
+    pub(super) fn dirty_path(
+        &mut self,
+        key: &[u8],
+        update: &Reservation,
+        cache: &mut Cache<'_>,
+    ) -> Path {
         let mut path = Path::new();
         let mut at = self.node;
         for level in (0..self.height).rev() {
@@ -382,7 +387,7 @@ fn found(path: &Path, key: &[u8], cache: &Cache<'_>) -> Option<usize> {
 }
 
 /// Accounts for modifying every node on the path.
-fn touch_path(path: &Path, plan: &mut Plan, cache: &mut Cache<'_>) -> Result<(), Error> {
+pub(super) fn touch_path(path: &Path, plan: &mut Plan, cache: &mut Cache<'_>) -> Result<(), Error> {
     let mut parent_slot = None;
     for step in path {
         cache.touch(step.frame, parent_slot, plan)?;

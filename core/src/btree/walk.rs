@@ -61,8 +61,8 @@ impl Probe<'_> {
 /// `high`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Range {
-    low: Option<(FrameId, usize)>,
-    high: Option<(FrameId, usize)>,
+    pub(super) low: Option<(FrameId, usize)>,
+    pub(super) high: Option<(FrameId, usize)>,
 }
 
 impl Range {

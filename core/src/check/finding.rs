@@ -51,6 +51,10 @@ ids! {
     Root = "E-ROOT",
     /// A node of a tree.
     Node = "E-NODE",
+    /// One copy of the newest root, whose other copy is valid.
+    RootCopy = "E-ROOT-COPY",
+    /// One copy of a node, whose other copy is valid.
+    NodeCopy = "E-NODE-COPY",
     /// A record in a leaf of a tree.
     Record = "E-RECORD",
     /// Blocks that are in only one of the two free trees.
@@ -216,7 +220,7 @@ pub enum Holder {
     Lent,
     /// The quarantine: blocks that cannot be reused until a node is fenced.
     Quarantine,
-    /// The root's commit and takeover reserves.
+    /// The root's commit and takeover reserves, and the mirror ring.
     Reserve,
     /// Nodes of trees.
     Nodes,
@@ -333,7 +337,8 @@ impl FindingQueue {
     fn add(&mut self, finding: Finding) {
         self.findings.push_back(finding).expect("a step begins with room for all it can find");
         self.count += 1;
-        let fixed = matches!(finding.id, Id::Super | Id::Spare | Id::Quorum | Id::Ring);
+        let fixed =
+            matches!(finding.id, Id::Super | Id::Spare | Id::Quorum | Id::Ring | Id::RootCopy);
         self.is_stale |= !fixed && finding.wrong.is_stale();
     }
 }

@@ -2,6 +2,8 @@
 
 extern crate std;
 
+mod copies;
+
 use super::{Check, Counts, Finding, Holder, Id, Problem, TreeName};
 use crate::arena::Arena;
 use crate::arena::tests::region;
@@ -14,7 +16,8 @@ use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::root::{Root, RootBlock};
 use crate::format::super_block::{Identity, Super};
 use crate::format::{Block, BlockNo, Ino, Term};
-use crate::mkfs::tests::{BLOCKS, Disk, Step, found, made, make, recipe};
+use crate::mkfs::MkfsParams;
+use crate::mkfs::tests::{BLOCKS, Disk, Step, found, make, recipe};
 use crate::node::{Action, Event, More, Node};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant};
 use std::cell::RefCell;
@@ -24,6 +27,13 @@ use zerocopy::FromBytes;
 std::thread_local! {
     /// The last checker used. It is reused because its memory lives as long as the thread.
     static LAST: RefCell<Option<Check<'static>>> = const { RefCell::new(None) };
+}
+
+/// A new volume without redundancy, on which every bad block is a loss.
+fn made() -> Disk {
+    let mut disk = Disk::default();
+    make(&mut disk, &MkfsParams { is_redundant: false, ..recipe() }, 1).unwrap();
+    disk
 }
 
 fn carve(volume: &Super) -> Check<'static> {
@@ -82,7 +92,7 @@ fn forge(disk: &mut Disk, blkno: BlockNo, magic: Magic, change: impl FnOnce(&mut
 }
 
 fn forge_root(disk: &mut Disk, change: impl FnOnce(&mut RootBlock)) {
-    let blkno = super::root_blkno(&newest(disk));
+    let blkno = newest(disk).blkno();
     forge(disk, blkno, Magic::Root, |block| {
         change(RootBlock::mut_from_bytes(&mut block.0).unwrap());
     });
@@ -135,7 +145,7 @@ fn flipped_bits_are_found_in_every_metadata_block() {
     let volume = found(&whole).unwrap();
     let entry = run(&whole).2.extent();
     let top = newest(&whole);
-    let root = super::root_blkno(&top);
+    let root = top.blkno();
     let trees: Vec<BlockNo> = (TreeName::ALL.iter())
         .map(|name| name.place(top.fields()).1)
         .filter(|tree| tree.height > 0)
@@ -193,7 +203,7 @@ fn doubly_owned_and_leaked_blocks_are_found() {
     ];
     assert_eq!(overlap, expected);
     let sum = after(|disk| forge_root(disk, |root| root.free_blocks -= 1));
-    let at = super::root_blkno(&whole);
+    let at = whole.blkno();
     assert_eq!(sum, [miscount(Id::FreeBlocks, at, free - 1, free)]);
     assert!(free > BLOCKS / 2);
 }
@@ -201,7 +211,7 @@ fn doubly_owned_and_leaked_blocks_are_found() {
 #[test]
 fn mismatches_between_root_and_trees_are_found() {
     let whole = newest(&made());
-    let at = super::root_blkno(&whole);
+    let at = whole.blkno();
     let levels = after(|disk| forge_root(disk, |root| root.level_runs[2] = 1.into()));
     assert_eq!(levels, [miscount(Id::Levels, at, 1, 0)]);
     // Both free trees refer to the same node, which is then owned twice.
@@ -372,7 +382,8 @@ fn a_spare_of_another_generation_is_found() {
     let spare = spare_blkno(BLOCKS);
     let other = after(|disk| {
         let label = [b'x'; 64];
-        let other = Super::new(&Identity { label, ..recipe().identity }).unwrap();
+        let other =
+            Super::new(&Identity { label, ..recipe().identity }).unwrap().without_redundancy();
         other.seal(disk.blocks.get_mut(&spare.0).unwrap(), spare);
     });
     assert_eq!(other, [finding(Id::Spare, spare, 1, Corruption::Mismatch)]);

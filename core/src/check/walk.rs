@@ -4,12 +4,13 @@
 //!
 //! * The walk terminates on any input: each descent goes one level down from a bounded height, and
 //!   the caller refuses any node that it has already seen.
-//! * A node that fails verification is reported once, and its subtree is skipped.
+//! * A node that fails verification is reported once, and its subtree is skipped. If only one of
+//!   its two copies fails, that copy is reported and the walk continues through the other.
 
-use crate::block::{Cache, Pins};
+use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::BlockNo;
-use crate::format::block::Magic;
+use crate::format::block::{BlockHeader, Magic};
 use crate::format::btree::{BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, Node, TreeRoot};
 
 type KeyBuf = heapless::Vec<u8, KEY_BYTES_MAX>;
@@ -29,6 +30,8 @@ struct Step {
 enum State {
     Reached,
     Admitted,
+    /// The node is valid, and its copies are yet to be compared.
+    Verified,
     Checked,
 }
 
@@ -49,6 +52,8 @@ pub(super) enum Advance<'c> {
     Passed,
     /// A node that is unreadable or does not match its reference.
     Corrupt(Error),
+    /// The bad copy of a node whose other copy is valid.
+    BadCopy(Error),
     /// The walk is complete.
     End,
 }
@@ -85,6 +90,7 @@ impl Walk {
     /// Takes one step. Stops only to wait for a block.
     pub(super) fn advance<'c>(
         &mut self,
+        is_mirrored: bool,
         cache: &'c mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<Advance<'c>, Stop> {
@@ -103,14 +109,19 @@ impl Walk {
                 return Ok(Advance::Corrupt(error));
             }
         };
-        let node = Node::new(cache.block(frame));
         if step.state == State::Admitted {
-            if let Err(what) = check(&node, self.kind, level, step) {
+            if let Err(what) = check(&Node::new(cache.block(frame)), self.kind, level, step) {
                 self.path.pop();
                 return Ok(Advance::Corrupt(Error::Corrupt { blkno, what }));
             }
-            step.state = State::Checked;
+            step.state = if is_mirrored { State::Verified } else { State::Checked };
         }
+        if step.state == State::Verified {
+            let bad = bad_copy(step.at, frame, cache, pins)?;
+            step.state = State::Checked;
+            return Ok(bad.map_or(Advance::Passed, Advance::BadCopy));
+        }
+        let node = Node::new(cache.block(frame));
         let slot = step.slot;
         if slot >= node.count() {
             self.path.pop();
@@ -129,6 +140,26 @@ impl Walk {
         self.push(node.child(slot), low, high);
         Ok(Advance::Passed)
     }
+}
+
+/// The error of the bad copy of the node in `frame`, if it has one. Stops only to wait for a block.
+fn bad_copy(
+    at: BlockRef,
+    frame: FrameId,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Option<Error>, Stop> {
+    if let Some(error) = cache.recovered_from(frame) {
+        return Ok(Some(error));
+    }
+    let mirror = match cache.get_mirror(at, pins) {
+        Ok(mirror) => mirror,
+        Err(Stop::Fail(error)) => return Ok(Some(error)),
+        Err(wait @ Stop::Wait(_)) => return Err(wait),
+    };
+    let body = |frame| &cache.block(frame).0[size_of::<BlockHeader>()..];
+    let differs = Error::Corrupt { blkno: at.blkno().plus(1), what: Corruption::Mismatch };
+    Ok((body(frame) != body(mirror)).then_some(differs))
 }
 
 /// Checks a node against the kind, level and key range that its parent implies.

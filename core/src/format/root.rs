@@ -166,6 +166,12 @@ impl Root {
         &self.fields
     }
 
+    /// The address of the copy that was read.
+    #[must_use]
+    pub fn blkno(&self) -> BlockNo {
+        BlockNo(self.fields.header.blkno.get())
+    }
+
     /// The term of the leader that wrote it.
     #[must_use]
     pub fn term(&self) -> Term {

@@ -7,6 +7,8 @@
 //!   rest of this commit's reserve, the tree nodes that it freed, and extents that it allocates
 //!   from the free trees. This commit writes none of those extents, because no durable root names
 //!   them.
+//! * Each extent of the reserve holds a whole number of nodes. With redundancy, a refill leaves the
+//!   odd block of an extent where it is.
 //! * The reserve fits the root: it has at most [`RESERVE_EXTENTS`] extents.
 //! * If no space is free, the quarantined space of fenced leaders is used. A volume whose leaders
 //!   crashed in succession thus recovers its space even if no request has room to run.
@@ -26,30 +28,41 @@ use super::edits::{Edits, TreeKey};
 use super::fenced::FencedLeaders;
 use super::trees::Trees;
 use crate::block::{Cache, Margin, Pins};
+use crate::btree::Tree;
 use crate::error::{Corruption, Error, Stop};
 use crate::format::CommitNo;
+use crate::format::block::Volume;
 use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
 use crate::format::root::RESERVE_EXTENTS;
+use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The resources that requests leave for finalization.
 ///
-/// | for | blocks |
+/// | for | nodes |
 /// |---|---|
 /// | taking an extent out of the free trees: a path and both siblings in one, two such paths in the other, and what may be split | 16 + 32 + 14 |
 /// | up to 24 lists spilled at the right edge of the tree of freed extents: a path, and a leaf and its parents for every fourth | 6 + 12 |
 /// | | 80 |
 pub const MARGIN: Margin = Margin { dirty: 80, blocks: 80, freed: 80 };
 
-/// The reserve is refilled below this size. It covers the largest transaction, finalization, and a
+/// The reserve is refilled below this many nodes. It covers the largest transaction, finalization, and a
 /// compaction's change to a manifest of height four, which holds a million runs.
 pub const RESERVE_MIN: u64 = 448;
-/// The size of a refill.
+/// The blocks of a refill, and of a new reserve before [`with_mirrors`].
 pub const RESERVE_TARGET: u64 = 640;
-/// Above this size, freed blocks are spilled to freed lists.
+/// Above this many blocks, before [`with_mirrors`], freed blocks are spilled to freed lists.
 pub const RESERVE_MAX: u64 = 1024;
+
+/// Adds the mirrors of [`RESERVE_MIN`] nodes to a size of the reserve. The distance from the
+/// minimum, and so the space that the reserve takes and returns over time, is the same on all
+/// volumes.
+#[must_use]
+pub const fn with_mirrors(blocks: u64, node_blocks: u64) -> u64 {
+    blocks + (node_blocks - 1) * RESERVE_MIN
+}
 
 /// Free blocks that are never lent. They supply commit reserves, so that files can be deleted from
 /// a full volume, and several leaders in a row can take over while none of their predecessors is
@@ -60,8 +73,8 @@ pub const FREE_MIN: u64 = 4 * RESERVE_TARGET;
 /// root's capacity is for the last refill, and for the blocks that it frees.
 const PIECES_MAX: usize = RESERVE_EXTENTS - 24;
 
-/// The blocks that spilling lists may need: see [`MARGIN`].
-const LISTS_BLOCKS: u64 = 18;
+/// The nodes that spilling lists may need: see [`MARGIN`].
+const LISTS_NODES: u64 = 18;
 
 /// The extents of a reserve, as they are collected.
 pub type Reserve = Vec<Extent, RESERVE_EXTENTS>;
@@ -134,12 +147,14 @@ impl Finalizer {
             let pieces = space.extents_available() + space.freed().len();
             let freed = !space.freed().is_empty();
             let excess = pieces.saturating_sub(PIECES_MAX).min(space.returned());
+            let nodes = blocks / space.node_blocks();
             let is_short = match excess {
-                0 => blocks < RESERVE_MIN,
-                _ => blocks < RESERVE_MIN + excess as u64 + LISTS_BLOCKS,
+                0 => nodes < RESERVE_MIN,
+                _ => nodes < RESERVE_MIN + excess as u64 + LISTS_NODES,
             };
+            let is_long = blocks > with_mirrors(RESERVE_MAX, space.node_blocks());
             let may_fill = !self.exhausted && !self.taken.is_full();
-            if freed && (pieces > PIECES_MAX || blocks > RESERVE_MAX) {
+            if freed && (pieces > PIECES_MAX || is_long) {
                 self.spill(FreedClass::Unpinned, commit, trees, cache, pins, deferred)?;
             } else if !space.kept().is_empty() {
                 match is_short {
@@ -162,11 +177,11 @@ impl Finalizer {
         }
     }
 
-    /// The size of the next reserve so far.
+    /// The blocks of the next reserve so far.
     fn blocks(&self, cache: &mut Cache<'_>) -> u64 {
         let taken: u64 = self.taken.iter().map(Extent::len).sum();
         let freed: u64 = cache.space().freed().iter().map(Extent::len).sum();
-        cache.space().available() + freed + taken
+        cache.space().available() * cache.space().node_blocks() + freed + taken
     }
 
     /// Moves one list of this class of extents into the freed tree.
@@ -247,9 +262,11 @@ impl Finalizer {
         deferred: &mut DeferredFrees<'_>,
         earlier: &EarlierLeaders,
     ) -> Result<Option<Extent>, Stop> {
-        let taken = match trees.free.find(blocks, cache, pins)? {
+        let node_blocks = cache.space().node_blocks();
+        let found = trees.free.find(blocks, cache, pins)?;
+        let taken = match found.filter(|whole| whole.len() >= node_blocks) {
             Some(whole) => {
-                let part = Extent::new(whole.start(), whole.len().min(blocks));
+                let (part, _) = split_nodes(whole.split(blocks).0, node_blocks);
                 let mut edits = Edits::default();
                 edits.take(whole, part);
                 edits.make_closing(trees, cache, pins)?;
@@ -288,23 +305,37 @@ impl Finalizer {
     }
 }
 
-/// Takes the last extent of the oldest freed list. `None` if there is no list.
+/// Splits an extent into whole nodes and the remainder.
+fn split_nodes(extent: Extent, node_blocks: u64) -> (Extent, Extent) {
+    let odd = if is_active(Mutant::OddReserve) { 0 } else { extent.len() % node_blocks };
+    extent.split(extent.len() - odd)
+}
+
+/// Takes an extent of the oldest freed list or, if that has only single blocks, of the newest,
+/// where a takeover has put its predecessors' reserves. `None` if neither has room for a node.
 fn take_freed(
     trees: &mut Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Option<Extent>, Stop> {
-    let Some(item) = trees.freed.first(cache, pins)? else { return Ok(None) };
-    let leaf = item.leaf;
-    let corrupt = |what| Error::Corrupt { blkno: leaf, what };
-    let key = *FreedKey::ref_from_bytes(item.key).map_err(|_| corrupt(Corruption::Bounds))?;
-    let extents = list(item.value).map_err(corrupt)?;
-    let extents = Vec::from_slice(extents).expect("a list is bounded");
-    take_last(key, &extents, trees, cache, pins).map(Some)
+    let mark = pins.mark();
+    for end in [Tree::first, Tree::last] {
+        let Some(item) = end(&trees.freed, cache, pins)? else { break };
+        let leaf = item.leaf;
+        let corrupt = |what| Error::Corrupt { blkno: leaf, what };
+        let key = *FreedKey::ref_from_bytes(item.key).map_err(|_| corrupt(Corruption::Bounds))?;
+        let extents = list(item.value).map_err(corrupt)?;
+        let extents = Vec::from_slice(extents).expect("a list is bounded");
+        if let Some(taken) = take_last(key, extents, trees, cache, pins)? {
+            return Ok(Some(taken));
+        }
+        pins.drop_to(mark);
+    }
+    Ok(None)
 }
 
-/// Takes the last extent of the first list quarantined for a fenced leader. `None` if there is no
-/// such list.
+/// Takes an extent of the first list that is quarantined for a fenced leader and has room for a
+/// node. `None` if there is no such list.
 fn take_quarantined(
     earlier: &EarlierLeaders,
     trees: &mut Trees,
@@ -328,32 +359,44 @@ fn take_quarantined(
         if key.kind != kind || round >= earlier.round {
             return Ok(None);
         }
+        from = QuarantineKey { owner: (round + 1).into(), part: 0.into(), ..key };
         if earlier.fenced.contains(round) {
             let extents = list(item.value).map_err(corrupt)?;
             let extents = Vec::from_slice(extents).expect("a list is bounded");
-            return take_last(key, &extents, trees, cache, pins).map(Some);
+            if let Some(taken) = take_last(key, extents, trees, cache, pins)? {
+                return Ok(Some(taken));
+            }
+            if let Some(part) = key.part.get().checked_add(1) {
+                from = QuarantineKey { part: part.into(), ..key };
+            }
         }
-        from = QuarantineKey { owner: (round + 1).into(), part: 0.into(), ..key };
         pins.drop_to(mark);
     }
 }
 
-/// Takes the last of `extents`, which are the list stored at `key`.
+/// Takes the whole nodes of the last of `extents` that has any. `extents` are the list stored at
+/// `key`.
 fn take_last(
     key: impl Into<TreeKey>,
-    extents: &Vec<Extent, LIST_MAX>,
+    mut extents: Vec<Extent, LIST_MAX>,
     trees: &mut Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
-) -> Result<Extent, Stop> {
-    let (last, rest) = extents.split_last().expect("a list is not empty");
+) -> Result<Option<Extent>, Stop> {
+    let node_blocks = cache.space().node_blocks();
+    let Some(at) = extents.iter().rposition(|extent| extent.len() >= node_blocks) else {
+        return Ok(None);
+    };
+    let (taken, odd) = split_nodes(extents[at], node_blocks);
+    extents[at] = odd;
+    extents.retain(|extent| !extent.is_empty());
     let mut edits = Edits::default();
-    match rest {
+    match extents.as_slice() {
         [] => edits.delete(key),
         rest => edits.replace(key, rest.as_bytes()),
     }
     edits.make_closing(trees, cache, pins)?;
-    Ok(*last)
+    Ok(Some(taken))
 }
 
 /// Merges adjacent extents of a sorted list.
@@ -372,8 +415,8 @@ fn join(extents: &mut Reserve) {
 }
 
 /// Gives the cache the reserve that a commit may write to.
-pub fn give(reserve: &[Extent], cache: &mut Cache<'_>) -> Result<(), Error> {
-    cache.space().clear();
+pub fn give(reserve: &[Extent], volume: &Volume, cache: &mut Cache<'_>) -> Result<(), Error> {
+    cache.space().begin(volume.node_blocks());
     for extent in reserve {
         // The cache's limits have room for all of a root's extents.
         cache.space().give(*extent).map_err(|_| Error::NoSpace)?;

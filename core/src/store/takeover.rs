@@ -12,7 +12,7 @@
 //! * The commit changes the quarantine and freed trees, and allocates one extent from the free
 //!   trees. That fits a takeover reserve:
 //!
-//! | change | blocks at the most |
+//! | change | nodes at the most |
 //! |---|---|
 //! | lists of quarantined extents, each next to the other: a path, a leaf for every fourth, their parents | 3 + 8 |
 //! | some of these lists in the tree of freed extents instead: a path | 6 |
@@ -27,7 +27,7 @@
 use super::deferred_frees::DeferredFrees;
 use super::edits::Edits;
 use super::fenced::FencedLeaders;
-use super::finalize::{EarlierLeaders, Finalizer, RESERVE_TARGET};
+use super::finalize::{EarlierLeaders, Finalizer, RESERVE_TARGET, with_mirrors};
 use super::trees::Trees;
 use crate::block::{Cache, Pins};
 use crate::error::Stop;
@@ -130,7 +130,9 @@ impl TakeoverJob {
                 Step::Fill => {
                     let rounds = self.term.round() - root.term().round();
                     let rounds = rounds.min(TAKEOVER_ROUNDS as u64);
-                    let blocks = RESERVE_TARGET + rounds * TAKEOVER_NODES;
+                    let node_blocks = cache.space().node_blocks();
+                    let blocks = with_mirrors(RESERVE_TARGET, node_blocks)
+                        + rounds * TAKEOVER_NODES * node_blocks;
                     let earlier =
                         EarlierLeaders { round: self.term.round(), fenced: self.fenced.clone() };
                     let taken = settling.refill(blocks, trees, cache, pins, deferred, &earlier)?;

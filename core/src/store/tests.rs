@@ -5,6 +5,7 @@
 extern crate std;
 
 mod readers;
+mod redundancy;
 
 use super::edits::Edits;
 use super::fenced::FencedLeaders;
@@ -15,18 +16,19 @@ use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::block::{Cache, Chaos, Limits, Pins, RequestId};
 use crate::error::{Error, Stop, Wait};
+use crate::format::block::{BlockHeader, ExpectedHeader, Magic, open};
 use crate::format::btree::{Node, TreeRoot};
 use crate::format::extent::Extent;
-use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, root_blkno, spare_blkno};
+use crate::format::layout::{FIRST_BLKNO, SUPER_BLKNO, root_blkno, spare_blkno};
 use crate::format::records::{FreedKey, LoanKey, Pool, QuarantineKey, extent, list};
 use crate::format::root::{RESERVE_EXTENTS, Root, RootBlock};
 use crate::format::super_block::tests::identity;
-use crate::format::super_block::{Identity, Super};
+use crate::format::super_block::{Identity, Super, Unverified};
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use crate::tests::trials;
-use outrider_hal::{BlockOp, BlockRequest, Completion};
+use outrider_hal::{BlockOp, BlockRequest, BlockResult, Completion, IoError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
 use std::vec::Vec;
@@ -69,9 +71,38 @@ struct Disk {
     read: BTreeSet<u64>,
     /// A block whose next reads are corrupted, and the number of those reads.
     misread: Option<(u64, u32)>,
+    /// Blocks whose reads fail until they are written.
+    unreadable: BTreeSet<u64>,
+    /// Blocks whose writes fail.
+    unwritable: BTreeSet<u64>,
 }
 
 impl Disk {
+    /// A disk with only the super block.
+    fn new(is_redundant: bool) -> Disk {
+        let volume = Super::new(&Identity { blocks: BLOCKS, ..identity() }).unwrap();
+        let volume = if is_redundant { volume } else { volume.without_redundancy() };
+        let mut block = Block::ZERO;
+        volume.seal(&mut block, SUPER_BLKNO);
+        Disk { blocks: BTreeMap::from([(SUPER_BLKNO.0, block)]), ..Disk::default() }
+    }
+
+    fn volume(&self) -> Super {
+        Unverified::new(&self.blocks[&SUPER_BLKNO.0]).verify(SUPER_BLKNO, BLOCKS).unwrap()
+    }
+
+    /// Like `transfer`, but bad blocks fail.
+    fn execute(&mut self, op: &mut BlockOp<'static>) -> BlockResult {
+        match op {
+            BlockOp::Read(at, _) if self.unreadable.contains(&at.0) => Err(IoError::Device),
+            BlockOp::Write(at, _) if self.unwritable.contains(&at.0) => Err(IoError::Device),
+            BlockOp::Read(..) | BlockOp::Write(..) | BlockOp::Flush => {
+                self.transfer(op);
+                Ok(())
+            }
+        }
+    }
+
     fn transfer(&mut self, op: &mut BlockOp<'static>) {
         match op {
             BlockOp::Read(blkno, block) => {
@@ -88,6 +119,7 @@ impl Disk {
                 assert!(!self.read.contains(&blkno.0), "{blkno} is written though it is read");
                 let old = self.blocks.insert(blkno.0, (**block).clone());
                 self.unflushed.push((blkno.0, old));
+                self.unreadable.remove(&blkno.0);
             }
             BlockOp::Flush => self.unflushed.clear(),
         }
@@ -122,14 +154,10 @@ struct Leader {
     woken: bool,
 }
 
-fn volume() -> Super {
-    Super::new(&Identity { blocks: BLOCKS, ..identity() }).unwrap()
-}
-
 impl Leader {
-    fn new(term: Term, chaos: Option<Chaos>) -> Leader {
+    fn new(disk: &Disk, term: Term, chaos: Option<Chaos>) -> Leader {
         let make = |arena: &mut Arena<'static>| {
-            let store = Store::carve(arena, &LIMITS, &volume(), JOB).unwrap();
+            let store = Store::carve(arena, &LIMITS, &disk.volume(), JOB).unwrap();
             (store, Pins::carve(arena, &LIMITS).unwrap())
         };
         let mut measure = Arena::measuring();
@@ -157,9 +185,9 @@ impl Leader {
         if !self.queue.is_empty() {
             let at = rng.below(self.queue.len() as u64) as usize;
             let mut request = self.queue.swap_remove(at);
-            disk.transfer(&mut request.op);
+            let result = disk.execute(&mut request.op);
             let BlockRequest { tag, op } = request;
-            self.store.handle_completion(Completion { tag, op, result: Ok(()) });
+            self.store.handle_completion(Completion { tag, op, result });
         }
         loop {
             while self.store.poll_wake().is_some() {
@@ -310,11 +338,9 @@ fn loan_key(number: u16) -> LoanKey {
 
 /// The newest root, as any reader finds it.
 fn newest_root(disk: &Disk) -> Root {
-    let open = |at: u64| {
-        let blkno = ROOT_BLKNO.plus(at);
-        Root::open(disk.blocks.get(&blkno.0)?, &volume().volume(), blkno, BLOCKS).ok()
-    };
-    (0..64).filter_map(open).max_by_key(Root::rank).expect("a volume has a root")
+    let volume = disk.volume();
+    let open = |blkno: BlockNo| Root::open_copy(disk.blocks.get(&blkno.0)?, &volume, blkno).ok();
+    volume.root_blknos().filter_map(open).max_by_key(Root::rank).expect("a volume has a root")
 }
 
 /// A visitor of each item of a tree.
@@ -322,6 +348,7 @@ type Visit<'a> = dyn FnMut(&mut BlockOwners, &[u8], &[u8]) + 'a;
 
 /// The owner of each block, found by a walk over the whole volume.
 struct BlockOwners {
+    volume: Super,
     owners: Vec<Option<&'static str>>,
     loans: Model,
 }
@@ -342,14 +369,15 @@ impl BlockOwners {
         }
         let blkno = at.node.blkno();
         let block = &disk.blocks.get(&blkno.0).expect("a referenced node was written");
-        let promise = crate::format::block::ExpectedHeader {
-            magic: crate::format::block::Magic::Btree,
-            blkno,
-            seq: Some(at.node.seq()),
-        };
-        crate::format::block::open(block, &volume().volume(), &promise).expect("a node");
+        let volume = self.volume.volume();
+        for blkno in (0..volume.node_blocks()).map(|copy| blkno.plus(copy)) {
+            let copy = disk.blocks.get(&blkno.0).expect("each copy was written");
+            let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
+            open(copy, &volume, &promise).expect("a node");
+            assert!(copy.0[size_of::<BlockHeader>()..] == block.0[size_of::<BlockHeader>()..]);
+        }
         crate::format::btree::parse(block).expect("a sane node");
-        self.add(Extent::new(blkno, 1), owner);
+        self.add(Extent::new(blkno, volume.node_blocks()), owner);
         let node = Node::new(block);
         assert_eq!(node.level() + 1, at.height);
         for index in 0..node.count() {
@@ -367,7 +395,11 @@ impl BlockOwners {
 
 /// Asserts that every block of the volume has exactly one owner. Returns the loans.
 fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
-    let mut block_owners = BlockOwners { owners: vec![None; BLOCKS as usize], loans: Model::new() };
+    let (volume, owners) = (disk.volume(), vec![None; BLOCKS as usize]);
+    let mut block_owners = BlockOwners { volume, owners, loans: Model::new() };
+    if let Some(ring) = volume.mirror_ring() {
+        block_owners.add(ring, "mirror ring");
+    }
     let mut by_length = BTreeSet::new();
     let mut by_block = BTreeSet::new();
     block_owners.tree(disk, &root.free_by_block, "node", &mut |block_owners, key, value| {
@@ -402,7 +434,7 @@ fn check_block_owners(disk: &Disk, root: &RootBlock) -> Model {
         });
     }
     for start in root.takeover.iter().filter(|start| start.get() != 0) {
-        let blocks = crate::format::root::takeover_blocks(&volume().volume());
+        let blocks = crate::format::root::takeover_blocks(&volume.volume());
         block_owners.add(Extent::new(BlockNo(start.get()), blocks), "takeover reserve");
     }
     for extent in root.reserve.iter().filter(|extent| !extent.is_empty()) {
@@ -446,9 +478,14 @@ struct World {
 }
 
 impl World {
+    /// A new volume, which has redundancy if the seed is odd.
     fn new(seed: u64) -> World {
+        World::on(Disk::new(seed % 2 == 1), seed)
+    }
+
+    fn on(disk: Disk, seed: u64) -> World {
         let mut world = World {
-            disk: Disk::default(),
+            disk,
             rng: Rng(seed),
             leader: None,
             paused: Vec::new(),
@@ -459,7 +496,7 @@ impl World {
             counts: Counts::default(),
             mutant: None,
         };
-        let mut maker = Leader::new(Term::NONE, None);
+        let mut maker = Leader::new(&world.disk, Term::NONE, None);
         maker.store.format();
         world.states.insert((Term::NONE, CommitNo(1)), Model::new());
         let mut asked = false;
@@ -490,7 +527,7 @@ impl World {
         self.claimed += 1;
         let term = Term::new(self.claimed, self.rng.below(7) as u8);
         let chaos = self.rng.one_in(2).then(|| Chaos::new(self.rng.0, 6));
-        let mut leader = Leader::new(term, chaos);
+        let mut leader = Leader::new(&self.disk, term, chaos);
         // Two leaders in three learn which earlier leaders are fenced.
         leader.store.load();
         leader.knows_fenced = !self.rng.one_in(3);
@@ -699,7 +736,7 @@ fn no_confirmed_commit_is_lost_and_no_block_has_two_owners() {
 
 /// A leader of this round, which has loaded the newest root.
 fn loaded(round: u64, disk: &mut Disk, rng: &mut Rng) -> Leader {
-    let mut leader = Leader::new(Term::new(round, 0), None);
+    let mut leader = Leader::new(disk, Term::new(round, 0), None);
     leader.store.load();
     while leader.store.poll_event() != Some(StoreEvent::Loaded) {
         leader.turn(disk, rng);
@@ -779,15 +816,21 @@ fn takeover_succeeds_after_any_number_of_failed_rounds() {
     assert_eq!(refused, Some(StoreEvent::Refused(TakeoverError::Round)));
 }
 
+/// The nodes that the commit reserve has room for.
 fn reserved(leader: &Leader) -> u64 {
-    leader.store.root().unwrap().reserve().iter().map(Extent::len).sum()
+    let blocks: u64 = leader.store.root().unwrap().reserve().iter().map(Extent::len).sum();
+    blocks / leader.store.volume.volume().node_blocks()
 }
 
 /// Leaders crash in succession until their quarantined reserves use up all space. Once they are
 /// known to be fenced, the last leader recovers that space without running a request.
 #[test]
 fn quarantine_of_fenced_leaders_refills_reserve() {
-    let mut world = World::new(6);
+    refill_from_quarantine(World::new(6));
+    refill_from_quarantine(World::new(7));
+}
+
+fn refill_from_quarantine(mut world: World) {
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut round = 0;
     let mut leader = loop {
@@ -817,7 +860,11 @@ fn quarantine_of_fenced_leaders_refills_reserve() {
 /// name, with live nodes between them.
 #[test]
 fn nodes_freed_within_commit_are_spilled() {
-    let mut world = World::new(8);
+    spill_returned_nodes(World::new(8));
+    spill_returned_nodes(World::new(9));
+}
+
+fn spill_returned_nodes(mut world: World) {
     let (disk, rng) = (&mut world.disk, &mut world.rng);
     let mut leader = loaded(1, disk, rng);
     leader.store.take_over(Term::new(1, 0), &FencedLeaders::NONE).unwrap();

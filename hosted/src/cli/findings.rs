@@ -22,6 +22,10 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::Ring => "a root is corrupt; the newest valid root is used",
         Id::Root => "there is no valid root, or the newest is older than a confirmed commit",
         Id::Node => "a tree node is corrupt, and its subtree is lost",
+        Id::RootCopy => {
+            "one copy of the newest root is bad; the other is used, and nothing is lost"
+        }
+        Id::NodeCopy => "one copy of a tree node is bad; the other is used, and nothing is lost",
         Id::Record => "a tree record is malformed",
         Id::FreeTrees => "these blocks are in only one of the two free trees",
         Id::FreeBlocks => "the root's count of free blocks is wrong",

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! * Nothing is written. Corrupt metadata is reported, never interpreted.
+//! * With redundancy, a bad node or root is read from its copy.
 //! * A tree is read node by node and only while its keys ascend, so every traversal terminates.
 
 use super::device::{DeviceReader, corruption_name};
@@ -11,7 +12,7 @@ use crate::failure::Failure;
 use outrider_core::error::Corruption;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::btree::{self, Node, TreeRoot};
-use outrider_core::format::layout::{ROOT_BLKNO, ROOT_PAIRS};
+use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use outrider_core::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LoanKey, ManifestEntry, ManifestKey, OpenSeq,
     Pool, list,
@@ -51,21 +52,51 @@ impl Volume {
         Failure::new(format!("block {blkno} of {name} is corrupt ({what}); run outrider check"))
     }
 
-    /// Reads all blocks of the root ring.
+    /// Reads the root ring, and those blocks of the mirror ring that differ from it. An unreadable
+    /// block is left out if its copy is blank or valid.
     pub(crate) fn ring(&self) -> Result<Vec<RingBlock>, Failure> {
-        let (volume, blocks) = (self.super_block.volume(), self.super_block.blocks());
-        let read = |at| {
-            let blkno = ROOT_BLKNO.plus(at);
-            let block = self.device.read(blkno)?;
-            Ok((
-                blkno,
-                match block.0 == [0; BLOCK_BYTES] {
-                    true => Ok(None),
-                    false => Root::open(&block, &volume, blkno, blocks).map(Some),
-                },
-            ))
+        let rank = |(_, root): &RingBlock| root.map(|root| root.as_ref().map(Root::rank));
+        let mut blocks = Vec::new();
+        for blkno in (0..RING_BLOCKS).map(|at| ROOT_BLKNO.plus(at)) {
+            let mirror = self.super_block.other_root_copy(blkno).map(|at| self.ring_block(at));
+            match (self.ring_block(blkno), mirror) {
+                (Ok(first), Some(Ok(mirror))) if rank(&first) != rank(&mirror) => {
+                    blocks.extend([first, mirror]);
+                }
+                (Ok(first), None | Some(Ok(_))) => blocks.push(first),
+                (Ok(copy @ (_, Ok(_))), Some(Err(_))) | (Err(_), Some(Ok(copy @ (_, Ok(_))))) => {
+                    blocks.push(copy);
+                }
+                (Err(failure), _) | (_, Some(Err(failure))) => return Err(failure),
+            }
+        }
+        Ok(blocks)
+    }
+
+    fn ring_block(&self, blkno: BlockNo) -> Result<RingBlock, Failure> {
+        let block = self.device.read(blkno)?;
+        let root = match block.0 == [0; BLOCK_BYTES] {
+            true => Ok(None),
+            false => Root::open_copy(&block, &self.super_block, blkno).map(Some),
         };
-        (0..2 * ROOT_PAIRS).map(read).collect()
+        Ok((blkno, root))
+    }
+
+    /// Reads and verifies one copy of a node.
+    fn node_copy(&self, blkno: BlockNo, seq: u64) -> Result<Box<Block>, Failure> {
+        let block = self.device.read(blkno)?;
+        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(seq) };
+        let opened = block::open(&block, &self.super_block.volume(), &promise);
+        opened.and_then(|()| btree::parse(&block)).map_err(|what| self.corrupt(blkno, what))?;
+        Ok(block)
+    }
+
+    /// Reads a node or, if it is bad, its mirror.
+    fn node(&self, at: btree::BlockRef) -> Result<Box<Block>, Failure> {
+        self.node_copy(at.blkno(), at.seq()).or_else(|failure| {
+            let mirror = at.blkno().0.checked_add(1).filter(|_| self.super_block.is_redundant());
+            mirror.and_then(|blkno| self.node_copy(BlockNo(blkno), at.seq()).ok()).ok_or(failure)
+        })
     }
 
     /// The newest valid root.
@@ -119,10 +150,7 @@ impl Volume {
     ) -> Result<(), Failure> {
         let blkno = at.blkno();
         let corrupt = |what| self.corrupt(blkno, what);
-        let block = self.device.read(blkno)?;
-        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.seq()) };
-        block::open(&block, &self.super_block.volume(), &promise).map_err(corrupt)?;
-        btree::parse(&block).map_err(corrupt)?;
+        let block = self.node(at)?;
         let node = Node::new(&block);
         if node.kind() != kind || node.level() != level {
             return Err(corrupt(Corruption::Level));

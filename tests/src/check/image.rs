@@ -55,6 +55,6 @@ pub fn check(image: &DiskImage, volume: &Super) -> Vec<Finding> {
 /// because a crash during their write is expected to leave them.
 #[must_use]
 pub fn first_corruption(image: &DiskImage, volume: &Super) -> Option<Finding> {
-    let is_wrong = |finding: &Finding| !matches!(finding.id, Id::Ring | Id::Quorum);
+    let is_wrong = |finding: &Finding| !matches!(finding.id, Id::Ring | Id::RootCopy | Id::Quorum);
     check(image, volume).into_iter().find(is_wrong)
 }

@@ -134,7 +134,7 @@ impl LeaderChecker {
         }
     }
 
-    /// Checks the newest root on the device.
+    /// Checks the newest root of the first ring, which must suffice without the mirror ring.
     fn check_roots(&mut self, world: &World, host: HostId) -> Result<(), String> {
         let Some(server) = world.guest::<Server<'static>>(host) else { return Ok(()) };
         let commits = server.counters().commits;
@@ -186,11 +186,14 @@ impl LeaderChecker {
         }
         self.nodes += 1;
         let blkno = at.node.blkno();
-        let block = world.disk().durable().block(blkno.0);
-        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
-        let opened = open(block, &self.volume.volume(), &promise).and_then(|()| parse(block));
-        opened.map_err(|what| format!("block {blkno} is not durable: {what:?}"))?;
-        let node = Node::new(block);
+        let (durable, volume) = (world.disk().durable(), self.volume.volume());
+        for blkno in (0..volume.node_blocks()).map(|copy| blkno.plus(copy)) {
+            let block = durable.block(blkno.0);
+            let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
+            let opened = open(block, &volume, &promise).and_then(|()| parse(block));
+            opened.map_err(|what| format!("block {blkno} is not durable: {what:?}"))?;
+        }
+        let node = Node::new(durable.block(blkno.0));
         if node.level() == 0 {
             return Ok(());
         }

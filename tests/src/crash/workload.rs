@@ -264,7 +264,7 @@ impl Recorded {
         recovered: &Recovered,
     ) -> Result<usize, String> {
         let may_be_torn = |finding: &Finding| match finding.id {
-            Id::Ring | Id::Quorum => Some(finding.blkno.0) == torn,
+            Id::Ring | Id::RootCopy | Id::Quorum => Some(finding.blkno.0) == torn,
             _ => false,
         };
         let found = recovered.findings.iter().find(|finding| !may_be_torn(finding));

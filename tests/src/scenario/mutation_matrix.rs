@@ -55,7 +55,10 @@
 //!   election tests catch it.
 //! * [`Mutant::ChecksumSkipped`]: cluster simulations corrupt no blocks. The corruption tests catch
 //!   it.
-//! * [`Mutant::LostRootIgnored`]: no root is corrupted there.
+//! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
+//! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
+//!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
+//!   and account for every block.
 //! * [`Mutant::WriteWithoutDeviceCheck`], [`Mutant::MountWithoutDeviceCheck`],
 //!   [`Mutant::HeadIgnored`]: the device is never reformatted there.
 //! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::SnapshotWithoutDeviceCheck`],
@@ -140,6 +143,11 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::EvictionWithoutWindow => {
             (server(200), Detector::Script(scripted::LEADER_CRASHES))
         }
+        Mutant::MirrorNotWritten
+        | Mutant::MirrorNotFreed
+        | Mutant::MirrorRootNotWritten
+        | Mutant::MirrorRingNotRead
+        | Mutant::OddReserve => (None, Detector::Core("redundancy_mutants_caught")),
         Mutant::RootInPlace => (server(100), Detector::Script(scripted::LEADER_CRASHES_AT_ROOT)),
         Mutant::NumberedTwice => (server(200), Detector::Script(scripted::ANSWERS_LOST)),
         Mutant::AnswerKeptTillSent => (server(50), Detector::Script(scripted::CONNECTION_LOST)),

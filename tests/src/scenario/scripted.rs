@@ -21,7 +21,7 @@ use crate::sim::faults::Fault;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::format::layout::{FIRST_BLKNO, ROOT_BLKNO};
+use outrider_core::format::layout::{FIRST_BLKNO, ROOT_BLKNO, default_mirror_ring};
 use outrider_core::server::{CompactionCounters, Server};
 use std::ops::Range;
 use std::time::Duration;
@@ -138,7 +138,7 @@ fn is_root(blkno: u64) -> bool {
 }
 
 fn is_block(blkno: u64) -> bool {
-    blkno >= FIRST_BLKNO.0
+    (FIRST_BLKNO.0..default_mirror_ring(server::BLOCKS).0).contains(&blkno)
 }
 
 fn leader_paused(at: fn(u64) -> bool, seeds: Range<u64>) -> Result<(), Violation> {

@@ -28,7 +28,8 @@ use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, Length, LengthKey, LoanKey,
     ManifestEntry, ManifestKey, OwnerKind, Pool, QuarantineKey, extent, list,
 };
-use outrider_core::format::root::{LEVELS, Root, TAKEOVER_NODES};
+use outrider_core::format::root::{LEVELS, Root, takeover_blocks};
+use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{Payload, ServerAnswer};
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::format::{BlockNo, ClientId, CommitNo, Seq, Term};
@@ -541,6 +542,7 @@ fn is_compatible(one: Mode, other: Mode) -> bool {
 
 struct BlockAccounting<'w> {
     world: &'w World,
+    volume: Super,
     /// The owner of each block, as an index into `names`. Index 0 means no owner.
     owners: Vec<u8>,
     names: Vec<&'static str>,
@@ -561,6 +563,7 @@ impl<'w> BlockAccounting<'w> {
     fn new(world: &'w World) -> BlockAccounting<'w> {
         BlockAccounting {
             world,
+            volume: volume(),
             owners: vec![0; BLOCKS as usize],
             names: vec!["no owner"],
             clients: BTreeMap::new(),
@@ -601,12 +604,15 @@ impl<'w> BlockAccounting<'w> {
         }
         let blkno = at.node.blkno();
         let world = self.world;
-        let block = world.disk().content(blkno);
-        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
-        open(block, &volume().volume(), &promise).map_err(|what| format!("{blkno}: {what:?}"))?;
-        parse(block).map_err(|what| format!("{blkno}: {what:?}"))?;
-        self.add(Extent::new(blkno, 1), "a node")?;
-        let node = Node::new(block);
+        let volume = self.volume.volume();
+        for blkno in (0..volume.node_blocks()).map(|copy| blkno.plus(copy)) {
+            let block = world.disk().content(blkno);
+            let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(at.node.seq()) };
+            let opened = open(block, &volume, &promise).and_then(|()| parse(block));
+            opened.map_err(|what| format!("{blkno}: {what:?}"))?;
+        }
+        self.add(Extent::new(blkno, volume.node_blocks()), "a node")?;
+        let node = Node::new(world.disk().content(blkno));
         for index in 0..node.count() {
             if node.level() > 0 {
                 let (height, reserved) = (at.height - 1, [0; 7]);
@@ -705,8 +711,11 @@ impl<'w> BlockAccounting<'w> {
         })?;
         self.tree(&fields.open_seqs, &mut |_, _, _| Ok(()))?;
         for start in fields.takeover.iter().filter(|start| start.get() != 0) {
-            let reserve = Extent::new(BlockNo(start.get()), 2 * TAKEOVER_NODES);
+            let reserve = Extent::new(BlockNo(start.get()), takeover_blocks(&self.volume.volume()));
             self.add(reserve, "a takeover reserve")?;
+        }
+        if let Some(ring) = self.volume.mirror_ring() {
+            self.add(ring, "the mirror ring")?;
         }
         root.reserve().iter().try_for_each(|extent| self.add(*extent, "the commit reserve"))
     }
@@ -719,7 +728,7 @@ impl<'w> BlockAccounting<'w> {
         for (host, blkno) in writes {
             let owner = self.names[usize::from(self.owners[blkno.0 as usize])];
             let lent: &[&str] = match host.0 < SERVERS {
-                true => &["the commit reserve", "a takeover reserve"],
+                true => &["the commit reserve", "a takeover reserve", "the mirror ring"],
                 false => &["a loan"],
             };
             if owner != "the quarantine" && !lent.contains(&owner) {
