@@ -184,7 +184,7 @@ pub use scan::SlotView;
 pub use timing::{DRIFT_PERCENT, Timing, TimingError};
 pub use voter::{
     CheckToken, Config, ConfigError, DeviceProblem, Exclusion, Identity, Loss, ManualFence, Notice,
-    Refusal, Role, Slots, Voter, VoterBlocks, Writes,
+    Refusal, Role, Slots, SuperEvent, Voter, VoterBlocks, Writes,
 };
 pub use watcher::{Leader, Watcher, WatcherBlocks};
 

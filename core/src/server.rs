@@ -62,7 +62,7 @@ pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::Term;
-use crate::format::layout::QUORUM_BLKNO;
+use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
@@ -132,6 +132,7 @@ impl<'m> Server<'m> {
         let voter = quorum::Config {
             volume: volume.volume(),
             base: QUORUM_BLKNO,
+            spare: spare_blkno(volume.blocks()),
             slot: config.slot,
             voters: Slots::of(volume),
             config_gen: volume.generation(),

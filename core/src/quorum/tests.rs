@@ -7,4 +7,5 @@ mod corruption;
 mod random;
 mod scripted;
 mod sim;
+mod super_copies;
 mod units;

@@ -44,12 +44,16 @@
 
 mod device_check;
 mod judge;
+mod super_copies;
 mod write;
+
+pub use super_copies::SuperEvent;
 
 use self::write::{DEVICE_CHECK, FLUSH, WRITE, Writing};
 use super::scan::{Scan, ScanBlocks, SlotView};
 use super::timing::{Timing, TimingError, earlier, ms};
 use crate::arena::{Arena, ArenaFull};
+use crate::format::bad_block::BadBlock;
 use crate::format::block::Volume;
 use crate::format::quorum::{BootId, HostId, Incarnation, ROUND_MAX, Slot, State};
 use crate::format::super_block::Super;
@@ -108,6 +112,8 @@ pub struct Config {
     pub volume: Volume,
     /// First block of the quorum area.
     pub base: BlockNo,
+    /// The spare super block.
+    pub spare: BlockNo,
     /// The voter's slot.
     pub slot: Slot,
     /// All configured slots, including `slot`.
@@ -514,6 +520,23 @@ impl<'m> Voter<'m> {
         self.device_problem
     }
 
+    /// Returns the super block or its spare, if the device checks have found one bad.
+    #[must_use]
+    pub fn bad_super_block(&self) -> Option<BadBlock> {
+        self.device_check.copies.bad()
+    }
+
+    /// Returns the next change of [`bad_super_block`](Self::bad_super_block). Any completion may
+    /// cause one.
+    pub fn poll_super_event(&mut self) -> Option<SuperEvent> {
+        self.device_check.copies.poll_event()
+    }
+
+    /// Makes the next device check read the spare super block too.
+    pub fn check_spare(&mut self) {
+        self.device_check.copies.request_spare();
+    }
+
     /// Returns the result of the last read of `slot`.
     #[must_use]
     pub fn view(&self, slot: Slot) -> &SlotView {
@@ -744,7 +767,7 @@ impl<'m> Voter<'m> {
         let write = match self.writing {
             Writing::Idle => self.write_due(),
             Writing::FlushDue(_) => Some(Instant::default()),
-            Writing::DeviceCheck(_) if self.device_check.has_reads() => Some(Instant::default()),
+            Writing::DeviceCheck(_) if self.device_check.has_requests() => Some(Instant::default()),
             Writing::DeviceCheck(_) | Writing::Write(_) | Writing::Flush(_) => None,
         };
         let scan = if self.scan.is_idle() { self.scan_due() } else { self.scan.deadline() };
@@ -756,7 +779,7 @@ impl<'m> Voter<'m> {
         self.expire(now);
         match done.tag.0 - self.config.tag_base {
             WRITE | FLUSH => self.on_write_step(now, done),
-            tag @ DEVICE_CHECK.. => self.on_device_check_read(now, tag - DEVICE_CHECK, done),
+            tag @ DEVICE_CHECK.. => self.on_device_check(now, tag - DEVICE_CHECK, done),
             _ => {
                 if self.scan.handle_completion(now, done) {
                     self.on_scan(now);

@@ -13,13 +13,14 @@ use crate::volume::exclusive::in_use;
 use crate::volume::signature;
 use outrider_core::error::Error;
 use outrider_core::format::item::Time;
-use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
-use outrider_core::format::super_block::{ClusterLimits, Identity};
+use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, spare_blkno};
+use outrider_core::format::super_block::{ClusterLimits, Identity, Super};
 use outrider_core::mkfs::{Mkfs, MkfsParams};
-use outrider_hal::{BLOCK_BYTES, Endpoint, Entropy};
+use outrider_hal::{BLOCK_BYTES, Block, Endpoint, Entropy};
 use outrider_hosted::platform::clock::SystemEntropy;
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use uuid::{Builder, Uuid};
@@ -73,11 +74,14 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     check_size(bytes, &name.to_string())?;
     let held =
         signature::find(&file, present).map_err(|error| system_error(path, "read", &error))?;
+    // Reopen for direct I/O: the page cache may be stale.
+    let reader = DeviceReader::open(path)?;
+    let old = reader.volume_or_spare().ok();
     if let Some(what) = held.filter(|_| config.force == 0) {
         return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
     }
     if config.force < 2 {
-        refuse_if_in_use(path)?;
+        old.as_ref().map_or(Ok(()), |old| refuse_if_in_use(&reader, old, path))?;
     }
     if config.size.is_some()
         && let Err(error) = file.set_len(bytes)
@@ -91,15 +95,19 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let blocks = (bytes / BLOCK_BYTES as u64).min(BLOCKS_MAX);
     let identity = identity(config, blocks)?;
     let uuid = Uuid::from_bytes(identity.uuid);
+    // The spare of a smaller volume is not where the new one goes, but could still be found.
+    if let Some(old) = old.filter(|old| old.blocks() < blocks) {
+        let at = spare_blkno(old.blocks()).0 * BLOCK_BYTES as u64;
+        let erased =
+            file.write_all_at(&Box::new(Block::ZERO).0, at).and_then(|()| file.sync_data());
+        erased.map_err(|error| system_error(path, "write to", &error))?;
+    }
     format(path, identity, config.is_redundant).map(|()| (uuid, blocks))
 }
 
 /// Refuses to overwrite a volume whose server is running on any host.
-fn refuse_if_in_use(path: &Path) -> Result<(), Failure> {
-    // Reopen for direct I/O: the page cache may be stale.
-    let reader = DeviceReader::open(path)?;
-    let Ok(volume) = reader.volume_or_spare() else { return Ok(()) };
-    match in_use::running_server(&reader, &volume)? {
+fn refuse_if_in_use(reader: &DeviceReader, volume: &Super, path: &Path) -> Result<(), Failure> {
+    match in_use::running_server(reader, volume)? {
         None => Ok(()),
         Some(slot) => Err(Failure::new(format!(
             "{} holds a volume in use: the server of slot {slot} is running, on this or another \

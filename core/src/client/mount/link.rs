@@ -11,6 +11,7 @@ mod reach_probe;
 
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
+use crate::format::layout::spare_blkno;
 use crate::format::wire::Kind;
 use crate::format::wire::message::ClientRequest;
 use crate::net::ClientSessionLimits;
@@ -78,9 +79,9 @@ impl<'m> Link<'m> {
     }
 
     /// Makes no connections, and only reads the quorum blocks and checks the device.
-    pub(super) fn watch_only(&mut self, now: Instant) {
+    pub(super) fn watch_only(&mut self, now: Instant, blocks: u64) {
         self.leader.only_watch();
-        self.device_check.begin(now);
+        self.device_check.begin(now, spare_blkno(blocks));
     }
 
     /// Handles admission by a leader.

@@ -115,7 +115,7 @@ impl<'m> Mount<'m> {
         self.ops.feed.note_stable(seq_stable);
         self.transactions.open(seq_open);
         self.space.statfs.update(now, &volume.statfs);
-        self.link.watch_only(now);
+        self.link.watch_only(now, self.config.volume.blocks());
         self.snapshot = Some(LocalServer { root, grants: 0 });
         true
     }

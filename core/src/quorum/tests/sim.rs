@@ -415,6 +415,7 @@ impl<'m> Sim<'m> {
         let config = Config {
             volume: VOLUME,
             base: BASE,
+            spare: BlockNo(1 << 20),
             slot,
             voters: self.voters,
             config_gen: 1,

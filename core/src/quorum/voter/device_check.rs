@@ -1,73 +1,160 @@
 //! The device check before each write of the own block: verifies that the device still holds the
-//! volume.
+//! volume. If the super block is bad, [`super_copies`](super::super_copies) decides.
 //!
 //! # Invariants
 //!
 //! * The super block and the [head](crate::format::head) blocks are read in parallel, so a check
-//!   takes as long as one read.
-//! * A failed read is no evidence that the volume was replaced, and does not set `is_gone`.
+//!   usually takes as long as one read. Any further requests are made one at a time.
+//! * A failed read is no evidence that the volume was replaced.
 
+use super::super_copies::{Context, Expected, Step, SuperCopies};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::SUPER_BLKNO;
-use crate::format::super_block::is_super_of;
-use outrider_hal::{Block, BlockNo, BlockOp, Completion};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockResult, Completion, Instant};
 
 const BLKNOS: [BlockNo; READS] = [HEAD_BLKNOS[0], HEAD_BLKNOS[1], SUPER_BLKNO];
-/// Number of reads in a device check.
+/// Number of parallel reads in a device check, and of its buffers.
 pub(super) const READS: usize = HEAD_BLKNOS.len() + 1;
+/// The buffers for the evidence, the spare and the primary.
+const EVIDENCE: usize = 0;
+const SPARE: usize = 1;
+const PRIMARY: usize = 2;
 
 /// The state of a device check, reused for each check.
 pub(super) struct DeviceCheck<'m> {
-    /// The buffer for each read; `None` while that read is in flight.
+    /// The buffers; `None` while in flight.
     blocks: [Option<&'m mut Block>; READS],
-    /// Number of reads submitted.
+    /// The results of the parallel reads.
+    results: [BlockResult; READS],
+    /// Number of parallel reads submitted.
     sent: usize,
+    /// The step that follows the parallel reads, once they have completed.
+    step: Option<Step>,
+    context: Context,
     head: Head,
-    is_gone: bool,
+    is_head_taken: bool,
+    pub(super) copies: SuperCopies,
 }
 
 impl<'m> DeviceCheck<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<DeviceCheck<'m>, ArenaFull> {
         let mut blocks = arena.slice(READS as u32, |_| Block::ZERO)?.iter_mut();
-        let blocks = core::array::from_fn(|_| blocks.next());
-        Ok(DeviceCheck { blocks, sent: READS, head: Head::default(), is_gone: false })
+        Ok(DeviceCheck {
+            blocks: core::array::from_fn(|_| blocks.next()),
+            results: [Ok(()); READS],
+            sent: READS,
+            step: None,
+            context: Context { is_leader: false, fixed: [BlockNo(0); 3] },
+            head: Head::default(),
+            is_head_taken: false,
+            copies: SuperCopies::new(),
+        })
     }
 
-    pub(super) fn begin(&mut self) {
-        (self.sent, self.is_gone) = (0, false);
+    pub(super) fn begin(&mut self, context: Context) {
+        (self.sent, self.step, self.context, self.is_head_taken) = (0, None, context, false);
     }
 
-    /// Returns true if [`poll_read`](Self::poll_read) would return a read.
-    pub(super) fn has_reads(&self) -> bool {
-        self.sent < READS
+    /// Returns true if [`poll_request`](Self::poll_request) would return a request.
+    pub(super) fn has_requests(&self) -> bool {
+        self.sent < READS || self.step.is_some() && self.is_idle()
     }
 
-    /// Returns the next read and its index within the check.
-    pub(super) fn poll_read(&mut self) -> Option<(u64, BlockOp<'m>)> {
-        let nth = self.sent;
-        let block = self.blocks.get_mut(nth)?.take().expect("the previous check has finished");
-        self.sent += 1;
-        Some((nth as u64, BlockOp::Read(BLKNOS[nth], block)))
+    fn is_idle(&self) -> bool {
+        self.blocks.iter().all(Option::is_some)
     }
 
-    /// Handles a read completion. After the last one, returns whether the volume `fsid` is gone
-    /// from the device.
-    pub(super) fn handle_read(
+    /// Ends the check if its next request is a write that is no longer allowed, and returns true.
+    pub(super) fn skip_write(
         &mut self,
+        now: Instant,
+        expected: &Expected,
+        may_write: bool,
+    ) -> bool {
+        let is_next = matches!(self.step, Some(Step::Write(_))) && self.is_idle();
+        let skips = is_next && !(may_write && self.copies.is_evidence_fresh(now, expected));
+        if skips {
+            self.step = None;
+        }
+        skips
+    }
+
+    /// Returns the next request and the index of its buffer.
+    pub(super) fn poll_request(&mut self, expected: &Expected) -> Option<(u64, BlockOp<'m>)> {
+        if !self.has_requests() {
+            return None;
+        }
+        let (nth, blkno) = match self.step {
+            None => {
+                self.sent += 1;
+                (self.sent - 1, BLKNOS[self.sent - 1])
+            }
+            Some(Step::Spare) => (SPARE, expected.spare),
+            Some(Step::Evidence(nth)) => (EVIDENCE, self.context.evidence(nth)?),
+            Some(Step::Write(SUPER_BLKNO)) => (SPARE, SUPER_BLKNO),
+            Some(Step::Write(spare)) => (PRIMARY, spare),
+            Some(Step::Done { .. }) => unreachable!("the last step is not stored"),
+        };
+        let block = self.blocks[nth].take().expect("the buffer's previous request has completed");
+        if let Some(Step::Write(_)) = self.step {
+            expected.reseal(block, blkno);
+            return Some((nth as u64, BlockOp::Write(blkno, block)));
+        }
+        Some((nth as u64, BlockOp::Read(blkno, block)))
+    }
+
+    /// Handles a completion. After the last one, returns whether the volume is gone from the
+    /// device.
+    pub(super) fn handle_completion(
+        &mut self,
+        now: Instant,
         nth: u64,
         done: Completion<'m>,
-        fsid: u64,
+        expected: &Expected,
     ) -> Option<bool> {
-        let BlockOp::Read(blkno, block) = done.op else {
-            unreachable!("a device check only reads")
+        let (BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block)) = done.op else {
+            unreachable!("a device check does not flush")
         };
-        self.is_gone |= match done.result {
-            Err(_) => false,
-            Ok(()) if blkno == SUPER_BLKNO => !is_super_of(block, fsid),
-            Ok(()) => self.head.shows_reuse(blkno, block),
+        let (nth, result) = (nth as usize, done.result);
+        let next = match self.step {
+            None => {
+                self.results[nth] = result;
+                self.is_head_taken |=
+                    result.is_ok() && nth != PRIMARY && self.head.shows_reuse(blkno, block);
+                None
+            }
+            Some(Step::Spare) => Some(self.copies.on_spare(now, expected, (block, result))),
+            Some(Step::Evidence(nth)) => {
+                let read = (blkno, &*block, result);
+                Some(self.copies.on_evidence(nth, expected, &self.context, &mut self.head, read))
+            }
+            Some(Step::Write(_)) => Some(self.copies.on_written(result)),
+            Some(Step::Done { .. }) => unreachable!("the last step is not stored"),
         };
-        self.blocks[nth as usize] = Some(block);
-        (!self.has_reads() && self.blocks.iter().all(Option::is_some)).then_some(self.is_gone)
+        self.blocks[nth] = Some(block);
+        match next.or_else(|| self.after_parallel_reads(now, expected))? {
+            Step::Done { is_gone } => {
+                self.step = None;
+                Some(is_gone)
+            }
+            step @ (Step::Spare | Step::Evidence(_) | Step::Write(_)) => {
+                self.step = Some(step);
+                None
+            }
+        }
+    }
+
+    /// The step after the parallel reads; `None` until all have completed.
+    fn after_parallel_reads(&mut self, now: Instant, expected: &Expected) -> Option<Step> {
+        if self.sent < READS || !self.is_idle() {
+            return None;
+        }
+        // If every read fails, the path to the device is at fault, not the super block.
+        if self.is_head_taken || self.results.iter().all(Result::is_err) {
+            return Some(Step::Done { is_gone: self.is_head_taken });
+        }
+        let primary = (self.blocks[PRIMARY].as_deref()?, self.results[PRIMARY]);
+        Some(self.copies.on_primary(now, expected, &self.context, primary))
     }
 }

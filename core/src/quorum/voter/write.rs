@@ -1,8 +1,10 @@
 //! Writes of the own block: device check, write, flush, and the resulting phase change.
 
+use super::super_copies::{Context, Expected};
 use super::{DeviceProblem, LeaderState, Notice, Phase, Refusal, Voter};
-use crate::format::Term;
-use crate::format::quorum::{SLOTS, SlotRecord, State, seq_after};
+use crate::format::layout::root_blkno;
+use crate::format::quorum::{SLOTS, Slot, SlotRecord, State, seq_after};
+use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::quorum::timing::ms;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
@@ -93,7 +95,11 @@ impl<'m> Voter<'m> {
             self.scan.restart_observation(self.config.slot, now);
             self.phase = Phase::Watching { since: Some(now) };
         }
-        if self.device_check.has_reads() {
+        let may_heal = matches!(self.phase, Phase::Following { .. } | Phase::Leading(_));
+        if self.device_check.skip_write(now, &self.expected_super(), may_heal) {
+            self.end_device_check(now, false);
+        }
+        if self.device_check.has_requests() {
             return self.poll_device_check();
         }
         if let Writing::FlushDue(sent) = self.writing {
@@ -116,7 +122,7 @@ impl<'m> Voter<'m> {
         let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
         if !is_checked && !is_active(Mutant::WriteWithoutDeviceCheck) {
             self.writing = Writing::DeviceCheck(now);
-            self.device_check.begin();
+            self.device_check.begin(self.check_context());
             return self.poll_device_check();
         }
         let record = self.record_for(desired);
@@ -132,7 +138,24 @@ impl<'m> Voter<'m> {
     }
 
     fn poll_device_check(&mut self) -> Option<BlockRequest<'m>> {
-        self.device_check.poll_read().map(|(nth, read)| self.request(DEVICE_CHECK + nth, read))
+        let (nth, op) = self.device_check.poll_request(&self.expected_super())?;
+        Some(self.request(DEVICE_CHECK + nth, op))
+    }
+
+    fn expected_super(&self) -> Expected {
+        let config = &self.config;
+        let (generation, lease) = (config.config_gen, config.timing.lease());
+        Expected { volume: config.volume, generation, spare: config.spare, lease }
+    }
+
+    fn check_context(&self) -> Context {
+        let (own, base) = (self.config.slot, self.config.base);
+        // The last slots are the least likely to have a voter, whose late write could restore it.
+        let other = Slot::ALL[SLOTS - if own.index() == SLOTS - 1 { 2 } else { 1 }];
+        // mkfs writes the first commit.
+        let (term, commit) = self.confirmed.max((Term::NONE, CommitNo(1)));
+        let fixed = [own.blkno(base), other.blkno(base), root_blkno(term, commit)];
+        Context { is_leader: self.leader_state().is_some(), fixed }
     }
 
     fn request(&self, tag: u64, op: BlockOp<'m>) -> BlockRequest<'m> {
@@ -164,11 +187,14 @@ impl<'m> Voter<'m> {
         }
     }
 
-    pub(super) fn on_device_check_read(&mut self, now: Instant, nth: u64, done: Completion<'m>) {
-        let Some(is_gone) = self.device_check.handle_read(nth, done, self.config.volume.fsid)
-        else {
-            return;
-        };
+    pub(super) fn on_device_check(&mut self, now: Instant, nth: u64, done: Completion<'m>) {
+        let expected = self.expected_super();
+        if let Some(is_gone) = self.device_check.handle_completion(now, nth, done, &expected) {
+            self.end_device_check(now, is_gone);
+        }
+    }
+
+    fn end_device_check(&mut self, now: Instant, is_gone: bool) {
         let Writing::DeviceCheck(at) = core::mem::replace(&mut self.writing, Writing::Idle) else {
             unreachable!("no such request is in flight")
         };

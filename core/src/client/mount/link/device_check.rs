@@ -19,6 +19,8 @@
 //! * The mount fails only after two reads show that the device holds something else.
 //! * A read-only mount does not check the [head](crate::format::head): it may be salvaging what is
 //!   left.
+//! * A snapshot mount that has seen neither block intact was started from the spare super block,
+//!   and checks that instead.
 
 use super::Link;
 use crate::arena::{Arena, ArenaFull};
@@ -32,7 +34,7 @@ use crate::format::super_block::is_super_of;
 use crate::mutant::{Mutant, is_active};
 use crate::quorum::Leader;
 use core::time::Duration;
-use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant, Tag};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
 
 /// Checks per lease period.
 const PER_LEASE: u32 = 4;
@@ -42,6 +44,10 @@ pub(in crate::client::mount) struct DeviceCheck<'m> {
     volume: Volume,
     tag: u64,
     period: Duration,
+    /// The super block that confirms a foreign quorum block: the primary, or the spare.
+    identity: BlockNo,
+    /// The spare super block, while a snapshot mount may still turn to it.
+    spare: Option<BlockNo>,
     /// Quorum slot of the leader that last admitted the client; `None` before the first.
     slot: Option<Slot>,
     /// The leader's incarnation, and the sequence number last seen in its block.
@@ -100,6 +106,8 @@ impl<'m> DeviceCheck<'m> {
             volume,
             tag,
             period: lease / PER_LEASE,
+            identity: SUPER_BLKNO,
+            spare: None,
             slot: None,
             leader: Incarnation::default(),
             seq: 0,
@@ -115,7 +123,8 @@ impl<'m> DeviceCheck<'m> {
     }
 
     /// Starts to check only the volume's identity, without a leader.
-    pub(super) fn begin(&mut self, now: Instant) {
+    pub(super) fn begin(&mut self, now: Instant, spare: BlockNo) {
+        self.spare = Some(spare);
         (self.slot, self.due) = (Some(Slot::ALL[0]), now);
     }
 
@@ -147,7 +156,7 @@ impl<'m> DeviceCheck<'m> {
                 self.began = now;
                 self.slot?.blkno(QUORUM_BLKNO)
             }
-            Next::Super => SUPER_BLKNO,
+            Next::Super => self.identity,
             Next::Head { nth, .. } => HEAD_BLKNOS[nth],
         };
         let block = self.block.take()?;
@@ -163,6 +172,9 @@ impl<'m> DeviceCheck<'m> {
             false => Next::Quorum,
         };
         let fsid = self.volume.fsid;
+        if done.result.is_ok() && header(block).fsid.get() == fsid {
+            self.spare = None;
+        }
         let (shown, next) = match (self.next, done.result) {
             (Next::Quorum | Next::Super, Err(_)) => {
                 self.proven_at = self.proven_at.max(self.began);
@@ -173,6 +185,10 @@ impl<'m> DeviceCheck<'m> {
             }
             (Next::Quorum, Ok(())) => (self.check_quorum_block(block), head(0)),
             (Next::Super, Ok(())) if is_super_of(block, fsid) => (Finding::Nothing, head(0)),
+            (Next::Super, Ok(())) if let Some(spare) = self.spare.take() => {
+                self.identity = spare;
+                (Finding::Nothing, Next::Super)
+            }
             (Next::Super, Ok(())) => (Finding::Replaced, Next::Quorum),
             (Next::Head { nth, is_doubtful }, Ok(())) if self.head.shows_reuse(blkno, block) => {
                 match is_doubtful {
