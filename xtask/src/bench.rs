@@ -4,6 +4,7 @@ mod boot;
 mod failover;
 mod idle;
 mod mount;
+mod repair;
 
 use crate::cluster::{self, Kind};
 use crate::stress::simulate;
@@ -19,6 +20,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const IDLE: &str = "idle";
     const LOCKS: &str = "locks";
     const MOUNT: &str = "mount";
+    const REPAIR: &str = "repair";
     const SERVER: &str = "server";
     // Only options may follow these names.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
@@ -26,6 +28,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),
         Some((MOUNT, options)) => return mount::run(tools, options),
+        Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),
         Some((LOCKS, [])) => return lock_cost(tools),
         Some(_) | None => {}
