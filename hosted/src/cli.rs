@@ -18,6 +18,8 @@ pub(crate) mod output;
 mod print;
 mod probe;
 mod progress;
+mod repair;
+mod salvage;
 pub(crate) mod server;
 mod stat;
 mod status;
@@ -56,6 +58,8 @@ pub(crate) enum Command {
     Print(print::Options),
     Probe(probe::Options),
     Check(check::Options),
+    Repair(repair::Options),
+    Salvage(salvage::Options),
     Tune(tune::Options),
     Server(server::Options),
     Mount(mount::Options),
@@ -87,6 +91,8 @@ impl Command {
             Command::Print(options) => Some(&mut options.device),
             Command::Probe(options) => options.device.as_mut(),
             Command::Check(options) => Some(&mut options.device),
+            Command::Repair(options) => Some(&mut options.device),
+            Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
             Command::Server(options) => Some(&mut options.device),
             Command::Mount(options) => Some(&mut options.device),
@@ -112,9 +118,9 @@ impl Command {
 
 /// Runs a command and returns its exit code.
 pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
-    let is_check = matches!(program.command, Command::Check(_));
+    let is_fsck = matches!(program.command, Command::Check(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
-        *device = crate::volume::tag::resolve(device).map_err(|failure| match is_check {
+        *device = crate::volume::tag::resolve(device).map_err(|failure| match is_fsck {
             true => Failure { status: check::OPERATIONAL_ERROR, ..failure },
             false => failure,
         })?;
@@ -124,6 +130,8 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Print(options) => print::run(&options).map(|()| 0),
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
+        Command::Repair(options) => repair::run(&options),
+        Command::Salvage(options) => salvage::run(&options),
         Command::Tune(options) => tune::run(&options).map(|()| 0),
         Command::Server(options) => server::run(&options),
         Command::Mount(options) => mount::run(&options),

@@ -2,7 +2,9 @@
 
 /// Exit code of an invalid command line.
 pub(crate) const USAGE: u8 = 2;
-/// Exit code of an invalid `check` command line, as in fsck(8).
+/// Exit code of a `check` or `repair` that failed, as in fsck(8).
+pub(crate) const FSCK_OPERATIONAL_ERROR: u8 = 8;
+/// Exit code of an invalid `check` or `repair` command line, as in fsck(8).
 pub(crate) const FSCK_USAGE: u8 = 16;
 
 /// An error that ends a command.

@@ -7,7 +7,7 @@
 //!   the command of that name, so that `mkfs -t`, `fsck -t`, `mount -t` and fstab work. As the
 //!   mount helper it has the exit codes and the default flags of mount(8). For a mounted volume,
 //!   mount(8) and umount(8) look for helpers of the type in the mount table: `fuse.outrider` or
-//!   `fuseblk.outrider`.
+//!   `fuseblk.outrider`. `fsck.outrider` is `check`, or with `-y` `repair`.
 
 mod admin;
 mod cli;
@@ -79,7 +79,10 @@ fn is_helper(name: &str, program: &str) -> bool {
 fn expand_helper(mut args: Vec<OsString>) -> Vec<OsString> {
     let command = match program_name(&args) {
         Some("mkfs.outrider") => "mkfs",
-        Some("fsck.outrider") => "check",
+        Some("fsck.outrider") => match take_repair_flags(&mut args) {
+            true => "repair",
+            false => "check",
+        },
         Some(name) if is_helper(name, "mount") => {
             args = translate_helper_flags(args, &[("-f", "--fake"), ("-s", "--sloppy")]);
             strip_default_rw(&mut args);
@@ -96,6 +99,24 @@ fn expand_helper(mut args: Vec<OsString>) -> Vec<OsString> {
     args[0] = "outrider".into();
     args.insert(1, command.into());
     args
+}
+
+/// Whether the arguments of `fsck.outrider` ask for a repair. If so, removes `-y`, and `-f`: a
+/// repair always checks everything. `-y` with `-a`, `-p` or `-n` is left for `check` to reject.
+fn take_repair_flags(args: &mut Vec<OsString>) -> bool {
+    let letters = |arg: &OsString| match arg.to_str()? {
+        "--yes" | "--repair" => Some("y".to_owned()),
+        arg => arg.strip_prefix('-').filter(|rest| !rest.starts_with('-')).map(str::to_owned),
+    };
+    let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+    let flags: String = args[..end].iter().filter_map(letters).collect();
+    let is_repair = flags.contains('y') && flags.chars().all(|flag| "fy".contains(flag));
+    if is_repair {
+        let operands = args.split_off(end);
+        args.retain(|arg| letters(arg).is_none());
+        args.extend(operands);
+    }
+    is_repair
 }
 
 /// Translates the `known` flags that mount(8) and umount(8) pass to helpers, and drops the others.
@@ -151,7 +172,7 @@ fn usage_error(error: &clap::Error, args: &[OsString]) -> u8 {
     let gap = if missing.is_empty() { "" } else { " " };
     let what = plain(what);
     eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
-    if shown == "check" { failure::FSCK_USAGE } else { USAGE }
+    if matches!(shown, "check" | "repair") { failure::FSCK_USAGE } else { USAGE }
 }
 
 /// Whether `name` is a command that `--help` lists.

@@ -6,6 +6,7 @@ pub mod io_timeout;
 pub mod memory;
 pub mod net;
 pub mod node;
+pub mod overlay;
 pub mod pause;
 pub mod wait;
 pub mod write_behind;

@@ -135,12 +135,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if let Some(slot) = parsed.quorum_slot {
         check_slot(device, &volume, slot)?;
     }
-    if !Path::new(FUSE_DEVICE).exists() {
-        return Err(Failure::new(format!(
-            "this host has no {FUSE_DEVICE}; load the module with modprobe fuse, or give the \
-             container that device"
-        )));
-    }
+    check_fuse()?;
     if !parsed.read_only {
         check_writable(device, "mount it with -o ro, or ")?;
     }
@@ -151,7 +146,19 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         return background::spawn(&daemon_arguments(options));
     }
     let background = options.background;
-    mount::run(&Config { device, dir, options: &parsed, volume: &volume, background }).map(|()| 0)
+    let (volume, overlay) = (&volume, None);
+    mount::run(&Config { device, dir, options: &parsed, volume, overlay, background }).map(|()| 0)
+}
+
+/// Fails if this host cannot mount FUSE file systems.
+pub(super) fn check_fuse() -> Result<(), Failure> {
+    match Path::new(FUSE_DEVICE).exists() {
+        true => Ok(()),
+        false => Err(Failure::new(format!(
+            "this host has no {FUSE_DEVICE}; load the module with modprobe fuse, or give the \
+             container that device"
+        ))),
+    }
 }
 
 /// The command line of the background process. The log filter is passed in the environment.

@@ -5,6 +5,7 @@
 //! * Nothing is printed unless standard error is a terminal and the command has run for [`PAUSE`].
 //! * The line is erased before any other output.
 
+use outrider_repair::Progress as Step;
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,9 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_secs(1);
 /// Returns to the start of the line and erases it.
 const WIPE: &str = "\r\x1b[K";
+
+/// The width of a bar, in columns.
+const BAR: usize = 30;
 
 pub(crate) struct Progress {
     /// Time of the next update; `None` if standard error is not a terminal.
@@ -25,6 +29,12 @@ impl Progress {
         Progress { next, is_shown: false }
     }
 
+    /// Runs `work`, and shows the progress that it reports as a bar.
+    pub(crate) fn during<T>(work: impl FnOnce(&mut dyn FnMut(Step)) -> T) -> T {
+        let mut progress = Progress::new();
+        work(&mut |step| progress.show(|| bar(step)))
+    }
+
     /// Updates the line if an update is due.
     pub(crate) fn show(&mut self, line: impl FnOnce() -> String) {
         let now = Instant::now();
@@ -35,6 +45,11 @@ impl Progress {
             let _ = write!(stderr(), "{WIPE}{}", line());
         }
     }
+}
+
+fn bar(Step { phase, done, total }: Step) -> String {
+    let percent = (done.saturating_mul(100) / total.max(1)).min(100) as usize;
+    format!("[{:BAR$}] {percent:3}% {}", "#".repeat(percent * BAR / 100), phase.name())
 }
 
 impl Drop for Progress {

@@ -2,11 +2,12 @@
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
 use super::output;
+use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
-use crate::volume::tune::{Overrides, tune};
+use crate::volume::tune::{Overrides, Unused};
 use clap::Args;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
@@ -46,6 +47,13 @@ pub(crate) struct Options {
     /// host must support it: see outrider --version.
     #[arg(long)]
     journals: bool,
+    /// Enable the feature `redundancy`, with which one bad metadata block loses nothing. New
+    /// volumes have it. Every host must support it: see outrider --version.
+    ///
+    /// Rewrites all metadata, before any other change is made. If that is interrupted, the volume
+    /// is usable, and the same command completes it.
+    #[arg(long, conflicts_with = "forget_commits")]
+    redundancy: bool,
     /// Continue from the newest readable root, although servers have confirmed later commits.
     ///
     /// The changes of those commits are lost, and files that use blocks they allocated may be
@@ -76,7 +84,15 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let changes = changes(options, &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
-    let generation = tune(path, &Volume { device, super_block }, &changes, &overrides)?;
+    let mut unused = Unused::prove(path, Volume { device, super_block }, &overrides)?;
+    if options.redundancy {
+        let runs = Progress::during(|progress| unused.enable_redundancy(progress))?.runs_rewritten;
+        output::put(format!("{}: added parity to {runs} runs\n", plain(&name)).as_bytes())?;
+    }
+    let generation = match options.redundancy && changes == Changes::default() {
+        true => unused.generation(),
+        false => unused.change(&changes)?,
+    };
     output::put(format!("{}: configuration {generation}\n", plain(name)).as_bytes())
 }
 
@@ -90,7 +106,7 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     let label = options.label.map(|label| label.0);
     let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, acls, journals };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
-    if changes == Changes::default() && !options.forget_commits {
+    if changes == Changes::default() && !options.forget_commits && !options.redundancy {
         return wrong("no change was requested; see outrider tune --help");
     }
     if io_lifetime_ms == Some(0) {

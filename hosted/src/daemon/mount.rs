@@ -45,6 +45,7 @@ use outrider_core::format::super_block::Super;
 use outrider_hosted::mount::{Dispatcher, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
+use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log::{control, warn};
@@ -71,6 +72,8 @@ pub(crate) struct Config<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) options: &'a MountOptions,
     pub(crate) volume: &'a Super,
+    /// For a snapshot mount: the blocks of a planned repair, which replace the device's.
+    pub(crate) overlay: Option<&'a Arc<Overlay>>,
     /// The process was started by [`background::spawn`], and logs to the system log.
     pub(crate) background: bool,
 }

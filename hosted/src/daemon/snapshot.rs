@@ -5,7 +5,8 @@
 //! # Invariants
 //!
 //! * Nothing is written, and no connection is made.
-//! * A root that lacks commits which servers have confirmed is refused.
+//! * A root that lacks commits which servers have confirmed is refused, unless a repair has chosen
+//!   it.
 
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
@@ -14,12 +15,19 @@ use crate::volume::reader::Volume;
 use outrider_core::client::mount::SnapshotVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
+use outrider_hosted::platform::overlay::Overlay;
 use std::path::Path;
+use std::sync::Arc;
 
-/// Reads the root, and the journals that are not replayed yet.
-pub(crate) fn read(path: &Path, found: &Super) -> Result<SnapshotVolume<'static>, Failure> {
-    let volume = Volume { device: DeviceReader::open(path)?, super_block: *found };
-    let root = volume.confirmed_root()?;
+/// Reads the root, and the journals that are not replayed yet. `overlay` has a planned repair.
+pub(crate) fn read(
+    path: &Path,
+    found: &Super,
+    overlay: Option<&Arc<Overlay>>,
+) -> Result<SnapshotVolume<'static>, Failure> {
+    let device = DeviceReader::open(path)?.with_overlay(overlay.cloned());
+    let volume = Volume { device, super_block: *found };
+    let root = if overlay.is_some() { volume.newest_root()? } else { volume.confirmed_root()? };
     // Files are readable even if these two values are not.
     let open = volume.first_open(&root).unwrap_or(Some(Seq(0)));
     let lent = volume.lent(&root).unwrap_or(0);

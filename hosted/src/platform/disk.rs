@@ -23,6 +23,7 @@
 //!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
 //!   io_uring.
 
+use crate::platform::overlay::Overlay;
 use crate::platform::wait::Waker;
 use crate::platform::write_behind::WriteBehind;
 use neighbours::{Requests, take_adjacent};
@@ -70,6 +71,7 @@ pub struct FileDevice {
     ready: VecDeque<Completion<'static>>,
     /// Requests that are accepted and not yet returned by `poll`.
     outstanding: usize,
+    overlay: Option<Arc<Overlay>>,
 }
 
 /// Opens a file for block I/O, with O_DIRECT if its file system supports that.
@@ -106,7 +108,25 @@ impl FileDevice {
         let ring = Ring::new(Arc::clone(&file), blocks);
         let threads = Threads::new(file, waker.clone(), Arc::clone(&write_behind))?;
         let (queued, ready) = (Requests::new(), VecDeque::new());
-        Ok(FileDevice { blocks, waker, write_behind, queued, ring, threads, ready, outstanding: 0 })
+        let (outstanding, overlay) = (0, None);
+        Ok(FileDevice {
+            blocks,
+            waker,
+            write_behind,
+            queued,
+            ring,
+            threads,
+            ready,
+            outstanding,
+            overlay,
+        })
+    }
+
+    /// Reads the overlay's blocks from it, as they are submitted. That can block, so this is only
+    /// for a node without a lease.
+    #[must_use]
+    pub fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> FileDevice {
+        FileDevice { overlay, ..self }
     }
 
     /// Sets a hook that a disk thread calls after a transfer, instead of using the waker. That
@@ -159,12 +179,22 @@ impl BlockDevice<'static> for FileDevice {
             return Err(request);
         }
         self.outstanding += 1;
-        if is_in_range(&request.op, self.blocks) {
-            self.queued.push_back(request);
-        } else {
-            let BlockRequest { tag, op } = request;
-            self.ready.push_back(Completion { tag, op, result: Err(IoError::OutOfRange) });
-            self.waker.wake();
+        let BlockRequest { tag, mut op } = request;
+        let is_in_range = is_in_range(&op, self.blocks);
+        let result = match (&mut op, &self.overlay) {
+            _ if !is_in_range => Some(Err(IoError::OutOfRange)),
+            (BlockOp::Read(blkno, block), Some(overlay)) => {
+                let read = overlay.read_block(*blkno, block);
+                read.map(|read| read.map_err(|error| transfer_error(&error)))
+            }
+            _ => None,
+        };
+        match result {
+            None => self.queued.push_back(BlockRequest { tag, op }),
+            Some(result) => {
+                self.ready.push_back(Completion { tag, op, result });
+                self.waker.wake();
+            }
         }
         Ok(())
     }
@@ -195,7 +225,8 @@ fn is_in_range(op: &BlockOp<'_>, blocks: u64) -> bool {
 }
 
 /// Maps an I/O error to the hal's.
-pub(crate) fn transfer_error(error: &io::Error) -> IoError {
+#[must_use]
+pub fn transfer_error(error: &io::Error) -> IoError {
     match error.kind() {
         ErrorKind::UnexpectedEof => IoError::OutOfRange,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => IoError::Unsupported,

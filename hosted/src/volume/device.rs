@@ -23,6 +23,7 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::disk::{Access, FileDevice, open_file};
 use outrider_hosted::platform::memory::region;
+use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
@@ -34,7 +35,7 @@ use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -45,6 +46,7 @@ pub(crate) struct DeviceReader {
     path: PathBuf,
     name: String,
     slowest_read: Cell<Duration>,
+    overlay: Option<Arc<Overlay>>,
 }
 
 /// A volume that was found on a device.
@@ -111,7 +113,13 @@ impl DeviceReader {
             path: path.to_owned(),
             name,
             slowest_read: Cell::default(),
+            overlay: None,
         })
+    }
+
+    /// Reads the overlay's blocks from it.
+    pub(crate) fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> DeviceReader {
+        DeviceReader { overlay, ..self }
     }
 
     /// Size in whole blocks.
@@ -132,7 +140,8 @@ impl DeviceReader {
         }
         let at = blkno.0 * BLOCK_BYTES as u64;
         let began = BootClock.now();
-        let read = self.file.read_exact_at(&mut block.0, at);
+        let read = self.overlay.as_ref().and_then(|overlay| overlay.read_block(blkno, &mut block));
+        let read = read.unwrap_or_else(|| self.file.read_exact_at(&mut block.0, at));
         self.slowest_read.set(self.slowest_read().max(BootClock.now().since(began)));
         read.map_err(|error| {
             Failure::new(format!("cannot read block {blkno} of {}: {error}", self.name))

@@ -3,4 +3,5 @@
 pub(crate) mod acquire;
 pub(crate) mod holders;
 pub(crate) mod in_use;
+pub(crate) mod offline;
 pub(crate) mod open;

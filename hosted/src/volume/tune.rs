@@ -8,21 +8,18 @@
 //!   [`Overrides::fenced`] overrides the records of servers and clients.
 
 use crate::failure::Failure;
-use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
-use crate::volume::exclusive::acquire::open_exclusive;
-use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::device::{carved, corruption_name, drive};
+use crate::volume::exclusive::offline::{Offline, StoppedSlot};
 use crate::volume::reader::Volume;
+use crate::volume::repair::{self, DirectDevice, cluster_key, explain, scratch_file};
 use outrider_core::error::Error;
-use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{HostId, SLOTS, Slot, SlotRecord, parse};
+use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
-use outrider_core::tune::{Obstacle, Tune, forget_commits, stopped_record};
-use outrider_hal::Entropy;
-use outrider_hosted::platform::clock::SystemEntropy;
+use outrider_core::tune::{Tune, forget_commits};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
-use outrider_hosted::sys::host::{FileLock, SlotLock, lock_in_file, machine, show_id};
+use outrider_repair::{Enabled, Overlay, Progress};
 use std::path::Path;
 
 /// The operator's overrides of the safety checks.
@@ -33,17 +30,64 @@ pub(crate) struct Overrides<'a> {
     pub(crate) forget_commits: bool,
 }
 
-/// Applies `changes` to the volume at `path`, and returns the new configuration generation.
-pub(crate) fn tune(
-    path: &Path,
-    volume: &Volume,
-    changes: &Changes,
-    overrides: &Overrides<'_>,
-) -> Result<u64, Failure> {
+/// A volume that is proven not to be in use.
+pub(crate) struct Unused<'a> {
+    path: &'a Path,
+    volume: Volume,
+    overrides: &'a Overrides<'a>,
+    offline: Offline,
+    slots: [StoppedSlot; SLOTS],
+}
+
+impl<'a> Unused<'a> {
+    /// Checks the preconditions, and keeps this host's servers and mounts out.
+    pub(crate) fn prove(
+        path: &'a Path,
+        volume: Volume,
+        overrides: &'a Overrides<'a>,
+    ) -> Result<Unused<'a>, Failure> {
+        let offline = Offline::take(path, &volume.super_block)?;
+        let slots = offline.check_servers(&volume.device, &volume.super_block, overrides.fenced)?;
+        check_clients(path, &volume, overrides)?;
+        Ok(Unused { path, volume, overrides, offline, slots })
+    }
+
+    /// The current configuration generation.
+    pub(crate) fn generation(&self) -> u64 {
+        self.volume.super_block.generation()
+    }
+
+    /// Enables redundancy, and gives the existing metadata its mirrors and parity.
+    pub(crate) fn enable_redundancy(
+        &mut self,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Enabled, Failure> {
+        let mut device =
+            DirectDevice::open(self.path, &self.volume.super_block, Access::ReadWrite)?;
+        let (mut store, inputs) = (scratch_file()?, repair::options()?);
+        let mut scratch = Overlay::new(&mut store);
+        let enabled =
+            outrider_repair::enable_redundancy(&mut device, &mut scratch, &inputs, progress);
+        let enabled = enabled.map_err(|error| explain(self.path, &error))?;
+        let Volume { device, super_block } = &mut self.volume;
+        *super_block = device.volume_to_use()?;
+        self.slots = self.offline.check_servers(device, super_block, self.overrides.fenced)?;
+        Ok(enabled)
+    }
+
+    /// Applies `changes`, and returns the new configuration generation.
+    pub(crate) fn change(self, changes: &Changes) -> Result<u64, Failure> {
+        let records =
+            self.slots.map(|StoppedSlot { last, new }| match self.overrides.forget_commits {
+                true => new.or(last).map(forget_commits),
+                false => new,
+            });
+        apply(self.path, &self.volume.super_block, changes, records)
+    }
+}
+
+fn check_clients(path: &Path, volume: &Volume, overrides: &Overrides<'_>) -> Result<(), Failure> {
     let name = path.display();
-    let _alone = open_exclusive(path, false)?;
-    let locks = Locks::take(path, &volume.super_block)?;
-    let records = records(overrides, &volume.device, &volume.super_block, &locks)?;
     let recorded = volume.recorded_clients()?;
     let all_fenced = overrides.fenced.contains(&ManualFence::All);
     if !all_fenced && let Some((client, state)) = recorded.first() {
@@ -59,94 +103,7 @@ pub(crate) fn tune(
             recorded.len()
         )));
     }
-    apply(path, &volume.super_block, changes, records)
-}
-
-/// Slot locks, which keep this host's servers out and prove that its earlier servers have exited.
-struct Locks {
-    _slots: Vec<SlotLock>,
-    files: Vec<FileLock>,
-    host: HostId,
-}
-
-impl Locks {
-    fn take(path: &Path, volume: &Super) -> Result<Locks, Failure> {
-        let failed = |error| system_error(path, "change", &error);
-        let (mut slots, mut files) = (Vec::new(), Vec::new());
-        for slot in Slot::ALL {
-            let in_use = || {
-                let name = path.display();
-                Failure::new(format!("slot {slot} of {name} is in use on this host; stop it first"))
-            };
-            slots.push(SlotLock::take(path, volume, slot).map_err(failed)?.ok_or_else(in_use)?);
-            match lock_in_file(path, slot).map_err(failed)? {
-                FileLock::InUse => return Err(in_use()),
-                lock @ (FileLock::Held(_) | FileLock::Unproven) => files.push(lock),
-            }
-        }
-        let host = machine(volume).map_err(failed)?.host;
-        Ok(Locks { _slots: slots, files, host })
-    }
-
-    /// Whether the lock on `slot` excludes every process that can access the volume.
-    fn excludes_all(&self, slot: Slot) -> bool {
-        matches!(self.files[slot.index()], FileLock::Held(_))
-    }
-}
-
-/// The quorum blocks to write before the configuration changes.
-fn records(
-    overrides: &Overrides<'_>,
-    reader: &DeviceReader,
-    found: &Super,
-    locks: &Locks,
-) -> Result<[Option<SlotRecord>; SLOTS], Failure> {
-    let blocks = QuorumBlocks::read(reader)?;
-    let (mut records, mut lease_ms) = ([None; SLOTS], 0);
-    for (slot, block) in blocks.iter() {
-        let parsed = parse(block, &found.volume(), QUORUM_BLKNO, slot);
-        let mut fenced = overrides.fenced.to_vec();
-        fenced.extend(blocks.exited_here(found, slot));
-        if locks.excludes_all(slot) {
-            fenced = vec![ManualFence::All];
-        }
-        let new = stopped_record(slot, parsed, locks.host, &fenced).map_err(explain)?;
-        if let Some(record) = new {
-            if record.host != locks.host && !locks.excludes_all(slot) {
-                lease_ms = lease_ms.max(record.lease_ms);
-            }
-            records[slot.index()] = Some(record);
-        }
-        if overrides.forget_commits {
-            let stopped = new.or(parsed.ok().flatten());
-            records[slot.index()] = stopped.map(forget_commits);
-        }
-    }
-    // A server that was wrongly declared fenced rewrites its block within a lease.
-    match blocks.writer(reader, lease_ms)? {
-        None => Ok(records),
-        Some(slot) => {
-            let name = reader.name();
-            let what = format!("the server of slot {slot} of {name} is running; stop it first");
-            Err(Failure::new(what))
-        }
-    }
-}
-
-fn explain(obstacle: Obstacle) -> Failure {
-    Failure::new(match obstacle {
-        Obstacle::Unfenced { slot, state, incarnation } => format!(
-            "the server of slot {slot} was not shut down cleanly{}; start and stop it or, if it is \
-             fenced, confirm with --fenced {}",
-            if state.is_active() { ", and claims to be the leader" } else { "" },
-            show_id(incarnation.0)
-        ),
-        Obstacle::Corrupt(slot, what) => format!(
-            "the quorum block of slot {slot} is corrupt ({}), so its last server is unknown; if no \
-             server of that slot is running, confirm with --fenced any",
-            corruption_name(what)
-        ),
-    })
+    Ok(())
 }
 
 /// Writes the quorum blocks and the new configuration, and returns its generation.
@@ -156,10 +113,7 @@ fn apply(
     changes: &Changes,
     records: [Option<SlotRecord>; SLOTS],
 ) -> Result<u64, Failure> {
-    let mut entropy = SystemEntropy::open()
-        .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
-    let mut key = [0; 32];
-    entropy.fill(&mut key);
+    let key = cluster_key()?;
     let tune = carved(|arena| Tune::carve(arena, found, changes, key, records))?;
     let mut tune = tune.map_err(|what| {
         Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))

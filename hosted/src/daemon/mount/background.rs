@@ -3,15 +3,15 @@
 use crate::failure::Failure;
 use outrider_hosted::sys::log;
 use std::ffi::OsString;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 /// The line that the child writes to its standard output when the mount is usable.
 const READY: &str = "ready";
 
-/// Runs this program with `arguments`, and waits until it is ready or has failed. Returns the exit
-/// code for the command.
+/// Runs this program with `arguments`, and waits until it is ready or has failed. Passes on what
+/// it prints until then. Returns the exit code for the command.
 pub(crate) fn spawn(arguments: &[OsString]) -> Result<u8, Failure> {
     spawn_and_wait(arguments)
         .map_err(|error| Failure::new(format!("cannot start the background process: {error}")))
@@ -22,12 +22,16 @@ fn spawn_and_wait(arguments: &[OsString]) -> io::Result<u8> {
     command.arg0("outrider").args(arguments);
     log::pass_filter_to(&mut command);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-    let mut line = String::new();
-    if let Some(stdout) = child.stdout.take() {
-        BufReader::new(stdout).read_line(&mut line)?;
-    }
-    if line.trim_end() == READY {
-        return Ok(0);
+    let lines = child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines());
+    for line in lines {
+        let line = line?;
+        if line == READY {
+            return Ok(0);
+        }
+        match writeln!(io::stdout(), "{line}") {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
     }
     // The child has printed its own error.
     let status = child.wait()?;

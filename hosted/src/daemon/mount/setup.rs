@@ -54,11 +54,12 @@ pub(super) fn build_node(
     let write_behind = Arc::<WriteBehind>::default();
     let device =
         FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
-    let device = device.map_err(failed)?;
+    let device = device.map_err(failed)?.with_overlay(config.overlay.cloned());
     let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
+    let data = data.with_overlay(config.overlay.cloned());
     let mut pump = allocate_node(config, &node_config(config)?, device)?;
     if config.options.snapshot {
-        let snapshot = snapshot::read(path, config.volume)?;
+        let snapshot = snapshot::read(path, config.volume, config.overlay)?;
         if !pump.node_mut().mount_snapshot(BootClock.now(), &snapshot) {
             return Err(Failure::new(format!(
                 "the newest root of {} refers to an invalid manifest; run outrider check",

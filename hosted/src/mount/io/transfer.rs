@@ -9,6 +9,7 @@
 use super::readahead::{CHUNK_BLOCKS, ReadaheadCache};
 use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
+use crate::platform::overlay::Overlay;
 use crate::platform::write_behind::WriteBehind;
 use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
@@ -32,6 +33,7 @@ pub struct DataDevice {
     cache: ReadaheadCache,
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
+    overlay: Option<Arc<Overlay>>,
 }
 
 /// One thread's aligned buffer, for data that cannot be transferred in place.
@@ -55,7 +57,19 @@ impl DataDevice {
     pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?;
-        Ok(DataDevice { file, blocks, cache: ReadaheadCache::new()?, write_behind: None })
+        let cache = ReadaheadCache::new()?;
+        Ok(DataDevice { file, blocks, cache, write_behind: None, overlay: None })
+    }
+
+    /// Reads the overlay's blocks from it. Only for a read-only mount.
+    #[must_use]
+    pub fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> DataDevice {
+        DataDevice { overlay, ..self }
+    }
+
+    /// Whether any of these blocks must not be read from the device.
+    fn is_overlaid(&self, blknos: Range<u64>) -> bool {
+        self.overlay.as_ref().is_some_and(|overlay| overlay.overlaps(blknos))
     }
 
     /// Enables write-behind. All of the mount's handles on the device must share this state.
@@ -73,7 +87,11 @@ impl DataDevice {
 
     fn read_blocks(&self, block: BlockNo, bytes: &mut [u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
-        self.file.read_exact_at(bytes, at).map_err(|error| transfer_error(&error))
+        let read = match &self.overlay {
+            Some(overlay) => overlay.read(&self.file, block, bytes),
+            None => self.file.read_exact_at(bytes, at),
+        };
+        read.map_err(|error| transfer_error(&error))
     }
 
     /// Writes whole blocks from several buffers. Returns `false` if the write failed or was short.
@@ -104,12 +122,16 @@ impl DataDevice {
             return None;
         };
         let len = range.blocks() as usize * BLOCK;
-        Some((self.offset(first, len).ok()?, len))
+        let at = self.offset(first, len).ok()?;
+        (!self.is_overlaid(first.0..first.0 + (len / BLOCK) as u64)).then_some((at, len))
     }
 
     /// Loads chunks into the readahead cache.
     pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, epochs: Epochs) {
         let chunks = chunks.start..chunks.end.min(self.blocks / CHUNK_BLOCKS);
+        if self.is_overlaid(chunks.start * CHUNK_BLOCKS..chunks.end * CHUNK_BLOCKS) {
+            return;
+        }
         self.cache.fetch(chunks, epochs, |first, parts| {
             let bytes = parts.iter().map(|part| part.len()).sum();
             preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)

@@ -26,6 +26,12 @@ impl QuorumBlocks {
         Ok(QuorumBlocks(blocks?.try_into().expect("one block per slot")))
     }
 
+    /// Like [`read`](Self::read), but an unreadable block is all zeros, and so counts as corrupt.
+    pub(crate) fn read_or_zero(reader: &DeviceReader) -> QuorumBlocks {
+        let read = |slot: Slot| reader.read(slot.blkno(QUORUM_BLKNO));
+        QuorumBlocks(Slot::ALL.map(|slot| read(slot).unwrap_or_else(|_| Box::new(Block::ZERO))))
+    }
+
     /// Each slot with its block.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &Block)> {
         Slot::ALL.into_iter().zip(self.0.iter().map(Box::as_ref))
@@ -47,35 +53,32 @@ impl QuorumBlocks {
     }
 
     /// Waits for two leases and rereads the blocks. Returns a slot whose block changed, if any.
-    pub(crate) fn writer(
-        &self,
-        reader: &DeviceReader,
-        lease_ms: u32,
-    ) -> Result<Option<Slot>, Failure> {
+    pub(crate) fn writer(&self, reader: &DeviceReader, lease_ms: u32) -> Option<Slot> {
         std::thread::sleep(Duration::from_millis(u64::from(lease_ms) * 2));
-        let after = QuorumBlocks::read(reader)?;
+        let after = QuorumBlocks::read_or_zero(reader);
         let mut pairs = self.iter().zip(after.iter());
-        Ok(pairs.find(|((_, before), (_, after))| before.0 != after.0).map(|((slot, _), _)| slot))
+        pairs.find(|((_, before), (_, after))| before.0 != after.0).map(|((slot, _), _)| slot)
+    }
+
+    /// The slot of a running server on any host, if there is one. Takes two leases, unless all
+    /// servers were shut down cleanly.
+    pub(crate) fn running_server(&self, reader: &DeviceReader, volume: &Super) -> Option<Slot> {
+        let usual = volume.fields().limits.lease_ms.get();
+        let lease_ms = |(slot, block)| match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
+            Ok(None) => None,
+            Ok(Some(record)) if record.state == State::Stopped => None,
+            Ok(Some(record)) => Some(record.lease_ms),
+            // A server in this slot would rewrite the block.
+            Err(_) => Some(usual),
+        };
+        self.writer(reader, self.iter().filter_map(lease_ms).max()?)
     }
 }
 
-/// The slot of a running server on any host, if there is one. Takes two leases, unless all servers
-/// were shut down cleanly.
+/// Like [`QuorumBlocks::running_server`], but fails if a block is unreadable.
 pub(crate) fn running_server(
     reader: &DeviceReader,
     volume: &Super,
 ) -> Result<Option<Slot>, Failure> {
-    let blocks = QuorumBlocks::read(reader)?;
-    let usual = volume.fields().limits.lease_ms.get();
-    let lease_ms = |(slot, block)| match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
-        Ok(None) => None,
-        Ok(Some(record)) if record.state == State::Stopped => None,
-        Ok(Some(record)) => Some(record.lease_ms),
-        // A server in this slot would rewrite the block.
-        Err(_) => Some(usual),
-    };
-    match blocks.iter().filter_map(lease_ms).max() {
-        Some(lease_ms) => blocks.writer(reader, lease_ms),
-        None => Ok(None),
-    }
+    Ok(QuorumBlocks::read(reader)?.running_server(reader, volume))
 }

@@ -1,0 +1,204 @@
+//! `outrider repair`: repairs the metadata of an offline volume, or reverts a repair.
+//!
+//! # Invariants
+//!
+//! * The report and the restore list are written, and synced if they are files, before the device
+//!   is. If that fails, the device is unchanged. A repaired volume no longer shows what was lost.
+//! * No signal is handled: a repair may be killed anywhere, and run again.
+//! * The exit code is that of fsck(8).
+
+mod new_file;
+pub(super) mod report;
+
+use super::output;
+use super::progress::Progress;
+use super::server::parse_manual_fence;
+use crate::failure::{FSCK_OPERATIONAL_ERROR, Failure};
+use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::repair::{self, Target, explain, scratch_file};
+use clap::Args;
+use new_file::NewFile;
+use outrider_core::quorum::ManualFence;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
+use outrider_repair::report::Report;
+use outrider_repair::{Error, Overlay, Undo};
+use report::Plan;
+use rustix::io::Errno;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+const CLEAN: u8 = 0;
+const REPAIRED: u8 = 1;
+const ERRORS_LEFT: u8 = 4;
+
+/// Repair the metadata of a volume that is not in use.
+///
+/// Unmount all clients and shut down all servers first. Whatever can be derived is rebuilt. Files
+/// that lost their name or part of their metadata are moved to lost+found. The report names each
+/// affected path, and is printed before anything is written. The command may be interrupted at any
+/// time, and run again. File data has no checksums, and is neither checked nor repaired.
+///
+/// New metadata is first built in a temporary file in TMPDIR, by default /var/tmp.
+///
+/// Exit codes follow fsck(8): 0 clean, 1 repaired, 4 errors left, 8 the command failed, 16 usage
+/// error.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Only report what a repair would do. The device is opened read-only.
+    #[arg(short = 'n', long, conflicts_with = "undo")]
+    dry_run: bool,
+    /// Save the blocks that are overwritten in this new file, for --revert. It holds the volume's
+    /// keys and metadata, and has mode 0600.
+    #[arg(long, value_name = "FILE")]
+    undo: Option<PathBuf>,
+    /// Revert the repair that wrote this undo file. Refused once a server has used the volume.
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["dry_run", "undo", "restore_list", "json", "force"])]
+    revert: Option<PathBuf>,
+    /// Write the paths to restore from a backup to this new file, each terminated by NUL: for
+    /// rsync --from0 --files-from, or tar --null -T.
+    #[arg(long, value_name = "FILE")]
+    restore_list: Option<PathBuf>,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// Repair a volume over which another format was written, and destroy that format.
+    #[arg(long)]
+    force: bool,
+    /// Confirm that the server with this ID is fenced. May be repeated.
+    ///
+    /// Required for a server on another host that was not shut down cleanly; the error message
+    /// gives its ID. `any` covers all servers and clients. One that is not really fenced can
+    /// corrupt the repaired volume.
+    #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
+    fenced: Vec<ManualFence>,
+    /// The block device (path, LABEL=... or UUID=...) or image file.
+    pub(super) device: PathBuf,
+}
+
+/// Runs the command, and returns the exit code.
+pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    let done = match &options.revert {
+        Some(file) => revert(options, file).map(|()| CLEAN),
+        None => repair(options),
+    };
+    done.map_err(|failure| match failure.status {
+        ERRORS_LEFT => failure,
+        _ => Failure { status: FSCK_OPERATIONAL_ERROR, ..failure },
+    })
+}
+
+/// The files that the command creates.
+struct Outputs {
+    undo: Option<NewFile>,
+    restore_list: Option<NewFile>,
+}
+
+fn repair(options: &Options) -> Result<u8, Failure> {
+    let (path, name) = (&options.device, plain(options.device.display()));
+    let create = |path: &Option<PathBuf>| path.as_deref().map(NewFile::create).transpose();
+    let mut outputs =
+        Outputs { undo: create(&options.undo)?, restore_list: create(&options.restore_list)? };
+    let found = DeviceReader::open(path)?.volume_to_repair()?;
+    if let Some(what) = found.foreign.filter(|_| !options.force) {
+        let what = format!(
+            "{name} holds {what}, written over a volume; to destroy it and repair the volume, use \
+             --force"
+        );
+        match options.dry_run {
+            true => log::warn(&what),
+            false => return Err(Failure::new(what)),
+        }
+    }
+    let mut target = match options.dry_run {
+        true => Target::open_for_reading(path)?,
+        false => Target::open_for_writing(path, &options.fenced)?,
+    };
+    let (mut store, undo) = match &outputs.undo {
+        Some(file) => (file.open()?, Undo::Save),
+        None => (scratch_file()?, Undo::Skip),
+    };
+    let (mut overlay, inputs) = (Overlay::new(&mut store), repair::options()?);
+    let failed = |error| failure(path, &error);
+    let report = Progress::during(|progress| {
+        outrider_repair::plan(&mut target.device, &mut overlay, &inputs, progress)
+    });
+    let report = report.map_err(failed)?;
+    publish(options, &mut outputs, &report, overlay.len())?;
+    if overlay.is_empty() || options.dry_run {
+        return Ok(if overlay.is_empty() { CLEAN } else { ERRORS_LEFT });
+    }
+    Progress::during(|progress| {
+        outrider_repair::apply(&mut target.device, &mut overlay, undo, progress)
+    })
+    .map_err(failed)?;
+    if !options.json
+        && let Err(failure) = output::put(format!("{name} is repaired\n").as_bytes())
+    {
+        log::warn(&format!("{name} is repaired; {}", failure.what));
+    }
+    Ok(REPAIRED)
+}
+
+/// An error of a repair, with the exit code that tells whether the volume is at fault.
+fn failure(path: &Path, error: &Error) -> Failure {
+    let is_beyond_repair = matches!(
+        error,
+        Error::NoManifest
+            | Error::TooCorrupt { .. }
+            | Error::NoSpace
+            | Error::NoNumbers
+            | Error::NotClean(_)
+    );
+    let status = if is_beyond_repair { ERRORS_LEFT } else { FSCK_OPERATIONAL_ERROR };
+    Failure { status, ..explain(path, error) }
+}
+
+/// Prints the report of a plan that writes `blocks` blocks, and gives the output files their names.
+fn publish(
+    options: &Options,
+    outputs: &mut Outputs,
+    report: &Report,
+    blocks: u64,
+) -> Result<(), Failure> {
+    let plan = Plan { device: &options.device, report, blocks, is_dry_run: options.dry_run };
+    let text = plan.render(options.json);
+    if blocks == 0 || options.dry_run {
+        output::put(text.as_bytes())?;
+    } else {
+        print_durably(&text).map_err(|error| {
+            let name = options.device.display();
+            Failure::new(format!("cannot print the report: {error}; {name} is unchanged"))
+        })?;
+    }
+    if let Some(list) = outputs.restore_list.take() {
+        list.keep(&report::restore_list(report))?;
+    }
+    outputs.undo.take().filter(|_| blocks > 0).map_or(Ok(()), |undo| undo.keep(&[]))
+}
+
+/// Writes to standard output, and syncs it if it is a file. Even a closed pipe is an error.
+fn print_durably(text: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()?;
+    match rustix::fs::fsync(&out) {
+        Ok(()) | Err(Errno::INVAL | Errno::ROFS | Errno::NOTSUP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn revert(options: &Options, file: &Path) -> Result<(), Failure> {
+    let path = &options.device;
+    let mut store = File::open(file).map_err(|error| system_error(file, "open", &error))?;
+    let mut undo = Overlay::open(&mut store).map_err(|error| match error {
+        Error::Overlay(_) => Failure::new(format!("cannot read {}", file.display())),
+        error => explain(path, &error),
+    })?;
+    let mut target = Target::open_for_writing(path, &options.fenced)?;
+    Progress::during(|progress| outrider_repair::revert(&mut target.device, &mut undo, progress))
+        .map_err(|error| explain(path, &error))?;
+    output::put(format!("{} is as it was before the repair\n", plain(path.display())).as_bytes())
+}

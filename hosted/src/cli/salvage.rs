@@ -1,0 +1,115 @@
+//! `outrider salvage`: mounts a corrupt volume read-only, as a repair would leave it.
+//!
+//! # Invariants
+//!
+//! * The device is only opened read-only. What a repair would write is in a scratch file.
+//! * The quorum blocks are read from the device, so that a server that starts is detected as by any
+//!   snapshot mount.
+//! * The process that mounts also plans, so the plan ends with the mount.
+
+use super::log_options::LogOptions;
+use super::output;
+use super::progress::Progress;
+use super::repair::report::Plan;
+use crate::daemon::mount::{self, Config, background};
+use crate::failure::Failure;
+use crate::volume::device::system_error;
+use crate::volume::exclusive::acquire::hold;
+use crate::volume::repair::{self, Target, explain, scratch_file};
+use clap::Args;
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::Slot;
+use outrider_hal::{Block, BlockNo};
+use outrider_hosted::fuse;
+use outrider_hosted::mount::MountOptions;
+use outrider_hosted::platform::overlay::Overlay;
+use outrider_hosted::sys::log;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Mount what is intact of a corrupt volume, read-only, without writing to its device.
+///
+/// Plans a repair in a temporary file in TMPDIR, by default /var/tmp, prints its report, and mounts
+/// the result as -o snapshot would. No server may be running, and the device may be read-only.
+/// Owners and permissions apply as on any mount. Reading file data that the device cannot read
+/// fails with EIO. Unmount with outrider umount or umount(8).
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Mount options, as for outrider mount. snapshot is implied.
+    #[arg(short = 'o', value_name = "OPTS")]
+    options: Vec<String>,
+    /// Stay in the foreground.
+    #[arg(short)]
+    foreground: bool,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    logging: LogOptions,
+    /// Be the background process: report readiness on standard output, then detach.
+    #[arg(long, hide = true)]
+    background: bool,
+    /// The block device (path, LABEL=... or UUID=...) or image file.
+    pub(super) device: PathBuf,
+    /// Mount point.
+    dir: PathBuf,
+}
+
+/// Mounts the volume, and returns the exit code.
+pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    let Options { device, dir, .. } = options;
+    let list = [&options.options[..], &["snapshot".to_owned()]].concat().join(",");
+    let parsed = MountOptions::parse(&list, false);
+    let parsed = parsed.map_err(|error| Failure::new(error.to_string()))?;
+    if parsed.remount {
+        return Err(Failure::new("salvage cannot remount; use outrider mount -o remount"));
+    }
+    options.logging.apply();
+    parsed.log_level.into_iter().for_each(log::set_level);
+    parsed.log.iter().for_each(log::apply);
+    fuse::mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
+    super::mount::check_fuse()?;
+    if !options.foreground && !options.background {
+        return background::spawn(&daemon_arguments(options));
+    }
+    let mut target = Target::open_for_reading(device)?;
+    // No repair may change the device between the plan and the mount.
+    let _held = hold(device, &target.volume)?;
+    let overlay = Arc::new(plan(options, &mut target)?);
+    let (volume, overlay, background) = (&target.volume, Some(&overlay), options.background);
+    mount::run(&Config { device, dir, options: &parsed, volume, overlay, background }).map(|()| 0)
+}
+
+/// Plans the repair, prints its report, and returns the blocks that it would write.
+fn plan(options: &Options, target: &mut Target) -> Result<Overlay, Failure> {
+    let failed = |error| explain(&options.device, &error);
+    let (mut store, inputs) = (scratch_file()?, repair::options()?);
+    let mut planned = outrider_repair::Overlay::new(&mut store);
+    let report = Progress::during(|progress| {
+        outrider_repair::plan(&mut target.device, &mut planned, &inputs, progress)
+    });
+    let (report, blocks) = (&report.map_err(failed)?, planned.len());
+    let plan = Plan { device: &options.device, report, blocks, is_dry_run: true };
+    output::put(plan.render(options.json).as_bytes())?;
+
+    let is_quorum = |blkno| Slot::ALL.iter().any(|slot| slot.blkno(QUORUM_BLKNO) == blkno);
+    let blknos: Vec<BlockNo> = planned.blocks().filter(|blkno| !is_quorum(*blkno)).collect();
+    let (mut overlay, mut block) = (Overlay::new(scratch_file()?), Box::new(Block::ZERO));
+    for blkno in blknos {
+        planned.read(blkno, &mut block).map_err(failed)?;
+        overlay.insert(blkno, &block).map_err(|error| {
+            Failure::new(format!("cannot write a temporary file: {error}; make room in TMPDIR"))
+        })?;
+    }
+    Ok(overlay)
+}
+
+/// The command line of the background process. The log filter is passed in the environment.
+fn daemon_arguments(options: &Options) -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = vec!["salvage".into(), "--background".into()];
+    arguments.extend(options.options.iter().flat_map(|list| ["-o".into(), list.into()]));
+    arguments.extend(options.json.then(|| "--json".into()));
+    arguments.extend(["--".into(), (&options.device).into(), (&options.dir).into()]);
+    arguments
+}

@@ -1,0 +1,188 @@
+//! The proof that a volume is offline, for commands that rewrite its fixed blocks.
+//!
+//! # Invariants
+//!
+//! * While an [`Offline`] exists, no process on this host uses the device or runs a server of the
+//!   volume.
+//! * A server or client counts as gone only if it left cleanly, if it ran on this host, or if the
+//!   operator confirms that it is fenced. Silence alone proves nothing.
+//! * What a corrupt block hides counts as running, unless the volume is a local file: the locks on
+//!   that exclude every process that can use it.
+//! * Nothing is written.
+
+use super::acquire::open_exclusive;
+use super::holders::has_mount;
+use super::in_use::QuorumBlocks;
+use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, corruption_name, system_error};
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::{SLOTS, Slot, SlotRecord, parse};
+use outrider_core::format::records::ClientRecord;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::greeting::Machine;
+use outrider_core::quorum::ManualFence;
+use outrider_core::tune::{Obstacle, stopped_record};
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::host::{FileLock, SlotLock, lock_in_file, machine, show_id};
+use outrider_hosted::sys::mountinfo::mounts;
+use outrider_repair::Survey;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+/// The locks that keep this host's servers and mounts out, and prove that earlier ones have exited.
+pub(crate) struct Offline {
+    _device: File,
+    _slots: Vec<SlotLock>,
+    files: Vec<FileLock>,
+    here: Machine,
+    path: PathBuf,
+}
+
+/// A slot whose last server is gone.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct StoppedSlot {
+    /// Its record, unless the block is blank or corrupt.
+    pub(crate) last: Option<SlotRecord>,
+    /// The record that marks it as stopped, if its server did not write one.
+    pub(crate) new: Option<SlotRecord>,
+}
+
+impl Offline {
+    /// Takes the locks.
+    pub(crate) fn take(path: &Path, volume: &Super) -> Result<Offline, Failure> {
+        let device = open_exclusive(path, false)?;
+        let failed = |error| system_error(path, "change", &error);
+        let (mut slots, mut files) = (Vec::new(), Vec::new());
+        for slot in Slot::ALL {
+            let in_use = || {
+                let name = path.display();
+                Failure::new(format!("slot {slot} of {name} is in use on this host; stop it first"))
+            };
+            slots.push(SlotLock::take(path, volume, slot).map_err(failed)?.ok_or_else(in_use)?);
+            match lock_in_file(path, slot).map_err(failed)? {
+                FileLock::InUse => return Err(in_use()),
+                lock @ (FileLock::Held(_) | FileLock::Unproven) => files.push(lock),
+            }
+        }
+        let here = machine(volume).map_err(failed)?;
+        Ok(Offline { _device: device, _slots: slots, files, here, path: path.to_owned() })
+    }
+
+    /// Whether the locks exclude every process that can access the volume.
+    fn excludes_all(&self) -> bool {
+        self.files.iter().all(|lock| matches!(lock, FileLock::Held(_)))
+    }
+
+    /// Proves that every server is gone. `fenced` has the operator's confirmations.
+    pub(crate) fn check_servers(
+        &self,
+        reader: &DeviceReader,
+        volume: &Super,
+        fenced: &[ManualFence],
+    ) -> Result<[StoppedSlot; SLOTS], Failure> {
+        let blocks = QuorumBlocks::read_or_zero(reader);
+        let (mut slots, mut lease_ms) = ([StoppedSlot::default(); SLOTS], 0);
+        for (slot, block) in blocks.iter() {
+            let parsed = parse(block, &volume.volume(), QUORUM_BLKNO, slot);
+            let mut fenced = fenced.to_vec();
+            fenced.extend(blocks.exited_here(volume, slot));
+            fenced.extend(self.excludes_all().then_some(ManualFence::All));
+            let new = stopped_record(slot, parsed, self.here.host, &fenced).map_err(explain)?;
+            let unproven_ms = match new {
+                _ if self.excludes_all() => 0,
+                _ if parsed.is_err() => volume.fields().limits.lease_ms.get(),
+                Some(record) if record.host != self.here.host => record.lease_ms,
+                Some(_) | None => 0,
+            };
+            lease_ms = lease_ms.max(unproven_ms);
+            slots[slot.index()] = StoppedSlot { last: parsed.ok().flatten(), new };
+        }
+        // A server that was wrongly declared fenced rewrites its block within a lease.
+        match blocks.writer(reader, lease_ms) {
+            None => Ok(slots),
+            Some(slot) => Err(server_is_running(reader, slot)),
+        }
+    }
+
+    /// Proves that every client is gone. A client without a server still writes file data and its
+    /// journal. `survey` was taken after [`check_servers`](Self::check_servers).
+    pub(crate) fn check_clients(
+        &self,
+        survey: &Survey,
+        fenced: &[ManualFence],
+    ) -> Result<(), Failure> {
+        if fenced.contains(&ManualFence::All) || survey.has_all_clients && survey.clients.is_empty()
+        {
+            return Ok(());
+        }
+        let name = self.path.display();
+        let refuse = |why: String| {
+            Err(Failure::new(format!(
+                "{why}; make sure that no host has {name} mounted, then confirm with --fenced any"
+            )))
+        };
+        // The boot id outlasts a change of the cluster key, on which the host id depends.
+        let ran_here = |record: &ClientRecord| {
+            record.host_id == self.here.host.0 || record.boot_id == self.here.boot.0
+        };
+        if let Some((client, record)) = survey.clients.iter().find(|(_, it)| !ran_here(it)) {
+            let host = String::from_utf8_lossy(&record.name);
+            let host = match host.trim_end_matches('\0') {
+                "" => "another host".to_owned(),
+                host => plain(host),
+            };
+            return refuse(format!("client {client} on {host} has not left the volume"));
+        }
+        if !survey.has_all_clients && !self.excludes_all() && !is_vacated(survey) {
+            return refuse("the list of the volume's clients is lost".to_owned());
+        }
+        match mount_through_another_device(&survey.volume) {
+            Some(at) => refuse(format!("this volume or a copy is mounted at {}", at.display())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether the last leader shut down with no client recorded.
+fn is_vacated(survey: &Survey) -> bool {
+    let records = survey.slots.iter().flatten().flatten();
+    survey.slots.iter().all(Result::is_ok)
+        && records.max_by_key(|record| record.held).is_none_or(|record| record.vacant)
+}
+
+/// A running mount of the volume on this host. It can only use another path to the same storage,
+/// such as a loop device, or a copy.
+fn mount_through_another_device(volume: &Super) -> Option<PathBuf> {
+    let holds_volume = |source: &Path| {
+        let found = DeviceReader::open(source).and_then(|reader| reader.volume_or_spare());
+        found.is_ok_and(|found| found.fields().cluster_key == volume.fields().cluster_key)
+    };
+    let mut table = mounts().unwrap_or_default().into_iter();
+    let mount = table.find(|mount| {
+        let source = Path::new(&mount.source);
+        mount.is_outrider() && has_mount(source) && holds_volume(source)
+    });
+    mount.map(|mount| mount.path)
+}
+
+/// The failure for a volume whose server was seen to write.
+pub(crate) fn server_is_running(reader: &DeviceReader, slot: Slot) -> Failure {
+    let name = reader.name();
+    Failure::new(format!("the server of slot {slot} of {name} is running; stop it first"))
+}
+
+fn explain(obstacle: Obstacle) -> Failure {
+    Failure::new(match obstacle {
+        Obstacle::Unfenced { slot, state, incarnation } => format!(
+            "the server of slot {slot} was not shut down cleanly{}; start and stop it or, if it is \
+             fenced, confirm with --fenced {}",
+            if state.is_active() { ", and claims to be the leader" } else { "" },
+            show_id(incarnation.0)
+        ),
+        Obstacle::Corrupt(slot, what) => format!(
+            "the quorum block of slot {slot} is corrupt ({}), so its last server is unknown; if no \
+             server of that slot is running, confirm with --fenced any",
+            corruption_name(what)
+        ),
+    })
+}

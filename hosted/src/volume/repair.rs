@@ -1,0 +1,185 @@
+//! What `outrider-repair` needs on Linux: the device, a scratch file, its inputs, and error messages.
+//!
+//! # Invariants
+//!
+//! * A [`Target`] that is opened for reading has a read-only descriptor, so nothing can write it.
+//! * One that is opened for writing has proven that the volume is offline, and keeps it so.
+//! * A scratch file has no name, so it vanishes however the process ends.
+
+use super::device::{DeviceReader, system_error};
+use super::exclusive::in_use::QuorumBlocks;
+use super::exclusive::offline::{Offline, server_is_running};
+use crate::failure::Failure;
+use outrider_core::format::item::Time;
+use outrider_core::format::super_block::Super;
+use outrider_core::quorum::ManualFence;
+use outrider_hal::{BLOCK_BYTES, Block, BlockNo, Entropy, IoError};
+use outrider_hosted::platform::clock::SystemEntropy;
+use outrider_hosted::platform::disk::{Access, open_file, transfer_error};
+use outrider_repair::{Device, Error, Options, survey};
+use rustix::io::{preadv, pwritev};
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The directories for scratch files, unless `TMPDIR` names one. The first is on a disk; the last
+/// two are writable early in a boot.
+const SCRATCH_DIRS: [&str; 4] = ["/var/tmp", "/tmp", "/run", "/dev/shm"];
+
+/// The part of a device that holds a volume, with direct I/O where possible.
+pub(crate) struct DirectDevice {
+    file: File,
+    blocks: u64,
+}
+
+impl DirectDevice {
+    pub(crate) fn open(path: &Path, volume: &Super, access: Access) -> Result<Self, Failure> {
+        let file = open_file(path, access).map_err(|error| system_error(path, "open", &error))?;
+        Ok(DirectDevice { file, blocks: volume.blocks() })
+    }
+
+    /// The byte offset of `start`, if `count` blocks from there are within the device.
+    fn offset(&self, start: BlockNo, count: usize) -> Result<u64, IoError> {
+        match start.0.checked_add(count as u64) {
+            Some(end) if end <= self.blocks => Ok(start.0 * BLOCK_BYTES as u64),
+            Some(_) | None => Err(IoError::OutOfRange),
+        }
+    }
+}
+
+/// The offsets of consecutive blocks.
+fn offsets(first: u64) -> impl Iterator<Item = u64> {
+    (first..).step_by(BLOCK_BYTES)
+}
+
+impl Device for DirectDevice {
+    fn blocks(&self) -> u64 {
+        self.blocks
+    }
+
+    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
+        let at = self.offset(start, blocks.len())?;
+        let mut parts: Vec<_> = blocks.iter_mut().map(|it| IoSliceMut::new(&mut it.0)).collect();
+        let read = preadv(&self.file, &mut parts, at).map_err(io::Error::from).and_then(|bytes| {
+            let mut rest = blocks.iter_mut().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
+            rest.try_for_each(|(block, at)| self.file.read_exact_at(&mut block.0, at))
+        });
+        read.map_err(|error| transfer_error(&error))
+    }
+
+    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
+        let at = self.offset(start, blocks.len())?;
+        let parts: Vec<_> = blocks.iter().map(|block| IoSlice::new(&block.0)).collect();
+        let written = pwritev(&self.file, &parts, at).map_err(io::Error::from).and_then(|bytes| {
+            let mut rest = blocks.iter().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
+            rest.try_for_each(|(block, at)| self.file.write_all_at(&block.0, at))
+        });
+        written.map_err(|error| transfer_error(&error))
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        self.file.sync_data().map_err(|error| transfer_error(&error))
+    }
+}
+
+/// A device whose volume no server uses.
+pub(crate) struct Target {
+    pub(crate) device: DirectDevice,
+    /// The super block or its spare, as found.
+    pub(crate) volume: Super,
+    _offline: Option<Offline>,
+}
+
+impl Target {
+    /// Opens the device read-only. Fails if a server is seen to write.
+    pub(crate) fn open_for_reading(path: &Path) -> Result<Target, Failure> {
+        let (reader, target) = Target::open(path)?;
+        match QuorumBlocks::read_or_zero(&reader).running_server(&reader, &target.volume) {
+            None => Ok(target),
+            Some(slot) => Err(server_is_running(&reader, slot)),
+        }
+    }
+
+    /// Opens the device exclusively. Fails unless every server and client is gone or `fenced`.
+    pub(crate) fn open_for_writing(path: &Path, fenced: &[ManualFence]) -> Result<Target, Failure> {
+        let (reader, target) = Target::open(path)?;
+        let offline = Offline::take(path, &target.volume)?;
+        offline.check_servers(&reader, &target.volume, fenced)?;
+        let mut device = DirectDevice::open(path, &target.volume, Access::ReadWrite)?;
+        let found = survey(&mut device).map_err(|error| explain(path, &error))?;
+        offline.check_clients(&found, fenced)?;
+        Ok(Target { device, _offline: Some(offline), ..target })
+    }
+
+    fn open(path: &Path) -> Result<(DeviceReader, Target), Failure> {
+        let reader = DeviceReader::open(path)?;
+        let volume = reader.volume_or_spare()?;
+        let device = DirectDevice::open(path, &volume, Access::ReadOnly)?;
+        Ok((reader, Target { device, volume, _offline: None }))
+    }
+}
+
+/// Creates a scratch file that only this process can open.
+pub(crate) fn scratch_file() -> Result<File, Failure> {
+    let dirs = match std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()) {
+        Some(dir) => vec![PathBuf::from(dir)],
+        None => SCRATCH_DIRS.map(PathBuf::from).to_vec(),
+    };
+    let first = tempfile::tempfile_in(&dirs[0]);
+    let file = dirs[1..].iter().fold(first, |file, dir| {
+        file.or_else(|error| tempfile::tempfile_in(dir).map_err(|_| error))
+    });
+    file.map_err(|error| {
+        Failure::new(format!(
+            "cannot create a temporary file in {}: {error}; set TMPDIR to a writable directory",
+            dirs[0].display()
+        ))
+    })
+}
+
+/// A new, random cluster key.
+pub(crate) fn cluster_key() -> Result<[u8; 32], Failure> {
+    let mut entropy = SystemEntropy::open()
+        .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
+    let mut key = [0; 32];
+    entropy.fill(&mut key);
+    Ok(key)
+}
+
+/// The inputs of a repair that starts now.
+pub(crate) fn options() -> Result<Options, Failure> {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Time { sec: since.as_secs().cast_signed(), nsec: since.subsec_nanos() };
+    Ok(Options { cluster_key: cluster_key()?, now })
+}
+
+/// The message for an error on the device at `path`: its cause, the device's state, and the remedy.
+pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
+    let state = match error.is_device_written() {
+        true => "is partly written, and the command can be run again",
+        false => "is unchanged",
+    };
+    let name = path.display();
+    Failure::new(format!("{error}; {name} {state}. {}", remedy(error)))
+}
+
+fn remedy(error: &Error) -> &'static str {
+    match error {
+        Error::Super(_) | Error::NoManifest | Error::TooCorrupt { .. } | Error::NoNumbers => {
+            "Restore a backup"
+        }
+        Error::ReadOnly => "Use a newer outrider",
+        Error::NoSpace => "Delete files if the volume can be mounted, or restore a backup",
+        Error::Unstable(_) | Error::Write { .. } | Error::Flush(_) => {
+            "See the system log; if the device is failing, copy it with ddrescue and use the copy"
+        }
+        Error::NotClean(_) => "This is a bug: keep an image of the device, and report it",
+        Error::NeedsRepair => "Run outrider repair",
+        Error::Overlay(_) => "Make room for the undo file, or in TMPDIR (by default /var/tmp)",
+        Error::BadUndoFile | Error::OtherVolume => "Specify the file that --undo wrote for it",
+        Error::Changed => "A repair can be reverted only until a server starts",
+        Error::Interrupted(error) => remedy(error),
+    }
+}
