@@ -4,6 +4,7 @@
 mod block_map;
 mod device;
 mod error;
+mod items;
 mod options;
 mod overlay;
 pub mod report;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Each inode that repair removes, moves or changes has one [`AffectedFile`]. The exceptions are
-//!   the root directory and `lost+found`, if they only gain entries.
+//!   inodes that were already deleted or unlinked, and a new `lost+found`.
 //! * Where files or names may have been lost without a trace, there is a [`Gap`].
 //! * Paths are bytes, and start at the volume's root with `/`. If a path cannot be followed up to
 //!   the root, it starts with `<INO>`, the number of the highest directory that is known.
@@ -186,19 +186,19 @@ macro_rules! changes {
 changes! {
     InodeLost "inode_lost" "its inode was lost, with owner, mode and times",
     MaybeDeleted "maybe_deleted" "it may have been deleted before",
-    DataLost "data_lost" "some or all of its data are lost",
+    DataLost "data_lost" "some or all of its data may be missing",
     DataDoubtful "data_doubtful" "its data may be outdated, or those of another file",
     DataShared "data_shared" "it shared blocks with another file",
     TargetLost "target_lost" "its target is lost",
     NameLost "name_lost" "a name is lost",
     NameDuplicate "name_duplicate" "another entry had the same name",
     Cycle "cycle" "it was its own ancestor",
-    EntriesLost "entries_lost" "entries of the directory are lost",
+    EntriesLost "entries_lost" "entries of the directory may be missing",
     XattrsLost "xattrs_lost" "extended attributes or ACLs may be lost",
     AccessRestricted "access_restricted" "its owner or permissions were restricted",
-    Displaced "displaced" "it had the name lost+found, but was not root's private directory",
     ItemsRemoved "items_removed" "items that did not fit its type were removed",
     EntryRebuilt "entry_rebuilt" "a directory entry was rebuilt from its other copies",
+    EntriesChanged "entries_changed" "repair added, removed or changed entries of the directory",
     CountsCorrected "counts_corrected" "its link count, size or counters were corrected",
 }
 
@@ -206,7 +206,7 @@ impl Change {
     /// Whether the change only restores what other items imply.
     #[must_use]
     pub fn is_lossless(self) -> bool {
-        matches!(self, Change::EntryRebuilt | Change::CountsCorrected)
+        matches!(self, Change::EntryRebuilt | Change::EntriesChanged | Change::CountsCorrected)
     }
 }
 

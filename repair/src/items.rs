@@ -1,0 +1,95 @@
+//! Decides on the corrections that make the items of a volume consistent.
+//!
+//! A run without its bad block would uncover older values and deleted files. So the newest readable
+//! version of each key is either *sure* or *doubtful* ([`holes`]). One pass over all items finds
+//! the inodes and entries that are doubtful or inconsistent ([`survey`]). Only those are then read
+//! again, and each step sees the corrections of the steps before it:
+//!
+//! | step | afterwards |
+//! |---|---|
+//! | [`entries`] | each directory entry has three equal items, or none |
+//! | [`inodes`] | each inode is kept, rebuilt or removed, and has only items that fit its type |
+//! | [`extents`] | no block has two owners |
+//! | [`xattrs`] | attributes are complete, and no permission outlives a lost ACL |
+//! | [`tree`] | names are unique, and each linked inode is reachable from the root |
+//! | [`totals`] | inodes agree with their items, and the indices with the inodes |
+//!
+//! # Invariants
+//!
+//! * Each doubtful value is confirmed by a sure item, covered by a correction, or reported.
+//! * The owner and mode of a doubtful inode are never used. Blocks that may have been another
+//!   file's are readable only by root.
+//! * An inode whose own items are sure and consistent is not changed, unless it loses a name or, as
+//!   a directory, an entry.
+//! * Consistent items without holes get no correction.
+//! * Memory is a few bits per block, 17 bytes per directory, and tables that grow only with the
+//!   corruption, each up to [`LIMIT`](input::LIMIT) entries.
+
+mod differences;
+mod entries;
+mod extents;
+mod holes;
+mod inodes;
+mod input;
+mod paths;
+mod survey;
+mod totals;
+mod tree;
+mod view;
+mod work;
+mod xattrs;
+
+pub(crate) use input::{Input, ItemBlocks, Plan, Source};
+
+use crate::error::Error;
+use crate::report::{Note, NoteKind};
+use outrider_core::format::Seq;
+use view::View;
+use work::Work;
+
+/// Reads the items and plans their corrections. Nothing is written.
+pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Plan, Error> {
+    let mut view = View::new(blocks, input.sources, input.name_key);
+    let mut survey = survey::run(&mut view, input)?;
+    let mut work = Work::new(view, input);
+    for ino in &survey.suspects {
+        work.case(*ino)?;
+    }
+    for (ino, key) in &survey.unmatched_index {
+        work.case(*ino)?.unmatched_index.push(*key);
+    }
+    entries::resolve(&mut work, &survey.positions, &mut survey.name_hashes)?;
+    let gaps = paths::gaps(&mut work)?;
+    inodes::decide(&mut work)?;
+    let space = extents::decide(&mut work, survey.data, survey.shared.as_ref())?;
+    inodes::remove_without_data(&mut work)?;
+    xattrs::decide(&mut work)?;
+
+    let highest = work.inos().into_iter().rfind(|ino| input::is_usable(ino.0));
+    let highest = survey.highest_ino.max(highest.map_or(0, |ino| ino.0));
+    let mut next_ino = input.next_ino.max(highest + 1);
+    tree::connect(&mut work, &survey.name_hashes, survey.directories, &mut next_ino)?;
+    let seq = Seq(input.next_seq.max(survey.highest_seq + 1));
+    let settled = totals::settle(&mut work, seq)?;
+    let next_seq = seq.0.checked_add(settled.is_seq_used.into()).ok_or(Error::NoNumbers)?;
+
+    let (files, gaps) = paths::report(&mut work, gaps, next_ino)?;
+    let notes = (settled.index_entries > 0).then(|| Note {
+        kind: NoteKind::Index,
+        blkno: None,
+        text: format!("index entries derived again from the inodes: {}", settled.index_entries),
+        may_lose_data: false,
+    });
+    Ok(Plan {
+        corrections: work.view.into_corrections(&survey.unordered)?,
+        copies: space.copies,
+        data: space.data,
+        released: space.released,
+        next_ino,
+        next_seq,
+        files,
+        gaps,
+        notes: notes.into_iter().collect(),
+        inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
+    })
+}

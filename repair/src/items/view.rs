@@ -1,0 +1,357 @@
+//! The newest version of each item: a merge of the runs, under the corrections made so far.
+//!
+//! # Invariants
+//!
+//! * A scan returns each valid key once, in ascending order, also if its version is a tombstone.
+//! * A correction is sure. So is a tombstone whose key is never used again.
+//! * Where runs of unknown order differ, the version is doubtful.
+//! * A correction exists only where it differs from what the runs hold.
+
+use super::holes::{Holes, between};
+use super::input::{ItemBlocks, Source, check_limit};
+use crate::error::Error;
+use outrider_core::format::Block;
+use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
+use outrider_core::format::run::{Items, Value};
+use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::rc::Rc;
+
+/// The number of item blocks that are cached.
+const CACHE_BLOCKS: usize = 512;
+
+#[derive(Clone)]
+enum Stored {
+    Absent,
+    Tombstone,
+    InBlock(Rc<Block>, u16),
+    Correction(Vec<u8>),
+}
+
+/// The newest readable version of a key.
+#[derive(Clone)]
+pub(super) struct Version {
+    stored: Stored,
+    pub(super) is_sure: bool,
+    /// Runs of unknown order have different versions.
+    pub(super) is_unordered: bool,
+}
+
+impl Version {
+    /// The value, unless the item is deleted or absent.
+    pub(super) fn bytes(&self) -> Option<&[u8]> {
+        match &self.stored {
+            Stored::Absent | Stored::Tombstone => None,
+            Stored::Correction(bytes) => Some(bytes),
+            Stored::InBlock(block, index) => match Items::opened(block).get(*index).1 {
+                Value::Bytes(bytes) => Some(bytes),
+                Value::Tombstone => None,
+            },
+        }
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        matches!(self.stored, Stored::InBlock(..) | Stored::Correction(_))
+    }
+
+    pub(super) fn is_tombstone(&self) -> bool {
+        matches!(self.stored, Stored::Tombstone)
+    }
+
+    fn corrected(value: Option<&Vec<u8>>) -> Version {
+        let stored = value.map_or(Stored::Tombstone, |bytes| Stored::Correction(bytes.clone()));
+        Version { stored, is_sure: true, is_unordered: false }
+    }
+}
+
+/// A key and its version.
+#[derive(Clone)]
+pub(super) struct Item {
+    pub(super) key: Key,
+    pub(super) parsed: ItemKey,
+    pub(super) version: Version,
+}
+
+/// The runs and the corrections.
+pub(super) struct View<'a> {
+    pub(super) holes: Holes<'a>,
+    reader: &'a mut dyn ItemBlocks,
+    sources: &'a [Source],
+    /// Sources of one age that do not overlap, in key order. Each chain needs one cursor.
+    chains: Vec<Vec<usize>>,
+    cache: HashMap<(usize, usize), Rc<Block>>,
+    /// The keys of `cache`, oldest first.
+    cached: VecDeque<(usize, usize)>,
+    corrections: BTreeMap<Key, Option<Vec<u8>>>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(
+        reader: &'a mut dyn ItemBlocks,
+        sources: &'a [Source],
+        name_key: [u8; 16],
+    ) -> View<'a> {
+        let mut order: Vec<usize> = (0..sources.len()).collect();
+        order.retain(|at| !sources[*at].blocks.is_empty());
+        order.sort_by_key(|at| (sources[*at].age, sources[*at].range.first()));
+        let mut chains: Vec<Vec<usize>> = Vec::new();
+        for at in order {
+            let source = &sources[at];
+            let last = |chain: &[usize]| &sources[chain[chain.len() - 1]];
+            let mut peers = chains.iter_mut().rev().take_while(|peer| last(peer).age == source.age);
+            match peers.find(|chain| last(chain).range.last() < source.range.first()) {
+                Some(chain) => chain.push(at),
+                None => chains.push(vec![at]),
+            }
+        }
+        View {
+            holes: Holes::new(sources, name_key),
+            reader,
+            sources,
+            chains,
+            cache: HashMap::new(),
+            cached: VecDeque::new(),
+            corrections: BTreeMap::new(),
+        }
+    }
+
+    /// The usable block number `at` of a source.
+    fn block(&mut self, source: usize, at: usize) -> Result<Rc<Block>, Error> {
+        if let Some(block) = self.cache.get(&(source, at)) {
+            return Ok(Rc::clone(block));
+        }
+        let mut block = Block::ZERO;
+        self.reader.read(&self.sources[source], self.sources[source].blocks[at], &mut block)?;
+        let block = Rc::new(block);
+        if self.cached.len() == CACHE_BLOCKS
+            && let Some(oldest) = self.cached.pop_front()
+        {
+            self.cache.remove(&oldest);
+        }
+        self.cached.push_back((source, at));
+        self.cache.insert((source, at), Rc::clone(&block));
+        Ok(block)
+    }
+
+    /// Starts a scan. It sees the corrections that are made ahead of it meanwhile.
+    pub(super) fn scan(&mut self, range: KeyRange) -> Result<Scan, Error> {
+        let (from, last) = (Some(range.first()), range.last());
+        let mut scan = Scan { from, last, cursors: Vec::new(), heap: BinaryHeap::new() };
+        for chain in 0..self.chains.len() {
+            let Some(mut cursor) = Cursor::seek(self, chain, range)? else { continue };
+            if let Some(key) = cursor.settle(self, last)? {
+                let age = self.sources[self.chains[chain][0]].age;
+                scan.heap.push(Reverse((key, age, scan.cursors.len())));
+                scan.cursors.push(cursor);
+            }
+        }
+        Ok(scan)
+    }
+
+    /// The live items in a range that is known to be small.
+    pub(super) fn live(&mut self, range: KeyRange) -> Result<Vec<Item>, Error> {
+        let (mut scan, mut items) = (self.scan(range)?, Vec::new());
+        while let Some(item) = scan.next_live(self)? {
+            items.push(item);
+            check_limit(items.len())?;
+        }
+        Ok(items)
+    }
+
+    /// Whether the range has a live item.
+    pub(super) fn has_live(&mut self, range: KeyRange) -> Result<bool, Error> {
+        Ok(self.scan(range)?.next_live(self)?.is_some())
+    }
+
+    pub(super) fn get(&mut self, key: Key) -> Result<Version, Error> {
+        match self.corrections.get(&key) {
+            Some(value) => Ok(Version::corrected(value.as_ref())),
+            None => self.uncorrected(key),
+        }
+    }
+
+    fn uncorrected(&mut self, key: Key) -> Result<Version, Error> {
+        let version = self.scan(between(key, key))?.pop(self)?;
+        Ok(version.unwrap_or_else(|| Version {
+            stored: Stored::Absent,
+            is_sure: !self.holes.is_doubtful(&key, None),
+            is_unordered: false,
+        }))
+    }
+
+    /// Gives an item this value, or deletes it. Returns whether that takes a correction.
+    pub(super) fn set(&mut self, key: Key, value: Option<&[u8]>) -> Result<bool, Error> {
+        let old = self.uncorrected(key)?;
+        if old.bytes() == value {
+            self.corrections.remove(&key);
+            return Ok(false);
+        }
+        self.corrections.insert(key, value.map(<[u8]>::to_vec));
+        check_limit(self.corrections.len())?;
+        Ok(true)
+    }
+
+    /// The corrections. They also cover the keys in `unordered`, so that the order which the new
+    /// manifest gives to their runs does not matter.
+    pub(super) fn into_corrections(
+        mut self,
+        unordered: &[Key],
+    ) -> Result<BTreeMap<Key, Option<Vec<u8>>>, Error> {
+        for key in unordered {
+            let value = self.get(*key)?.bytes().map(<[u8]>::to_vec);
+            self.corrections.insert(*key, value);
+        }
+        Ok(self.corrections)
+    }
+}
+
+/// A position in a chain of sources.
+struct Cursor {
+    chain: usize,
+    /// The source's position in the chain.
+    link: usize,
+    /// The block's position among the source's usable blocks.
+    at: usize,
+    block: Rc<Block>,
+    item: u16,
+}
+
+impl Cursor {
+    /// A cursor before the chain's first item in the range, unless the chain lies outside of it.
+    fn seek(view: &mut View<'_>, chain: usize, range: KeyRange) -> Result<Option<Cursor>, Error> {
+        let (sources, links) = (view.sources, &view.chains[chain]);
+        let link = links.partition_point(|at| sources[*at].range.last() < range.first());
+        let source = links.get(link).filter(|at| sources[**at].range.overlaps(&range));
+        let Some(&source) = source else { return Ok(None) };
+        let first = KeyBytes::from(range.first());
+        let is_inside = sources[source].range.first() < range.first();
+        let (mut at, mut end) = (0, if is_inside { sources[source].blocks.len() } else { 1 });
+        while end - at > 1 {
+            let middle = usize::midpoint(at, end);
+            match *Items::opened(&*view.block(source, middle)?).get(0).0 <= first {
+                true => at = middle,
+                false => end = middle,
+            }
+        }
+        let block = view.block(source, at)?;
+        let item = Items::opened(&block).position(&first);
+        Ok(Some(Cursor { chain, link, at, block, item }))
+    }
+
+    /// Moves to the first usable item from here on, and returns its key unless it is past `last`.
+    fn settle(&mut self, view: &mut View<'_>, last: Key) -> Result<Option<Key>, Error> {
+        loop {
+            let mut source = view.chains[self.chain][self.link];
+            let items = Items::opened(&self.block);
+            if self.item < items.count() {
+                let key = Key::from(*items.get(self.item).0);
+                if key > last {
+                    return Ok(None);
+                }
+                if !view.holes.is_in(source, &key) {
+                    return Ok(Some(key));
+                }
+                self.item += 1;
+                continue;
+            }
+            (self.at, self.item) = (self.at + 1, 0);
+            if self.at == view.sources[source].blocks.len() {
+                (self.link, self.at) = (self.link + 1, 0);
+                match view.chains[self.chain].get(self.link) {
+                    Some(next) if view.sources[*next].range.first() <= last => source = *next,
+                    Some(_) | None => return Ok(None),
+                }
+            }
+            self.block = view.block(source, self.at)?;
+        }
+    }
+
+    fn version(&self) -> Version {
+        let stored = match Items::opened(&self.block).get(self.item).1 {
+            Value::Bytes(_) => Stored::InBlock(Rc::clone(&self.block), self.item),
+            Value::Tombstone => Stored::Tombstone,
+        };
+        Version { stored, is_sure: true, is_unordered: false }
+    }
+}
+
+/// A cursor's key, its age, and its index.
+type Head = (Key, (u8, u64), usize);
+
+/// A scan of a key range.
+pub(super) struct Scan {
+    /// The lowest key that has not been passed.
+    from: Option<Key>,
+    last: Key,
+    cursors: Vec<Cursor>,
+    heap: BinaryHeap<Reverse<Head>>,
+}
+
+impl Scan {
+    /// The next item, which may be a tombstone.
+    pub(super) fn next(&mut self, view: &mut View<'_>) -> Result<Option<Item>, Error> {
+        while let Some(from) = self.from {
+            let in_runs = self.heap.peek().map(|head| head.0.0);
+            let correction = view.corrections.range(from..=self.last).next();
+            let correction = correction
+                .filter(|(key, _)| in_runs.is_none_or(|in_runs| **key <= in_runs))
+                .map(|(key, value)| (*key, Version::corrected(value.as_ref())));
+            let Some(key) = correction.as_ref().map(|(key, _)| *key).or(in_runs) else { break };
+            let stored = if in_runs == Some(key) { self.pop(view)? } else { None };
+            self.from = key.next().filter(|next| *next <= self.last);
+            if let Some(version) = correction.map(|(_, version)| version).or(stored)
+                && let Ok(parsed) = ItemKey::parse(&key)
+            {
+                return Ok(Some(Item { key, parsed, version }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The next item that has a value.
+    pub(super) fn next_live(&mut self, view: &mut View<'_>) -> Result<Option<Item>, Error> {
+        loop {
+            match self.next(view)? {
+                Some(item) if !item.version.is_live() => {}
+                item => return Ok(item),
+            }
+        }
+    }
+
+    /// Passes all versions of the runs' next key, and returns the newest.
+    fn pop(&mut self, view: &mut View<'_>) -> Result<Option<Version>, Error> {
+        let Some(&Reverse((key, age, newest))) = self.heap.peek() else { return Ok(None) };
+        let mut version = self.cursors[newest].version();
+        while let Some(mut head) = self.heap.peek_mut()
+            && head.0.0 == key
+        {
+            let Reverse((_, other_age, at)) = *head;
+            let cursor = &mut self.cursors[at];
+            if at != newest && other_age == age && cursor.version().bytes() != version.bytes() {
+                // A final tombstone is the newer one. Otherwise a value leaves more to decide on.
+                let other = cursor.version();
+                if other.is_tombstone() == is_never_reused(&key) {
+                    version = other;
+                }
+                version.is_unordered = true;
+            }
+            cursor.item += 1;
+            match cursor.settle(view, self.last)? {
+                Some(next) => head.0.0 = next,
+                None => drop(PeekMut::pop(head)),
+            }
+        }
+        let is_doubtful = version.is_unordered || view.holes.is_doubtful(&key, Some(age));
+        version.is_sure = !is_doubtful || version.is_tombstone() && is_never_reused(&key);
+        Ok(Some(version))
+    }
+}
+
+/// Whether no item can follow a tombstone: inode numbers and positions are not used again.
+fn is_never_reused(key: &Key) -> bool {
+    matches!(
+        ItemKey::parse(key),
+        Ok(ItemKey::Inode(_) | ItemKey::Dirent { .. } | ItemKey::Readdir { .. })
+    )
+}
