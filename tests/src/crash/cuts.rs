@@ -59,9 +59,14 @@ impl CrashTester {
     ///
     /// If the volume cannot be created.
     pub fn new() -> Result<CrashTester, String> {
-        let beginning = BaseVolume::new()?;
+        Ok(CrashTester::on(BaseVolume::new()?))
+    }
+
+    /// A tester whose workloads begin on this volume.
+    #[must_use]
+    pub fn on(beginning: BaseVolume) -> CrashTester {
         let [first, second] = [FIRST, SECOND].map(|at| RecoveryCache::new(*beginning.volume(), at));
-        Ok(CrashTester { beginning, first, second, totals: Totals::default() })
+        CrashTester { beginning, first, second, totals: Totals::default() }
     }
 
     /// The statistics so far.

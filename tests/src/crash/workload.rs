@@ -169,7 +169,15 @@ impl BaseVolume {
     ///
     /// If the mount fails or hangs.
     pub fn new() -> Result<BaseVolume, String> {
-        let (image, volume) = empty_volume();
+        BaseVolume::on(empty_volume())
+    }
+
+    /// As [`new`](Self::new), on this empty volume.
+    ///
+    /// # Errors
+    ///
+    /// If the mount fails or hangs.
+    pub fn on((image, volume): (DiskImage, Super)) -> Result<BaseVolume, String> {
         let cluster = Cluster::new(image, volume, 1);
         cluster.mount()?;
         let (mut mount, mut model) = (Walk::over(cluster.clone()), Walk::new(0o755));

@@ -18,7 +18,7 @@ mod user;
 pub use user::Filler;
 
 use super::Scenario;
-use super::mount::{MountProgram, ServerProgram, formatted_with};
+use super::mount::{MountProgram, ServerProgram, formatted_for};
 use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
 use crate::fixtures::journals;
@@ -134,7 +134,7 @@ impl Plan {
 /// If the volume cannot be formatted.
 #[must_use]
 pub fn world(seed: u64, plan: Plan) -> World {
-    let (image, volume) = formatted_with(1, BLOCKS_MIN);
+    let (image, volume) = formatted_for(seed, 1, BLOCKS_MIN);
     let root = journals::newest_root(&image, &volume).expect("mkfs wrote a root");
     let fresh = root.fields().free_blocks.get() + blocks(root.reserve());
     let mut world = World::fault_free(seed, image);

@@ -98,7 +98,7 @@ fn world(seed: u64) -> World {
         blocks_corrupt_max: 0,
         corruptible: 0..0,
     };
-    let (image, volume) = formatted(SERVERS);
+    let (image, volume) = formatted_for(seed, SERVERS, BLOCKS);
     populate(World::new(seed, promise, image), seed, volume, false)
 }
 
@@ -183,7 +183,7 @@ impl Workload for Workloads {
 }
 
 /// The volume, as mkfs makes it, with this many voters and blocks.
-fn recipe(servers: u16, blocks: u64) -> MkfsParams {
+fn recipe(servers: u16, blocks: u64, is_redundant: bool) -> MkfsParams {
     let mut voters = [None; 7];
     for host in 0..servers {
         voters[usize::from(host)] = Some(Endpoint { addr: Net::addr(HostId(host)), port: PORT });
@@ -199,7 +199,7 @@ fn recipe(servers: u16, blocks: u64) -> MkfsParams {
         voters,
         limits: ClusterLimits::standard(),
     };
-    MkfsParams { identity, now: FileTime { sec: 1_000_000, nsec: 0 }, is_redundant: true }
+    MkfsParams { identity, now: FileTime { sec: 1_000_000, nsec: 0 }, is_redundant }
 }
 
 /// Formats a device. Returns its image and super block.
@@ -214,7 +214,22 @@ pub fn formatted(servers: u16) -> (DiskImage, Super) {
 
 /// As [`formatted`], with this many blocks.
 pub(super) fn formatted_with(servers: u16, blocks: u64) -> (DiskImage, Super) {
-    let recipe = recipe(servers, blocks);
+    formatted_as(servers, blocks, true)
+}
+
+/// As [`formatted`], without redundancy.
+#[must_use]
+pub fn formatted_without_redundancy(servers: u16) -> (DiskImage, Super) {
+    formatted_as(servers, BLOCKS, false)
+}
+
+/// As [`formatted`], with this many blocks. One seed in four gets a volume without redundancy.
+pub(super) fn formatted_for(seed: u64, servers: u16, blocks: u64) -> (DiskImage, Super) {
+    formatted_as(servers, blocks, seed % 4 != 3)
+}
+
+fn formatted_as(servers: u16, blocks: u64, is_redundant: bool) -> (DiskImage, Super) {
+    let recipe = recipe(servers, blocks, is_redundant);
     let mut image = DiskImage::new(blocks);
     let mut measure = Arena::measuring();
     drop(Mkfs::carve(&mut measure, &recipe));

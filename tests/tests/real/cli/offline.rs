@@ -279,6 +279,7 @@ fn reseal_super(file: &File, at: usize) {
 fn corruption_is_reported_with_id_and_block() {
     let dir = made();
     let dir = dir.path();
+    succeed(dir, &["mkfs", "-f", "--no-redundancy", "v"]);
     let all = report(dir, &["print", "--json", "v"]);
     let number = |value: &Value| value.as_u64().unwrap();
     let trees = all["roots"][0]["trees"].as_object().unwrap();
@@ -313,6 +314,28 @@ fn corruption_is_reported_with_id_and_block() {
     succeed(dir, &["check", "v"]);
 }
 
+/// Either copy of the root or of a node suffices for `print` and `check`.
+#[test]
+fn bad_copy_is_reported_and_read_around() {
+    let dir = made();
+    let dir = dir.path();
+    let all = report(dir, &["print", "--json", "v"]);
+    let leaf = all["roots"][0]["trees"]["manifest"]["blkno"].as_u64().unwrap();
+    let roots = [65, BLOCKS - 64].map(|blkno| ("E-ROOT-COPY", blkno));
+    let file = open(dir, "v");
+    for (id, blkno) in roots.into_iter().chain([leaf, leaf + 1].map(|at| ("E-NODE-COPY", at))) {
+        let mut old = [0; BLOCK as usize];
+        file.read_exact_at(&mut old, blkno * BLOCK).unwrap();
+        file.write_all_at(&[0x5a; BLOCK as usize], blkno * BLOCK).unwrap();
+        assert_eq!(report(dir, &["print", "--json", "v", "manifest"])["manifest"], all["manifest"]);
+        let output = outrider(dir, &["check", "--json", "v"]);
+        let found: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let [finding] = &found["findings"].as_array().unwrap()[..] else { panic!("{found}") };
+        assert_eq!((&finding["id"], &finding["blkno"]), (&id.into(), &blkno.into()));
+        file.write_all_at(&old, blkno * BLOCK).unwrap();
+    }
+}
+
 #[test]
 fn boot_fsck_is_quick_unless_volume_is_unusable() {
     let dir = made();
@@ -337,14 +360,13 @@ fn boot_fsck_is_quick_unless_volume_is_unusable() {
         let (status, printed) = fsck(whole);
         assert!(status == 4 && printed.contains("E-SPARE"), "{whole:?}: {status} {printed}");
     }
-    let roots = report(dir, &["print", "--json", "v", "roots"]);
-    roots["roots"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .for_each(|root| damage(root["blkno"].as_u64().unwrap()));
+    // Nor is the root in the first ring, while its mirror is valid.
+    damage(65);
     let (status, printed) = fsck(&["-a", "v"]);
-    assert!(status == 4 && printed.contains("E-ROOT"), "{status} {printed}");
+    assert!(status == 0 && printed.contains("is usable"), "{status} {printed}");
+    damage(BLOCKS - 64);
+    let (status, printed) = fsck(&["-a", "v"]);
+    assert!(status == 4 && printed.contains("E-ROOT "), "{status} {printed}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, memory_dir, program, unused_port};
-use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::layout::{QUORUM_BLKNO, ROOT_BLKNO, default_mirror_ring};
 use outrider_hal::BLOCK_BYTES;
 use serde_json::Value;
 use std::fs::OpenOptions;
@@ -144,7 +144,7 @@ fn corrupt_spare_and_quorum_block_do_not_block_tune_of_a_file() {
     volume.succeeds(&["check", "v"]);
 }
 
-/// The newest root is corrupt. Its commit was confirmed, so no server continues from the previous
+/// Both copies of the newest root are corrupt. Its commit was confirmed, so no server continues from the previous
 /// root unless the operator allows it.
 #[test]
 fn corrupt_newest_root_needs_forget_commits() {
@@ -159,8 +159,11 @@ fn corrupt_newest_root_needs_forget_commits() {
     );
     volume.succeeds(&["check", "v"]);
     let file = OpenOptions::new().write(true).open(volume.dir.path().join("v")).unwrap();
-    let at = newest["blkno"].as_u64().unwrap() * BLOCK_BYTES as u64;
-    file.write_all_at(&[0xff; 64], at + 100).unwrap();
+    let first = newest["blkno"].as_u64().unwrap();
+    let mirror = default_mirror_ring((64 << 20) / BLOCK_BYTES as u64).0 + first - ROOT_BLKNO.0;
+    for blkno in [first, mirror] {
+        file.write_all_at(&[0xff; 64], blkno * BLOCK_BYTES as u64 + 100).unwrap();
+    }
 
     let checked = volume.outrider(&["check", "v"]);
     let found = String::from_utf8(checked.stdout).unwrap();

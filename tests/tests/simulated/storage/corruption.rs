@@ -4,7 +4,8 @@
 //! The volume has all file types and all trees, and loses power while in use. It is then read by
 //! `check`, and by a server and a mount. The last two need not detect the corruption: they may not
 //! read the block, and the super block and quorum blocks are redundant. Without the newest root no
-//! server starts, until an operator discards the lost commits.
+//! server starts, until an operator discards the lost commits. The volume has no redundancy, unless
+//! a test says so.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use crate::process::{program, until};
@@ -28,6 +29,7 @@ use outrider_tests::crash::volume::{Cluster, LIVELOCK, Tree, empty_volume};
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
+use outrider_tests::scenario::mount::formatted_without_redundancy;
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -96,7 +98,10 @@ fn rank(image: &DiskImage, root: &Place) -> (Term, CommitNo) {
 }
 
 fn sample() -> Sample {
-    let (mut image, volume) = empty_volume();
+    sample_on(formatted_without_redundancy(1))
+}
+
+fn sample_on((mut image, volume): (DiskImage, Super)) -> Sample {
     for power in 1..4 {
         let cluster = Cluster::new(image, volume, power);
         cluster.mount().unwrap();
@@ -333,6 +338,29 @@ fn misdirected_stale_and_foreign_blocks_are_detected() {
         }
     }
     outcomes.print("other blocks");
+}
+
+/// With redundancy, `check` names the bad copy, and a server and a mount see all files.
+#[test]
+fn bad_copy_of_any_node_or_root_loses_nothing() {
+    let sample = sample_on(empty_volume());
+    let mut tried = 0;
+    for first in &sample.places {
+        let (id, mirror) = match first.part {
+            Part::Node(_) => (Id::NodeCopy, first.blkno.plus(1)),
+            Part::Root => (Id::RootCopy, sample.volume.other_root_copy(first.blkno).unwrap()),
+            _ => continue,
+        };
+        for blkno in [first.blkno, mirror] {
+            let image = sample.corrupted(&Place { blkno, ..*first }, |block| block.0.fill(0));
+            let findings = check(&image, &sample.volume);
+            let found: Vec<_> = findings.iter().map(|found| (found.id, found.blkno)).collect();
+            assert_eq!(found, [(id, blkno)]);
+            assert_eq!(files(image, &sample.volume, 9).as_ref(), Ok(&sample.tree), "{blkno}");
+            tried += 1;
+        }
+    }
+    assert!(tried >= 16, "{tried}");
 }
 
 #[test]

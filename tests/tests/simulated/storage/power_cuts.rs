@@ -3,7 +3,8 @@
 
 use outrider_tests::crash::Bounds;
 use outrider_tests::crash::cuts::CrashTester;
-use outrider_tests::crash::workload::{WorkloadOp, all};
+use outrider_tests::crash::workload::{BaseVolume, WorkloadOp, all};
+use outrider_tests::scenario::mount::formatted_without_redundancy;
 
 /// The stride through the workloads of three operations; `cargo xtask crash` tries all. It is
 /// coprime to the number of operations, or some would never come last.
@@ -32,6 +33,16 @@ fn power_cut_in_workload_keeps_durable_data() {
     }
     print_totals(&cuts);
     assert!(cuts.totals().cuts.subsets > 10_000);
+}
+
+#[test]
+fn power_cut_without_redundancy_keeps_durable_data() {
+    let volume = BaseVolume::on(formatted_without_redundancy(1)).expect("nothing fails");
+    let mut cuts = CrashTester::on(volume);
+    for acts in all(1) {
+        cuts.of_workload(&acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
+    }
+    assert!(cuts.totals().cuts.subsets > 100, "{}", cuts.totals());
 }
 
 #[test]
