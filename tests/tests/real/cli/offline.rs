@@ -233,7 +233,7 @@ fn usage_errors_have_one_line_and_right_exit_code() {
     refused(dir, &["print", "v", "segment", "9"], 1, "no run 9");
     refused(dir, &["check"], 16, "<DEVICE>");
     refused(dir, &["check", "--what", "v"], 16, "--what");
-    refused(dir, &["check", "--repair", "v"], 16, "not implemented");
+    refused(dir, &["check", "--repair", "v"], 16, "outrider repair");
     refused(dir, &["check", "absent"], 8, "cannot open absent");
     refused(dir, &["print", "absent"], 1, "cannot open absent");
     succeed(dir, &["check", "v"]);
@@ -381,7 +381,7 @@ fn program_aliases_help_and_version_work() {
         (output.status.code().unwrap(), text(&output.stderr).to_owned())
     };
     assert_eq!(by("fsck.outrider", &["-a", "v"]), (0, String::new()));
-    assert_eq!(by("fsck.outrider", &["-y", "v"]).0, 16);
+    assert_eq!(by("fsck.outrider", &["-y", "v"]).0, 0);
     assert_eq!(by("mkfs.outrider", &["v"]).0, 1);
     assert_eq!(by("mkfs.outrider", &["-f", "v"]), (0, String::new()));
     for shell in ["bash", "fish", "zsh"] {
