@@ -28,6 +28,7 @@ pub mod merge;
 pub mod picker;
 pub mod range;
 pub mod read;
+mod search;
 pub mod window;
 
 pub use range::KeyRange;

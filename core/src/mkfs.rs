@@ -373,7 +373,7 @@ fn build<'m>(
     space: BuildSpace<'m>,
     blocks: [&'m mut Block; RUN_BLOCKS as usize + 1],
 ) -> Built<'m> {
-    let [first, index, unused, filter] = blocks;
+    let [first, third, unused, filter] = blocks;
     let key = &volume.fields().name_key;
     let mut run = RunBuilder::new(&volume.volume(), key, RUN, extent, space, [filter]);
     assert!(run.turn(first).is_none(), "the first block");
@@ -381,12 +381,14 @@ fn build<'m>(
         let value = record.as_ref().map_or(&[][..], IntoBytes::as_bytes);
         assert!(run.push(key, &Value::Bytes(value)).is_ok(), "two items fit a block");
     }
-    // One block of each kind. Only the index block consumes the buffer passed to `finish`.
-    let (Some(items), Some(index)) = run.finish(index) else { unreachable!("an item block") };
-    let (Some(index), None) = run.finish(index) else { unreachable!("an index block") };
-    let (Some(filter), Some(unused)) = run.finish(unused) else { unreachable!("a filter block") };
-    let (None, Some(unused)) = run.finish(unused) else { unreachable!("no other block") };
-    Built { entry: run.entry().0, sealed: [items, index, filter], unused }
+    // The items, the filter, and either an index or a parity block, which consumes a buffer.
+    let mut spare = heapless::Vec::<_, 2>::from_array([unused, third]);
+    let sealed = core::array::from_fn(|_| {
+        let (sealed, unused) = run.finish(spare.pop().expect("only one buffer is consumed"));
+        spare.extend(unused);
+        sealed.expect("the run has three blocks")
+    });
+    Built { entry: run.entry().0, sealed, unused: spare.pop().expect("one buffer is left") }
 }
 
 impl<'m> OnDevice<'m> for Mkfs<'m> {

@@ -314,22 +314,24 @@ class Volume:
         for key, value in self.items(root["trees"]["manifest"], 3):
             demand(len(key) == 36 and len(value) == 248, "manifest: sizes")
             level, (order,) = key[0], struct.unpack(">Q", key[28:])
-            run, blkno, items, tombstones, item_blocks, index_blocks, filter_blocks, zero = \
+            run, blkno, items, tombstones, item_blocks, index_blocks, filter_blocks, parity = \
                 struct.unpack_from("<QQIIHHHH", value)
             zones = [(value[32 + 54 * i:59 + 54 * i], value[59 + 54 * i:86 + 54 * i])
                      for i in range(4)]
             used = [zone for zone in zones if any(zone[0]) or any(zone[1])]
-            demand(level < 10 and zero == 0 and run and item_blocks and used, "manifest: a run")
-            demand(index_blocks == -(-item_blocks // 150), "manifest: index blocks")
+            demand(level < 10 and run and item_blocks and used, "manifest: a run")
+            demand(parity <= 1, "manifest: parity blocks")
+            is_unindexed = parity and item_blocks <= 8 and not index_blocks
+            demand(is_unindexed or index_blocks == -(-item_blocks // 150), "manifest: index blocks")
             demand(used[0][0] == key[1:28], "manifest: a run's least key")
             levels[level] += 1
             if level and runs and runs[-1]["level"] == level:
                 demand(runs[-1]["last"] < used[0][0], "manifest: runs overlap")
-            self.claim(blkno, item_blocks + index_blocks + filter_blocks, f"run {run}")
+            self.claim(blkno, item_blocks + index_blocks + filter_blocks + parity, f"run {run}")
             runs.append({
                 "level": level, "order": order, "run": run, "blkno": blkno, "items": items,
                 "tombstones": tombstones, "blocks": (item_blocks, index_blocks, filter_blocks),
-                "zones": zones, "last": used[-1][1],
+                "parity": parity, "zones": zones, "last": used[-1][1],
             })
         demand(levels == root["levels"], "the root's runs in each level")
         return runs
@@ -359,6 +361,7 @@ class Volume:
         """The items of a run; None for the value of a tombstone."""
         item_blocks, index_blocks, filter_blocks = run["blocks"]
         index, filters, items = [], [], []
+        xor = 0
         for number in range(index_blocks):
             count, data = self.run_block(run, item_blocks + number, b"ORrx")
             demand(count == min(150, item_blocks - 150 * number), "an index block's count")
@@ -370,6 +373,7 @@ class Volume:
         for number in range(item_blocks):
             count, data = self.run_block(run, number, b"ORri")
             demand(count > 0, "an item block without items")
+            xor ^= int.from_bytes(data[36:38] + data[40:], "little")
             expected = 40
             for slot in range(count):
                 (offset,) = struct.unpack_from("<H", data, 4094 - 2 * slot)
@@ -383,10 +387,16 @@ class Volume:
                     value = data[expected:expected + value_bytes]
                     expected += value_bytes
                 demand(expected <= BLOCK - 2 * count, "an item outside its block")
-                demand(slot or key == index[number], "the index differs")
+                demand(slot or not index or key == index[number], "the index differs")
                 demand(not items or items[-1][0] < key, "items out of order")
                 demand(self.is_filtered(filters, key), "the filter denies an item")
                 items.append((key, value))
+        if run["parity"]:
+            last = sum(run["blocks"])
+            _, data = self.open(run["blkno"] + last, b"ORrp", run["run"])
+            number, _, covered = struct.unpack_from("<IHH", data, 32)
+            demand((number, covered) == (last, item_blocks), "a parity block's header")
+            demand(xor == int.from_bytes(data[36:38] + data[40:], "little"), "the parity differs")
         demand(len(items) == run["items"], "the manifest's count of items")
         dead = sum(1 for _, value in items if value is None)
         demand(dead == run["tombstones"], "the manifest's count of tombstones")

@@ -28,6 +28,7 @@ use crate::format::btree::{self, BlockRef};
 use crate::format::parity::{self, Stripe};
 use crate::format::run::{Filter, Index, Items, RunBlock};
 use crate::list::List;
+use crate::mutant::{Mutant, is_active};
 use outrider_hal::{Block, BlockNo, BlockResult, IoError};
 
 /// The blocks from which a frame's block can be recovered.
@@ -158,6 +159,12 @@ impl<'m> Cache<'m> {
         self.bad_blocks.contains(at.blkno, at.run.0)
     }
 
+    /// The volume whose blocks are cached.
+    #[must_use]
+    pub fn volume(&self) -> &Volume {
+        &self.volume
+    }
+
     fn recovery(&mut self) -> &mut Recovery<'m> {
         self.recovery.as_mut().expect("the sum was carved")
     }
@@ -234,7 +241,7 @@ impl<'m> Cache<'m> {
             0 => parity::verify(block, volume, stripe),
             inputs => Items::open(block, volume, &input(stripe, bad.index, inputs)).map(drop),
         };
-        if verdict.is_err() {
+        if verdict.is_err() && !is_active(Mutant::RecoveryInputUnverified) {
             return self.end_read(id, false);
         }
         parity::accumulate(recovery.sum, block);

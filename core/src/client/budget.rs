@@ -1,7 +1,10 @@
 //! The dirty budget: the limit on uncommitted changes, and the space that they need in the runs of
 //! one transaction.
+//!
+//! The bounds leave room for a parity block on every volume. A run returns what it does not use.
 
 use super::items::CHUNK_BYTES;
+use crate::format::parity::UNINDEXED_BLOCKS_MAX;
 use crate::format::run::{self, FILTER_ITEMS, INDEX_KEYS, ITEMS_BYTES, SEGMENT_BLOCKS};
 use crate::format::wire::message::RUNS_MAX;
 use crate::lsm::build::{blocks_for, filter_blocks};
@@ -41,7 +44,9 @@ impl DirtyBudget {
         let item_blocks = bytes.div_ceil(BYTES_USED_MIN) + runs;
         let index_blocks = item_blocks.div_ceil(INDEX_KEYS as u64) + runs;
         let filter_blocks = (items + runs) / u64::from(FILTER_ITEMS) + runs;
-        (item_blocks + index_blocks + filter_blocks).min(runs * SEGMENT_BLOCKS) as u32 + 1
+        let parity_blocks = runs;
+        let blocks = item_blocks + index_blocks + filter_blocks + parity_blocks;
+        blocks.min(runs * SEGMENT_BLOCKS) as u32 + 1
     }
 
     /// The granularity of budget fractions.
@@ -104,5 +109,27 @@ impl Unassigned {
 /// Minimum bytes of items in a run of `blocks` blocks, `filter` of which hold its filter.
 fn bytes_held(blocks: u64, filter: u64) -> u64 {
     let keys = INDEX_KEYS as u64;
-    blocks.saturating_sub(filter) * keys / (keys + 1) * BYTES_USED_MIN
+    let room = blocks.saturating_sub(filter);
+    // In a small run, the parity block takes the place of the index.
+    let parity = u64::from(room > u64::from(UNINDEXED_BLOCKS_MAX) + 1);
+    (room - parity) * keys / (keys + 1) * BYTES_USED_MIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BYTES_USED_MIN, SEGMENT_BLOCKS, Unassigned, bytes_held};
+    use crate::lsm::build::run_blocks;
+
+    #[test]
+    fn bounds_leave_room_for_index_filter_and_parity() {
+        for blocks in 3..=SEGMENT_BLOCKS {
+            let bytes = bytes_held(blocks, 1);
+            for has_parity in [false, true] {
+                assert!(run_blocks(bytes / BYTES_USED_MIN, 1, has_parity) <= blocks);
+            }
+            let mut share = Unassigned { items: 1, bytes };
+            assert_eq!(share.assign_run(share.blocks().unwrap()), Some(1));
+            assert_eq!(share.bytes, 0, "{blocks} blocks");
+        }
+    }
 }

@@ -3,27 +3,32 @@
 //! ```text
 //!   new --> push* <--> turn   -->   trim  -->  finish* --------------> entry
 //!           items       a block      the        the last item block,    the manifest
-//!                       is full      filter     then index and filter   entry
+//!                       is full      filter     then index, filter      entry
+//!                                               and parity
 //! ```
 //!
 //! # Invariants
 //!
 //! * Each block is produced exactly once, in device order.
 //! * The run never outgrows `extent`: `push` refuses an item unless the extent would still have
-//!   room for the index and filter blocks.
-//! * All memory comes from the caller: one item block at a time, the filter blocks, and the first
-//!   keys of at most one segment's item blocks.
+//!   room for the index, filter and parity blocks.
+//! * On a redundant volume the run ends with a parity block. If it has at most
+//!   [`UNINDEXED_BLOCKS_MAX`] item blocks it has no index, so parity adds at most a tenth to a run.
+//! * All memory comes from the caller: one item block at a time, the filter blocks, the sum of
+//!   the item blocks, and the first keys of at most one segment's item blocks.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::Volume;
 use crate::format::extent::Extent;
 use crate::format::key::{KeyBytes, Zone};
+use crate::format::parity::{self, UNINDEXED_BLOCKS_MAX};
 use crate::format::records::ManifestEntry;
 use crate::format::run::{
     FILTER_ITEMS, FilterKey, FilterWriter, INDEX_KEYS, IndexWriter, ItemsWriter, RunBlock,
     SEGMENT_BLOCKS, Value, filter_block,
 };
 use crate::format::{Block, BlockNo, RunId};
+use crate::mutant::{Mutant, is_active};
 use zerocopy::FromZeros;
 
 /// Maximum number of filter blocks in a run: enough for a segment full of minimum-size items.
@@ -36,12 +41,19 @@ pub const BLOCKS_HELD_MAX: usize = FILTER_BLOCKS_MAX + 1;
 #[derive(Debug)]
 pub struct BuildSpace<'m> {
     firsts: &'m mut [KeyBytes],
+    /// The XOR of the sealed item blocks. `None` only if the arena is measuring.
+    sum: Option<&'m mut Block>,
 }
 
 impl<'m> BuildSpace<'m> {
     /// Carves the memory from the arena.
     pub fn carve(arena: &mut Arena<'m>) -> Result<BuildSpace<'m>, ArenaFull> {
-        Ok(BuildSpace { firsts: arena.slice(SEGMENT_BLOCKS as u32, |_| KeyBytes::ZERO)? })
+        let sum = arena.one(Block::ZERO)?;
+        Ok(BuildSpace { firsts: arena.slice(SEGMENT_BLOCKS as u32, |_| KeyBytes::ZERO)?, sum })
+    }
+
+    fn sum(&mut self) -> &mut Block {
+        self.sum.as_deref_mut().expect("the sum was carved")
     }
 }
 
@@ -86,16 +98,29 @@ pub fn filter_blocks(items: u64) -> usize {
 }
 
 /// An upper bound on the size in blocks of a run with this many items and bytes, as counted by
-/// [`item_bytes`](crate::format::run::item_bytes). `None` if the bound exceeds a segment.
+/// [`item_bytes`](crate::format::run::item_bytes), with or without parity. `None` if the bound
+/// exceeds a segment.
 #[must_use]
 pub fn blocks_for(items: u64, bytes: u64) -> Option<u64> {
     // Each block may waste almost the size of the largest item.
     let largest = crate::format::run::VALUE_BYTES_MAX as u64 + 31;
     let used_min = crate::format::run::ITEMS_BYTES as u64 - largest;
     let item_blocks = bytes.div_ceil(used_min).max(1);
-    let index_blocks = item_blocks.div_ceil(INDEX_KEYS as u64);
-    let blocks = item_blocks + index_blocks + filter_blocks(items) as u64;
+    let blocks = run_blocks(item_blocks, filter_blocks(items) as u64, true);
     (blocks <= SEGMENT_BLOCKS).then_some(blocks)
+}
+
+/// The size in blocks of a run with these item and filter blocks.
+#[must_use]
+pub fn run_blocks(item_blocks: u64, filter_blocks: u64, has_parity: bool) -> u64 {
+    item_blocks + index_blocks(item_blocks, has_parity) + filter_blocks + u64::from(has_parity)
+}
+
+fn index_blocks(item_blocks: u64, has_parity: bool) -> u64 {
+    match has_parity && item_blocks <= UNINDEXED_BLOCKS_MAX.into() {
+        true => 0,
+        false => item_blocks.div_ceil(INDEX_KEYS as u64),
+    }
 }
 
 impl<'m> RunBuilder<'m> {
@@ -106,7 +131,7 @@ impl<'m> RunBuilder<'m> {
         filter_key: &[u8; 16],
         run: RunId,
         extent: Extent,
-        space: BuildSpace<'m>,
+        mut space: BuildSpace<'m>,
         filter: impl IntoIterator<Item = &'m mut Block>,
     ) -> RunBuilder<'m> {
         let filter: heapless::Vec<_, FILTER_BLOCKS_MAX> =
@@ -116,6 +141,9 @@ impl<'m> RunBuilder<'m> {
         entry.run = run.into();
         entry.blkno = extent.blkno;
         entry.filter_blocks = (filter.len() as u16).into();
+        if volume.is_redundant {
+            space.sum().0.fill(0);
+        }
         RunBuilder {
             volume: *volume,
             filter_key: *filter_key,
@@ -141,7 +169,8 @@ impl<'m> RunBuilder<'m> {
                 }
             }
             Some(_) | None => {
-                let blocks = blocks_with(started + 1, self.entry.filter_blocks.get());
+                let filter = self.entry.filter_blocks.get().into();
+                let blocks = run_blocks(u64::from(started) + 1, filter, self.volume.is_redundant);
                 return Err(match blocks <= self.extent.len() {
                     true => Refused::Block,
                     false => Refused::Full,
@@ -178,7 +207,11 @@ impl<'m> RunBuilder<'m> {
     fn seal_items(&mut self) -> Option<Sealed<'m>> {
         let items = self.items.take()?;
         let at = self.at(u32::from(self.entry.item_blocks.get()) - 1);
-        Some(Sealed { blkno: at.blkno, block: items.seal(&self.volume, &at) })
+        let block = items.seal(&self.volume, &at);
+        if self.volume.is_redundant && !(at.index == 1 && is_active(Mutant::ParityOmitsBlock)) {
+            parity::accumulate(self.space.sum(), block);
+        }
+        Some(Sealed { blkno: at.blkno, block })
     }
 
     fn at(&self, index: u32) -> RunBlock {
@@ -208,14 +241,14 @@ impl<'m> RunBuilder<'m> {
     }
 
     /// Returns the next remaining block to write, or `None` when all are done: the last item block,
-    /// then the index blocks, then the filter blocks. Only an index block consumes `fresh`;
-    /// otherwise it is returned as the second value.
+    /// then the index blocks, the filter blocks and the parity block. Only an index or parity block
+    /// consumes `fresh`; otherwise it is returned as the second value.
     pub fn finish(&mut self, fresh: &'m mut Block) -> (Option<Sealed<'m>>, Option<&'m mut Block>) {
         if let Some(sealed) = self.seal_items() {
             return (Some(sealed), Some(fresh));
         }
         let items = self.entry.item_blocks.get();
-        let index_blocks = items.div_ceil(INDEX_KEYS as u16);
+        let index_blocks = index_blocks(items.into(), self.volume.is_redundant) as u16;
         self.entry.index_blocks = index_blocks.into();
         if self.index_written < index_blocks {
             let from = usize::from(self.index_written) * INDEX_KEYS;
@@ -228,12 +261,30 @@ impl<'m> RunBuilder<'m> {
         }
         let before = u32::from(items) + u32::from(index_blocks);
         if self.filter.is_empty() {
-            return (None, Some(fresh));
+            return self.finish_parity(fresh);
         }
         let at = self.at(before + u32::from(self.filter_written));
         self.filter_written += 1;
         let block = self.filter.remove(0).seal(&self.volume, &at);
         (Some(Sealed { blkno: at.blkno, block }), Some(fresh))
+    }
+
+    fn finish_parity(
+        &mut self,
+        fresh: &'m mut Block,
+    ) -> (Option<Sealed<'m>>, Option<&'m mut Block>) {
+        if !self.lacks_parity() {
+            return (None, Some(fresh));
+        }
+        self.entry.parity_blocks = 1.into();
+        let stripe = self.entry.stripe().expect("the entry has a parity block");
+        fresh.0.copy_from_slice(&self.space.sum().0);
+        parity::seal(fresh, &self.volume, &stripe);
+        (Some(Sealed { blkno: stripe.parity().blkno, block: fresh }), None)
+    }
+
+    fn lacks_parity(&self) -> bool {
+        self.volume.is_redundant && self.entry.parity_blocks.get() == 0
     }
 
     /// Aborts the run and returns all memory.
@@ -249,14 +300,10 @@ impl<'m> RunBuilder<'m> {
     /// [`finish`](Self::finish) has returned its last block.
     #[must_use]
     pub fn entry(self) -> (ManifestEntry, BuildSpace<'m>) {
-        assert!(self.filter.is_empty() && self.items.is_none(), "not finished");
+        let is_finished = self.filter.is_empty() && self.items.is_none() && !self.lacks_parity();
+        assert!(is_finished, "not finished");
         (self.entry, self.space)
     }
-}
-
-fn blocks_with(item_blocks: u16, filter_blocks: u16) -> u64 {
-    let index_blocks = item_blocks.div_ceil(INDEX_KEYS as u16);
-    u64::from(item_blocks) + u64::from(index_blocks) + u64::from(filter_blocks)
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@
 //! * Keys after `tail_after` (the *tail*) stay in their source level, including tombstones. The
 //!   output for the target level ends there, before the next run of that level.
 //! * An output fits in its extent. The outputs of one level are disjoint.
+//! * Only item blocks are read, so a merge replaces a run's bad index, filter or parity block. It
+//!   also replaces a bad item block that the cache can recover.
 //! * A step pins at most one block per source and saves its position as indexes in `sources`, so no
 //!   block has to stay cached between steps.
 //!
@@ -30,7 +32,7 @@ use super::picker::{LOWERS_MAX, Pick, UPPERS_MAX};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
-use crate::format::block::{Magic, Volume};
+use crate::format::block::Volume;
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::run::{Items, SEGMENT_BLOCKS, Value};
@@ -298,8 +300,8 @@ impl<'m> Merge<'m> {
         let mut frames = Vec::<(usize, FrameId), { UPPERS_MAX + 1 }>::new();
         for (number, source) in self.sources.iter().enumerate() {
             if source.input < source.end {
-                let at = self.inputs[source.input].place().items(source.block);
-                let frame = cache.get_run(&at, Magic::RunItems, pins)?;
+                let run = self.inputs[source.input].place();
+                let frame = cache.get_items(&run.items(source.block), run.stripe(), pins)?;
                 frames.push((number, frame)).expect("one for each source");
             }
         }

@@ -33,22 +33,30 @@
 //!   and the filter, the largest of all, would only confirm that.
 //! * The first of a run's two index blocks is skipped if the key is more likely in the second.
 //!
+//! # Bad blocks
+//!
+//! Filters and indices only save reads. A filter block that is corrupt or unreadable excludes no
+//! key, and a run whose index is bad or absent is searched by its item blocks. The cache records
+//! these failures. Only a bad item block that the cache cannot recover fails a fill.
+//!
 //! # Invariants
 //!
 //! * Every run probed so far is newer than every remaining run. For each key in its range, `window`
 //!   holds exactly the newest version among the probed runs.
 //! * `window` always contains its key, so its range is never empty and every fill makes progress.
-//! * A run is probed atomically, once all the blocks needed are pinned, and needs no blocks
+//! * A run's items are added atomically, once their block is pinned, and the run needs no blocks
 //!   afterwards. One unit of work pins at most [`PINS_PER_FILL`] blocks and releases them all at
 //!   its end.
 //! * Level 0 may have any number of runs. They are collected into `batch`, [`WIDTH`] at a time and
 //!   newest first.
 //! * A fill reads one root. If blocks of that root's runs have been reused, their headers fail
 //!   verification and the fill returns an error that [`is_stale`] recognizes. The caller then
-//!   retries with a newer root.
+//!   retries with a newer root. A reused filter or index block is skipped like a bad one: the
+//!   item blocks alone decide.
 
 use super::manifest::{self, Ceiling, Manifest, Rank, Run, RunPlace};
 use super::range::{KeyRange, after, before, filter_class};
+use super::search::Search;
 use super::window::{Window, WindowLimits};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
@@ -61,6 +69,7 @@ use crate::format::root::LEVELS;
 use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, Value, filter_block, filter_hash, is_by_name,
 };
+use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -107,6 +116,15 @@ enum Phase {
     Done,
 }
 
+/// The progress of probing one run. The cache returns the error of a read only once, so a restarted
+/// probe must not ask for that block again.
+#[derive(Debug, Clone, Copy)]
+enum Stage {
+    Filter,
+    Index,
+    Search(Search),
+}
+
 /// The state of a lookup. Carved once and reused for successive lookups.
 #[derive(Debug)]
 pub struct Fill<'m> {
@@ -127,6 +145,8 @@ pub struct Fill<'m> {
     deepest: Option<u8>,
     /// The collected runs, oldest first.
     batch: Vec<Candidate, WIDTH>,
+    /// The progress with the last run of `batch`.
+    stage: Stage,
     /// More runs were found than fit in the batch.
     overflowed: bool,
     /// Prefetch hints have been issued for the batch.
@@ -171,6 +191,7 @@ impl<'m> Fill<'m> {
             below: None,
             deepest: None,
             batch: Vec::new(),
+            stage: Stage::Filter,
             overflowed: false,
             hinted: false,
             extras: 0,
@@ -211,7 +232,7 @@ impl<'m> Fill<'m> {
         self.hash = filter_hash(&self.filter_key, key);
         (self.reach, self.phase) = (reach, Phase::Collect);
         (self.cursor, self.below) = (start_of_level_0(), None);
-        (self.overflowed, self.extras) = (false, 0);
+        (self.overflowed, self.extras, self.stage) = (false, 0, Stage::Filter);
         self.batch.clear();
     }
 
@@ -360,7 +381,7 @@ impl<'m> Fill<'m> {
             }
             self.probe(&candidate, cache, pins)?;
             self.batch.pop();
-            self.below = Some(candidate.rank);
+            (self.below, self.stage) = (Some(candidate.rank), Stage::Filter);
             let KeyRange { first, last } = *self.window.range();
             if first == last && !self.window.is_empty() {
                 self.finish();
@@ -382,12 +403,15 @@ impl<'m> Fill<'m> {
     /// Prefetches the first block needed from each run of the batch.
     fn hint(&self, cache: &mut Cache<'_>) {
         for run in self.batch.iter().rev() {
-            match self.filter_of(run) {
-                Some(at) => cache.hint_run(&at, Magic::RunFilter),
-                None => {
-                    let nth = likely_index(run, self.window.key());
-                    cache.hint_run(&run.place.index(nth), Magic::RunIndex);
+            let (at, magic) = match self.filter_of(run) {
+                Some(at) => (at, Magic::RunFilter),
+                None if run.place.index_blocks() == 0 => {
+                    (run.place.items((run.place.item_blocks() - 1) / 2), Magic::RunItems)
                 }
+                None => (run.place.index(likely_index(run, self.window.key())), Magic::RunIndex),
+            };
+            if !cache.is_known_bad(&at) {
+                cache.hint_run(&at, magic);
             }
         }
     }
@@ -524,15 +548,25 @@ impl<'m> Fill<'m> {
             return Ok(());
         }
         let key = *self.window.key();
-        if self.filter_excludes(run, cache, pins)? {
-            let class = filter_class(&key);
-            self.window.narrow(&class.common(&run.scope).expect("both have the key"));
-            return Ok(());
+        if let Stage::Filter = self.stage {
+            if self.filter_excludes(run, cache, pins)? {
+                let class = filter_class(&key);
+                self.window.narrow(&class.common(&run.scope).expect("both have the key"));
+                return Ok(());
+            }
+            self.stage = Stage::Index;
         }
-        let (at, slice) = find_items(run, &key, cache, pins)?;
-        let frame = get_items(&at, &slice, cache, pins)?;
+        let (frame, known) = loop {
+            if let Stage::Search(search) = &mut self.stage {
+                break search.find(&run.place, &key, cache, pins)?;
+            }
+            match find_items(run, &key, cache, pins)? {
+                Some(slice) => break (get_items(&run.place, &slice, cache, pins)?, slice.known),
+                None => self.stage = Stage::Search(Search::new(&run.place)),
+            }
+        };
         let items = Items::opened(cache.block(frame));
-        let known = slice.known.common(&run.scope).expect("both have the key");
+        let known = known.common(&run.scope).expect("both have the key");
         self.window.narrow(&known);
         // Insert from the key outwards, so that a full window drops only the farthest items.
         let middle = items.position(&key);
@@ -551,7 +585,9 @@ impl<'m> Fill<'m> {
         pins: &mut Pins<'_>,
     ) -> Result<bool, Stop> {
         let Some(at) = self.filter_of(run) else { return Ok(false) };
-        let frame = cache.get_run(&at, Magic::RunFilter, pins)?;
+        let Some(frame) = get_optional(&at, Magic::RunFilter, cache, pins)? else {
+            return Ok(is_active(Mutant::BadFilterExcludes));
+        };
         Ok(!Filter::opened(cache.block(frame)).may_contain(self.hash))
     }
 
@@ -580,6 +616,8 @@ fn beside(range: &KeyRange, key: &KeyBytes) -> KeyRange {
 
 /// The bounds of an item block according to the index.
 struct Slice {
+    /// The block's position in the run.
+    nth: u16,
     /// The block's first key.
     first: KeyBytes,
     /// The range in which all of the run's items are in this block.
@@ -587,18 +625,21 @@ struct Slice {
 }
 
 /// Finds the only item block of a run that can contain the key. Tries the most likely index block
-/// first, then its neighbour.
+/// first, then its neighbour. `None` if the run has no index, or a block of it is bad.
 fn find_items(
     run: &Candidate,
     key: &KeyBytes,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
-) -> Result<(RunBlock, Slice), Stop> {
+) -> Result<Option<Slice>, Stop> {
+    if run.place.index_blocks() == 0 {
+        return Ok(None);
+    }
     let (run, mut nth) = (&run.place, likely_index(run, key));
     let mut known = KeyRange::all();
     let mut found: Option<(usize, KeyBytes)> = None;
     let (found, first) = loop {
-        let frame = get_index(run, nth, cache, pins)?;
+        let Some(frame) = get_index(run, nth, cache, pins)? else { return Ok(None) };
         let keys = Index::opened(cache.block(frame)).keys();
         let child = keys.partition_point(|first| first <= key).checked_sub(1);
         if child.is_none() && nth > 0 {
@@ -626,7 +667,7 @@ fn find_items(
     if found > 0 {
         known.first = first;
     }
-    Ok((run.items(found as u16), Slice { first, known }))
+    Ok(Some(Slice { nth: found as u16, first, known }))
 }
 
 /// Estimates which index block to read first, assuming evenly distributed keys.
@@ -644,28 +685,46 @@ fn likely_index(run: &Candidate, key: &KeyBytes) -> u16 {
     block as u16 / INDEX_KEYS as u16
 }
 
+/// Pins a filter or index block. `None` if it is bad, which the cache has recorded.
+fn get_optional(
+    at: &RunBlock,
+    magic: Magic,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Option<FrameId>, Stop> {
+    if cache.is_known_bad(at) {
+        return Ok(None);
+    }
+    match cache.get_run(at, magic, pins) {
+        Ok(frame) => Ok(Some(frame)),
+        Err(Stop::Fail(_)) => Ok(None),
+        Err(wait @ Stop::Wait(_)) => Err(wait),
+    }
+}
+
 fn get_index(
     run: &RunPlace,
     nth: u16,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
-) -> Result<FrameId, Stop> {
+) -> Result<Option<FrameId>, Stop> {
     let at = run.index(nth);
-    let frame = cache.get_run(&at, Magic::RunIndex, pins)?;
+    let Some(frame) = get_optional(&at, Magic::RunIndex, cache, pins)? else { return Ok(None) };
     if Index::opened(cache.block(frame)).keys().len() != run.index_keys(nth) {
         return Err(Error::Corrupt { blkno: at.blkno, what: Corruption::Mismatch }.into());
     }
-    Ok(frame)
+    Ok(Some(frame))
 }
 
 /// Pins an item block and checks it against its index entry.
 fn get_items(
-    at: &RunBlock,
+    run: &RunPlace,
     slice: &Slice,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<FrameId, Stop> {
-    let frame = cache.get_run(at, Magic::RunItems, pins)?;
+    let at = run.items(slice.nth);
+    let frame = cache.get_items(&at, run.stripe(), pins)?;
     let items = Items::opened(cache.block(frame));
     if *items.get(0).0 != slice.first || *items.get(items.count() - 1).0 > slice.known.last {
         return Err(Error::Corrupt { blkno: at.blkno, what: Corruption::Mismatch }.into());

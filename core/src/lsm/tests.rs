@@ -3,6 +3,7 @@
 
 extern crate std;
 
+mod bad_blocks;
 mod cursor;
 mod heads;
 mod idle_compaction;
@@ -18,7 +19,7 @@ use crate::block::{Cache, Limits, Pins, RequestId};
 use crate::btree::rig::{Disk, Op, Rig, Rng, Setup, VOLUME, carve};
 use crate::btree::{Tree, TreeKind};
 use crate::error::{Error, Stop};
-use crate::format::block::{self, Magic};
+use crate::format::block::{self, Magic, Volume};
 use crate::format::extent::Extent;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::records::ManifestEntry;
@@ -132,7 +133,8 @@ fn value(stored: &Stored) -> Value<'_> {
 }
 
 /// Builds a run of these items, which must fit the extent, and writes it.
-fn build(
+fn build_on(
+    volume: &Volume,
     items: &Items,
     run: RunId,
     extent: Extent,
@@ -140,7 +142,7 @@ fn build(
 ) -> ManifestEntry {
     let space = carve(BuildSpace::carve);
     let filter = (0..filter_blocks(items.len() as u64)).map(|_| fresh());
-    let mut builder = RunBuilder::new(&VOLUME, &FILTER_KEY, run, extent, space, filter);
+    let mut builder = RunBuilder::new(volume, &FILTER_KEY, run, extent, space, filter);
     for (key, stored) in items {
         while let Err(refused) = builder.push(key, &value(stored)) {
             assert_eq!(refused, Refused::Block, "the items must fit the extent");
@@ -586,7 +588,7 @@ impl Fixture {
         let (extent, run) = (space.take(blocks), space.run());
         drop(space);
         let disk = &mut self.rig.disk.0;
-        let entry = build(&items, run, extent, |blkno, block| {
+        let entry = build_on(&VOLUME, &items, run, extent, |blkno, block| {
             disk.insert(blkno.0, block);
         });
         let used = entry.blocks();

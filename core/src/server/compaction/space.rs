@@ -14,6 +14,7 @@
 use super::budget::Placement;
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
+use crate::format::parity::UNINDEXED_BLOCKS_MAX;
 use crate::format::records::{LIST_MAX, LoanKey, OwnerKind, Pool, QuarantineKey};
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::{ClientId, RunId};
@@ -124,6 +125,7 @@ impl OutputSpace {
         run_blocks: u64,
         cx: &mut Context<'_, '_>,
     ) -> Result<Option<(Extent, Extent, u64)>, Stop> {
+        let has_parity = cx.store.cache.volume().is_redundant;
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
         let free = trees.free.free_blocks();
         let most = run_blocks.min(free.saturating_sub(self.placement.floor));
@@ -139,8 +141,9 @@ impl OutputSpace {
             let found = found.filter(|(_, part)| part.len() >= piece.min(PIECE_MIN));
             return Ok(found.map(|(whole, part)| (whole, part, part.len())));
         }
-        let all = with_overhead(self.wanted);
-        let mut least = with_overhead(self.wanted.div_ceil(room.saturating_sub(SPARE_RUNS).max(1)));
+        let all = with_overhead(self.wanted, has_parity);
+        let share = self.wanted.div_ceil(room.saturating_sub(SPARE_RUNS).max(1));
+        let mut least = with_overhead(share, has_parity);
         if free < data_floor(cx.volume_blocks) {
             // Shorter runs than the inputs would take more of the reserves for indices and filters.
             least = least.max(self.input_blocks.min(all));
@@ -150,7 +153,7 @@ impl OutputSpace {
         };
         // A run of at most this length can be moved into fragments by a later compaction.
         let (part, _) = whole.split(least.max(all.min(2 * LONG_BLOCKS)).min(most));
-        let items = part.len().saturating_sub(overhead(part.len()));
+        let items = part.len().saturating_sub(overhead(part.len(), has_parity));
         Ok((items > 0).then_some((whole, part, items)))
     }
 
@@ -242,12 +245,34 @@ pub(in crate::server) fn free_job_space(
     Ok(true)
 }
 
-/// The maximum number of index and filter blocks in a run of this length.
-fn overhead(blocks: u64) -> u64 {
-    2 + blocks / 24
+/// The maximum number of index, filter and parity blocks in a run of this length. A small run has
+/// either an index or a parity block.
+fn overhead(blocks: u64, has_parity: bool) -> u64 {
+    2 + blocks / 24 + u64::from(has_parity && blocks > u64::from(UNINDEXED_BLOCKS_MAX) + 2)
 }
 
 /// The length of a run that has room for this many blocks of items.
-fn with_overhead(items: u64) -> u64 {
-    (items + 2 + (items + 2) / 22).max(RUN_BLOCKS_MIN)
+fn with_overhead(items: u64, has_parity: bool) -> u64 {
+    let extra = 2 + u64::from(has_parity && items > UNINDEXED_BLOCKS_MAX.into());
+    (items + extra + (items + extra) / 22).max(RUN_BLOCKS_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{overhead, with_overhead};
+    use crate::format::run::{ITEMS_BYTES, Value, item_bytes};
+    use crate::lsm::build::{filter_blocks, run_blocks};
+
+    #[test]
+    fn overhead_covers_index_filter_and_parity() {
+        let per_block = (ITEMS_BYTES / item_bytes(&Value::Tombstone)) as u64;
+        for has_parity in [false, true] {
+            for wanted in 1..=128 {
+                let length = with_overhead(wanted, has_parity);
+                let held = length - overhead(length, has_parity);
+                let filter = filter_blocks(held * per_block) as u64;
+                assert!(held >= wanted && run_blocks(held, filter, has_parity) <= length);
+            }
+        }
+    }
 }

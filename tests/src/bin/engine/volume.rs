@@ -78,9 +78,8 @@ pub(crate) fn content(device: &Device, volume: &Super, manifest: &TreeRoot) -> C
         collect(device, manifest.node.blkno(), &mut runs);
     }
     let mut content = Content::default();
-    for place in runs.iter().map(Run::place) {
-        let blocks = place.item_blocks() + place.index_blocks() + place.filter_blocks();
-        content.run_bytes += u64::from(blocks) * BLOCK_BYTES as u64;
+    for run in &runs {
+        content.run_bytes += run.entry.blocks() * BLOCK_BYTES as u64;
     }
     let mut sources = sources(runs);
     sources.iter_mut().for_each(|source| source.open(device, volume));

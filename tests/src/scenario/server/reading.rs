@@ -315,11 +315,13 @@ impl Reader {
                 let entry = entry.expect("a manifest has entries");
                 let items = u64::from(entry.item_blocks.get());
                 let indexes = u64::from(entry.index_blocks.get());
+                let filters = u64::from(entry.filter_blocks.get());
                 self.left.extend((0..entry.blocks()).map(|at| {
                     let magic = match at {
                         at if at < items => Magic::RunItems,
                         at if at < items + indexes => Magic::RunIndex,
-                        _ => Magic::RunFilter,
+                        at if at < items + indexes + filters => Magic::RunFilter,
+                        _ => Magic::RunParity,
                     };
                     let blkno = entry.extent().start().plus(at);
                     Wanted::Run(ExpectedHeader { magic, blkno, seq: Some(entry.run().0) })
