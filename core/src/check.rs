@@ -218,6 +218,8 @@ pub struct Check<'m> {
     pins: Pins<'m>,
     map: Map<'m>,
     buffer: Option<&'m mut Block>,
+    /// The XOR of the blocks of the run being checked.
+    sum: Option<&'m mut Block>,
     /// Number of failed reads of the current fixed block.
     reads: u32,
     rings: Rings,
@@ -259,6 +261,7 @@ impl<'m> Check<'m> {
             pins,
             map: Map::carve(arena, blocks)?,
             buffer: arena.one(Block::ZERO)?,
+            sum: arena.one(Block::ZERO)?,
             reads: 0,
             rings: Rings::default(),
             root: None,
@@ -648,7 +651,8 @@ impl<'m> Check<'m> {
         let name_key = &self.volume.fields().name_key;
         let volume_blocks = self.volume.blocks();
         let context = run::Context { volume: &volume, volume_blocks, name_key };
-        match run.step(&context, &mut self.cache, &mut self.pins, &mut self.log)? {
+        let sum = self.sum.as_deref_mut().expect("the sum was carved");
+        match run.step(&context, sum, &mut self.cache, &mut self.pins, &mut self.log)? {
             Progress::More => {}
             Progress::Done { whole, items } => {
                 self.items_partial |= !whole;

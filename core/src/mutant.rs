@@ -40,6 +40,14 @@ mutants! {
     NoCommitReserve,
     /// The quarantine of an earlier leader's blocks ends after a timeout, without fencing.
     QuarantineEndsByTime,
+    /// A filter block that cannot be read excludes every key.
+    BadFilterExcludes,
+    /// A run's parity block omits one of its item blocks.
+    ParityOmitsBlock,
+    /// An item block is recomputed from blocks that failed verification.
+    RecoveryInputUnverified,
+    /// A search without an index treats the keys of a bad item block as absent.
+    SearchSkipsBadBlock,
     /// Compaction skips the oldest run of level 0.
     LevelZeroOutOfOrder,
     /// The output space of a local compaction is not recorded.

@@ -7,7 +7,7 @@
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
-    block, btree, extent, item, journal, key, quorum, records, root, run, super_block,
+    block, btree, extent, item, journal, key, parity, quorum, records, root, run, super_block,
 };
 use std::fmt::Write as _;
 
@@ -104,6 +104,7 @@ structures! { items:
     item::ExtentRecord,
     run::RunHeader,
     run::RunItemHeader,
+    parity::ParityHeader,
 }
 
 structures! { journals:

@@ -6,9 +6,12 @@
 //!   `docs/reference/check.md` lists all names, and a test compares that list with [`Id::ALL`].
 
 use crate::error::{Corruption, Error};
-use crate::format::BlockNo;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
 use crate::format::extent::Extent;
 use crate::format::key::Key;
+use crate::format::run::RunBlock;
+use crate::format::{BlockNo, RunId};
 use outrider_hal::IoError;
 
 /// The location of an item: its block and key.
@@ -85,6 +88,10 @@ ids! {
     RunIndex = "E-RUN-INDEX",
     /// A filter block of a run is invalid or excludes an item that is present.
     RunFilter = "E-RUN-FILTER",
+    /// A parity block of a run is invalid or is not the XOR of the item blocks.
+    RunParity = "E-RUN-PARITY",
+    /// An item block of a run is invalid, but can be computed from the run's other blocks.
+    RunRecovered = "E-RUN-RECOVERED",
     /// An item in an item block.
     Item = "E-ITEM",
     /// Blocks with two owners.
@@ -206,6 +213,34 @@ pub struct Finding {
     pub key: Option<Key>,
     /// The details.
     pub wrong: Problem,
+    /// The run, if the finding is a bad block of a run.
+    pub run: Option<RunId>,
+}
+
+impl Finding {
+    /// The finding as a report for the leader, if it is a bad block of a run, a tree node or a
+    /// copy of the newest root. The `seq` of a node or root is unknown.
+    #[must_use]
+    pub fn bad_block(&self) -> Option<BadBlock> {
+        let (kind, is_recovered) = match (self.id, self.run) {
+            (Id::RunItems, Some(_)) => (Magic::RunItems, false),
+            (Id::RunRecovered, Some(_)) => (Magic::RunItems, true),
+            (Id::RunIndex, Some(_)) => (Magic::RunIndex, true),
+            (Id::RunFilter, Some(_)) => (Magic::RunFilter, true),
+            (Id::RunParity, Some(_)) => (Magic::RunParity, true),
+            (Id::Node, _) => (Magic::Btree, false),
+            (Id::NodeCopy, _) => (Magic::Btree, true),
+            (Id::RootCopy, _) => (Magic::Root, true),
+            _ => return None,
+        };
+        let cause = match self.wrong {
+            Problem::Corrupt(what) => Cause::Corrupt(what),
+            Problem::Io(_) => Cause::Unreadable,
+            Problem::Count { .. } => return None,
+        };
+        let seq = self.run.map_or(0, |run| run.0);
+        Some(BadBlock { blkno: self.blkno, kind, seq, cause, is_recovered })
+    }
 }
 
 /// The kind of owner of a block.
@@ -319,19 +354,25 @@ impl FindingQueue {
     /// Reports a finding about blocks.
     pub(super) fn put(&mut self, id: Id, extent: Extent, wrong: impl Into<Problem>) {
         let (blkno, blocks) = (extent.start(), extent.len());
-        self.add(Finding { id, blkno, blocks, key: None, wrong: wrong.into() });
+        self.add(Finding { id, blkno, blocks, key: None, wrong: wrong.into(), run: None });
     }
 
     /// Reports a mismatch about blocks, with the key of the item that refers to them, if any.
     pub(super) fn put_blocks(&mut self, id: Id, extent: Extent, key: Option<Key>) {
         let (blkno, blocks) = (extent.start(), extent.len());
-        self.add(Finding { id, blkno, blocks, key, wrong: Problem::MISMATCH });
+        self.add(Finding { id, blkno, blocks, key, wrong: Problem::MISMATCH, run: None });
+    }
+
+    /// Reports a bad block of a run.
+    pub(super) fn put_run_block(&mut self, id: Id, at: &RunBlock, wrong: impl Into<Problem>) {
+        let (blkno, run) = (at.blkno, Some(at.run));
+        self.add(Finding { id, blkno, blocks: 1, key: None, wrong: wrong.into(), run });
     }
 
     /// Reports a finding about an item.
     pub(super) fn put_item(&mut self, id: Id, at: (BlockNo, Key), wrong: impl Into<Problem>) {
         let (blkno, key) = at;
-        self.add(Finding { id, blkno, blocks: 1, key: Some(key), wrong: wrong.into() });
+        self.add(Finding { id, blkno, blocks: 1, key: Some(key), wrong: wrong.into(), run: None });
     }
 
     fn add(&mut self, finding: Finding) {

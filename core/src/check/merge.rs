@@ -163,7 +163,7 @@ impl<'m> Merge<'m> {
                 cache.hint_run(&run.block(index), Magic::RunItems);
             }
         }
-        cache.get_run(&run.block(block.into()), Magic::RunItems, pins)
+        cache.get_items(&run.block(block.into()), run.entry.stripe(), pins)
     }
 
     /// Restores the heap order by sifting the cursor at `at` down.

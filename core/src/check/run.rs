@@ -1,26 +1,30 @@
-//! Checks one run block by block: the filter, then the index, then the items against both.
+//! Checks one run block by block: the parity block, the filter and the index, then the items
+//! against all three.
 //!
 //! # Invariants
 //!
-//! * An invalid block is reported once and marked in `bad`; comparisons with it are skipped.
+//! * An invalid block is reported once and marked in `bad`; comparisons with it are skipped. An
+//!   item block that the cache recovers is reported too, and is then checked like a valid one.
+//! * The sum holds the XOR of the parity block and the item blocks that have been checked.
 //! * A step that stops to wait for a block counts nothing twice, because the cursor advances item
 //!   by item.
 
 use super::finding::{FindingQueue, Id, Problem};
 use super::runs::Run;
-use crate::block::{Cache, Pins};
+use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
-use crate::format::BlockNo;
 use crate::format::block::{Magic, Volume};
 use crate::format::extent::Extent;
 use crate::format::item::{
     Dirent, FileExtent, Inode, Mapping, VALUE_BYTES_MAX, XattrHead, parse_empty,
 };
 use crate::format::key::{ItemKey, KeyBytes};
+use crate::format::parity;
 use crate::format::records::{ManifestEntry, ZoneRange};
 use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, SEGMENT_BLOCKS, Value, filter_block, filter_hash,
 };
+use crate::format::{Block, BlockNo};
 
 /// A bitmap of a run's invalid blocks.
 type Bad = [u64; SEGMENT_BLOCKS as usize / 64];
@@ -28,7 +32,7 @@ type Bad = [u64; SEGMENT_BLOCKS as usize / 64];
 /// A run being checked.
 pub(super) struct RunCheck {
     entry: ManifestEntry,
-    /// Number of blocks checked, in the order filter, index, items.
+    /// Number of blocks checked, in the order parity, filter, index, items.
     done: u32,
     /// The next item of the block.
     item: u16,
@@ -61,11 +65,13 @@ impl RunCheck {
     pub(super) fn new(run: &Run, cache: &mut Cache<'_>) -> RunCheck {
         let items = u32::from(run.entry.item_blocks.get());
         let indexes = u32::from(run.entry.index_blocks.get());
+        let filters = u32::from(run.entry.filter_blocks.get());
         for index in 0..run.entry.blocks() as u32 {
             let magic = match index {
                 index if index < items => Magic::RunItems,
                 index if index < items + indexes => Magic::RunIndex,
-                _ => Magic::RunFilter,
+                index if index < items + indexes + filters => Magic::RunFilter,
+                _ => Magic::RunParity,
             };
             cache.hint_run(&run.block(index), magic);
         }
@@ -95,43 +101,51 @@ impl RunCheck {
         self.bad[(index / 64) as usize] |= 1 << (index % 64);
     }
 
-    /// Checks one block or one item.
+    /// Checks one block or one item. `sum` must not change between the steps of a run.
     pub(super) fn step(
         &mut self,
         context: &Context<'_>,
+        sum: &mut Block,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
         log: &mut FindingQueue,
     ) -> Result<Progress, Stop> {
         let items = u32::from(self.entry.item_blocks.get());
         let indexes = u32::from(self.entry.index_blocks.get());
-        let filters = u32::from(self.entry.filter_blocks.get());
-        if self.done < filters {
-            let (at, volume) = (self.at(items + indexes + self.done), context.volume);
-            self.check_block(Id::RunFilter, Magic::RunFilter, &at, cache, pins, log, |block| {
-                Filter::open(block, volume, &at).map(drop)
-            })?;
-            self.done += 1;
-            return Ok(Progress::More);
-        }
-        if self.done < filters + indexes {
-            let number = self.done - filters;
-            let (at, volume) = (self.at(items + number), context.volume);
-            let keys = (items as usize - number as usize * INDEX_KEYS).min(INDEX_KEYS);
-            self.check_block(Id::RunIndex, Magic::RunIndex, &at, cache, pins, log, |block| {
-                match Index::open(block, volume, &at)?.keys().len() == keys {
-                    true => Ok(()),
-                    false => Err(Corruption::Mismatch),
+        let others = self.entry.blocks() as u32 - items;
+        if self.done < others {
+            let index = items + others - 1 - self.done;
+            let (id, magic) = match self.entry.stripe() {
+                Some(_) if self.done == 0 => (Id::RunParity, Magic::RunParity),
+                _ if index >= items + indexes => (Id::RunFilter, Magic::RunFilter),
+                _ => (Id::RunIndex, Magic::RunIndex),
+            };
+            match self.check_derived(index, magic, context, cache, pins) {
+                Ok(frame) if magic == Magic::RunParity => {
+                    sum.0.copy_from_slice(&cache.block(frame).0);
                 }
-            })?;
+                Ok(_) => {}
+                Err(Stop::Fail(error)) => {
+                    log.put_run_block(id, &self.at(index), error);
+                    self.set_bad(index);
+                }
+                Err(wait @ Stop::Wait(_)) => return Err(wait),
+            }
             self.done += 1;
             return Ok(Progress::More);
         }
-        let number = self.done - filters - indexes;
+        let number = self.done - others;
         if number < items {
-            return self.step_items(number, context, cache, pins, log);
+            return self.step_items(number, context, sum, cache, pins, log);
         }
         let mut whole = !(0..items).any(|index| self.is_bad(index));
+        if let Some(at) = self.entry.stripe().map(|stripe| stripe.parity())
+            && whole
+            && !self.is_bad(at.index)
+            && !parity::is_zero(sum)
+        {
+            log.put_run_block(Id::RunParity, &at, Problem::MISMATCH);
+        }
         let counted = (self.items, self.tombstones);
         let recorded = (self.entry.items.get(), self.entry.tombstones.get());
         if whole && (counted != recorded || self.zones != self.entry.zones) {
@@ -141,56 +155,64 @@ impl RunCheck {
         Ok(Progress::Done { whole: whole && self.is_intact, items: self.items })
     }
 
-    /// Pins a block and verifies it with `open`, reporting any failure as `id`.
-    #[expect(clippy::too_many_arguments, reason = "a block and everything it is checked against")]
-    fn check_block(
-        &mut self,
-        id: Id,
+    /// Pins an index, filter or parity block, and checks it against the manifest entry.
+    fn check_derived(
+        &self,
+        index: u32,
         magic: Magic,
-        at: &RunBlock,
+        context: &Context<'_>,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
-        log: &mut FindingQueue,
-        open: impl FnOnce(&crate::format::Block) -> Result<(), Corruption>,
-    ) -> Result<(), Stop> {
-        let verdict = match cache.get_run(at, magic, pins) {
-            Err(Stop::Wait(wait)) => return Err(wait.into()),
-            Err(Stop::Fail(error)) => Err(error),
-            Ok(frame) => {
-                open(cache.block(frame)).map_err(|what| Error::Corrupt { blkno: at.blkno, what })
+    ) -> Result<FrameId, Stop> {
+        let at = self.at(index);
+        let frame = cache.get_run(&at, magic, pins)?;
+        let (block, items) = (cache.block(frame), usize::from(self.entry.item_blocks.get()));
+        let matches = match (magic, self.entry.stripe()) {
+            (Magic::RunIndex, _) => {
+                let keys = items - (index as usize - items) * INDEX_KEYS;
+                Index::opened(block).keys().len() == keys.min(INDEX_KEYS)
             }
+            (Magic::RunParity, Some(stripe)) => {
+                parity::verify(block, context.volume, &stripe).is_ok()
+            }
+            _ => true,
         };
-        if let Err(error) = verdict {
-            log.put(id, Extent::new(at.blkno, 1), error);
-            self.set_bad(at.index);
+        match matches {
+            true => Ok(frame),
+            false => Err(Error::Corrupt { blkno: at.blkno, what: Corruption::Mismatch }.into()),
         }
-        Ok(())
     }
 
     fn step_items(
         &mut self,
         number: u32,
         context: &Context<'_>,
+        sum: &mut Block,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
         log: &mut FindingQueue,
     ) -> Result<Progress, Stop> {
-        let (at, volume) = (self.at(number), context.volume);
-        if self.item == 0 {
-            self.check_block(Id::RunItems, Magic::RunItems, &at, cache, pins, log, |block| {
-                Items::open(block, volume, &at).map(drop)
-            })?;
-        }
-        if self.is_bad(number) {
-            self.next_block();
-            return Ok(Progress::More);
-        }
-        let frame = cache.get_run(&at, Magic::RunItems, pins)?;
+        let at = self.at(number);
+        let frame = match cache.get_items(&at, self.entry.stripe(), pins) {
+            Err(Stop::Fail(error)) if self.item == 0 => {
+                log.put_run_block(Id::RunItems, &at, error);
+                self.set_bad(number);
+                self.next_block();
+                return Ok(Progress::More);
+            }
+            got => got?,
+        };
         let key = *Items::opened(cache.block(frame)).get(self.item).0;
         let filtered = self.is_filtered(&key, context, cache, pins)?;
         let indexed = self.item > 0 || self.is_indexed(number, &key, cache, pins)?;
         // Nothing below waits for a block.
         let extent = Extent::new(at.blkno, 1);
+        if self.item == 0 {
+            parity::accumulate(sum, cache.block(frame));
+            if let Some(error) = cache.recovered_from(frame) {
+                log.put_run_block(Id::RunRecovered, &at, error);
+            }
+        }
         if !filtered {
             log.put(Id::RunFilter, extent, Problem::MISMATCH);
         }
@@ -259,7 +281,7 @@ impl RunCheck {
     }
 
     /// Whether the index has `key` as the first key of item block `number`. Also true if the index
-    /// block is invalid.
+    /// block is invalid or absent.
     fn is_indexed(
         &self,
         number: u32,
@@ -269,7 +291,7 @@ impl RunCheck {
     ) -> Result<bool, Stop> {
         let (block, slot) = (number / INDEX_KEYS as u32, number as usize % INDEX_KEYS);
         let index = u32::from(self.entry.item_blocks.get()) + block;
-        if self.is_bad(index) {
+        if self.entry.index_blocks.get() == 0 || self.is_bad(index) {
             return Ok(true);
         }
         let frame = cache.get_run(&self.at(index), Magic::RunIndex, pins)?;

@@ -3,6 +3,7 @@
 extern crate std;
 
 mod copies;
+mod parity;
 
 use super::{Check, Counts, Finding, Holder, Id, Problem, TreeName};
 use crate::arena::Arena;
@@ -99,11 +100,18 @@ fn forge_root(disk: &mut Disk, change: impl FnOnce(&mut RootBlock)) {
 }
 
 fn finding(id: Id, blkno: BlockNo, blocks: u64, what: Corruption) -> Finding {
-    Finding { id, blkno, blocks, key: None, wrong: Problem::Corrupt(what) }
+    Finding { id, blkno, blocks, key: None, wrong: Problem::Corrupt(what), run: None }
 }
 
 fn miscount(id: Id, blkno: BlockNo, stored: u64, expected: u64) -> Finding {
-    Finding { id, blkno, blocks: 1, key: None, wrong: Problem::Count { stored, expected } }
+    Finding {
+        id,
+        blkno,
+        blocks: 1,
+        key: None,
+        wrong: Problem::Count { stored, expected },
+        run: None,
+    }
 }
 
 /// The findings after applying `change` to a new volume.
@@ -174,6 +182,9 @@ fn flipped_bits_are_found_in_every_metadata_block() {
             if id == Id::Super || id == Id::Spare {
                 // The signature is checked before the checksum.
                 expected[0].wrong = findings[0].wrong;
+            }
+            if (entry.start()..entry.end()).contains(&blkno) {
+                expected[0].run = Some(run(&whole).2.run());
             }
             if blkno == root {
                 expected.push(finding(Id::Root, ROOT_BLKNO, 64, Corruption::Mismatch));

@@ -41,6 +41,8 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::RunItems => "a run's items are corrupt or out of order",
         Id::RunIndex => "a run's index is corrupt or does not match its items",
         Id::RunFilter => "a run's filter is corrupt or excludes an existing item",
+        Id::RunParity => "a run's parity block is corrupt or does not match its items",
+        Id::RunRecovered => "an item block is bad; it is computed from parity, and nothing is lost",
         Id::Item => "an item is malformed",
         Id::Double => "these blocks have two owners",
         Id::Leak => "these blocks have no owner",

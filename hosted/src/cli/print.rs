@@ -343,6 +343,7 @@ impl Run {
             "tombstones": entry.tombstones.get(),
             "first": range.map(|(first, _)| first.to_string()),
             "last": range.map(|(_, last)| last.to_string()),
+            "parity_blocks": entry.parity_blocks.get(),
         })
     }
 }

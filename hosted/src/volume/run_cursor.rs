@@ -5,6 +5,7 @@ use crate::volume::reader::{Run, Volume};
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::key::KeyBytes;
+use outrider_core::format::parity::{self, Stripe};
 use outrider_core::format::run::{Items, RunBlock, Value as Stored};
 
 /// A cursor over the items of a run.
@@ -32,17 +33,45 @@ impl<'v> RunCursor<'v> {
             self.block = None;
             return Ok(false);
         }
-        let blkno = self.run.entry.extent().start().plus(self.next.into());
-        let at = RunBlock { blkno, run: self.run.entry.run(), index: self.next };
-        let block = self.volume.block(&self.run, self.next)?;
-        let corrupt = |what| self.volume.corrupt(blkno, what);
-        let items = Items::open(&block, &self.volume.super_block.volume(), &at).map_err(corrupt)?;
+        let block = self.read(self.next).or_else(|failure| {
+            let recovered = self.run.entry.stripe().and_then(|stripe| self.recover(&stripe));
+            if recovered.is_some() {
+                eprintln!("outrider: {}; using the run's parity block", failure.what);
+            }
+            recovered.ok_or(failure)
+        })?;
+        let items = Items::opened(&block);
         if self.last.is_some_and(|last| last >= *items.get(0).0) {
-            return Err(corrupt(Corruption::Order));
+            return Err(self.volume.corrupt(self.at(self.next).blkno, Corruption::Order));
         }
         self.last = Some(*items.get(items.count() - 1).0);
         (self.block, self.next, self.item) = (Some(block), self.next + 1, 0);
         Ok(true)
+    }
+
+    fn at(&self, index: u32) -> RunBlock {
+        let blkno = self.run.entry.extent().start().plus(index.into());
+        RunBlock { blkno, run: self.run.entry.run(), index }
+    }
+
+    /// Reads and verifies an item block.
+    fn read(&self, index: u32) -> Result<Box<Block>, Failure> {
+        let (at, block) = (self.at(index), self.volume.block(&self.run, index)?);
+        Items::open(&block, &self.volume.super_block.volume(), &at)
+            .map_err(|what| self.volume.corrupt(at.blkno, what))?;
+        Ok(block)
+    }
+
+    /// Recomputes the next block. `None` if another block of the stripe is bad too.
+    fn recover(&self, stripe: &Stripe) -> Option<Box<Block>> {
+        let volume = self.volume.super_block.volume();
+        let mut sum = self.volume.block(&self.run, stripe.parity().index).ok()?;
+        parity::verify(&sum, &volume, stripe).ok()?;
+        for index in (0..stripe.item_blocks.into()).filter(|index| *index != self.next) {
+            parity::accumulate(&mut sum, &*self.read(index).ok()?);
+        }
+        parity::reconstruct(&mut sum, &volume, &self.at(self.next)).ok()?;
+        Some(sum)
     }
 
     /// The current item, after [`fill`](Self::fill).

@@ -34,6 +34,8 @@ pub enum Part {
     Index,
     /// Its filter.
     Filter,
+    /// Its parity block.
+    Parity,
 }
 
 impl Part {
@@ -48,6 +50,7 @@ impl Part {
             Part::Items => Magic::RunItems,
             Part::Index => Magic::RunIndex,
             Part::Filter => Magic::RunFilter,
+            Part::Parity => Magic::RunParity,
         }
     }
 
@@ -55,7 +58,7 @@ impl Part {
     #[must_use]
     pub fn has_version(self) -> bool {
         match self {
-            Part::Node(_) | Part::Items | Part::Index | Part::Filter => true,
+            Part::Node(_) | Part::Items | Part::Index | Part::Filter | Part::Parity => true,
             Part::Super | Part::Spare | Part::Quorum | Part::Root | Part::OldRoot => false,
         }
     }
@@ -161,6 +164,7 @@ fn add_run(entry: &ManifestEntry, places: &mut Vec<Place>) {
         (Part::Items, entry.item_blocks.get()),
         (Part::Index, entry.index_blocks.get()),
         (Part::Filter, entry.filter_blocks.get()),
+        (Part::Parity, entry.parity_blocks.get()),
     ];
     let mut blkno = entry.extent().start();
     for (part, count) in counts {

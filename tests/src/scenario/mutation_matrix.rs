@@ -63,6 +63,9 @@
 //!   [`Mutant::HeadIgnored`]: the device is never reformatted there.
 //! * [`Mutant::LeaderNotSeen`], [`Mutant::AnyServer`], [`Mutant::SnapshotWithoutDeviceCheck`],
 //!   [`Mutant::RunsNotVerified`]: there is no copy of the device there.
+//! * [`Mutant::BadFilterExcludes`], [`Mutant::ParityOmitsBlock`],
+//!   [`Mutant::RecoveryInputUnverified`], [`Mutant::SearchSkipsBadBlock`]: each takes a bad block
+//!   in a run.
 //! * [`Mutant::VacancyBeforeWelcome`]: servers there keep running while mounts come and go. It
 //!   takes a mount that is served after an earlier leader has shut down without clients.
 //! * [`Mutant::RefusalRemembered`], [`Mutant::FreeingIgnored`]: the checkers there never question
@@ -179,6 +182,10 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::ClaimWithoutLease => {
             (None, Detector::Core("claim_is_abandoned_when_its_lease_expires"))
         }
+        Mutant::BadFilterExcludes => (None, Detector::Core("bad_filter_excluding_keys_caught")),
+        Mutant::ParityOmitsBlock => (None, Detector::Core("parity_omitting_a_block_caught")),
+        Mutant::RecoveryInputUnverified => (None, Detector::Core("unverified_input_caught")),
+        Mutant::SearchSkipsBadBlock => (None, Detector::Core("search_skipping_a_block_caught")),
         Mutant::GrantOfOldTerm => (None, Detector::Core("grant_of_older_term_caught")),
         Mutant::FillUnderOldRoot => (None, Detector::Core("resurrection_by_old_root_caught")),
         Mutant::EvictedNameNotFiltered => (

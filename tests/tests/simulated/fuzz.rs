@@ -34,7 +34,7 @@ use outrider_core::format::wire::message::{
     ServerRequest,
 };
 use outrider_core::format::wire::{ErrorCode, Frame, Kind};
-use outrider_core::format::{BLOCK_BYTES, Block, RunId};
+use outrider_core::format::{BLOCK_BYTES, Block, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, parts};
@@ -397,6 +397,7 @@ fn blocks() {
                 Ok(keys) => keys.keys().iter().all(|key| keys.child(key).is_some()),
                 Err(_) => false,
             },
+            Part::Parity => parity::open(block, &volume.volume(), &at(index)).is_ok(),
             Part::Filter => match Filter::open(block, &volume.volume(), &at(index)) {
                 Ok(filter) => (0..64).any(|hash| filter.may_contain(hash << 56)),
                 Err(_) => false,

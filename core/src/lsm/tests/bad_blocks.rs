@@ -422,23 +422,23 @@ fn is_caught(mutant: Mutant, test: fn()) -> bool {
 }
 
 #[test]
-fn bad_filter_that_excludes_keys_is_caught() {
+fn bad_filter_excluding_keys_caught() {
     assert!(is_caught(Mutant::BadFilterExcludes, || read_with_each_block_bad(2)));
 }
 
 #[test]
-fn parity_that_omits_a_block_is_caught() {
+fn parity_omitting_a_block_caught() {
     assert!(is_caught(Mutant::ParityOmitsBlock, || read_with_each_block_bad(2)));
 }
 
 #[test]
-fn unverified_input_of_a_recovery_is_caught() {
+fn unverified_input_caught() {
     let test = two_bad_blocks_of_a_stripe_give_the_first_error;
     assert!(is_caught(Mutant::RecoveryInputUnverified, test));
 }
 
 #[test]
-fn search_that_skips_a_bad_block_is_caught() {
+fn search_skipping_a_block_caught() {
     let test = search_without_index_loses_only_the_keys_of_a_bad_item_block;
     assert!(is_caught(Mutant::SearchSkipsBadBlock, test));
 }

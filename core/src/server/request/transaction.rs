@@ -120,6 +120,10 @@ pub(super) fn validate_changes(
     for (loans, pool) in loans.iter_mut().zip(written.pools()) {
         loans.read(client, pool, trees, cache, pins)?;
     }
+    let has_parity = written.runs.iter().any(|run| run.entry.parity_blocks.get() > 0);
+    if has_parity && !cache.volume().is_redundant {
+        return Err(Halt::Refuse(ErrorCode::Invalid));
+    }
     use_loans(written, cx.volume_blocks, loans)?;
     match are_on_device(written.runs.iter().map(|run| &run.entry), cache, pins)? {
         true => Ok(()),
