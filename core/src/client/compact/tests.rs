@@ -283,8 +283,9 @@ fn invalid_compaction_request_is_refused() {
         }
     }
     assert!(rig.compactor.is_idle());
-    // An input block has been overwritten.
+    // An input block has been overwritten, and so has the parity block that would restore it.
     rig.disk.insert(inside, Block::ZERO);
+    rig.disk.insert(runs[0].stripe().unwrap().parity().blkno.0, Block::ZERO);
     rig.request(9, &runs, SPACE).unwrap();
     assert_eq!(rig.result(9), Err(ErrorCode::Corrupt));
 }

@@ -63,7 +63,7 @@ impl Bench {
             blocks: VOLUME_BLOCKS,
             ..identity()
         };
-        let volume = Super::new(&identity).unwrap();
+        let volume = Super::new(&identity).unwrap().without_redundancy();
         assert_eq!(volume.volume(), VOLUME);
         Bench {
             fixture: Fixture::new(seed, CHANGE_MAX as u32),

@@ -12,6 +12,7 @@ use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::format::extent::Extent;
 use crate::format::key::{Key, KeyBytes};
+use crate::format::parity::{self, UNINDEXED_BLOCKS_MAX};
 use crate::format::records::{ManifestEntry, Pool};
 use crate::format::run::{
     Filter, Index, Items, RunBlock, VALUE_BYTES_MAX, Value, filter_block, filter_hash,
@@ -255,11 +256,15 @@ fn read_run(run: &ManifestEntry, disk: &BTreeMap<u64, Block>, to: &mut Values) {
     let firsts = (blocks..blocks + indices)
         .flat_map(|index| Index::open(block(index), &volume, &at(index)).unwrap().keys());
     let firsts: Vec<&KeyBytes> = firsts.collect();
-    assert_eq!(firsts.len(), usize::from(blocks));
+    assert_eq!(firsts.len(), if blocks > UNINDEXED_BLOCKS_MAX { blocks.into() } else { 0 });
+    let stripe = run.stripe().unwrap();
+    let mut sum = disk[&stripe.parity().blkno.0].clone();
+    assert_eq!(parity::verify(&sum, &volume, &stripe), Ok(()));
     let mut count = 0;
     for index in 0..blocks {
         let items = Items::open(block(index), &volume, &at(index)).unwrap();
-        assert_eq!(items.get(0).0, firsts[usize::from(index)]);
+        assert!(firsts.get(usize::from(index)).is_none_or(|first| *first == items.get(0).0));
+        parity::accumulate(&mut sum, block(index));
         for number in 0..items.count() {
             let (key, value) = items.get(number);
             let hash = filter_hash(&super_block.fields().name_key, key);
@@ -276,7 +281,8 @@ fn read_run(run: &ManifestEntry, disk: &BTreeMap<u64, Block>, to: &mut Values) {
         }
     }
     assert_eq!(run.items.get(), count);
-    assert_eq!(*run.range().unwrap().0.as_bytes(), *firsts[0].as_bytes());
+    assert_eq!(run.range().unwrap().0, *Items::opened(block(0)).get(0).0);
+    assert!(parity::is_zero(&sum));
 }
 
 /// The expected contents of a transaction.

@@ -495,7 +495,7 @@ fn invalid_values_are_rejected() {
     // invalid zone.
     assert_eq!(refused("request transaction", 32, 0), Malformed::Value);
     assert_eq!(refused("request transaction", 32 + 15, 1), Malformed::Range);
-    assert_eq!(refused("request transaction", 32 + 30, 1), Malformed::Reserved);
+    assert_eq!(refused("request transaction", 32 + 30, 2), Malformed::Value);
     assert_eq!(refused("request transaction", 32 + 32, 9), Malformed::Range);
     assert_eq!(refused("request transaction", 32 + 255, 1), Malformed::Reserved);
     // An empty extent, and an extent of an unknown pool.

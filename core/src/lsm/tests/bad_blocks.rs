@@ -343,7 +343,7 @@ fn two_bad_blocks_of_a_stripe_give_the_first_error() {
             let error = bench.lookup(bounds(4)[0], Reach::Point).unwrap_err();
             assert_eq!(Cause::of(&error), Some((START.plus(4), cause(fault))));
             assert!(matches!(bench.bad_blocks()[..], [BadBlock { is_recovered: false, .. }]));
-            assert_eq!(bench.read_block(6), Ok(()));
+            assert_eq!(bench.read_block(7), Ok(()));
         }
     }
 }
