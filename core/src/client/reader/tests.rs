@@ -11,6 +11,7 @@ use crate::client::items::{ItemCache, Key, Limits, Miss, Needs, Range};
 use crate::error::{Corruption, Error};
 use crate::format::CommitNo;
 use crate::format::Ino;
+use crate::format::block::{Magic, header};
 use crate::format::key::{Key as Fields, KeyBytes};
 use crate::format::super_block::{Identity, Super, tests::identity};
 use crate::format::wire::message::ManifestRoot;
@@ -411,7 +412,7 @@ fn io_errors_are_retried_up_to_the_limit() {
     assert!(bench.lookup(inode(6)).is_some());
 }
 
-/// The first run block that a lookup of this key reads.
+/// The first item block that a lookup of this key reads.
 fn block_of(bench: &mut Bench, key: Key) -> BlockNo {
     bench.reader.request_fill(&mut bench.items, key, one(key)).unwrap();
     loop {
@@ -419,7 +420,7 @@ fn block_of(bench: &mut Bench, key: Key) -> BlockNo {
         let BlockOp::Read(blkno, _) = bench.in_flight[0].op else {
             panic!("the reader must only read")
         };
-        if blkno.0 >= 4096 {
+        if header(&bench.fixture.rig.disk.read(blkno)).magic.get() == Magic::RunItems as u32 {
             break blkno;
         }
         bench.complete(0);

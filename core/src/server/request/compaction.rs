@@ -59,7 +59,13 @@ pub(in crate::server) fn compacted(
             planner.jobs[job].validate(result, cx.volume_blocks).map_err(|_| ErrorCode::Invalid)
         }
     });
+    let may_have_parity = cx.store.cache.volume().is_redundant;
     let validated = match validated {
+        Some(Ok(outputs))
+            if !may_have_parity && outputs.iter().any(|run| run.entry.stripe().is_some()) =>
+        {
+            Some(Err(ErrorCode::Invalid))
+        }
         Some(Ok(outputs)) => {
             let entries = outputs.iter().map(|run| &run.entry);
             let is_here = are_on_device(entries, &mut cx.store.cache, cx.pins)?;
