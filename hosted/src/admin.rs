@@ -1,5 +1,6 @@
 //! Clients of a running leader and of a running mount, for the admin commands.
 
+pub(crate) mod bad_blocks;
 pub(crate) mod check;
 pub(crate) mod connection;
 pub(crate) mod leader_status;
@@ -9,5 +10,6 @@ pub(crate) mod metrics;
 pub(crate) mod paths;
 pub(crate) mod pin;
 pub(crate) mod remount;
+mod throttle;
 pub(crate) mod unmount;
 pub(crate) mod virtual_xattr;

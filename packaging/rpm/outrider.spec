@@ -13,8 +13,8 @@ Requires: fuse3
 %description
 Outrider lets several hosts mount one coherent file system on a shared block
 device. This package contains the program, its helpers for mount(8), mkfs(8)
-and fsck(8), manual pages, a systemd unit for servers, and a udev rule that
-identifies volumes.
+and fsck(8), manual pages, systemd units for servers and scrubs, and a udev rule
+that identifies volumes.
 
 %install
 cp --archive '@TREE@/.' %{buildroot}
@@ -22,6 +22,7 @@ cp --archive '@TREE@/.' %{buildroot}
 # There is no removal script: running mounts and servers must not be stopped.
 %post
 if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
+if [ -d /run/systemd/system ]; then systemctl start outrider-scrub.timer 2>/dev/null || :; fi
 if [ -d /run/udev ]; then udevadm trigger --subsystem-match=block || :; fi
 
 %files -f @FILES@

@@ -5,7 +5,7 @@
 //! * All three contain the same tree: the files in `packaging/contents`, the manual pages that the
 //!   program generates, and the project's documents.
 //! * No package script stops a mount or a server.
-//! * The systemd unit and the udev rule run the packaged program.
+//! * The systemd services and the udev rule run the packaged program.
 
 mod image;
 mod licences;
@@ -73,8 +73,10 @@ fn stage(tools: &Tools, dev: bool) -> Result<(PathBuf, Tree), Failure> {
     let dir = target().join("packages");
     let tree = Tree::stage(&dir.join("tree"), &program)?;
     tree.compare(&read(&root().join("packaging/contents"))?)?;
-    let unit = tree::unit()?.replace(tree::PROGRAM, &program.display().to_string());
-    verify(&dir.join("units"), tree::UNIT, &unit)?;
+    for name in tree::UNITS {
+        let unit = tree::unit(name)?.replace(tree::PROGRAM, &program.display().to_string());
+        verify(&dir.join("units"), name, &unit)?;
+    }
     Ok((dir, tree))
 }
 

@@ -4,21 +4,45 @@
 //!
 //! * All findings describe one committed state; otherwise the check fails as too busy.
 //! * If there is a leader, that state is pinned while it is read.
+//! * A slow check holds its pin for long, and the leader may drop it. So each further attempt is
+//!   [`SPEEDUP`] times as fast.
 
 use crate::admin::pin::RootPin;
+use crate::admin::throttle::Throttled;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, carved, drive};
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
-use outrider_core::check::{ATTEMPTS, Check, Finding};
+use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem};
+use outrider_core::error::Corruption;
+use outrider_core::format::bad_block::{BadBlock, Cause};
+use outrider_core::format::block::Magic;
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::super_block::Super;
 use outrider_hosted::platform::disk::Access;
+use std::num::NonZeroU64;
 use std::path::Path;
 
 /// Maximum number of findings that are stored. Further findings are only counted.
 const FINDINGS_MAX: usize = 10_000;
 
+/// The factor by which each further attempt raises the rate limit.
+const SPEEDUP: NonZeroU64 = NonZeroU64::new(4).expect("not zero");
+
+/// What a finding calls for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Remedy {
+    /// Nothing: the block is not in use.
+    Unneeded,
+    /// Nothing is lost, and a leader rewrites the block once it knows of it.
+    Rewrite,
+    /// `outrider repair`.
+    Repair,
+}
+
 /// The result of a check.
 pub(crate) struct Checked {
+    volume: Super,
     pub(crate) check: Check<'static>,
     pub(crate) findings: Vec<Finding>,
     /// The leader kept the checked state pinned until the end.
@@ -27,25 +51,76 @@ pub(crate) struct Checked {
     pub(crate) unreplayed: Option<u64>,
 }
 
-/// Checks the volume on `device`. Calls `progress` after every step.
+impl Checked {
+    /// What a finding of this check calls for.
+    pub(crate) fn remedy(&self, finding: &Finding) -> Remedy {
+        let is_redundant = self.volume.is_redundant();
+        let slot = u8::try_from(finding.blkno.0.wrapping_sub(QUORUM_BLKNO.0)).ok();
+        let is_mismatch = finding.wrong == Problem::Corrupt(Corruption::Mismatch);
+        match finding.id {
+            // No server starts without the primary, but a running one rewrites it.
+            Id::Super if is_redundant && self.pinned => Remedy::Rewrite,
+            // A valid spare that differs may be newer, and is left alone.
+            Id::Spare if is_redundant && !is_mismatch => Remedy::Rewrite,
+            Id::Quorum if slot.is_some_and(|slot| self.volume.voter(slot).is_none()) => {
+                Remedy::Unneeded
+            }
+            // If the block held a confirmed commit, there is also an `Id::Root`.
+            Id::Ring => Remedy::Unneeded,
+            _ if finding.bad_block().is_some_and(|bad| bad.is_recovered) => Remedy::Rewrite,
+            _ => Remedy::Repair,
+        }
+    }
+
+    /// The number of findings that call for `remedy`. Those that were not stored need a repair.
+    pub(crate) fn count(&self, remedy: Remedy) -> u64 {
+        let stored = self.findings.iter().filter(|finding| self.remedy(finding) == remedy).count();
+        let others = self.check.counts().findings.saturating_sub(self.findings.len() as u64);
+        stored as u64 + if remedy == Remedy::Repair { others } else { 0 }
+    }
+
+    /// The bad blocks to report to the leader, each once. The recoverable ones come first, so that
+    /// a full list does not keep them from being healed.
+    pub(crate) fn bad_blocks(&self) -> Vec<BadBlock> {
+        let super_block = |finding: &Finding| {
+            let cause = match finding.wrong {
+                _ if !matches!(finding.id, Id::Super | Id::Spare) => return None,
+                Problem::Corrupt(what) => Cause::Corrupt(what),
+                Problem::Io(_) | Problem::Count { .. } => Cause::Unreadable,
+            };
+            let (seq, is_recovered) = (self.volume.generation(), self.volume.is_redundant());
+            Some(BadBlock { blkno: finding.blkno, kind: Magic::Super, seq, cause, is_recovered })
+        };
+        let bad = |finding: &Finding| finding.bad_block().or_else(|| super_block(finding));
+        let mut blocks: Vec<_> = self.findings.iter().filter_map(bad).collect();
+        blocks.sort_by_key(|bad| (!bad.is_recovered, bad.blkno));
+        blocks.dedup_by_key(|bad| bad.blkno);
+        blocks
+    }
+}
+
+/// Checks the volume on `device`, reading at most `rate` bytes per second. Calls `progress` after
+/// every step.
 pub(crate) fn check_volume(
     device: &Path,
+    rate: Option<NonZeroU64>,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
     let reader = DeviceReader::open(device)?;
     let volume = reader.volume()?;
-    let mut check = carved(|arena| Check::carve(arena, &volume))?;
+    let check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.
     let (mut pin, mut chosen) = (RootPin::begin(&reader, &volume), false);
-    let mut taken = true;
-    while taken && !check.is_done() {
+    let (mut throttled, mut taken) = (Throttled::new(check, rate), true);
+    while taken && !throttled.node.is_done() {
         taken = false;
-        drive(&mut check, device, Access::ReadOnly, |check| {
+        drive(&mut throttled, device, Access::ReadOnly, |Throttled { node: check, rate, .. }| {
             progress(check);
             if attempt != check.attempt() {
                 attempt = check.attempt();
                 findings.clear();
+                *rate = rate.map(|rate| rate.saturating_mul(SPEEDUP));
                 // Release the old pin before requesting a new one.
                 drop(pin.take());
                 (pin, chosen) = (RootPin::begin(&reader, &volume), false);
@@ -69,7 +144,7 @@ pub(crate) fn check_volume(
             }
         })?;
     }
-    let name = reader.name();
+    let (check, name) = (throttled.node, reader.name());
     if check.is_busy() {
         return Err(Failure::new(format!(
             "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \
@@ -84,5 +159,5 @@ pub(crate) fn check_volume(
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(RootPin::holds);
-    Ok(Checked { check, findings, pinned, unreplayed })
+    Ok(Checked { volume: volume.super_block, check, findings, pinned, unreplayed })
 }

@@ -4,6 +4,7 @@
 //!
 //! * Every request has a timeout, so a query ends within seconds whatever the leader does.
 
+use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
@@ -26,6 +27,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) waits: Vec<LockWaitRecord>,
     /// The client information that the leader has received. Client ID 0 is the leader itself.
     pub(crate) client_infos: Vec<ClientInfo>,
+    /// `None` if the leader's version keeps no such list.
+    pub(crate) bad_blocks: Option<BadBlockList>,
 }
 
 impl LeaderStatus {
@@ -62,7 +65,8 @@ impl LeaderStatus {
             waits.extend(more);
         }
         let client_infos = client_infos(&mut connection)?;
-        Ok(LeaderStatus { status, space, clients, waits, client_infos })
+        let bad_blocks = BadBlockList::query(&mut connection)?;
+        Ok(LeaderStatus { status, space, clients, waits, client_infos, bad_blocks })
     }
 }
 

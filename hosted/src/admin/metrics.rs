@@ -8,6 +8,7 @@
 mod mount_metrics;
 mod page;
 
+use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
 use crate::failure::Failure;
@@ -44,6 +45,7 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
     );
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);
+        answer.bad_blocks.iter().for_each(|list| bad_blocks(&mut page, list));
     }
     if let Some(mount) = mount {
         mount.show(&mut page);
@@ -118,4 +120,39 @@ fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
         "Age of the oldest waiting lock request",
         &[(&[], Duration::from_millis(longest.into()).as_secs_f64())],
     );
+}
+
+/// Adds the metrics of the leader's list of bad blocks.
+fn bad_blocks(page: &mut Page, list: &BadBlockList) {
+    let summary = &list.summary;
+    page.gauge(
+        "outrider_bad_blocks",
+        "Bad metadata blocks by state: lost, or recoverable and being rewritten",
+        &[
+            (&[("state", "lost")], summary.lost.get().into()),
+            (&[("state", "recoverable")], summary.recoverable.get().into()),
+        ],
+    );
+    page.counter(
+        "outrider_bad_blocks_found_total",
+        "Bad metadata blocks that the leader's server has found since it started",
+        &[(&[], float(summary.found.get()))],
+    );
+    page.counter(
+        "outrider_bad_blocks_healed_total",
+        "Bad metadata blocks that the leader's server has rewritten since it started",
+        &[(&[], float(summary.healed.get()))],
+    );
+    if let Some(ms) = list.scrubbed_ms() {
+        page.gauge(
+            "outrider_scrub_timestamp_seconds",
+            "End of the last scrub, since the Unix epoch",
+            &[(&[], Duration::from_millis(ms).as_secs_f64())],
+        );
+        page.gauge(
+            "outrider_scrub_errors",
+            "Findings of the last scrub that need outrider repair",
+            &[(&[], summary.scrub_findings.get().into())],
+        );
+    }
 }

@@ -10,20 +10,27 @@
 
 use super::progress::Progress;
 use super::{findings, output};
-use crate::admin::check::{Checked, check_volume};
+use crate::admin::check::{Checked, Remedy, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
+use crate::size;
 use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
 use clap::Args;
-use outrider_core::check::{Check, Counts, Holder, Limit};
+use outrider_core::check::{Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-const CLEAN: u8 = 0;
-const ERRORS: u8 = 4;
+/// Exit code if there are no findings.
+pub(super) const CLEAN: u8 = 0;
+/// Exit code if errors are left.
+pub(super) const ERRORS: u8 = 4;
 /// Exit code of a check that failed or is incomplete.
 pub(super) const OPERATIONAL_ERROR: u8 = 8;
+/// The lowest rate limit, in bytes per second.
+const RATE_MIN: u64 = 64 << 10;
+
 /// Check a volume for corruption, without changing it.
 ///
 /// Prints one line per finding, with its location. The volume may be mounted; one consistent state
@@ -36,6 +43,9 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
+    /// Read at most SIZE bytes per second.
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate: Option<NonZeroU64>,
     /// Refused: `outrider repair` does that.
     #[arg(long, short = 'r', alias = "yes", short_alias = 'y', hide = true)]
     repair: bool,
@@ -64,9 +74,13 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         output::put(usable.as_bytes())?;
         return Ok(CLEAN);
     }
-    let checked = check_with_progress(&options.device)
+    let checked = check_with_progress(&options.device, options.rate)
         .map_err(|failure| Failure { status: OPERATIONAL_ERROR, ..failure })?;
-    report(options, &checked)?;
+    let device = &options.device;
+    match options.json {
+        true => output::show(&value(device, &checked), true)?,
+        false => output::put((text(device, &checked) + &advice(device, &checked)).as_bytes())?,
+    }
     let check = &checked.check;
     let errors = if check.counts().findings == 0 { CLEAN } else { ERRORS };
     Ok(if check.limit().is_some() { errors | OPERATIONAL_ERROR } else { errors })
@@ -85,9 +99,16 @@ fn usable(device: &Path) -> Result<String, Failure> {
     Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }
 
-fn check_with_progress(device: &Path) -> Result<Checked, Failure> {
+/// Parses a rate limit.
+pub(super) fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
+    let rate = NonZeroU64::new(size::parse(text)?).filter(|rate| rate.get() >= RATE_MIN);
+    rate.ok_or_else(|| format!("the minimum is {} per second", size::show(RATE_MIN)))
+}
+
+/// Checks the volume on `device`, and shows the progress on a terminal.
+pub(super) fn check_with_progress(device: &Path, rate: Option<NonZeroU64>) -> Result<Checked, Failure> {
     let mut progress = Progress::new();
-    check_volume(device, |check| {
+    check_volume(device, rate, |check| {
         progress.show(|| {
             let Counts { runs, items, inodes, .. } = check.counts();
             format!("checked {runs} runs, {items} items, {inodes} inodes")
@@ -115,12 +136,22 @@ fn counts(check: &Check<'_>) -> Value {
     })
 }
 
-fn report(options: &Options, checked: &Checked) -> Result<(), Failure> {
+/// The report as JSON.
+pub(super) fn value(device: &Path, checked: &Checked) -> Value {
     let (check, found) = (&checked.check, &checked.findings);
     let total = check.counts().findings;
-    if options.json {
-        let value = json!({
-            "device": options.device.display().to_string(),
+    let finding = |finding: &Finding| {
+        let mut value = findings::value(finding);
+        value["remedy"] = match checked.remedy(finding) {
+            Remedy::Unneeded => "none",
+            Remedy::Rewrite => "scrub",
+            Remedy::Repair => "repair",
+        }
+        .into();
+        value
+    };
+    json!({
+            "device": device.display().to_string(),
             "clean": total == 0 && check.limit().is_none(),
             "commit": check.root().map(|root| root.commit().0),
             "attempts": check.attempt(),
@@ -129,13 +160,17 @@ fn report(options: &Options, checked: &Checked) -> Result<(), Failure> {
             "items_compared": check.are_items_compared(),
             "limit": check.limit().map(findings::limit),
             "findings_total": total,
-            "findings": found.iter().map(findings::value).collect::<Vec<_>>(),
+            "findings": found.iter().map(finding).collect::<Vec<_>>(),
             "counts": counts(check),
-        });
-        return output::show(&value, true);
-    }
+    })
+}
+
+/// The findings and their summary, as text.
+pub(super) fn text(device: &Path, checked: &Checked) -> String {
+    let (check, found) = (&checked.check, &checked.findings);
+    let total = check.counts().findings;
     let mut text: String = found.iter().map(findings::line).collect();
-    let (name, counts) = (plain(options.device.display()), check.counts());
+    let (name, counts) = (plain(device.display()), check.counts());
     if total > found.len() as u64 {
         text += &format!("{} more findings are not shown\n", total - found.len() as u64);
     }
@@ -164,7 +199,26 @@ fn report(options: &Options, checked: &Checked) -> Result<(), Failure> {
         ),
         errors => format!("{name} has {errors} errors; none were repaired\n"),
     };
-    output::put(text.as_bytes())
+    text
+}
+
+/// The line that says what to do about the findings, if there are any.
+pub(super) fn advice(device: &Path, checked: &Checked) -> String {
+    let name = plain(device.display());
+    match [Remedy::Repair, Remedy::Rewrite, Remedy::Unneeded].map(|remedy| checked.count(remedy)) {
+        [0, 0, 0] => String::new(),
+        [0, 0, _] => format!(
+            "these blocks are not in use and need no action; outrider repair {name} clears them\n"
+        ),
+        [0, ..] => format!(
+            "nothing is lost, and the volume heals by itself: the leader rewrites a bad block once \
+             it is read. outrider scrub {name} starts that now; so does outrider repair, offline\n"
+        ),
+        _ => format!(
+            "unmount the volume everywhere, stop its servers and run outrider repair {name}; with \
+             -n it only shows what is lost\n"
+        ),
+    }
 }
 
 /// Describes the checks that were skipped because `limit` was exceeded.

@@ -5,6 +5,7 @@
 //! * Every query to a mount has a short timeout, because operators run this command when one hangs.
 //! * The text, the JSON and the exit code all derive from one [`Observations`].
 
+mod bad_blocks;
 pub(super) mod names;
 mod show;
 mod verdict;
@@ -108,12 +109,16 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         (Err(_), leader) => why_no_leader(&device, &voters, leader.is_some()),
         (Ok(_), _) => String::new(),
     };
+    let slowest_read = reader.slowest_read();
+    let volume = Volume { device: reader, super_block };
+    let unservable = answer.is_err().then(|| bad_blocks::unservable(&device, &volume)).flatten();
     let observations = Observations {
+        unservable: unservable.as_deref(),
         device: &device,
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
         mounts_here: &local_mounts::query(&target.device),
-        slowest_read: reader.slowest_read(),
+        slowest_read,
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
@@ -122,7 +127,6 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     };
     let verdict = evaluate(&observations);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
-    let volume = Volume { device: reader, super_block };
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
     let read = || journals::read(&volume, &volume.newest_root()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
@@ -236,7 +240,7 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
         "endpoint": leader.endpoint.to_string(),
         "answers": answer.is_some(),
     });
-    if let Some(LeaderStatus { status, space, clients, waits, .. }) = answer {
+    if let Some(LeaderStatus { status, space, clients, waits, bad_blocks: list, .. }) = answer {
         let version = names.leader_version();
         let more = json!({
             "term": status.term.to_string(),
@@ -255,6 +259,7 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
             "blocks_free": space.blocks_free,
             "mounts": clients.iter().map(|client| show_client(client, names)).collect::<Vec<_>>(),
             "waits": waits.iter().map(show_wait).collect::<Vec<_>>(),
+            "bad_blocks": list.as_ref().map(bad_blocks::value),
         });
         if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
             value.extend(more);

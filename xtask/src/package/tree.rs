@@ -10,8 +10,10 @@ use std::process::Command;
 
 /// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
-/// The servers' systemd unit.
-pub(super) const UNIT: &str = "outrider-server@.service";
+/// The systemd units. A timer follows its service.
+pub(super) const UNITS: [&str; 3] = ["outrider-server@.service", "outrider-scrub.service", TIMER];
+/// The unit that the package enables.
+const TIMER: &str = "outrider-scrub.timer";
 
 /// The names by which mount(8), umount(8), mkfs(8), fsck(8) and fstab call the program, each with
 /// the command whose manual page describes it.
@@ -35,6 +37,7 @@ const COMPLETIONS: [(&str, &str); 4] = [
     ("zsh", "usr/share/zsh/site-functions/_outrider"),
 ];
 
+const SYSTEMD: &str = "usr/lib/systemd/system";
 const MANUALS: &str = "usr/share/man";
 const DOCUMENTS: &str = "usr/share/doc/outrider";
 
@@ -62,7 +65,10 @@ impl Tree {
             let mut command = Command::new(program);
             tree.put(path, output("outrider", command.args(["completions", shell]))?)?;
         }
-        tree.put(&format!("usr/lib/systemd/system/{UNIT}"), unit()?)?;
+        for name in UNITS {
+            tree.put(&format!("{SYSTEMD}/{name}"), unit(name)?)?;
+        }
+        tree.link(&format!("{SYSTEMD}/timers.target.wants/{TIMER}"), &format!("../{TIMER}"))?;
         let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
         tree.put("usr/lib/udev/rules.d/61-outrider.rules", rule.replace("PROGRAM", PROGRAM))?;
         tree.put_manuals(program)?;
@@ -172,12 +178,12 @@ impl Tree {
     }
 }
 
-/// The servers' unit, which runs the [program](PROGRAM).
-pub(super) fn unit() -> Result<String, Failure> {
-    let unit = read(&root().join("packaging").join(UNIT))?;
-    match unit.contains(PROGRAM) {
+/// The text of a unit. A service must run the [program](PROGRAM).
+pub(super) fn unit(name: &str) -> Result<String, Failure> {
+    let unit = read(&root().join("packaging").join(name))?;
+    match name == TIMER || unit.contains(PROGRAM) {
         true => Ok(unit),
-        false => Err(Failure(format!("{UNIT} doesn't run {PROGRAM}"))),
+        false => Err(Failure(format!("{name} doesn't run {PROGRAM}"))),
     }
 }
 

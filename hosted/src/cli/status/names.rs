@@ -56,7 +56,7 @@ pub(in crate::cli) fn plain(bytes: &[u8]) -> String {
 }
 
 /// Formats a duration.
-pub(super) fn duration(time: Duration) -> String {
+pub(in crate::cli) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     match (days, hours, minutes, seconds) {

@@ -1,5 +1,6 @@
 //! The text form of the status: the verdict, then tables of servers, clients and lock waits.
 
+use super::bad_blocks;
 use super::names::{Names, duration, plain};
 use super::verdict::{Observations, State, Verdict};
 use super::version::Version;
@@ -82,6 +83,9 @@ pub(super) fn page(
     }
     self::journals(&mut text, journals, observations);
     file_locks(&mut text, observations.mounts_here);
+    if let Some(answer) = answer {
+        text += &bad_blocks::text(answer.bad_blocks.as_ref(), observations.clock_ms);
+    }
     if verdict.state == State::Down && answer.is_none() {
         text.push_str("\nClients cannot be listed without a leader.\n");
     }

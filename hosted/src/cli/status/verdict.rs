@@ -3,7 +3,7 @@
 //! | state | meaning |
 //! |---|---|
 //! | healthy | no request is blocked, and every server that was started is running |
-//! | degraded | files are usable, but requests are blocked or soon will be, or a server is down |
+//! | degraded | files are usable, but requests are blocked or soon will be, or a part has failed |
 //! | down | only files that a client has cached are usable |
 //!
 //! # Invariants
@@ -11,6 +11,7 @@
 //! * Each reason names its subject and the remedy.
 //! * A condition that clears by itself within seconds is not reported.
 
+use super::bad_blocks;
 use super::names::{Names, duration};
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
@@ -64,6 +65,8 @@ pub(super) struct Observations<'a> {
     pub(super) device: &'a str,
     /// The leader's status, or the reason why there is none.
     pub(super) leader: Result<&'a LeaderStatus, &'a str>,
+    /// The corruption that keeps any server from serving, if there is no leader.
+    pub(super) unservable: Option<&'a str>,
     pub(super) voters: &'a [ServerSlot],
     /// This host's mounts.
     pub(super) mounts_here: &'a [LocalMount],
@@ -86,11 +89,16 @@ pub(super) struct Verdict {
 pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
     let (mut down, mut degraded) = (Vec::new(), Vec::new());
     match observations.leader {
-        // A slow device can be the reason why there is no leader.
-        Err(why) => down.extend(slow(observations).into_iter().chain([why.to_owned()])),
+        Err(why) => {
+            // Corruption or a slow device can be the reason why there is no leader.
+            down.extend(observations.unservable.map(str::to_owned));
+            down.extend(slow(observations).into_iter().chain([why.to_owned()]));
+        }
         Ok(answer) => {
             down.extend(recovery(observations, answer));
             down.extend(corrupt(observations));
+            let lists = answer.bad_blocks.iter();
+            degraded.extend(lists.flat_map(|list| bad_blocks::problems(observations.device, list)));
             degraded.extend(full(answer));
             degraded.extend(broken(observations));
             degraded.extend(waits(observations, answer));

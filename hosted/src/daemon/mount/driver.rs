@@ -15,6 +15,7 @@ use crate::daemon::syncfs::SyncQueue;
 use outrider_core::client::mount::{Mount as Node, MountState};
 use outrider_core::client::op::{Answer, RequestId};
 use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_core::format::bad_block::BadBlock;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::{IoDeadline, LimitLog, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
@@ -81,6 +82,7 @@ impl Owner<Node<'static>> for MountDriver {
         self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
+        self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),
@@ -131,6 +133,17 @@ impl Drop for MountDriver {
         if status.farewell_acknowledged || status.state == MountState::Left {
             self.watchdog.client_left();
         }
+    }
+}
+
+/// The log line for a bad block that this mount has read.
+fn describe_bad_block(bad: BadBlock) -> String {
+    match bad.is_recovered {
+        true => format!("{bad}; nothing is lost, and outrider status shows when it is healed"),
+        false => format!(
+            "{bad}; requests that need it fail with EIO. See outrider status; outrider repair \
+             repairs the volume offline"
+        ),
     }
 }
 

@@ -69,7 +69,7 @@ impl EventLog {
             // A client that leaves while connected has unmounted. Any other has been fenced.
             ServerEvent::Left(client) if self.connected.remove(&client) => level = Level::Info,
             ServerEvent::Stopped(Ok(())) => outcome = Some(Ok(())),
-            ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)) => {
+            _ if event.is_fatal() => {
                 return Some(Err(format!("slot {}: {event}{}", self.slot, fenced_hint(event))));
             }
             _ => {}

@@ -1,15 +1,18 @@
 //! Verdicts for healthy and unhealthy volumes.
 
 use super::{Observations, State, evaluate, why_no_leader};
+use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::status::names::Names;
 use crate::volume::servers::{ServerSlot, SlotState};
+use outrider_core::format::bad_block::{BadBlock, Cause};
+use outrider_core::format::block::Magic;
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
-    ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs, Status,
+    BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs, Status,
 };
-use outrider_core::format::{CommitNo, Ino, Term};
+use outrider_core::format::{BlockNo, CommitNo, Ino, Term};
 use outrider_hal::Endpoint;
 use std::time::Duration;
 use zerocopy::FromZeros;
@@ -57,6 +60,7 @@ fn answer() -> LeaderStatus {
         clients: vec![client(4), client(5)],
         waits: Vec::new(),
         client_infos: Vec::new(),
+        bad_blocks: None,
     }
 }
 
@@ -76,7 +80,7 @@ fn verdict(
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
     let observations =
-        Observations { device, leader, voters, mounts_here, slowest_read, names, clock_ms };
+        Observations { unservable: None, device, leader, voters, mounts_here, slowest_read, names, clock_ms };
     let verdict = evaluate(&observations);
     (verdict.state, verdict.reasons[0].clone())
 }
@@ -146,6 +150,7 @@ fn broken_local_mounts_are_reported() {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
         let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
         let verdict = evaluate(&Observations {
+ unservable: None,
             device: "/dev/sdb",
             leader: Ok(&answer),
             voters: &voters,
@@ -232,4 +237,27 @@ fn dead_server_and_slow_device_are_reported() {
     // A slow device is reported before the missing leader that it causes.
     let found = verdict(Err("there is no leader"), &voters[..1], Duration::from_secs(3));
     assert_verdict(&found, State::Down, &["/dev/sdb took 3 s"]);
+}
+
+#[test]
+fn lost_and_recoverable_blocks_have_different_remedies() {
+    let with = |recovered: &[bool], scrub_errors: u32| {
+        let bad = |(at, is_recovered): (u64, &bool)| BadBlock {
+            blkno: BlockNo(at),
+            kind: Magic::RunItems,
+            seq: 7,
+            cause: Cause::Unreadable,
+            is_recovered: *is_recovered,
+        };
+        let mut summary = BadBlockSummary::new_zeroed();
+        summary.scrub_findings = scrub_errors.into();
+        let blocks = (300..).zip(recovered).map(bad).collect();
+        let bad_blocks = Some(BadBlockList { summary, blocks });
+        verdict(Ok(&LeaderStatus { bad_blocks, ..answer() }), &[], Duration::ZERO)
+    };
+    assert_verdict(&with(&[], 0), State::Healthy, &[]);
+    assert_verdict(&with(&[true], 0), State::Degraded, &["block 300", "Nothing is lost"]);
+    let lost = ["block 301", "run 7", "and 1 more", "EIO", "`outrider repair /dev/sdb`"];
+    assert_verdict(&with(&[true, false, false], 2), State::Degraded, &lost);
+    assert_verdict(&with(&[], 3), State::Degraded, &["scrub found 3 errors", "outrider repair"]);
 }

@@ -1,0 +1,137 @@
+//! `outrider scrub`: a rate-limited check of a volume in use, whose results go to the leader.
+//!
+//! # Invariants
+//!
+//! * The command writes nothing. The leader rewrites the recoverable blocks.
+//! * Only a complete check is recorded as a scrub. Bad blocks are reported in any case.
+//! * With `--all`, a failure on one volume does not keep the others from being scrubbed.
+
+use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
+use super::status::names::duration;
+use super::{check, output};
+use crate::admin::bad_blocks;
+use crate::admin::check::{Checked, Remedy};
+use crate::admin::connection::Target;
+use crate::failure::Failure;
+use crate::volume::device::DeviceReader;
+use clap::Args;
+use outrider_core::format::wire::message::ScrubRecord;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::host::clock_ms;
+use outrider_hosted::sys::log;
+use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Exit code if nothing is lost, and the leader rewrites what is bad.
+const CORRECTED: u8 = 1;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Read all metadata of a volume in use, and have the leader heal the bad blocks.
+///
+/// Runs the checks of `outrider check` at a limited rate. The leader rewrites each bad block whose
+/// contents are available from other blocks, and `outrider status` shows the rest. File data has no
+/// checksums and is not read.
+///
+/// Exit codes follow fsck(8): 0 clean, 1 nothing is lost and no repair is needed, 4 errors left, 8
+/// the scrub failed or is incomplete.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Report as JSON.
+    #[arg(long, conflicts_with_all = ["all", "min_age"])]
+    json: bool,
+    /// Read at most SIZE bytes per second.
+    #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_rate)]
+    rate: NonZeroU64,
+    /// Scrub every volume that is mounted on this host.
+    #[arg(long, conflicts_with = "path")]
+    all: bool,
+    /// Skip a volume that any host has scrubbed in the last DAYS days.
+    #[arg(long, value_name = "DAYS")]
+    min_age: Option<u32>,
+    /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
+    #[arg(required_unless_present = "all")]
+    pub(super) path: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    let failed = |failure| Failure { status: OPERATIONAL_ERROR, ..failure };
+    if let Some(path) = &options.path {
+        let target = Target::find(path).map_err(failed)?;
+        return target.check_served().and_then(|()| scrub(options, &target.device)).map_err(failed);
+    }
+    let mut status = CLEAN;
+    for device in mounted_devices().map_err(failed)? {
+        status |= scrub(options, &device).unwrap_or_else(|failure| {
+            log::error(&failure.what);
+            OPERATIONAL_ERROR
+        });
+    }
+    Ok(status)
+}
+
+/// The devices of this host's mounts, other than snapshot mounts.
+fn mounted_devices() -> Result<BTreeSet<PathBuf>, Failure> {
+    let table =
+        mounts().map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
+    let targets = table.into_iter().filter(MountEntry::is_outrider);
+    let targets = targets.map(|at| Target { device: at.source.into(), mounted: Some(at.path) });
+    Ok(targets.filter(|target| target.check_served().is_ok()).map(|target| target.device).collect())
+}
+
+fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
+    let reader = DeviceReader::open(device)?;
+    let (volume, name) = (reader.volume()?, reader.name());
+    if let Some(days) = options.min_age
+        && let Some(last_ms) = bad_blocks::last_scrub_ms(&reader, &volume)
+        // A time far in the future, from a wrong clock, must not suppress scrubs.
+        && let age = Duration::from_millis(clock_ms().abs_diff(last_ms))
+        && age < DAY * days
+    {
+        let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
+        return output::put(line.as_bytes()).map(|()| CLEAN);
+    }
+    let began = Instant::now();
+    let checked = check_with_progress(device, Some(options.rate))?;
+    let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let (errors, is_complete) = (checked.count(Remedy::Repair), checked.check.limit().is_none());
+    let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
+    let blocks = checked.bad_blocks();
+    let reported = bad_blocks::report(&reader, &volume, &blocks, is_complete.then_some(record));
+    if options.json {
+        let mut value = check::value(device, &checked);
+        value["duration_ms"] = took_ms.into();
+        value["reported"] = reported.is_ok().into();
+        value["blocks_unlisted"] = (*reported.as_ref().unwrap_or(&blocks.len())).into();
+        output::show(&value, true)?;
+    } else {
+        let text = check::text(device, &checked) + &outcome(device, &checked, &reported);
+        output::put(text.as_bytes())?;
+    }
+    let status = match checked.count(Remedy::Rewrite) + checked.count(Remedy::Unneeded) {
+        _ if errors > 0 => ERRORS,
+        0 => CLEAN,
+        _ if reported == Ok(0) => CORRECTED,
+        _ => ERRORS,
+    };
+    Ok(if is_complete { status } else { status | OPERATIONAL_ERROR })
+}
+
+/// The lines that say what the leader does, and what is left to the operator.
+fn outcome(device: &Path, checked: &Checked, reported: &Result<usize, String>) -> String {
+    let name = plain(device.display());
+    match reported {
+        Err(why) => format!("the leader was not told: {why}\n{}", check::advice(device, checked)),
+        Ok(_) if checked.count(Remedy::Repair) > 0 => check::advice(device, checked),
+        Ok(0) if checked.count(Remedy::Rewrite) == 0 => check::advice(device, checked),
+        Ok(0) => format!(
+            "nothing is lost: the leader is rewriting the bad blocks; see outrider status {name}\n"
+        ),
+        Ok(left) => format!(
+            "nothing is lost, but the leader had no room for {left} of the bad blocks; scrub again \
+             when outrider status {name} lists none\n"
+        ),
+    }
+}

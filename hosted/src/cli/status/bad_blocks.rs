@@ -1,0 +1,151 @@
+//! Bad blocks and the last scrub in the status: as problems with remedies, as text and as JSON.
+
+use super::names::duration;
+use crate::admin::bad_blocks::BadBlockList;
+use crate::volume::device::corruption_name;
+use crate::volume::reader::Volume;
+use outrider_core::error::Corruption;
+use outrider_core::format::bad_block::{BadBlock, Cause};
+use outrider_core::format::block::Magic;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// Time for reading the trees when there is no leader.
+const TREES_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn repair(device: &str) -> String {
+    format!("unmount the volume everywhere, stop its servers and run `outrider repair {device}`")
+}
+
+/// The first of `blocks`, and the number of the others.
+fn first_of(blocks: &[&BadBlock]) -> Option<String> {
+    let (first, others) = blocks.split_first()?;
+    Some(match others.len() {
+        0 => first.to_string(),
+        more => format!("{first}, and {more} more"),
+    })
+}
+
+/// The problems in the leader's list, worst first.
+pub(super) fn problems(device: &str, list: &BadBlockList) -> Vec<String> {
+    let (healing, lost): (Vec<_>, Vec<_>) = list.blocks.iter().partition(|bad| bad.is_recovered);
+    let mut problems = Vec::new();
+    if let Some(blocks) = first_of(&lost) {
+        let effect = match lost.iter().all(|bad| bad.kind == Magic::Super) {
+            true => "No file is affected",
+            false => "Requests that need the contents fail with EIO",
+        };
+        problems.push(format!("{blocks}. {effect}; {}", repair(device)));
+    } else if let errors @ 1.. = list.summary.scrub_findings.get() {
+        problems.push(format!(
+            "the last scrub found {errors} errors, which `outrider check {device}` lists; {}",
+            repair(device)
+        ));
+    }
+    if let Some(blocks) = first_of(&healing) {
+        problems.push(format!(
+            "{blocks}. Nothing is lost, and the leader is rewriting the contents; check the \
+             device's health"
+        ));
+    }
+    if list.summary.overflow.get() > 0 && !list.blocks.is_empty() {
+        problems.push(format!(
+            "the leader had no room for more bad blocks; `outrider check {device}` lists all"
+        ));
+    }
+    problems
+}
+
+/// What keeps any server from serving, as far as the root and the trees show it in time.
+pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
+    let began = Instant::now();
+    let root = match volume.confirmed_root() {
+        Ok(root) => root,
+        Err(failure) => return Some(failure.what),
+    };
+    let of = root.fields();
+    // The trees with their kinds, the small ones first.
+    let trees = [
+        (&of.clients, 4),
+        (&of.loans, 5),
+        (&of.open_seqs, 6),
+        (&of.freed, 7),
+        (&of.quarantine, 8),
+        (&of.free_by_block, 1),
+        (&of.free_by_length, 2),
+        (&of.manifest, 3),
+    ];
+    let mut is_late = false;
+    let mut visit = |_: &[u8], _: &[u8]| {
+        is_late = began.elapsed() > TREES_TIMEOUT;
+        // Any error ends the traversal.
+        if is_late { Err(Corruption::Bounds) } else { Ok(()) }
+    };
+    let failure = trees.iter().find_map(|(tree, kind)| volume.each(tree, *kind, &mut visit).err())?;
+    // A leader that this host cannot reach may have reused the node.
+    let is_current = volume.newest_root().is_ok_and(|newest| newest.rank() == root.rank());
+    let what = failure.what.trim_end_matches("; run outrider check");
+    (!is_late && is_current).then(|| {
+        format!("{what}. A server that needs this tree node cannot serve; {}", repair(device))
+    })
+}
+
+/// All listed blocks if there are several, and the last scrub. `list` is `None` for an old leader.
+pub(super) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
+    let Some(list) = list else {
+        return "\nBad blocks and last scrub: unknown to this version of the leader.\n".to_owned();
+    };
+    let mut text = "\n".to_owned();
+    for bad in list.blocks.iter().filter(|_| list.blocks.len() > 1) {
+        text += &format!("{}: {bad}\n", if bad.is_recovered { "healing" } else { "lost" });
+    }
+    if let healed @ 1.. = list.summary.healed.get() {
+        text += &format!("Bad blocks that this leader has healed: {healed}.\n");
+    }
+    text + &match list.scrubbed_ms() {
+        None => "Last scrub: none that this leader knows of.\n".to_owned(),
+        Some(ms) => {
+            let age = duration(Duration::from_millis(clock_ms.saturating_sub(ms)));
+            format!("Last scrub: {age} ago, {} errors to repair.\n", list.summary.scrub_findings)
+        }
+    }
+}
+
+/// The list as JSON.
+pub(super) fn value(list: &BadBlockList) -> Value {
+    let summary = &list.summary;
+    let scrub = |ms| json!({ "finished_ms": ms, "errors": summary.scrub_findings.get() });
+    json!({
+        "listed": list.blocks.iter().map(block).collect::<Value>(),
+        "found": summary.found.get(),
+        "healed": summary.healed.get(),
+        "unlisted": summary.overflow.get(),
+        "scrub": list.scrubbed_ms().map(scrub),
+    })
+}
+
+fn block(bad: &BadBlock) -> Value {
+    let kind = match bad.kind {
+        Magic::Super => "super",
+        Magic::Quorum => "quorum",
+        Magic::Root => "root",
+        Magic::Btree => "node",
+        Magic::RunItems => "items",
+        Magic::RunIndex => "index",
+        Magic::RunFilter => "filter",
+        Magic::RunParity => "parity",
+        Magic::JournalEntry => "journal",
+        Magic::EvictionEpoch => "epoch",
+    };
+    let wrong = match bad.cause {
+        Cause::Corrupt(what) => corruption_name(what),
+        Cause::Unreadable => "io",
+    };
+    json!({
+        "blkno": bad.blkno.0,
+        "kind": kind,
+        "run": bad.run().map(|run| run.0),
+        "wrong": wrong,
+        "recoverable": bad.is_recovered,
+    })
+}
