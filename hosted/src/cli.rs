@@ -20,6 +20,7 @@ mod probe;
 mod progress;
 mod repair;
 mod salvage;
+mod scrub;
 pub(crate) mod server;
 mod stat;
 mod status;
@@ -58,6 +59,7 @@ pub(crate) enum Command {
     Print(print::Options),
     Probe(probe::Options),
     Check(check::Options),
+    Scrub(scrub::Options),
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
@@ -91,6 +93,7 @@ impl Command {
             Command::Print(options) => Some(&mut options.device),
             Command::Probe(options) => options.device.as_mut(),
             Command::Check(options) => Some(&mut options.device),
+            Command::Scrub(options) => options.path.as_mut(),
             Command::Repair(options) => Some(&mut options.device),
             Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
@@ -118,7 +121,7 @@ impl Command {
 
 /// Runs a command and returns its exit code.
 pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
-    let is_fsck = matches!(program.command, Command::Check(_) | Command::Repair(_));
+    let is_fsck = matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
         *device = crate::volume::tag::resolve(device).map_err(|failure| match is_fsck {
             true => Failure { status: check::OPERATIONAL_ERROR, ..failure },
@@ -130,6 +133,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Print(options) => print::run(&options).map(|()| 0),
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
+        Command::Scrub(options) => scrub::run(&options),
         Command::Repair(options) => repair::run(&options),
         Command::Salvage(options) => salvage::run(&options),
         Command::Tune(options) => tune::run(&options).map(|()| 0),

@@ -84,7 +84,10 @@ fn udev_probe_reports_only_volumes() {
             "ID_FS_LABEL_ENC=x\\x0aID_FS_TYPE=ext4\\x20\u{e9}",
         ]
     );
-    // A corrupt volume has no label or UUID, but is still reported as a file system.
-    File::options().write(true).open(&file).unwrap().write_all_at(&[9], 0x10040).unwrap();
+    let device = File::options().write(true).open(&file).unwrap();
+    device.write_all_at(&[9], 0x10040).unwrap();
+    assert_eq!(probe().0.lines().collect::<Vec<_>>(), printed, "the spare is used");
+    // Without the spare it has no label or UUID, but is still reported as a file system.
+    device.write_all_at(&[9], (64 << 20) - 4096 + 0x40).unwrap();
     assert_eq!(probe().0, "ID_FS_TYPE=outrider\nID_FS_USAGE=filesystem\n");
 }

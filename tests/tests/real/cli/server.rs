@@ -345,9 +345,9 @@ fn invalid_arguments_and_volumes_are_rejected_unchanged() {
     altered(1000, 1, false);
     volume.refuses(&serve, "the super block of v is corrupt");
     altered(32, 1, true);
-    volume.refuses(&serve, "holds no Outrider volume");
+    volume.refuses(&serve, "its spare is valid; run outrider repair");
     file.write_all_at(&[0; 4096], at).unwrap();
-    volume.refuses(&serve, "holds no Outrider volume");
+    volume.refuses(&serve, "is zero, but its spare is valid; run outrider repair");
     let incompat = std::mem::offset_of!(outrider_core::format::super_block::SuperBlock, incompat);
     altered(incompat + 7, 0x80, true);
     volume.refuses(&serve, "use a newer outrider");
