@@ -272,7 +272,7 @@ impl<'m> Check<'m> {
             walk: Walk::none(),
             records: Records::new(blocks),
             runs: Runs::carve(arena, blocks)?,
-            clients: Clients::carve(arena)?,
+            clients: Clients::carve(arena, volume.fields().limits.clients.get())?,
             run: None,
             items: Items::carve(arena, volume)?,
             partial: false,

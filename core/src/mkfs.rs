@@ -2,18 +2,18 @@
 //! directory.
 //!
 //! ```text
-//!  Wipe ------> Clear -------> Record -------> Commit ------> Spare -----> Publish ----> Done
-//!  zero the     initialize     add the root    the store's    the spare    the super
-//!  super block  the other      directory to    first commit   super block  block
-//!  flush        fixed blocks   commit 1                       flush        flush
+//!  Disown ----> Wipe ------> Clear -------> Record -------> Commit -----> Spare ----> Publish
+//!  zero the     zero the     initialize     add the root    the store's   the spare   the super
+//!  spare        super block  the other      directory to    first commit  flush       block
+//!  flush        flush        fixed blocks   commit 1                                  flush
 //! ```
 //!
 //! # Invariants
 //!
-//! * No valid volume is visible between the first flush and the last write. The old super block is
-//!   durably zeroed before anything else is overwritten, and the new one is written only when
-//!   everything it refers to is durable. An old volume is therefore intact or gone, and the new one
-//!   is complete or absent.
+//! * No valid volume is visible between the second flush and the new spare. The old spare and then
+//!   the old super block are durably zeroed before anything else is overwritten, and the new ones
+//!   are written only when everything they refer to is durable. An old volume is therefore intact
+//!   or gone beyond repair, and the new one is complete or absent.
 //! * The trees and the root are written by the same [`Store`] that later serves the volume. This
 //!   module writes only the root directory's run and the fixed blocks.
 //! * Any I/O error ends the operation. Nothing is retried, and no further write is issued.
@@ -82,6 +82,7 @@ pub struct MkfsParams {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    Disown,
     Wipe,
     Clear,
     Record,
@@ -139,7 +140,7 @@ impl<'m> Mkfs<'m> {
         Ok(Ok(Mkfs {
             volume,
             now: recipe.now,
-            phase: Phase::Wipe,
+            phase: Phase::Disown,
             store,
             pins,
             space: Some(space),
@@ -174,13 +175,12 @@ impl<'m> Mkfs<'m> {
         let spare = spare_blkno(self.volume.blocks());
         match self.phase {
             Phase::Wipe | Phase::Publish => (index == 0).then_some(SUPER_BLKNO),
-            Phase::Clear if index == SUPER_BLKNO.0 => Some(spare),
             Phase::Clear if index < FIRST_BLKNO.0 => Some(BlockNo(index)),
             Phase::Clear => {
                 let ring = self.volume.mirror_ring()?;
                 Some(ring.start().plus(index - FIRST_BLKNO.0)).filter(|at| ring.contains(*at))
             }
-            Phase::Spare => (index == 0).then_some(spare),
+            Phase::Disown | Phase::Spare => (index == 0).then_some(spare),
             Phase::Record | Phase::Commit | Phase::Done | Phase::Failed => None,
         }
     }
@@ -194,7 +194,7 @@ impl<'m> Mkfs<'m> {
                 emit_blank(block, &self.volume.volume(), QUORUM_BLKNO, slot);
             }
             (Phase::Clear, None) if blkno == MARKER_BLKNO => marker::emit(block),
-            (Phase::Wipe | Phase::Clear, _) => {}
+            (Phase::Disown | Phase::Wipe | Phase::Clear, _) => {}
             (Phase::Record | Phase::Commit | Phase::Done | Phase::Failed, _) => {
                 unreachable!("a phase without targets")
             }
@@ -337,18 +337,21 @@ impl<'m> Mkfs<'m> {
         let written = self.target(self.next).is_none() && self.in_flight == 0;
         let flushed = self.flush == Flush::Done;
         let next = match self.phase {
+            Phase::Disown if flushed => Phase::Wipe,
             Phase::Wipe if flushed => Phase::Clear,
             Phase::Clear if written => Phase::Record,
             Phase::Spare if flushed => Phase::Publish,
             Phase::Publish if flushed => Phase::Done,
-            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => return More::No,
+            Phase::Disown | Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => {
+                return More::No;
+            }
             Phase::Record | Phase::Commit | Phase::Done | Phase::Failed => return More::No,
         };
         self.enter(next);
         match next {
             Phase::Record => self.store.format(),
             Phase::Done => self.outcome = Some(Ok(())),
-            Phase::Wipe | Phase::Clear | Phase::Commit => {}
+            Phase::Disown | Phase::Wipe | Phase::Clear | Phase::Commit => {}
             Phase::Spare | Phase::Publish | Phase::Failed => {}
         }
         More::Yes
@@ -394,7 +397,9 @@ fn build<'m>(
 impl<'m> OnDevice<'m> for Mkfs<'m> {
     fn step(&mut self) -> More {
         match self.phase {
-            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => self.step_fixed(),
+            Phase::Disown | Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => {
+                self.step_fixed()
+            }
             Phase::Record => self.step_record(),
             Phase::Commit => self.step_commit(),
             Phase::Done | Phase::Failed => More::No,
@@ -403,7 +408,9 @@ impl<'m> OnDevice<'m> for Mkfs<'m> {
 
     fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
         match self.phase {
-            Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => self.next_write(),
+            Phase::Disown | Phase::Wipe | Phase::Clear | Phase::Spare | Phase::Publish => {
+                self.next_write()
+            }
             Phase::Record | Phase::Commit => match self.sealed.pop() {
                 Some(Sealed { blkno, block }) => {
                     self.in_flight += 1;

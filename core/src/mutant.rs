@@ -256,6 +256,10 @@ mutants! {
     WriteWithoutDeviceCheck,
     /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
+    /// A voter takes a valid spare super block as proof that a wiped device is still its volume.
+    SpareTrustedAlone,
+    /// A voter rewrites a super block of a later generation with its own.
+    NewerSuperRewritten,
     /// A client connects to the leader named on its device without seeing it write there.
     LeaderNotSeen,
     /// A snapshot mount does not detect that its volume is in use.

@@ -121,7 +121,8 @@ impl Command {
 
 /// Runs a command and returns its exit code.
 pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
-    let is_fsck = matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
+    let is_fsck =
+        matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
         *device = crate::volume::tag::resolve(device).map_err(|failure| match is_fsck {
             true => Failure { status: check::OPERATIONAL_ERROR, ..failure },

@@ -16,10 +16,11 @@ use crate::format::extent::Extent;
 use crate::format::records::{ClientPart, ClientRecord, ClientState, Pool};
 use crate::format::{BlockNo, ClientId, Ino};
 
-/// Capacity of the client table, counting mounted and evicted clients.
-const CLIENTS: u32 = 1024;
-/// Capacity of the table of lent number ranges: several per client, which usually has two.
-const NUMBERS: u32 = 8192;
+/// Minimum capacity of the client table. It has room for the volume's limit of mounts, and for as
+/// many evicted clients.
+const CLIENTS_MIN: u32 = 1024;
+/// Capacity of the table of lent number ranges, per client. A client usually has two.
+const NUMBERS_PER_CLIENT: u32 = 8;
 
 #[derive(Clone, Copy)]
 struct Client {
@@ -50,7 +51,8 @@ pub(super) struct Clients<'m> {
 }
 
 impl<'m> Clients<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Clients<'m>, ArenaFull> {
+    /// Carves the tables for a volume with a limit of `mounts` mounts.
+    pub(super) fn carve(arena: &mut Arena<'m>, mounts: u32) -> Result<Clients<'m>, ArenaFull> {
         let client = Client {
             number: ClientId(0),
             leaf: BlockNo(0),
@@ -61,9 +63,10 @@ impl<'m> Clients<'m> {
             has_journal: false,
         };
         let numbers = Numbers { pool: 0, first: 0, end: 0, leaf: BlockNo(0) };
+        let clients = CLIENTS_MIN.max(2 * mounts);
         Ok(Clients {
-            clients: Table::carve(arena, CLIENTS, client)?,
-            numbers: Table::carve(arena, NUMBERS, numbers)?,
+            clients: Table::carve(arena, clients, client)?,
+            numbers: Table::carve(arena, NUMBERS_PER_CLIENT * clients, numbers)?,
             next_lent: 0,
         })
     }
@@ -191,5 +194,33 @@ impl<'m> Clients<'m> {
         if client.expects != client.has {
             log.put(Id::Answer, extent, Problem::MISMATCH);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Clients;
+    use crate::arena::Arena;
+    use crate::arena::tests::region;
+    use crate::format::extent::Extent;
+    use crate::format::records::{ClientPart, Pool};
+    use crate::format::super_block::CLIENTS_MAX;
+    use crate::format::{BlockNo, ClientId};
+
+    #[test]
+    fn tables_hold_the_most_clients_and_report_an_overflow() {
+        let mut arena = Arena::new(region(4 << 20)).unwrap();
+        let mut clients = Clients::carve(&mut arena, CLIENTS_MAX).unwrap();
+        let mut add_all = |first: u64| {
+            for id in first..first + u64::from(CLIENTS_MAX) {
+                clients.take_part(ClientId(id), ClientPart::Client, None, BlockNo(300));
+                let ranges = [Extent::new(BlockNo(id), 1); 8];
+                clients.take_numbers(Pool::Inodes, &ranges, BlockNo(301));
+            }
+            clients.are_full()
+        };
+        // As many mounted as evicted clients.
+        assert_eq!([add_all(1), add_all(10_000)], [(false, false); 2]);
+        assert_eq!(add_all(20_000), (true, true));
     }
 }

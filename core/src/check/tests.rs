@@ -15,6 +15,7 @@ use crate::format::key::Key;
 use crate::format::layout::{QUORUM_BLKNO, ROOT_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::root::{Root, RootBlock};
+use crate::format::super_block::Unverified;
 use crate::format::super_block::{Identity, Super};
 use crate::format::{Block, BlockNo, Ino, Term};
 use crate::mkfs::MkfsParams;
@@ -320,16 +321,24 @@ fn an_interrupted_mkfs_leaves_no_volume_or_a_clean_one() {
                 Step::Flush => flushed = now.clone(),
             }
             for cut in [&mut now, &mut only, &mut flushed] {
-                let Some(volume) = found(cut) else { continue };
-                assert_eq!(check(cut, &volume).0, []);
+                let at = spare_blkno(BLOCKS);
+                let spare = Unverified::new(&cut.block(at)).verify(at, BLOCKS).ok();
+                let Some(volume) = found(cut) else {
+                    assert!(spare.is_none_or(|it| it.fsid() != 5), "the old one looks repairable");
+                    continue;
+                };
+                // The old volume loses its spare first, and nothing else.
+                let has_no_spare = volume.fsid() == 5 && spare.is_none();
+                let lost = has_no_spare.then(|| finding(Id::Spare, at, 1, Corruption::Kind));
+                assert_eq!(check(cut, &volume).0, lost.as_slice());
                 match volume.fsid() {
                     5 => olds += 1,
                     _ => news += 1,
                 }
             }
         }
-        // The old volume exists only until the first flush, the new one from the last write on.
-        assert!(olds <= 2 && news >= 4, "{olds} {news}");
+        // The old volume exists only until the second flush, the new one from the last write on.
+        assert!(olds <= 7 && news >= 4, "{olds} {news}");
     }
 }
 

@@ -156,3 +156,14 @@ fn invalid_identity_is_rejected() {
     assert_eq!(refused(|identity| identity.crc_seed = 0), Some(Corruption::Value));
     assert_eq!(refused(|identity| identity.voters = [None; 7]), Some(Corruption::Value));
 }
+
+#[test]
+fn old_spare_is_durably_erased_before_anything_else_is_written() {
+    let mut disk = made();
+    disk.steps.clear();
+    make(&mut disk, &recipe(), 3).unwrap();
+    for (steps, blkno) in disk.steps.chunks(2).zip([spare_blkno(BLOCKS), SUPER_BLKNO]) {
+        let [Step::Write(at, block), Step::Flush] = steps else { panic!("a write and a flush") };
+        assert!(*at == blkno.0 && block.0 == Block::ZERO.0);
+    }
+}

@@ -111,9 +111,8 @@ pub(crate) fn report(
 /// Reports one block. Returns false if the leader's list is full.
 fn report_block(connection: &mut AdminConnection<'_>, bad: BadBlock) -> Result<bool, String> {
     let (request, began) = (ClientRequest::ReportBadBlock(bad), Instant::now());
-    let take = |answer: &ServerAnswer<'_>| {
-        matches!(answer, ServerAnswer::ReportBadBlock(_)).then_some(())
-    };
+    let take =
+        |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::ReportBadBlock(_)).then_some(());
     loop {
         match connection.request_with_timeout(REPORT_TIMEOUT, &request, take)? {
             // A corrupt reference may point outside the volume, where no block can be listed.

@@ -115,34 +115,39 @@ pub(crate) fn check_volume(
     let (mut throttled, mut taken) = (Throttled::new(check, rate), true);
     while taken && !throttled.node.is_done() {
         taken = false;
-        drive(&mut throttled, device, Access::ReadOnly, |Throttled { node: check, rate, .. }| {
-            progress(check);
-            if attempt != check.attempt() {
-                attempt = check.attempt();
-                findings.clear();
-                *rate = rate.map(|rate| rate.saturating_mul(SPEEDUP));
-                // Release the old pin before requesting a new one.
-                drop(pin.take());
-                (pin, chosen) = (RootPin::begin(&reader, &volume), false);
-            }
-            if let Some(root) = check.root().copied().filter(|_| !chosen) {
-                chosen = true;
-                match pin.as_mut().is_some_and(|pin| pin.choose(&root)) {
-                    true => check.pin(),
-                    false => pin = None,
+        drive(
+            &mut throttled,
+            device,
+            Access::ReadOnly,
+            |Throttled { node: check, rate, .. }| {
+                progress(check);
+                if attempt != check.attempt() {
+                    attempt = check.attempt();
+                    findings.clear();
+                    *rate = rate.map(|rate| rate.saturating_mul(SPEEDUP));
+                    // Release the old pin before requesting a new one.
+                    drop(pin.take());
+                    (pin, chosen) = (RootPin::begin(&reader, &volume), false);
                 }
-            }
-            while let Some(finding) = check.poll_finding() {
-                taken = true;
-                if findings.len() < FINDINGS_MAX {
-                    findings.push(finding);
+                if let Some(root) = check.root().copied().filter(|_| !chosen) {
+                    chosen = true;
+                    match pin.as_mut().is_some_and(|pin| pin.choose(&root)) {
+                        true => check.pin(),
+                        false => pin = None,
+                    }
                 }
-            }
-            if check.needs_pin_confirmation() {
-                taken = true;
-                check.pin_held(pin.as_mut().is_some_and(RootPin::holds));
-            }
-        })?;
+                while let Some(finding) = check.poll_finding() {
+                    taken = true;
+                    if findings.len() < FINDINGS_MAX {
+                        findings.push(finding);
+                    }
+                }
+                if check.needs_pin_confirmation() {
+                    taken = true;
+                    check.pin_held(pin.as_mut().is_some_and(RootPin::holds));
+                }
+            },
+        )?;
     }
     let (check, name) = (throttled.node, reader.name());
     if check.is_busy() {

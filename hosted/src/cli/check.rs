@@ -106,7 +106,10 @@ pub(super) fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
 }
 
 /// Checks the volume on `device`, and shows the progress on a terminal.
-pub(super) fn check_with_progress(device: &Path, rate: Option<NonZeroU64>) -> Result<Checked, Failure> {
+pub(super) fn check_with_progress(
+    device: &Path,
+    rate: Option<NonZeroU64>,
+) -> Result<Checked, Failure> {
     let mut progress = Progress::new();
     check_volume(device, rate, |check| {
         progress.show(|| {

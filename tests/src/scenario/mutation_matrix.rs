@@ -245,6 +245,8 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::LostRootIgnored => {
             (None, Detector::Core("mutant_that_ignores_lost_root_continues_from_older_root"))
         }
+        Mutant::SpareTrustedAlone => (None, Detector::Core("spare_trusted_alone_caught")),
+        Mutant::NewerSuperRewritten => (None, Detector::Core("newer_super_rewritten_caught")),
         Mutant::HeadIgnored => {
             (None, Detector::Core("voters_do_not_write_to_device_with_foreign_label"))
         }

@@ -9,6 +9,7 @@ use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{BootId, HostId, Incarnation, Slot};
 use crate::format::super_block::{Changes, Super};
 use crate::mkfs::tests::{BLOCKS, Disk, found, made};
+use crate::mutant::{Mutant, activate};
 use crate::quorum::{
     Config, Exclusion, Identity, ManualFence, Notice, Refusal, Role, Slots, SuperEvent, Timing,
     Voter, VoterBlocks,
@@ -188,6 +189,9 @@ fn any_sign_of_reuse_ends_the_voter_despite_the_spare() {
 fn spare_trusted_alone_caught() {
     let wipe = |rig: &mut Rig| (0..256).for_each(|at| rig.put(BlockNo(at), Block::ZERO));
     assert!(ends_after(wipe));
+    activate(Some(Mutant::SpareTrustedAlone));
+    assert!(!ends_after(wipe));
+    activate(None);
 }
 
 #[test]
@@ -202,6 +206,9 @@ fn newer_super_rewritten_caught() {
         rig.wrote_a_copy()
     };
     assert!(!is_rewritten());
+    activate(Some(Mutant::NewerSuperRewritten));
+    assert!(is_rewritten());
+    activate(None);
 }
 
 #[test]

@@ -27,6 +27,7 @@ use crate::format::block::{self, ExpectedHeader, Magic, Volume, header};
 use crate::format::head::{HEAD_BLKNOS, Head, remnant};
 use crate::format::layout::SUPER_BLKNO;
 use crate::format::super_block::is_super_of;
+use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::{Block, BlockNo, BlockResult, Instant};
@@ -134,7 +135,9 @@ impl Expected {
         let is_foreign = || FOREIGN.iter().any(|(at, magic)| block.0[*at..].starts_with(magic));
         match block::open(block, &self.unseeded(), &expected) {
             Ok(()) if generation == self.generation => Version::Current,
-            Ok(()) if generation > self.generation => Version::Newer,
+            Ok(()) if generation > self.generation && !is_active(Mutant::NewerSuperRewritten) => {
+                Version::Newer
+            }
             Ok(()) => Version::Bad(Cause::Corrupt(Corruption::Stale)),
             Err(Corruption::Volume) => Version::Foreign,
             Err(_) if !is_super_of(block, self.volume.fsid) && is_foreign() => Version::Foreign,
@@ -259,7 +262,7 @@ impl SuperCopies {
         let is_ours =
             remnant(blkno, block).is_some() && header(block).fsid.get() == expected.volume.fsid;
         let is_intact = result.is_ok() && (is_head || is_ours);
-        if !is_intact {
+        if !is_intact && !is_active(Mutant::SpareTrustedAlone) {
             return Step::Done { is_gone: self.needs_evidence };
         }
         match context.evidence(nth + 1) {

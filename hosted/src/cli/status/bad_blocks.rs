@@ -81,7 +81,8 @@ pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
         // Any error ends the traversal.
         if is_late { Err(Corruption::Bounds) } else { Ok(()) }
     };
-    let failure = trees.iter().find_map(|(tree, kind)| volume.each(tree, *kind, &mut visit).err())?;
+    let failure =
+        trees.iter().find_map(|(tree, kind)| volume.each(tree, *kind, &mut visit).err())?;
     // A leader that this host cannot reach may have reused the node.
     let is_current = volume.newest_root().is_ok_and(|newest| newest.rank() == root.rank());
     let what = failure.what.trim_end_matches("; run outrider check");

@@ -10,7 +10,8 @@ use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
-    BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs, Status,
+    BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs,
+    Status,
 };
 use outrider_core::format::{BlockNo, CommitNo, Ino, Term};
 use outrider_hal::Endpoint;
@@ -79,8 +80,16 @@ fn verdict(
     let names = Names { here: vec![HostId(HERE)], client_infos };
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
-    let observations =
-        Observations { unservable: None, device, leader, voters, mounts_here, slowest_read, names, clock_ms };
+    let observations = Observations {
+        unservable: None,
+        device,
+        leader,
+        voters,
+        mounts_here,
+        slowest_read,
+        names,
+        clock_ms,
+    };
     let verdict = evaluate(&observations);
     (verdict.state, verdict.reasons[0].clone())
 }
@@ -150,7 +159,7 @@ fn broken_local_mounts_are_reported() {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
         let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
         let verdict = evaluate(&Observations {
- unservable: None,
+            unservable: None,
             device: "/dev/sdb",
             leader: Ok(&answer),
             voters: &voters,
