@@ -56,6 +56,7 @@ pub mod trees;
 mod tests;
 
 use self::edits::Edits;
+use self::reserves::Floors;
 use self::ring::{ROOTS, RingScan};
 use self::takeover::{Outcome, TakeoverJob, usable_round};
 use self::trees::Trees;
@@ -267,6 +268,12 @@ impl<'m> Store<'m> {
     #[must_use]
     pub fn root(&self) -> Option<&Root> {
         self.root.as_ref()
+    }
+
+    /// The free space that each kind of allocation must leave.
+    #[must_use]
+    pub fn floors(&self) -> Floors {
+        Floors::of(&self.volume)
     }
 
     /// The term that has begun.

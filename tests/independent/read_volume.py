@@ -126,9 +126,12 @@ class Volume:
         demand(data[32:48] == b"Outrider volume\n", "no signature")
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
-        demand(incompat & ~0x11 == 0, f"unknown features {incompat:#x}")
+        # Bit 4: journals. Bit 6: parity blocks, and mirrors of nodes and roots.
+        demand(incompat & ~0x51 == 0, f"unknown features {incompat:#x}")
         crc_seed, reserved = struct.unpack_from("<II", data, 160)
-        demand(reserved == 0 and not any(data[416:]), "super: reserved bytes")
+        demand(reserved == 0 and not any(data[424:]), "super: reserved bytes")
+        (ring,) = struct.unpack_from("<Q", data, 416)
+        demand(bool(ring) == bool(incompat & 0x40), "super: the mirror ring")
         demand(16384 <= blocks <= 1 << 52 and blocks <= self.device_blocks, "super: blocks")
         demand(crc_seed != 0, "super: crc_seed")
         label, _, rest = data[64:128].partition(b"\0")
@@ -151,7 +154,7 @@ class Volume:
             "fsid": struct.unpack_from("<Q", data, 8)[0], "generation": generation,
             "uuid": data[48:64].hex(), "label": label.decode("utf-8"), "blocks": blocks,
             "crc_seed": crc_seed, "name_key": data[168:184], "voters": voters,
-            "rest": data[32:],
+            "mirror_ring": ring, "rest": data[32:],
         }
 
     def begin(self):
@@ -160,6 +163,11 @@ class Volume:
         spare = self.read_super(self.blocks - 1)
         demand(spare["rest"] == found["rest"], "the spare super block differs")
         self.seed, self.name_key = found["crc_seed"], found["name_key"]
+        self.rings = [64]
+        if found["mirror_ring"]:
+            self.claim(found["mirror_ring"], 64, "the mirror ring")
+            self.rings.append(found["mirror_ring"])
+        self.node_blocks = len(self.rings)
         return found
 
     # Quorum blocks.
@@ -202,10 +210,10 @@ class Volume:
             demand(FIRST <= blkno < self.blocks - 1, "root: a tree outside")
         return blkno, seq, height
 
-    def read_root(self, at):
+    def read_root(self, ring, at):
         """A valid root, or None."""
         try:
-            commit, data = self.open(64 + at, b"ORrt")
+            commit, data = self.open(ring + at, b"ORrt")
             term, _, _, _, _, _, free_blocks, cursor = struct.unpack_from("<8Q", data, 32)
             demand(at == 2 * ((term >> 8) % 32) + commit % 2, "root: in another's place")
             demand(not any(data[1640:]), "root: reserved bytes")
@@ -215,7 +223,7 @@ class Volume:
             trees = {name: self.tree(data, 96 + 24 * i) for i, name in enumerate(names)}
             levels = list(struct.unpack_from("<10Q", data, 288))
             takeover = [start for start in struct.unpack_from("<31Q", data, 368) if start]
-            takeover = [(start, 48) for start in takeover]
+            takeover = [(start, 48 * self.node_blocks) for start in takeover]
             reserve = list(struct.iter_unpack("<QQ", data[616:1640]))
             while reserve and reserve[-1] == (0, 0):
                 reserve.pop()
@@ -236,8 +244,11 @@ class Volume:
         blkno, seq, height = ref
         if height == 0:
             return
-        self.claim(blkno, 1, "a node")
+        self.claim(blkno, self.node_blocks, "a node")
         _, data = self.open(blkno, b"ORbt", seq)
+        if self.node_blocks == 2:
+            _, mirror = self.open(blkno + 1, b"ORbt", seq)
+            demand(mirror[32:] == data[32:], f"node {blkno}: its mirror differs")
         found, level, count, heap, holes = struct.unpack_from("<BBHHH", data, 32)
         demand(found == kind and level == height - 1, f"node {blkno}: kind or level")
         demand(not any(data[40:48]), f"node {blkno}: reserved bytes")
@@ -628,7 +639,8 @@ def summary(path, with_tree):
     volume = Volume(path)
     found = volume.begin()
     voted = [volume.read_quorum(slot) for slot in range(7)]
-    roots = [root for root in map(volume.read_root, range(64)) if root]
+    roots = [volume.read_root(ring, at) for ring in volume.rings for at in range(64)]
+    roots = [root for root in roots if root]
     demand(roots, "no valid root")
     root = max(roots, key=lambda root: (root["term"], root["commit"]))
     for start, blocks in root["takeover"] + root["reserve"]:

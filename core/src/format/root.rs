@@ -92,8 +92,7 @@ record! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Root {
     fields: RootBlock,
-    /// The [`takeover_blocks`] of its volume.
-    takeover_blocks: u64,
+    is_mirrored: bool,
 }
 
 impl Root {
@@ -123,7 +122,7 @@ impl Root {
         block::open(block, volume, &ExpectedHeader { magic: Magic::Root, blkno, seq: None })?;
         let fields = RootBlock::ref_from_bytes(&block.0).expect("a root has the size of a block");
         fields.check(volume, blocks)?;
-        Ok(Root { fields: *fields, takeover_blocks: takeover_blocks(volume) })
+        Ok(Root { fields: *fields, is_mirrored: volume.is_redundant })
     }
 
     /// This root, if `blkno` is its address in the first ring.
@@ -166,6 +165,12 @@ impl Root {
         &self.fields
     }
 
+    /// Whether it is the root of a volume with redundancy.
+    #[must_use]
+    pub fn is_mirrored(&self) -> bool {
+        self.is_mirrored
+    }
+
     /// The address of the copy that was read.
     #[must_use]
     pub fn blkno(&self) -> BlockNo {
@@ -201,7 +206,8 @@ impl Root {
     pub fn takeover(&self, round: u64) -> Option<Extent> {
         let index = round.checked_sub(self.term().round() + 1)?;
         let start = self.fields.takeover.get(usize::try_from(index).ok()?)?.get();
-        (start != 0).then(|| Extent::new(BlockNo(start), self.takeover_blocks))
+        let blocks = TAKEOVER_NODES * (1 + u64::from(self.is_mirrored));
+        (start != 0).then(|| Extent::new(BlockNo(start), blocks))
     }
 
     /// The extents of the commit reserve.

@@ -2,18 +2,18 @@
 //!
 //! ```text
 //!   free blocks
-//!     data_floor  -+-  file data and new metadata stop here; statfs reports zero
+//!     data        -+-  file data and new metadata stop here; statfs reports zero
 //!                  |   writes into preallocated extents use the upper half of this part
-//!     lend_floor  -+-  clients that state no purpose stop here
+//!     lend        -+-  clients that state no purpose stop here
 //!                  |   only deletes use the upper quarter of this part
-//!     FREE_MIN    -+-  compactions stop here
+//!     commits     -+-  compactions stop here
 //!                  |   commit reserves
 //!     0           -+-
 //! ```
 //!
 //! # Invariants
 //!
-//! * Live data and metadata never take the space below [`run_floor`] of
+//! * Live data and metadata never take the space below [`Floors::runs`] of
 //!   [`Convert`](LoanPurpose::Convert). What deletes write there is garbage that compaction
 //!   removes.
 //! * Below the floor for deletes there is room for the smallest compaction.
@@ -23,6 +23,7 @@ use super::finalize::{FREE_MIN, RESERVE_TARGET};
 use crate::format::BlockNo;
 use crate::format::layout::BLOCKS_MIN;
 use crate::format::run::SEGMENT_BLOCKS;
+use crate::format::super_block::Super;
 use crate::format::wire::message::LoanPurpose;
 use crate::mutant::{Mutant, is_active};
 
@@ -37,6 +38,9 @@ pub const LONG_BLOCKS: u64 = 32;
 pub const RUN_BLOCKS_MIN: u64 = 4;
 /// The largest reserve for the transactions of deletes: full ones, of a few clients.
 const DELETE_BLOCKS_MAX: u64 = 32 * SEGMENT_BLOCKS;
+/// The most that redundancy adds to [`FREE_MIN`], so that as many leaders in a row can take over as
+/// without it. The smallest volume has no space for this, and has reserves for two.
+const MIRROR_BLOCKS_MAX: u64 = 2048;
 
 const _: () = assert!(BLOCKS_MIN / 16 * 3 / 4 >= MERGE_BLOCKS_MIN);
 
@@ -48,47 +52,79 @@ fn delete_reserve(volume_blocks: u64) -> u64 {
     DELETE_BLOCKS_MAX.min(volume_blocks / 32)
 }
 
-/// Free blocks reserved for commits and for the server's own compactions.
-#[must_use]
-pub fn lend_floor(volume_blocks: u64) -> u64 {
-    FREE_MIN + merge_reserve(volume_blocks)
+/// The floors of one volume, in blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Floors {
+    volume_blocks: u64,
+    commits: u64,
 }
 
-/// Free blocks that neither file data nor new metadata may use.
-#[must_use]
-pub fn data_floor(volume_blocks: u64) -> u64 {
-    lend_floor(volume_blocks) + delete_reserve(volume_blocks)
-}
+impl Floors {
+    /// The floors of this volume.
+    #[must_use]
+    pub fn of(volume: &Super) -> Floors {
+        Floors::new(volume.blocks(), volume.is_redundant())
+    }
 
-/// Blocks that must stay free after blocks for runs are lent for this purpose.
-#[must_use]
-pub fn run_floor(purpose: LoanPurpose, volume_blocks: u64) -> u64 {
-    let floor = lend_floor(volume_blocks);
-    match purpose {
-        _ if is_active(Mutant::GrowthUsesReserve) => floor,
-        LoanPurpose::Prefetch | LoanPurpose::Grow => data_floor(volume_blocks),
-        LoanPurpose::Convert => floor + delete_reserve(volume_blocks) / 2,
-        LoanPurpose::Unstated => floor,
-        LoanPurpose::Delete => floor - merge_reserve(volume_blocks) / 4,
+    /// The floors of a volume of this size.
+    #[must_use]
+    pub fn new(volume_blocks: u64, is_redundant: bool) -> Floors {
+        let mirrors = match is_redundant {
+            true => MIRROR_BLOCKS_MAX.min(volume_blocks.saturating_sub(BLOCKS_MIN) / 16),
+            false => 0,
+        };
+        Floors { volume_blocks, commits: FREE_MIN + mirrors }
+    }
+
+    /// Free blocks reserved for commits.
+    #[must_use]
+    pub fn commits(self) -> u64 {
+        self.commits
+    }
+
+    /// Free blocks reserved for commits and for the server's own compactions.
+    #[must_use]
+    pub fn lend(self) -> u64 {
+        self.commits + merge_reserve(self.volume_blocks)
+    }
+
+    /// Free blocks that neither file data nor new metadata may use.
+    #[must_use]
+    pub fn data(self) -> u64 {
+        self.lend() + delete_reserve(self.volume_blocks)
+    }
+
+    /// Blocks that must stay free after blocks for runs are lent for this purpose.
+    #[must_use]
+    pub fn runs(self, purpose: LoanPurpose) -> u64 {
+        let floor = self.lend();
+        match purpose {
+            _ if is_active(Mutant::GrowthUsesReserve) => floor,
+            LoanPurpose::Prefetch | LoanPurpose::Grow => self.data(),
+            LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2,
+            LoanPurpose::Unstated => floor,
+            LoanPurpose::Delete => floor - merge_reserve(self.volume_blocks) / 4,
+        }
+    }
+
+    /// Free blocks below which no freed extent is withheld for readers of older roots.
+    #[must_use]
+    pub fn pins(self) -> u64 {
+        self.data() + self.volume_blocks / 64
     }
 }
 
-/// The number of blocks below a floor that must be in long extents. Half of the space for commit
-/// reserves may be in fragments.
+/// The number of blocks below a floor that must be in long extents. Half of [`FREE_MIN`] may
+/// be in fragments.
 #[must_use]
 pub fn long_floor(floor: u64) -> u64 {
     floor.saturating_sub(2 * RESERVE_TARGET)
-}
-
-/// Free blocks below which no freed extent is withheld for readers of older roots.
-#[must_use]
-pub fn pin_floor(volume_blocks: u64) -> u64 {
-    data_floor(volume_blocks) + volume_blocks / 64
 }
 
 /// The first block of the zone that runs use first and file data last. Files take the lowest free
 /// blocks, so the reserves lie in this zone, between runs, and compaction keeps them long.
 #[must_use]
 pub fn run_zone(volume_blocks: u64) -> BlockNo {
-    BlockNo(volume_blocks - (4 * data_floor(volume_blocks)).min(volume_blocks / 4))
+    let floor = Floors::new(volume_blocks, false).data();
+    BlockNo(volume_blocks - (4 * floor).min(volume_blocks / 4))
 }

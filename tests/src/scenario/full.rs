@@ -35,7 +35,7 @@ use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::BLOCKS_MIN;
 use outrider_core::server::{Server, ServerLimits};
 use outrider_core::store::finalize::RESERVE_MIN;
-use outrider_core::store::reserves::data_floor;
+use outrider_core::store::reserves::Floors;
 use std::cell::{Cell, RefCell};
 use std::mem::take;
 use std::rc::Rc;
@@ -154,7 +154,8 @@ pub fn world(seed: u64, plan: Plan) -> World {
     }
     let (port, outcome, removed) = (Port::default(), Rc::default(), Rc::default());
     let rng = Rng::new(seed).fork("script");
-    let run = Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed) };
+    let floor = Floors::of(&volume).data();
+    let run = Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor };
     world.set_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
     world.add_checker(VolumeChecker::new(volume));
@@ -177,6 +178,8 @@ struct Run {
     port: Port,
     rng: Rng,
     removed: Rc<Cell<u64>>,
+    /// The free blocks that growth must leave.
+    floor: u64,
 }
 
 impl Run {
@@ -260,8 +263,7 @@ impl Run {
         }
         // The commit reserve, and compactions in flight, take and return blocks all the time.
         self.port.sleep(SECOND).await;
-        let (spare, floor) =
-            (self.port.until(|world| spare_blocks(world)).await, data_floor(BLOCKS_MIN));
+        let (spare, floor) = (self.port.until(|world| spare_blocks(world)).await, self.floor);
         if spare < floor + RESERVE_MIN - RESERVE_SLACK {
             return Err(format!(
                 "growth has used the reserves: {spare} blocks of {floor} are left"

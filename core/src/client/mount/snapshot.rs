@@ -29,7 +29,7 @@ use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use crate::store::reserves::data_floor;
+use crate::store::reserves::Floors;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -71,7 +71,8 @@ impl<'m> SnapshotVolume<'m> {
         };
         let seq_next = Seq(fields.next_seq.get());
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
-        let blocks_free = fields.free_blocks.get().saturating_sub(data_floor(blocks));
+        let floor = Floors::new(blocks, root.is_mirrored()).data();
+        let blocks_free = fields.free_blocks.get().saturating_sub(floor);
         SnapshotVolume {
             logged,
             root: RootNow {

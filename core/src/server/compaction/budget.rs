@@ -6,9 +6,7 @@ use crate::lsm::picker::Bounds;
 use crate::mutant::{Mutant, is_active};
 use crate::server::request::Context;
 use crate::store::finalize::{FREE_MIN, RESERVE_TARGET};
-use crate::store::reserves::{
-    LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, data_floor, lend_floor, long_floor,
-};
+use crate::store::reserves::{Floors, LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, long_floor};
 
 /// A volume is fragmented if it has this many free blocks in fragments, and few in long extents.
 const FRAGMENT_BLOCKS_MIN: u64 = 4 * SEGMENT_BLOCKS;
@@ -35,7 +33,7 @@ impl Default for Placement {
 /// The free space, as measured before a compaction is chosen.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SpaceBudget {
-    volume_blocks: u64,
+    floors: Floors,
     free: u64,
     /// Free blocks in long extents, counted up to the amount that affects the budget.
     long: u64,
@@ -44,11 +42,12 @@ pub(super) struct SpaceBudget {
 
 impl SpaceBudget {
     pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<SpaceBudget, Stop> {
+        let floors = cx.store.floors();
         let (space, cache) = (&cx.store.trees.free, &mut cx.store.cache);
-        let enough = data_floor(cx.volume_blocks) + 2 * MERGE_BLOCKS_MAX;
+        let enough = floors.data() + 2 * MERGE_BLOCKS_MAX;
         let longest = space.find(cx.volume_blocks, cache, cx.pins)?;
         Ok(SpaceBudget {
-            volume_blocks: cx.volume_blocks,
+            floors,
             free: space.free_blocks(),
             long: space.count_long(LONG_BLOCKS, enough, cache, cx.pins)?,
             longest: longest.map_or(0, |extent| extent.len()),
@@ -56,7 +55,7 @@ impl SpaceBudget {
     }
 
     fn is_fragmented(&self) -> bool {
-        self.long < data_floor(self.volume_blocks)
+        self.long < self.floors.data()
             && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
             && !is_active(Mutant::FragmentsUnused)
     }
@@ -68,16 +67,16 @@ impl SpaceBudget {
     /// Whether only the server can compact: it takes space as it needs it, and may use the reserve.
     pub(super) fn is_tight(&self) -> bool {
         self.is_fragmented()
-            || self.spare(lend_floor(self.volume_blocks)) < MERGE_BLOCKS_MIN + 2 * SEGMENT_BLOCKS
+            || self.spare(self.floors.lend()) < MERGE_BLOCKS_MIN + 2 * SEGMENT_BLOCKS
     }
 
     /// The placement for a client's compaction, or the server's. While deletes wait, the server may
     /// also use the blocks that the commit reserve holds beyond its usual size.
     pub(super) fn placement(&self, is_remote: bool, is_urgent: bool) -> Placement {
         let floor = match (is_remote, is_urgent) {
-            (true, _) => lend_floor(self.volume_blocks),
-            (false, false) => FREE_MIN,
-            (false, true) => FREE_MIN - RESERVE_TARGET,
+            (true, _) => self.floors.lend(),
+            (false, false) => self.floors.commits(),
+            (false, true) => self.floors.commits() - RESERVE_TARGET,
         };
         Placement { floor, uses_fragments: self.is_fragmented() }
     }

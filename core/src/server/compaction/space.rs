@@ -23,7 +23,7 @@ use crate::lsm::picker::Pick;
 use crate::mutant::{Mutant, is_active};
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
 use crate::store::edits::TreeKey;
-use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor};
+use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
@@ -126,6 +126,7 @@ impl OutputSpace {
         cx: &mut Context<'_, '_>,
     ) -> Result<Option<(Extent, Extent, u64)>, Stop> {
         let has_parity = cx.store.cache.volume().is_redundant;
+        let floors = cx.store.floors();
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
         let free = trees.free.free_blocks();
         let most = run_blocks.min(free.saturating_sub(self.placement.floor));
@@ -144,7 +145,7 @@ impl OutputSpace {
         let all = with_overhead(self.wanted, has_parity);
         let share = self.wanted.div_ceil(room.saturating_sub(SPARE_RUNS).max(1));
         let mut least = with_overhead(share, has_parity);
-        if free < data_floor(cx.volume_blocks) {
+        if free < floors.data() {
             // Shorter runs than the inputs would take more of the reserves for indices and filters.
             least = least.max(self.input_blocks.min(all));
         }

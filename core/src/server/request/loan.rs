@@ -27,7 +27,7 @@ use crate::format::{BlockNo, ClientId, CommitNo, Ino, RunId};
 use crate::lock::GROUP_KEYS;
 use crate::mutant::{Mutant, is_active};
 use crate::store::loans::EXTENTS_HIGH;
-use crate::store::reserves::{LONG_BLOCKS, data_floor, long_floor, run_zone};
+use crate::store::reserves::{LONG_BLOCKS, long_floor, run_zone};
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
@@ -206,6 +206,7 @@ fn take(
     let pool = POOLS[at];
     let commit = cx.commit();
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
+    let floors = cx.store.floors();
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     let loans = &mut loans[at];
     loans.read(client, pool, trees, cache, pins)?;
@@ -215,8 +216,8 @@ fn take(
     let wanted = left[at].min(if at == 0 { u32::MAX.into() } else { SEGMENT_BLOCKS });
     let found = match served || full {
         true => None,
-        false if pool == Pool::Data => place_data(wanted, trees, cache, pins)?,
-        false => place_run(state.purpose, wanted, trees, cache, pins)?,
+        false if pool == Pool::Data => place_data(wanted, floors, trees, cache, pins)?,
+        false => place_run(state.purpose, wanted, floors, trees, cache, pins)?,
     };
     let Some((whole, part)) = found else {
         let has_some = state.lent.iter().any(|extent| extent.pool == pool as u8);
@@ -267,8 +268,8 @@ fn take_journal(
 ) -> Result<(), Halt> {
     let commit = cx.commit();
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
+    let floor = cx.store.floors().data();
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
-    let floor = data_floor(cx.volume_blocks);
     let enough = long_floor(floor) + u64::from(request.journal_blocks);
     let long = trees.free.count_long(LONG_BLOCKS, enough, cache, pins)?;
     let spare = trees.free.free_blocks().saturating_sub(floor);

@@ -14,9 +14,7 @@ use crate::format::extent::Extent;
 use crate::format::layout::FIRST_BLKNO;
 use crate::format::wire::message::LoanPurpose;
 use crate::mutant::{Mutant, is_active};
-use crate::store::reserves::{
-    LONG_BLOCKS, RUN_BLOCKS_MIN, data_floor, long_floor, run_floor, run_zone,
-};
+use crate::store::reserves::{Floors, LONG_BLOCKS, RUN_BLOCKS_MIN, long_floor, run_zone};
 use crate::store::trees::Trees;
 
 /// Clients that state no purpose cannot work with shorter extents for runs.
@@ -29,12 +27,13 @@ pub(super) type Placed = Option<(Extent, Extent)>;
 /// first extent of the volume.
 pub(super) fn place_data(
     wanted: u64,
+    floors: Floors,
     trees: &Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
     let free = &trees.free;
-    let (floor, zone) = (data_floor(free.volume_blocks()), run_zone(free.volume_blocks()));
+    let (floor, zone) = (floors.data(), run_zone(free.volume_blocks()));
     let mut wanted = wanted.min(free.free_blocks().saturating_sub(floor));
     if wanted == 0 {
         return Ok(None);
@@ -60,12 +59,12 @@ pub(super) fn place_data(
 pub(super) fn place_run(
     purpose: LoanPurpose,
     wanted: u64,
+    floors: Floors,
     trees: &Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
-    let (free, volume_blocks) = (&trees.free, trees.free.volume_blocks());
-    let floor = run_floor(purpose, volume_blocks);
+    let (free, floor) = (&trees.free, floors.runs(purpose));
     let wanted = wanted.min(free.free_blocks().saturating_sub(floor));
     let piece_min = match purpose {
         LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
@@ -82,7 +81,7 @@ pub(super) fn place_run(
     let long_spare = long.saturating_sub(long_floor(floor));
     // Growth leaves the long extents between the two floors to compactions while it can.
     if long_spare < piece_min || (grows && long < floor) {
-        let keeps_reserve = long >= long_floor(run_floor(LoanPurpose::Convert, volume_blocks));
+        let keeps_reserve = long >= long_floor(floors.runs(LoanPurpose::Convert));
         let fragment = free.find_shorter(LONG_BLOCKS, cache, pins)?;
         let fragment = fragment.filter(|found| found.len() >= piece_min);
         if let Some(whole) = fragment.filter(|_| keeps_reserve || !grows) {

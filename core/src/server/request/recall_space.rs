@@ -34,7 +34,6 @@ use crate::server::Server;
 use crate::server::clients::members::{MemberState, RecallState};
 use crate::server::compaction::reclaim::Pressure;
 use crate::server::timers::Timer;
-use crate::store::reserves::data_floor;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -145,7 +144,7 @@ impl Server<'_> {
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
             self.leader.compactions.planner.reclaim.lower_pressure();
-            if self.store.trees.free.free_blocks() < data_floor(self.config.volume.blocks()) {
+            if self.store.trees.free.free_blocks() < self.store.floors().data() {
                 // Compaction refills the reserve while deletes use it.
                 self.press(Pressure::Mild);
             }

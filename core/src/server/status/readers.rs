@@ -21,7 +21,7 @@
 //!   renewals succeed. It is granted when that commit is confirmed.
 //! * A pin expires one lease after the reader's last message. The number of readers is bounded, and
 //!   so is the number of lists deferred for them.
-//! * No request is refused space because of readers: no pins exist below [`pin_floor`], and all
+//! * No request is refused space because of readers: no pins exist below `Floors::pins`, and all
 //!   are revoked when a request finds too little space.
 //! * A reader cannot change the root that it has chosen.
 //! * Pins belong to one term, and pin numbers are never reused. Another leader answers that the pin
@@ -41,7 +41,6 @@ use crate::server::Server;
 use crate::server::limits::ServerLimits;
 use crate::server::timers::Timer;
 use crate::store::deferred_frees::PinnedRange;
-use crate::store::reserves::pin_floor;
 use outrider_hal::Instant;
 
 /// A reader.
@@ -274,7 +273,7 @@ impl Server<'_> {
     }
 
     fn is_short_of_space(&self) -> bool {
-        self.store.trees.free.free_blocks() < pin_floor(self.config.volume.blocks())
+        self.store.trees.free.free_blocks() < self.store.floors().pins()
     }
 
     fn update_pinned_range(&mut self) {

@@ -14,7 +14,6 @@ use crate::lock::Mode;
 use crate::net::{SessionId, Ticket};
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
-use crate::store::reserves::data_floor;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -40,7 +39,7 @@ impl Server<'_> {
         let free = trees.free.free_blocks() + self.store.freed_blocks();
         ServerAnswer::Statfs(Statfs {
             blocks,
-            blocks_free: (free + lent).saturating_sub(data_floor(blocks)),
+            blocks_free: (free + lent).saturating_sub(self.store.floors().data()),
             ino_next: trees.next_ino,
         })
     }

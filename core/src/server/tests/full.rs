@@ -15,7 +15,6 @@ use crate::format::wire::message::{
 };
 use crate::server::Counters;
 use crate::store::finalize::RESERVE_TARGET;
-use crate::store::reserves::{data_floor, lend_floor};
 use zerocopy::FromBytes;
 
 /// Asks for blocks for data and for runs, and for inode numbers.
@@ -196,7 +195,8 @@ fn reserve_of_full_volume_stays_unfragmented() {
     }
     // The whole reserve, except what commits have used meanwhile.
     let long: u64 = rig.free().iter().map(Extent::len).filter(|len| *len >= 64).sum();
-    assert!(long + 2 * RESERVE_TARGET > data_floor(BLOCKS), "{long} of {}", data_floor(BLOCKS));
+    let floor = rig.store.floors().data();
+    assert!(long + 2 * RESERVE_TARGET > floor, "{long} of {floor}");
     // A client gets the space for a run in one extent.
     let lent = rig.borrow(client, number + 1, [0, 64]).unwrap();
     assert!(matches!(lent[..], [PoolPart { pool: Pool::Runs, count: 64, .. }]), "{lent:?}");
@@ -205,7 +205,7 @@ fn reserve_of_full_volume_stays_unfragmented() {
     }
     rig.compact_all();
     assert!(rig.store.trees.level_runs[0] < 4 && rig.read() == rig.model);
-    assert!(rig.store.trees.free.free_blocks() + 200 > lend_floor(BLOCKS));
+    assert!(rig.store.trees.free.free_blocks() + 200 > rig.store.floors().lend());
 }
 
 /// With several lists of scattered extents per commit, each is free a few commits later.

@@ -395,7 +395,7 @@ fn program_aliases_help_and_version_work() {
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
     let version = env!("CARGO_PKG_VERSION");
-    let expected = format!("outrider {version}\nvolume features: acls, journals\n");
+    let expected = format!("outrider {version}\nvolume features: acls, journals, redundancy\n");
     assert_eq!(succeed(dir, &["--version"]), expected);
 }
 

@@ -15,6 +15,8 @@ use outrider_core::format::records::{
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::{ClientId, Ino, Seq};
 use outrider_hal::{Block, BlockNo};
+use outrider_tests::crash::parts::{Part, Place, parts};
+use outrider_tests::crash::volume::empty_volume;
 use outrider_tests::fixtures::volumes::{
     CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
 };
@@ -427,9 +429,38 @@ fn each_defect_gives_exactly_its_findings() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// Finds a block of a new volume with redundancy.
+type Locate = fn(&[Place]) -> BlockNo;
+
+fn first(places: &[Place], part: Part) -> BlockNo {
+    places.iter().find(|place| place.part == part).unwrap().blkno
+}
+
+/// The findings that only a volume with redundancy has, and the block whose corruption causes each.
+const REDUNDANT: [(Id, Locate); 4] = [
+    (Id::RootCopy, |places| first(places, Part::Root)),
+    (Id::NodeCopy, |places| first(places, Part::Node(3)).plus(1)),
+    (Id::RunRecovered, |places| first(places, Part::Items)),
+    (Id::RunParity, |places| first(places, Part::Filter).plus(1)),
+];
+
+#[test]
+fn each_bad_block_of_a_redundant_volume_gives_exactly_its_finding() {
+    let (whole, volume) = empty_volume();
+    let (mut checks, places) = (CheckRunner::new(&volume), parts(&whole, &volume));
+    for (id, locate) in REDUNDANT {
+        let mut image = whole.clone();
+        flip(&mut image, locate(&places), 100);
+        let report = checks.check(&image);
+        assert_eq!(found(&report), names([id]));
+        assert!(report.are_items_compared, "{id:?}");
+    }
+}
+
 #[test]
 fn every_finding_has_a_case() {
-    let planted: BTreeSet<Id> = cases().iter().map(|case| case.id).collect();
+    let planted = cases().into_iter().map(|case| case.id);
+    let planted: BTreeSet<Id> = planted.chain(REDUNDANT.map(|(id, _)| id)).collect();
     assert_eq!(names(planted), names(Id::ALL.iter().copied()));
     assert_eq!(names(Id::ALL.iter().copied()).len(), Id::ALL.len(), "names are all different");
 }
