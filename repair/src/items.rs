@@ -93,3 +93,6 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
 }
+
+#[cfg(test)]
+mod tests;
