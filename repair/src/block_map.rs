@@ -42,10 +42,6 @@ impl BlockMap {
         self.masks(extent).any(|(word, mask)| self.words[word] & mask != 0)
     }
 
-    pub(crate) fn contains(&self, blkno: BlockNo) -> bool {
-        self.overlaps(Extent::new(blkno, 1))
-    }
-
     /// Adds all blocks of another set of the same volume.
     pub(crate) fn union_with(&mut self, other: &BlockMap) {
         self.words.iter_mut().zip(&other.words).for_each(|(mine, theirs)| *mine |= theirs);
@@ -104,6 +100,6 @@ mod tests {
         let clear: Vec<_> = map.clear_extents(all).collect();
         assert_eq!(clear, [extent(0, 60), extent(127, 2), extent(200, 90)]);
         assert!(map.overlaps(extent(0, 61)) && !map.overlaps(extent(0, 60)));
-        assert!(map.contains(BlockNo(299)) && !map.contains(BlockNo(300)));
+        assert!(map.overlaps(extent(299, 1)) && !map.overlaps(extent(300, 1)));
     }
 }

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -26,10 +26,16 @@ pub trait Device {
     fn flush(&mut self) -> Result<(), IoError>;
 }
 
+/// Reads one block. A second attempt keeps a transient error from costing data.
+fn read_into(device: &mut dyn Device, blkno: BlockNo, block: &mut Block) -> Result<(), IoError> {
+    let blocks = std::slice::from_mut(block);
+    device.read(blkno, blocks).or_else(|_| device.read(blkno, blocks))
+}
+
 /// Reads one block.
 pub(crate) fn read_one(device: &mut dyn Device, blkno: BlockNo) -> Result<Box<Block>, IoError> {
     let mut block = Box::new(Block::ZERO);
-    device.read(blkno, std::slice::from_mut(&mut *block))?;
+    read_into(device, blkno, &mut block)?;
     Ok(block)
 }
 
@@ -45,7 +51,7 @@ pub(crate) fn read_each(
         return unreadable;
     }
     for (index, block) in blocks.iter_mut().enumerate() {
-        if device.read(start.plus(index as u64), std::slice::from_mut(block)).is_err() {
+        if read_into(device, start.plus(index as u64), block).is_err() {
             block.0.fill(0);
             unreadable.push(index);
         }
@@ -53,8 +59,8 @@ pub(crate) fn read_each(
     unreadable
 }
 
-/// Writes consecutive blocks in one request or, if that fails, one by one. The error names the
-/// first block that cannot be written.
+/// Writes consecutive blocks in one request or, if that fails, one by one. It tries them
+/// all; the error names the first that cannot be written.
 pub(crate) fn write_each(
     device: &mut dyn Device,
     start: BlockNo,
@@ -63,17 +69,45 @@ pub(crate) fn write_each(
     if blocks.len() > 1 && device.write(start, blocks).is_ok() {
         return Ok(());
     }
-    blocks.iter().enumerate().try_for_each(|(index, block)| {
+    let results = blocks.iter().enumerate().map(|(index, block)| {
         let blkno = start.plus(index as u64);
         let result = device.write(blkno, std::slice::from_ref(block));
         result.map_err(|error| Error::Write { blkno, error })
-    })
+    });
+    results.collect::<Vec<_>>().into_iter().collect()
 }
 
 /// Splits an extent into requests.
 pub(crate) fn requests(extent: Extent) -> impl Iterator<Item = Extent> {
     let starts = (extent.start().0..extent.end().0).step_by(REQUEST_BLOCKS as usize);
     starts.map(move |start| Extent::between(BlockNo(start), extent.end()).split(REQUEST_BLOCKS).0)
+}
+
+/// A device on which some blocks count as unreadable, because their reads are unreliable.
+pub(crate) struct Masked<'a> {
+    pub(crate) device: &'a mut dyn Device,
+    pub(crate) bad: BTreeSet<BlockNo>,
+}
+
+impl Device for Masked<'_> {
+    fn blocks(&self) -> u64 {
+        self.device.blocks()
+    }
+
+    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
+        match self.bad.range(start..start.plus(blocks.len() as u64)).next() {
+            Some(_) => Err(IoError::Device),
+            None => self.device.read(start, blocks),
+        }
+    }
+
+    fn write(&mut self, _: BlockNo, _: &[Block]) -> Result<(), IoError> {
+        Err(IoError::Unsupported)
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        Ok(())
+    }
 }
 
 fn offset(blkno: BlockNo) -> Result<u64, IoError> {

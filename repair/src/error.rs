@@ -13,8 +13,17 @@ pub enum Error {
     Super(SuperError),
     /// The volume has features that this program cannot write.
     ReadOnly,
-    /// No root is left, and the scan found no manifest either.
+    /// The newest root is lost, and the scan found no usable manifest.
     NoManifest,
+    /// A part of the manifest is lost, and its runs cannot be told from dead ones.
+    DeadRuns {
+        /// The runs that may be live.
+        found: u64,
+        /// The runs that the manifest lacks.
+        expected: u64,
+    },
+    /// The caller declined the plan.
+    Cancelled,
     /// More inodes or entries are affected than repair's table holds.
     TooCorrupt {
         /// The size of the table.
@@ -85,7 +94,15 @@ impl fmt::Display for Error {
             Error::ReadOnly => {
                 f.write_str("the volume has features that this version cannot write")
             }
-            Error::NoManifest => f.write_str("no root and no manifest of runs was found"),
+            Error::NoManifest => {
+                f.write_str("the newest root is lost, and no whole manifest was found")
+            }
+            Error::DeadRuns { found, expected } => write!(
+                f,
+                "the manifest lacks {expected} runs, and with the other trees corrupt too, they \
+                 cannot be told from the dead ones among the {found} that were found"
+            ),
+            Error::Cancelled => f.write_str("the repair was cancelled"),
             Error::TooCorrupt { limit } => {
                 write!(f, "more than {limit} inodes or entries are affected")
             }

@@ -13,18 +13,16 @@ use super::finding::{FindingQueue, Id, Problem};
 use super::runs::Run;
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
+use crate::format::Block;
 use crate::format::block::{Magic, Volume};
 use crate::format::extent::Extent;
-use crate::format::item::{
-    Dirent, FileExtent, Inode, Mapping, VALUE_BYTES_MAX, XattrHead, parse_empty,
-};
-use crate::format::key::{ItemKey, KeyBytes};
+use crate::format::key::KeyBytes;
 use crate::format::parity;
 use crate::format::records::{ManifestEntry, ZoneRange};
 use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, SEGMENT_BLOCKS, Value, filter_block, filter_hash,
+    parse_item,
 };
-use crate::format::{Block, BlockNo};
 
 /// A bitmap of a run's invalid blocks.
 type Bad = [u64; SEGMENT_BLOCKS as usize / 64];
@@ -227,7 +225,7 @@ impl RunCheck {
         let items = Items::opened(cache.block(frame));
         let (_, value) = items.get(self.item);
         self.count(&key, &value);
-        let parsed = parse(&key, &value);
+        let parsed = parse_item(&key, &value);
         self.item += 1;
         if self.item == items.count() {
             self.next_block();
@@ -297,40 +295,4 @@ impl RunCheck {
         let frame = cache.get_run(&self.at(index), Magic::RunIndex, pins)?;
         Ok(Index::opened(cache.block(frame)).keys().get(slot) == Some(key))
     }
-}
-
-/// Validates an item in isolation and returns the device blocks that it refers to, if any.
-fn parse(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, Corruption> {
-    let item = ItemKey::parse(&(*key).into())?;
-    let Value::Bytes(bytes) = value else { return Ok(None) };
-    let part = |bytes: &[u8]| match bytes.is_empty() || bytes.len() > VALUE_BYTES_MAX {
-        true => Err(Corruption::Bounds),
-        false => Ok(()),
-    };
-    match item {
-        ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {
-            parse_empty(bytes)?;
-        }
-        ItemKey::Inode(_) => drop(Inode::parse(bytes)?),
-        ItemKey::Xattr { part: 0, .. } => drop(XattrHead::parse(bytes)?),
-        ItemKey::Xattr { .. } | ItemKey::Symlink { .. } => part(bytes)?,
-        ItemKey::Dirent { .. } | ItemKey::Readdir { .. } | ItemKey::Backref { .. } => {
-            if !Dirent::parse(bytes)?.agrees(&item) {
-                return Err(Corruption::Mismatch);
-            }
-        }
-        ItemKey::Extent { last, .. } => {
-            let file = FileExtent::parse(last, bytes)?;
-            return Ok(device_extent(&file));
-        }
-    }
-    Ok(None)
-}
-
-fn device_extent(file: &FileExtent) -> Option<Extent> {
-    let at: BlockNo = match file.mapping {
-        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => at,
-        Mapping::Offline => return None,
-    };
-    Some(Extent::new(at, file.len))
 }

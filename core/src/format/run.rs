@@ -20,7 +20,9 @@
 //!   set.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
-use super::key::{Key, KeyBytes, Zone};
+use super::extent::Extent;
+use super::item::{Dirent, FileExtent, Inode, Mapping, XattrHead, parse_empty};
+use super::key::{ItemKey, Key, KeyBytes, Zone};
 use super::{BLOCK_BYTES, Block, BlockNo, RunId};
 use crate::error::Corruption;
 use crate::record;
@@ -511,6 +513,42 @@ impl<'b> Filter<'b> {
         filter_bits(hash)
             .all(|bit| self.0.0[size_of::<RunHeader>() + bit / 8] & 1 << (bit % 8) != 0)
     }
+}
+
+/// Validates an item in isolation and returns the device blocks that it refers to, if any.
+pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, Corruption> {
+    let item = ItemKey::parse(&(*key).into())?;
+    let Value::Bytes(bytes) = value else { return Ok(None) };
+    let part = |bytes: &[u8]| match bytes.is_empty() || bytes.len() > VALUE_BYTES_MAX {
+        true => Err(Corruption::Bounds),
+        false => Ok(()),
+    };
+    match item {
+        ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {
+            parse_empty(bytes)?;
+        }
+        ItemKey::Inode(_) => drop(Inode::parse(bytes)?),
+        ItemKey::Xattr { part: 0, .. } => drop(XattrHead::parse(bytes)?),
+        ItemKey::Xattr { .. } | ItemKey::Symlink { .. } => part(bytes)?,
+        ItemKey::Dirent { .. } | ItemKey::Readdir { .. } | ItemKey::Backref { .. } => {
+            if !Dirent::parse(bytes)?.agrees(&item) {
+                return Err(Corruption::Mismatch);
+            }
+        }
+        ItemKey::Extent { last, .. } => {
+            let file = FileExtent::parse(last, bytes)?;
+            return Ok(device_extent(&file));
+        }
+    }
+    Ok(None)
+}
+
+fn device_extent(file: &FileExtent) -> Option<Extent> {
+    let at: BlockNo = match file.mapping {
+        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => at,
+        Mapping::Offline => return None,
+    };
+    Some(Extent::new(at, file.len))
 }
 
 #[cfg(test)]

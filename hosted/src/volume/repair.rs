@@ -167,16 +167,18 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
 
 fn remedy(error: &Error) -> &'static str {
     match error {
-        Error::Super(_) | Error::NoManifest | Error::TooCorrupt { .. } | Error::NoNumbers => {
-            "Restore a backup"
-        }
+        Error::Super(_)
+        | Error::NoManifest
+        | Error::DeadRuns { .. }
+        | Error::TooCorrupt { .. }
+        | Error::NoNumbers => "Restore a backup",
         Error::ReadOnly => "Use a newer outrider",
         Error::NoSpace => "Delete files if the volume can be mounted, or restore a backup",
         Error::Unstable(_) | Error::Write { .. } | Error::Flush(_) => {
             "See the system log; if the device is failing, copy it with ddrescue and use the copy"
         }
         Error::NotClean(_) => "This is a bug: keep an image of the device, and report it",
-        Error::NeedsRepair => "Run outrider repair",
+        Error::NeedsRepair | Error::Cancelled => "Run outrider repair",
         Error::Overlay(_) => "Make room for the undo file, or in TMPDIR (by default /var/tmp)",
         Error::BadUndoFile | Error::OtherVolume => "Specify the file that --undo wrote for it",
         Error::Changed => "A repair can be reverted only until a server starts",

@@ -1,0 +1,247 @@
+//! Builds the new state in the overlay: runs, trees, the root and the other fixed blocks.
+//!
+//! # Invariants
+//!
+//! * A rewritten run keeps its level and its place in the order. Corrections are newer than all.
+//! * The new root has no clients, loans, open transactions, freed or quarantined extents. Every
+//!   block that no run, node, file or reserve has is free.
+//! * A volume that gains redundancy gets no parity yet, and its mirrors look like unused blocks to
+//!   a reader of the old super block. It therefore opens with either super block.
+
+use crate::context::Context;
+use crate::device::{read_each, requests};
+use crate::error::Error;
+use crate::fixed::Fixed;
+use crate::items::Plan;
+use crate::options::Phase;
+use crate::overlay::{Overlay, Stage};
+use crate::report::NoteKind;
+use crate::run::{Item, Run};
+use crate::space::{RESERVE_PIECES, Space};
+use crate::state::State;
+use crate::tree::{Builder, Shape, Tree};
+use crate::writer::Writer;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::layout::RING_BLOCKS;
+use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
+use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS};
+use outrider_core::format::super_block::{Changes, Super};
+use outrider_core::format::wire::message::RUNS_MAX;
+use outrider_core::format::{Block, BlockNo, CommitNo};
+use std::collections::BTreeSet;
+use zerocopy::IntoBytes;
+
+/// No counter of a working volume gets this high.
+const NUMBER_MAX: u64 = 1 << 60;
+/// The distance from the last known commit to the new one. A later scan must not confuse the new
+/// nodes with those of a commit that was in flight.
+const COMMITS_SKIPPED: u64 = 3;
+/// The most blocks of runs that get parity under one root.
+const BATCH_BLOCKS: u64 = 1 << 18;
+
+/// What a plan is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// A clean volume.
+    Repair,
+    /// The next step towards a clean volume whose metadata are all redundant.
+    Redundancy,
+}
+
+/// The parameters of a build.
+pub(crate) struct Build<'a> {
+    pub(crate) fixed: &'a Fixed,
+    pub(crate) goal: Goal,
+    pub(crate) cluster_key: [u8; 32],
+    /// The blocks that the device failed to write.
+    pub(crate) unwritable: &'a BTreeSet<BlockNo>,
+}
+
+/// The result of a build.
+pub(crate) struct Built {
+    pub(crate) volume: Super,
+    /// The number of runs that were rewritten only to add parity.
+    pub(crate) runs_converted: u64,
+}
+
+type Record = (ManifestKey, ManifestEntry);
+
+impl Build<'_> {
+    pub(crate) fn run(
+        &self,
+        cx: &mut Context<'_, '_>,
+        overlay: &mut Overlay<'_>,
+        mut state: State,
+        plan: Plan,
+    ) -> Result<Built, Error> {
+        let next = state.next;
+        let numbers = [next.client, next.run, next.job, plan.next_ino, plan.next_seq];
+        if numbers.into_iter().chain([state.commit_max]).any(|number| number > NUMBER_MAX) {
+            return Err(Error::NoNumbers);
+        }
+        let commit = self.fixed.commit_max.max(state.commit_max).min(NUMBER_MAX);
+        let commit = CommitNo(commit + COMMITS_SKIPPED);
+        let (mut owned, mut blocked) = (plan.data, state.in_use);
+        owned.union_with(&state.metadata);
+        plan.released.iter().for_each(|extent| blocked.insert(*extent));
+        let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
+        let mut volume = cx.volume;
+        let mut runs_converted = 0;
+        match self.goal {
+            Goal::Repair => {}
+            Goal::Redundancy if volume.is_redundant() => {
+                runs_converted = choose_batch(&mut state.runs, &mut space);
+            }
+            Goal::Redundancy => {
+                let ring = space.take_last(RING_BLOCKS).ok_or(Error::NoSpace)?;
+                overlay.write(
+                    Stage::Data,
+                    ring.start(),
+                    &vec![Block::ZERO; ring.len() as usize],
+                )?;
+                volume = volume.with_redundancy(ring.start()).map_err(|_| Error::NoSpace)?;
+            }
+        }
+        let volume = volume.changed(&Changes::default(), self.cluster_key);
+        let volume = volume.map_err(|_| Error::NoNumbers)?;
+
+        let rewritten = state.runs.iter().filter(|run| run.needs_rewrite);
+        cx.meter.begin(Phase::Build, rewritten.map(|run| run.entry.blocks()).sum());
+        copy_data(cx, overlay, &plan.copies)?;
+        let mut writer =
+            Writer { overlay, space: &mut space, volume: cx.volume, next_run: next.run };
+        let records =
+            write_runs(cx, &mut writer, &state.runs, plan.corrections.into_iter().collect())?;
+
+        let mut root = RootBlock::empty();
+        root.term = self.fixed.next_term(commit, self.unwritable)?.into();
+        (root.next_client, root.next_ino) = (next.client.into(), plan.next_ino.into());
+        (root.next_run, root.next_job) = (writer.next_run.into(), next.job.into());
+        // The server derives the order of a new run from this number.
+        root.next_seq = plan.next_seq.max(records.len().div_ceil(RUNS_MAX) as u64).into();
+        records.iter().for_each(|(key, _)| root.level_runs[usize::from(key.level)] += 1);
+        let bad = state.bad.iter().chain(self.unwritable).map(|blkno| Extent::new(*blkno, 1));
+        write_trees(
+            overlay,
+            space,
+            (&volume, commit),
+            records,
+            &bad.collect::<Vec<_>>(),
+            &mut root,
+        )?;
+        self.fixed.write(overlay, &volume, (&root, commit))?;
+        Ok(Built { volume, runs_converted })
+    }
+}
+
+/// Marks as many runs without parity for rewriting as half of the space takes, and at least one.
+fn choose_batch(runs: &mut [Run], space: &mut Space) -> u64 {
+    let long: u64 = space.lengths().filter(|blocks| *blocks >= 16).sum();
+    let (mut blocks, mut count) = (0, 0);
+    for run in runs.iter_mut().filter(|run| !run.needs_rewrite && run.entry.stripe().is_none()) {
+        blocks += run.entry.blocks() + 1;
+        if count > 0 && blocks > BATCH_BLOCKS.min(long / 2) {
+            break;
+        }
+        space.release(run.entry.extent());
+        run.needs_rewrite = true;
+        count += 1;
+    }
+    count
+}
+
+fn copy_data(
+    cx: &mut Context<'_, '_>,
+    overlay: &mut Overlay<'_>,
+    copies: &[(Extent, BlockNo)],
+) -> Result<(), Error> {
+    for (from, to) in copies {
+        for request in requests(*from) {
+            let mut blocks = vec![Block::ZERO; request.len() as usize];
+            for index in read_each(cx.device, request.start(), &mut blocks) {
+                let text = "file data that two files shared are unreadable; the copy has zeroes";
+                cx.note(NoteKind::Space, Some(request.start().plus(index as u64)), text);
+            }
+            overlay.write(Stage::Data, to.plus(request.start().0 - from.start().0), &blocks)?;
+        }
+    }
+    Ok(())
+}
+
+/// Rewrites the runs that need it, writes the corrections, and returns the sorted manifest.
+fn write_runs(
+    cx: &mut Context<'_, '_>,
+    writer: &mut Writer<'_, '_>,
+    runs: &[Run],
+    mut corrections: Vec<Item>,
+) -> Result<Vec<Record>, Error> {
+    let mut records = Vec::new();
+    // Level 0 is numbered again, from its oldest run.
+    let mut order = 0;
+    let mut add = |level: u8, entries: Vec<ManifestEntry>| {
+        for entry in entries {
+            let (first, _) = entry.range().expect("a run has items");
+            records.push((ManifestKey { level, first, order: order.into() }, entry));
+        }
+        order += u64::from(level == 0);
+    };
+    for peers in runs.chunk_by(|a, b| a.age() == b.age()).rev() {
+        let (mut entries, mut items) = (Vec::new(), Vec::new());
+        for run in peers {
+            if run.needs_rewrite {
+                // Neighbours share new runs, so that a full one does not leave a tiny one.
+                items.append(&mut run.items(cx)?);
+                cx.meter.advance(run.entry.blocks());
+            } else {
+                entries.push(run.entry);
+            }
+            writer.write(&mut items, !run.needs_rewrite, &mut entries)?;
+        }
+        writer.write(&mut items, true, &mut entries)?;
+        if !entries.is_empty() {
+            add(peers[0].level, entries);
+        }
+    }
+    let mut entries = Vec::new();
+    writer.write(&mut corrections, true, &mut entries)?;
+    add(0, entries);
+    records.sort_by(|(a, _), (b, _)| a.as_bytes().cmp(b.as_bytes()));
+    Ok(records)
+}
+
+/// Writes the manifest and the free trees, and enters them and the reserves in `root`.
+fn write_trees(
+    overlay: &mut Overlay<'_>,
+    mut space: Space,
+    (volume, commit): (&Super, CommitNo),
+    records: Vec<Record>,
+    bad: &[Extent],
+    root: &mut RootBlock,
+) -> Result<(), Error> {
+    let volume = volume.volume();
+    let manifest = Shape::of::<ManifestKey, ManifestEntry>(records.len());
+    // Each node and each reserve may split a free extent, and so enlarge the free trees.
+    let (mut places, mut extents) = (Vec::new(), 0);
+    let (by_block, by_length) = loop {
+        extents = extents.max(space.free().count() + RESERVE_PIECES + TAKEOVER_ROUNDS);
+        let by_block = Shape::of::<BlockKey, Length>(extents);
+        let by_length = Shape::of::<LengthKey, ()>(extents);
+        let nodes = manifest.nodes() + by_block.nodes() + by_length.nodes();
+        if places.len() == nodes {
+            break (by_block, by_length);
+        }
+        while places.len() < nodes {
+            places.push(space.take_node(volume.node_blocks())?.start());
+        }
+    };
+    let mut free = space.finish(&volume, bad, root)?;
+    root.free_blocks = free.iter().map(Extent::len).sum::<u64>().into();
+    let mut builder = Builder { overlay, volume, commit, places: places.into_iter() };
+    root.manifest = builder.build(Tree::Manifest, &manifest, records.into_iter())?;
+    let records = free.iter().map(|extent| (BlockKey::of(extent), Length::new(extent.len())));
+    root.free_by_block = builder.build(Tree::FreeByBlock, &by_block, records)?;
+    free.sort_by_key(Extent::len);
+    let records = free.iter().map(|extent| (LengthKey::of(extent), ()));
+    root.free_by_length = builder.build(Tree::FreeByLength, &by_length, records)?;
+    Ok(())
+}

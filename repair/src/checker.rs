@@ -1,0 +1,57 @@
+//! Runs the core's checker on a synchronous device.
+
+use crate::device::{Device, REQUEST_BLOCKS, read_each};
+use crate::options::{Meter, Phase};
+use outrider_core::arena::{Arena, REGION_ALIGN};
+use outrider_core::check::{Check, Finding};
+use outrider_core::format::super_block::Super;
+use outrider_core::node::{More, OnDevice};
+use outrider_hal::{Block, BlockOp, BlockRequest, Completion, IoError};
+
+/// Returns the number of inodes if the volume is clean, and otherwise the first findings.
+/// `run_blocks` scales the progress.
+pub(crate) fn check(
+    device: &mut dyn Device,
+    volume: &Super,
+    meter: &mut Meter<'_>,
+    run_blocks: u64,
+) -> Result<u64, Vec<Finding>> {
+    // The checker reads runs twice.
+    meter.begin(Phase::Check, 2 * run_blocks);
+    let mut measure = Arena::measuring();
+    drop(Check::carve(&mut measure, volume).expect("the volume's block map is in memory already"));
+    let mut memory = Box::new_uninit_slice(measure.bytes_used() + REGION_ALIGN);
+    let padding = memory.as_ptr().addr().next_multiple_of(REGION_ALIGN) - memory.as_ptr().addr();
+    let mut arena = Arena::new(&mut memory[padding..]).expect("the region is aligned");
+    let mut check = Check::carve(&mut arena, volume).expect("the region was measured");
+    let mut buffer = Vec::new();
+    loop {
+        while check.step() == More::Yes {}
+        let findings: Vec<Finding> = std::iter::from_fn(|| check.poll_finding()).collect();
+        if !findings.is_empty() {
+            return Err(findings);
+        }
+        if check.is_done() {
+            return Ok(check.counts().inodes);
+        }
+        let read = |request| match request {
+            BlockRequest { tag, op: BlockOp::Read(blkno, block) } => (blkno, tag, block),
+            _ => unreachable!("a check only reads"),
+        };
+        let mut reads: Vec<_> = std::iter::from_fn(|| check.poll_request()).map(read).collect();
+        reads.sort_by_key(|(blkno, ..)| *blkno);
+        let mut reads = reads.into_iter();
+        while let Some(&(start, ..)) = reads.as_slice().first() {
+            let next = (0..REQUEST_BLOCKS).zip(reads.as_slice());
+            let count = next.take_while(|(nth, (blkno, ..))| *blkno == start.plus(*nth)).count();
+            buffer.resize(buffer.len().max(count), Block::ZERO);
+            let unreadable = read_each(device, start, &mut buffer[..count]);
+            for (nth, (blkno, tag, block)) in reads.by_ref().take(count).enumerate() {
+                block.0 = buffer[nth].0;
+                let result = if unreadable.contains(&nth) { Err(IoError::Device) } else { Ok(()) };
+                check.on_completed(Completion { tag, op: BlockOp::Read(blkno, block), result });
+            }
+            meter.advance(count as u64);
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! What every step of a plan works with.
+
+use crate::device::Device;
+use crate::options::Meter;
+use crate::report::{Note, NoteKind};
+use outrider_core::format::BlockNo;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::layout::{FIRST_BLKNO, spare_blkno};
+use outrider_core::format::super_block::Super;
+
+/// The device, which is only read, its super block, and what has been found wrong so far.
+pub(crate) struct Context<'a, 'm> {
+    pub(crate) device: &'a mut dyn Device,
+    pub(crate) meter: &'a mut Meter<'m>,
+    pub(crate) volume: Super,
+    /// Empty for a clean volume.
+    pub(crate) notes: Vec<Note>,
+}
+
+impl Context<'_, '_> {
+    /// Notes a defect that costs nothing, or whose cost the report lists by file.
+    pub(crate) fn note(&mut self, kind: NoteKind, blkno: Option<BlockNo>, text: impl Into<String>) {
+        self.notes.push(Note { kind, blkno, text: text.into(), may_lose_data: false });
+    }
+
+    /// Notes a defect through which unknown changes may be lost.
+    pub(crate) fn note_loss(
+        &mut self,
+        kind: NoteKind,
+        blkno: Option<BlockNo>,
+        text: impl Into<String>,
+    ) {
+        self.notes.push(Note { kind, blkno, text: text.into(), may_lose_data: true });
+    }
+
+    /// The blocks that can be allocated.
+    pub(crate) fn area(&self) -> Extent {
+        Extent::between(FIRST_BLKNO, spare_blkno(self.volume.blocks()))
+    }
+}

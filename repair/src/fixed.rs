@@ -1,0 +1,306 @@
+//! The blocks at fixed addresses: super blocks, quorum blocks, the rings of roots and the head.
+//!
+//! # Invariants
+//!
+//! * Of two valid super blocks of one volume, the higher generation is used. The spare is written
+//!   first, so this completes an interrupted change.
+//! * The new root outranks every root and every confirmed commit, and is not in the pair of the
+//!   newest root. A torn write of it therefore destroys nothing.
+
+use crate::context::Context;
+use crate::device::{Device, read_each, read_one};
+use crate::error::Error;
+use crate::overlay::{Overlay, Stage};
+use crate::report::NoteKind;
+use outrider_core::error::Corruption;
+use outrider_core::format::block::{self, ExpectedHeader, Magic};
+use outrider_core::format::head::{self, HEAD_BLKNOS};
+use outrider_core::format::layout::{
+    EVICTION_EPOCH_BLKNO, FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, RING_BLOCKS, ROOT_BLKNO,
+    ROOT_PAIRS, SUPER_BLKNO, root_blkno, spare_blkno,
+};
+use outrider_core::format::quorum::{
+    self, BootId, HostId, Incarnation, ROUND_MAX, SLOTS, Slot, SlotRecord, State, seq_after,
+};
+use outrider_core::format::root::{Root, RootBlock};
+use outrider_core::format::super_block::{Super, SuperError, Unverified};
+use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
+use std::collections::BTreeSet;
+
+fn read_super(device: &mut dyn Device, blkno: BlockNo) -> Result<Super, SuperError> {
+    let block = read_one(device, blkno).map_err(|_| SuperError::Corrupt(Corruption::Checksum))?;
+    Unverified::new(&block).verify(blkno, device.blocks())
+}
+
+/// The super block or its spare.
+pub(crate) fn find_super(device: &mut dyn Device) -> Result<Super, Error> {
+    let last = spare_blkno(device.blocks().max(1));
+    match read_super(device, SUPER_BLKNO) {
+        Ok(primary) => {
+            let spare = read_super(device, spare_blkno(primary.blocks())).ok();
+            let is_newer = |spare: &Super| {
+                spare.fsid() == primary.fsid() && spare.generation() > primary.generation()
+            };
+            Ok(spare.filter(is_newer).unwrap_or(primary))
+        }
+        Err(error @ (SuperError::UnknownFeatures(_) | SuperError::Truncated { .. })) => {
+            Err(Error::Super(error))
+        }
+        Err(error) => match read_super(device, last) {
+            Err(SuperError::NoVolume) => Err(Error::Super(error)),
+            spare => spare.map_err(Error::Super),
+        },
+    }
+}
+
+/// The state of the fixed blocks.
+pub(crate) struct Fixed {
+    pub(crate) slots: [Result<Option<SlotRecord>, Corruption>; SLOTS],
+    /// The valid root of the highest rank.
+    pub(crate) root: Option<Root>,
+    /// The highest commit number in any root or quorum block.
+    pub(crate) commit_max: u64,
+    /// The highest round in any root or quorum block.
+    round_max: u64,
+    /// The positions in the first ring of which no copy is valid, and no copy is blank.
+    lost_roots: Vec<BlockNo>,
+    is_super_lost: bool,
+    /// The blocks that must be blank on a volume without roots, and are not.
+    to_erase: Vec<BlockNo>,
+}
+
+/// How many roots newer than the newest valid one may be lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostRoots {
+    None,
+    /// At most that of the next commit.
+    One,
+    Any,
+}
+
+impl Fixed {
+    /// Reads all fixed blocks, and notes the bad ones.
+    pub(crate) fn read(cx: &mut Context<'_, '_>) -> Fixed {
+        let mut blocks = vec![Block::ZERO; FIRST_BLKNO.0 as usize];
+        let unreadable = read_each(cx.device, BlockNo(0), &mut blocks);
+        let volume = cx.volume.volume();
+        let parse = |slot: Slot| {
+            let block = &blocks[slot.blkno(QUORUM_BLKNO).0 as usize];
+            quorum::parse(block, &volume, QUORUM_BLKNO, slot)
+        };
+        let mut fixed = Fixed {
+            slots: Slot::ALL.map(parse),
+            root: None,
+            commit_max: 0,
+            round_max: 0,
+            lost_roots: Vec::new(),
+            is_super_lost: false,
+            to_erase: Vec::new(),
+        };
+        fixed.check_supers(cx);
+        for (slot, parsed) in Slot::ALL.into_iter().zip(fixed.slots) {
+            match parsed {
+                Ok(None) => {}
+                Ok(Some(record)) => {
+                    fixed.commit_max = fixed.commit_max.max(record.confirmed.1.0);
+                    fixed.round_max = fixed.round_max.max(record.highest_round);
+                }
+                Err(_) => {
+                    let text = format!("the quorum block of slot {slot} is bad; written again");
+                    cx.note(NoteKind::Quorum, Some(slot.blkno(QUORUM_BLKNO)), text);
+                }
+            }
+        }
+        fixed.read_rings(cx);
+        for blkno in HEAD_BLKNOS {
+            if let Some(label) = head::label(blkno, &blocks[blkno.0 as usize].0) {
+                cx.note(NoteKind::SuperBlock, Some(blkno), format!("the label of {label}; erased"));
+            }
+        }
+        for (blkno, block) in (0..).map(BlockNo).zip(&blocks) {
+            let epoch = ExpectedHeader { magic: Magic::EvictionEpoch, blkno, seq: None };
+            let is_bad = unreadable.contains(&(blkno.0 as usize));
+            let is_read = HEAD_BLKNOS.contains(&blkno) || blkno == EVICTION_EPOCH_BLKNO;
+            let is_expected = block.0 == Block::ZERO.0
+                || blkno == MARKER_BLKNO && block.0 == marker_block().0
+                || blkno == EVICTION_EPOCH_BLKNO && block::open(block, &volume, &epoch).is_ok();
+            if is_bad && is_read || !is_expected {
+                fixed.to_erase.push(blkno);
+            }
+        }
+        fixed
+    }
+
+    fn check_supers(&mut self, cx: &mut Context<'_, '_>) {
+        let spare = spare_blkno(cx.volume.blocks());
+        for (blkno, name) in [(SUPER_BLKNO, "super block"), (spare, "spare super block")] {
+            let mut expected = Block::ZERO;
+            cx.volume.seal(&mut expected, blkno);
+            if !read_one(cx.device, blkno).is_ok_and(|block| block.0 == expected.0) {
+                self.is_super_lost |= blkno == SUPER_BLKNO;
+                let text = format!("the {name} is bad or outdated; restored from the other copy");
+                cx.note(NoteKind::SuperBlock, Some(blkno), text);
+            }
+        }
+    }
+
+    fn read_rings(&mut self, cx: &mut Context<'_, '_>) {
+        // For each position: whether a copy is valid, and whether one is blank.
+        let mut positions = [(false, false); RING_BLOCKS as usize];
+        let mut bad = Vec::new();
+        let mirror = cx.volume.mirror_ring().map(|ring| ring.start());
+        for start in [ROOT_BLKNO].into_iter().chain(mirror) {
+            let mut blocks = vec![Block::ZERO; RING_BLOCKS as usize];
+            let unreadable = read_each(cx.device, start, &mut blocks);
+            for (at, block) in blocks.iter().enumerate() {
+                let blkno = start.plus(at as u64);
+                if block.0 == Block::ZERO.0 && !unreadable.contains(&at) {
+                    positions[at].1 = true;
+                    continue;
+                }
+                self.to_erase.push(blkno);
+                let Ok(root) = Root::open_copy(block, &cx.volume, blkno) else {
+                    bad.push(blkno);
+                    continue;
+                };
+                positions[at].0 = true;
+                self.commit_max = self.commit_max.max(root.commit().0);
+                self.round_max = self.round_max.max(root.term().round());
+                if self.root.is_none_or(|newest| newest.rank() < root.rank()) {
+                    self.root = Some(root);
+                }
+            }
+        }
+        let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, false));
+        self.lost_roots = lost.map(|(at, _)| ROOT_BLKNO.plus(at)).collect();
+        match bad[..] {
+            [] => {}
+            [blkno] => cx.note(NoteKind::Root, Some(blkno), "a block of the root ring is bad"),
+            [first, ..] => {
+                let text = format!("{} blocks of the root ring are bad", bad.len());
+                cx.note(NoteKind::Root, Some(first), text);
+            }
+        }
+    }
+
+    /// The newest commit that a voter has seen confirmed.
+    pub(crate) fn confirmed(&self) -> (Term, CommitNo) {
+        let records = self.slots.iter().flatten().flatten();
+        records.map(|record| record.confirmed).max().unwrap_or_default()
+    }
+
+    /// Whether [`root`](Self::root) is the newest root that was ever written.
+    pub(crate) fn lost_roots(&self, volume: &Super) -> LostRoots {
+        let Some(root) = &self.root else { return LostRoots::Any };
+        let has_quorum = self.slots.iter().all(Result::is_ok);
+        // An overwritten start of the device may have turned newer roots into blank blocks.
+        if self.is_super_lost && !has_quorum && !volume.is_redundant() {
+            return LostRoots::Any;
+        }
+        let (round, next) = (root.term().round(), CommitNo(root.commit().0.saturating_add(1)));
+        let later_rounds = if has_quorum { self.round_max - round } else { ROOT_PAIRS };
+        let may_be_newer = |blkno: &&BlockNo| {
+            let pair = (blkno.0 - ROOT_BLKNO.0) / 2;
+            let distance = (pair + ROOT_PAIRS - 1 - round % ROOT_PAIRS) % ROOT_PAIRS + 1;
+            **blkno == root_blkno(root.term(), next) || distance <= later_rounds
+        };
+        let confirmed = self.confirmed();
+        match self.lost_roots.iter().filter(may_be_newer).count() {
+            0 if confirmed <= root.rank() => LostRoots::None,
+            0 | 1 if confirmed.1 <= next => LostRoots::One,
+            _ => LostRoots::Any,
+        }
+    }
+
+    /// The term for the new root of this commit.
+    pub(crate) fn next_term(
+        &self,
+        commit: CommitNo,
+        unwritable: &BTreeSet<BlockNo>,
+    ) -> Result<Term, Error> {
+        if self.round_max >= ROUND_MAX / 2 {
+            return Err(Error::NoNumbers);
+        }
+        let taken = self.root.map(|root| root.term().round() % ROOT_PAIRS);
+        let rounds = (1..=ROOT_PAIRS).map(|later| self.round_max + later);
+        let mut terms = rounds
+            .filter(|round| Some(round % ROOT_PAIRS) != taken)
+            .map(|round| Term::new(round, 0));
+        terms.find(|term| !unwritable.contains(&root_blkno(*term, commit))).ok_or(Error::NoSpace)
+    }
+
+    /// Writes all fixed blocks of `volume`, with this root as the only one.
+    pub(crate) fn write(
+        &self,
+        overlay: &mut Overlay<'_>,
+        volume: &Super,
+        (root, commit): (&RootBlock, CommitNo),
+    ) -> Result<(), Error> {
+        let mut write =
+            |stage, blkno, block: &Block| overlay.write(stage, blkno, std::slice::from_ref(block));
+        // Later writes replace those of the same block.
+        for blkno in &self.to_erase {
+            write(Stage::Fixed, *blkno, &Block::ZERO)?;
+        }
+        if self.is_super_lost || self.to_erase.contains(&MARKER_BLKNO) {
+            write(Stage::Fixed, MARKER_BLKNO, &marker_block())?;
+        }
+        let mut block = Block::ZERO;
+        let blkno = Root::seal(root, &volume.volume(), commit, &mut block);
+        write(Stage::Root, blkno, &block)?;
+        if let Some(blkno) = Root::seal_mirror(root, volume, commit, &mut block) {
+            write(Stage::Root, blkno, &block)?;
+        }
+        for slot in Slot::ALL {
+            match self.stopped(slot, volume, (root.term.into(), commit)) {
+                Some(record) => record.emit(&mut block, &volume.volume(), QUORUM_BLKNO),
+                None => quorum::emit_blank(&mut block, &volume.volume(), QUORUM_BLKNO, slot),
+            }
+            write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
+        }
+        for (stage, blkno) in
+            [(Stage::Spare, spare_blkno(volume.blocks())), (Stage::Super, SUPER_BLKNO)]
+        {
+            volume.seal(&mut block, blkno);
+            write(stage, blkno, &block)?;
+        }
+        Ok(())
+    }
+
+    /// The new record of a slot: stopped, and confirming the new root. The first voter always has
+    /// one, so that the next election starts above the root's round.
+    fn stopped(
+        &self,
+        slot: Slot,
+        volume: &Super,
+        confirmed: (Term, CommitNo),
+    ) -> Option<SlotRecord> {
+        let first = Slot::ALL.into_iter().find(|slot| volume.voter(slot.number()).is_some());
+        let last = self.slots[slot.index()].ok().flatten();
+        let held = last.map_or(Term::NONE, |last| last.held);
+        (last.is_some() || Some(slot) == first).then(|| SlotRecord {
+            slot,
+            seq: seq_after(last.map_or(0, |last| last.seq)),
+            state: State::Stopped,
+            term: held,
+            held,
+            highest_round: confirmed.0.round(),
+            config_gen: volume.generation(),
+            confirmed,
+            lease_ms: volume.fields().limits.lease_ms.get(),
+            mounts: 0,
+            incarnation: last.map_or(Incarnation::default(), |last| last.incarnation),
+            host: last.map_or(HostId::default(), |last| last.host),
+            boot: last.map_or(BootId::default(), |last| last.boot),
+            endpoint: None,
+            leaving: false,
+            vacant: false,
+        })
+    }
+}
+
+fn marker_block() -> Block {
+    let mut block = Block::ZERO;
+    marker::emit(&mut block);
+    block
+}

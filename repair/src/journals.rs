@@ -1,0 +1,235 @@
+//! Replays the clients' journals: their runs become the newest of level 0.
+//!
+//! A client's record says which entries are already committed. If the record is lost or may be
+//! outdated, the items say it: an uncommitted entry deletes the change index entries that the
+//! volume's inodes still have.
+//!
+//! # Invariants
+//!
+//! * An entry is replayed whole or not at all. If one of its runs has lost items, the previous
+//!   entry is tried.
+//! * An entry is never replayed on top of later changes.
+
+use crate::block_map::BlockMap;
+use crate::context::Context;
+use crate::device::read_one;
+use crate::error::Error;
+use crate::holdings::Holdings;
+use crate::report::NoteKind;
+use crate::run::{self, Run};
+use crate::scan::scan;
+use outrider_core::format::block::{self, ExpectedHeader, Magic};
+use outrider_core::format::extent::Extent;
+use outrider_core::format::item::Inode;
+use outrider_core::format::journal::{ENTRY_BLOCKS, EntryHeader, JournalEntry};
+use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::records::{ManifestEntry, Pool};
+use outrider_core::format::wire::message::PoolParts;
+use outrider_core::format::{Block, BlockNo, ClientId};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use zerocopy::FromBytes;
+
+/// The number of an entry's inodes that are compared with the volume. They are the lowest, which
+/// are the likeliest to have existed before.
+const INODES_COMPARED: usize = 256;
+
+struct Entry {
+    blkno: BlockNo,
+    number: u64,
+    base: u64,
+    runs: Vec<ManifestEntry>,
+    used: Vec<Extent>,
+    freed: Vec<Extent>,
+}
+
+/// What the replays changed.
+#[derive(Default)]
+pub(crate) struct Replayed {
+    /// The number of entries.
+    pub(crate) entries: u64,
+    /// The blocks that the entries gave to files, and those that they took from files.
+    pub(crate) used: Vec<Extent>,
+    pub(crate) freed: Vec<Extent>,
+    /// The blocks that decided the outcome, and must stay until the new root is durable.
+    pub(crate) evidence: Vec<Extent>,
+    pub(crate) client_max: u64,
+}
+
+/// What is known about the journals.
+pub(crate) struct Journals<'a> {
+    pub(crate) holdings: &'a Holdings,
+    /// Whether the records in `holdings` belong to the same commit as the manifest.
+    pub(crate) is_current: bool,
+    /// The entries that a scan of the whole device found, if there was one.
+    pub(crate) scanned: Option<&'a [BlockNo]>,
+    /// All blocks with a known owner.
+    pub(crate) claimed: &'a BlockMap,
+}
+
+impl Journals<'_> {
+    /// Puts the runs of all uncommitted entries in front of `runs`, which are sorted by age.
+    pub(crate) fn replay(
+        &self,
+        cx: &mut Context<'_, '_>,
+        runs: &mut Vec<Run>,
+    ) -> Result<Replayed, Error> {
+        let mut replayed = Replayed::default();
+        if !cx.volume.has_journals() {
+            return Ok(replayed);
+        }
+        for ((client, _), mut entries) in self.read_entries(cx) {
+            replayed.client_max = replayed.client_max.max(client.0);
+            for entry in &entries {
+                replayed.evidence.push(Extent::new(entry.blkno, 1));
+            }
+            entries.sort_by_key(|entry| (entry.base, Reverse(entry.number)));
+            self.replay_one(cx, client, &entries, runs, &mut replayed)?;
+        }
+        Ok(replayed)
+    }
+
+    /// The blocks that may hold entries, each with whether a loan says so.
+    fn entry_blocks(&self, cx: &mut Context<'_, '_>) -> BTreeMap<BlockNo, bool> {
+        let Holdings { clients, journals, has_all_clients, has_all_loans, .. } = self.holdings;
+        let is_unlocated =
+            clients.iter().any(|(id, it)| it.has_journal() && !journals.contains_key(id));
+        let found = match self.scanned {
+            Some(entries) if !self.is_current => entries.to_vec(),
+            _ if !has_all_loans && (is_unlocated || !has_all_clients) => {
+                let unclaimed: Vec<Extent> = self.claimed.clear_extents(cx.area()).collect();
+                scan(cx, &unclaimed).entries
+            }
+            _ => Vec::new(),
+        };
+        let mut blocks: BTreeMap<_, _> = found.into_iter().map(|blkno| (blkno, false)).collect();
+        for (client, loan) in journals {
+            if clients.get(client).map_or(!has_all_clients, |record| record.has_journal()) {
+                let head = loan.split(ENTRY_BLOCKS).0;
+                blocks.extend((head.start().0..head.end().0).map(|at| (BlockNo(at), true)));
+            }
+        }
+        blocks
+    }
+
+    /// The entries of clients that may have a journal, by client and nonce.
+    fn read_entries(&self, cx: &mut Context<'_, '_>) -> BTreeMap<(ClientId, [u8; 16]), Vec<Entry>> {
+        let mut entries: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
+        for (blkno, is_lent) in self.entry_blocks(cx) {
+            let Ok(block) = read_one(cx.device, blkno) else {
+                let text = "a journal entry is unreadable; its client's last syncs may be lost";
+                cx.note_loss(NoteKind::Journal, Some(blkno), text);
+                continue;
+            };
+            let Some((client, nonce, entry)) = parse(cx, &block, blkno) else { continue };
+            let is_owned = match self.holdings.clients.get(&client) {
+                Some(record) => record.has_journal() && record.nonce == nonce,
+                None if self.holdings.has_all_clients => false,
+                None if is_lent => {
+                    self.holdings.journals.get(&client).is_some_and(|it| it.contains(blkno))
+                }
+                None => true,
+            };
+            if is_owned {
+                entries.entry((client, nonce)).or_default().push(entry);
+            }
+        }
+        entries
+    }
+
+    /// Replays one journal, whose entries are sorted by base, and then newest first.
+    fn replay_one(
+        &self,
+        cx: &mut Context<'_, '_>,
+        client: ClientId,
+        entries: &[Entry],
+        runs: &mut Vec<Run>,
+        replayed: &mut Replayed,
+    ) -> Result<(), Error> {
+        let record = self.holdings.clients.get(&client);
+        let mut void = record.map_or(0, |record| record.entries_void.get());
+        // Whether the next entry to replay is known to have the base `void`.
+        let mut is_exact = self.is_current && record.is_some();
+        let mut lost = None;
+        for entry in entries {
+            if entry.base < void {
+                continue;
+            }
+            if is_exact && entry.base > void {
+                lost = lost.or(Some(entry.blkno));
+                break;
+            }
+            replayed.evidence.extend(entry.runs.iter().map(ManifestEntry::extent));
+            let mut own: Vec<Run> = entry.runs.iter().map(|run| Run::read(cx, 0, 0, run)).collect();
+            if let Some(run) = own.iter().find(|run| run.has_holes()) {
+                // Without a record, this may be a committed entry whose runs were overwritten.
+                lost = lost.or(run.bad.first().copied().filter(|_| is_exact || self.is_current));
+                continue;
+            }
+            if !is_exact && !is_uncommitted(cx, &own, runs)? {
+                continue;
+            }
+            let newest = runs.first().filter(|run| run.level == 0).and_then(|run| run.order);
+            for (later, run) in (1..).zip(&mut own) {
+                run.order = Some(newest.unwrap_or(0).checked_add(later).ok_or(Error::NoNumbers)?);
+                run.note(cx);
+            }
+            runs.splice(..0, own.into_iter().rev());
+            replayed.entries += 1;
+            replayed.used.extend(&entry.used);
+            replayed.freed.extend(&entry.freed);
+            (void, is_exact) = (entry.number, true);
+        }
+        if lost.is_some() {
+            let text =
+                format!("the journal of client {client} is corrupt; its last syncs may be lost");
+            cx.note_loss(NoteKind::Journal, lost, text);
+        }
+        Ok(())
+    }
+}
+
+fn parse(
+    cx: &Context<'_, '_>,
+    block: &Block,
+    blkno: BlockNo,
+) -> Option<(ClientId, [u8; 16], Entry)> {
+    let expected = ExpectedHeader { magic: Magic::JournalEntry, blkno, seq: None };
+    block::open(block, &cx.volume.volume(), &expected).ok()?;
+    let (header, _) = EntryHeader::ref_from_prefix(&block.0).ok()?;
+    let JournalEntry { number, base, runs, used, freed, .. } =
+        JournalEntry::parse(&block.0, &header.nonce).ok()?;
+    let data = |parts: PoolParts<'_>| {
+        let parts = parts.iter().filter(|part| part.pool == Pool::Data);
+        parts.map(|part| Extent::new(BlockNo(part.start), part.count.into())).collect()
+    };
+    let runs: Vec<ManifestEntry> = runs.iter().map(|run| run.entry).collect();
+    let is_valid = runs.iter().all(|run| run.check(cx.volume.blocks()).is_ok());
+    let entry = Entry { blkno, number, base, runs, used: data(used), freed: data(freed) };
+    is_valid.then_some((ClientId(header.header.seq.get()), header.nonce, entry))
+}
+
+/// Whether the runs of an entry, oldest first, continue from exactly the state in `runs`.
+fn is_uncommitted(cx: &mut Context<'_, '_>, own: &[Run], runs: &[Run]) -> Result<bool, Error> {
+    let (mut inodes, mut deleted) = (BTreeMap::new(), BTreeSet::new());
+    for run in own {
+        for (key, value) in run.items(cx)? {
+            match (ItemKey::parse(&key), value) {
+                (Ok(ItemKey::Inode(ino)), value) => _ = inodes.insert(ino, value),
+                (Ok(ItemKey::MetaSeq { .. }), None) => _ = deleted.insert(key),
+                _ => {}
+            }
+        }
+    }
+    let seq_of = |value: Option<Vec<u8>>| Some(Inode::parse(&value?).ok()?.meta_seq);
+    let mut continues = false;
+    for (ino, value) in inodes.into_iter().take(INODES_COMPARED) {
+        let Some(seq) = seq_of(run::lookup(cx, runs, Key::inode(ino))?) else { continue };
+        if deleted.contains(&Key::meta_seq(seq, ino)) {
+            continues = true;
+        } else if seq_of(value) != Some(seq) {
+            return Ok(false);
+        }
+    }
+    Ok(continues)
+}

@@ -1,0 +1,192 @@
+//! Finds the runs that the lost nodes of the manifest listed.
+//!
+//! They are among the blocks that nothing else under the root claims: dead runs are free or freed,
+//! and uncommitted ones are lent. The remaining dead ones lie in a file's unwritten blocks.
+//!
+//! # Invariants
+//!
+//! * A run is adopted only if the root has assigned its ID, its first key fits a lost node's range
+//!   on a level that lacks runs, and no file has its blocks.
+//! * If more runs remain than the root counts, some are dead. Repair then refuses, because
+//!   adopting them would bring deleted files back.
+
+use crate::block_map::BlockMap;
+use crate::context::Context;
+use crate::device::read_one;
+use crate::error::Error;
+use crate::options::Phase;
+use crate::order;
+use crate::report::NoteKind;
+use crate::run::{self, Run};
+use crate::scan::{Found, scan};
+use crate::tree::{self, Bounds, Tree};
+use outrider_core::format::extent::Extent;
+use outrider_core::format::key::Key;
+use outrider_core::format::records::{ManifestEntry, ManifestKey};
+use outrider_core::format::root::{LEVELS, Root};
+use outrider_core::format::run::{Value, parse_item};
+use outrider_core::format::{BlockNo, RunId};
+use std::collections::{BTreeMap, BTreeSet};
+use zerocopy::IntoBytes;
+
+/// Adds the lost runs to `runs`, and returns the manifest leaves that helped. `claimed` has all
+/// blocks with a known owner.
+pub(crate) fn recover(
+    cx: &mut Context<'_, '_>,
+    root: &Root,
+    lost: &[(BlockNo, Bounds)],
+    claimed: &BlockMap,
+    runs: &mut Vec<Run>,
+) -> Result<Vec<BlockNo>, Error> {
+    let mut missing = root.fields().level_runs.map(|count| count.get());
+    for run in runs.iter() {
+        missing[usize::from(run.level)] = missing[usize::from(run.level)].saturating_sub(1);
+    }
+    let wanted = missing.iter().fold(0u64, |sum, count| sum.saturating_add(*count));
+    let adopts_all = false;
+    let unclaimed: Vec<Extent> = match adopts_all {
+        true => vec![cx.area()],
+        false => claimed.clear_extents(cx.area()).collect(),
+    };
+    let mut found = scan(cx, &unclaimed);
+    found.retain_commits(|commit| commit <= root.commit().0);
+    let (listed, leaves) = listed_runs(cx, &found, lost);
+    let known: BTreeSet<RunId> = runs.iter().map(|run| run.entry.run()).collect();
+    let mut candidates = Vec::new();
+    cx.meter.begin(Phase::Runs, found.runs().map(|entry| entry.blocks()).sum());
+    for entry in found.runs() {
+        let items = Extent::new(entry.extent().start(), entry.item_blocks.get().into());
+        if !(1..root.fields().next_run.get()).contains(&entry.run().0)
+            || known.contains(&entry.run())
+            || claimed.overlaps(items) && !adopts_all
+        {
+            continue;
+        }
+        let run = match listed.get(&(entry.run(), items.start())) {
+            Some((key, entry)) => Some(Run::read(cx, key.level, key.order.get(), entry)),
+            None => place(Run::read(cx, 0, 0, &entry), lost, &missing),
+        };
+        candidates.extend(run.filter(|run| !run.is_empty()));
+    }
+    if !adopts_all {
+        drop_dead(cx, runs, &mut candidates, wanted)?;
+    }
+    let guessed = candidates.iter().filter(|run| run.order.is_none()).count();
+    let mut text = format!("{} runs of the manifest were found by a scan", candidates.len());
+    if guessed > 0 {
+        text += &format!("; the place of {guessed} of them was inferred from their items");
+    }
+    cx.note(NoteKind::Manifest, None, text);
+    if let Some(short @ 1..) = wanted.checked_sub(candidates.len() as u64) {
+        let text =
+            format!("{short} runs were not found: files may be missing, outdated or undeleted");
+        cx.note_loss(NoteKind::Manifest, None, text);
+    }
+    runs.append(&mut candidates);
+    Ok(leaves)
+}
+
+/// The records of runs, by ID and address.
+type Listed = BTreeMap<(RunId, BlockNo), (ManifestKey, ManifestEntry)>;
+
+/// The records in the leaves below a lost inner node, and those leaves.
+fn listed_runs(
+    cx: &mut Context<'_, '_>,
+    found: &Found,
+    lost: &[(BlockNo, Bounds)],
+) -> (Listed, Vec<BlockNo>) {
+    let mut leaves: Vec<_> = found.nodes(Tree::Manifest).filter(|node| node.level == 0).collect();
+    leaves.sort_by_key(|leaf| leaf.at.seq());
+    let mut listed = Listed::new();
+    for leaf in &leaves {
+        let Ok(block) = read_one(cx.device, leaf.at.blkno()) else { continue };
+        let Some(node) = tree::open(&block, &cx.volume.volume(), leaf.at.blkno(), None) else {
+            continue;
+        };
+        for (key, value) in (0..node.count()).map(|slot| node.item(slot)) {
+            if lost.iter().any(|(_, bounds)| bounds.admits(key, key))
+                && let Some((key, entry)) = run::parse_record(key, value, cx.volume.blocks())
+            {
+                listed.insert((entry.run(), entry.extent().start()), (key, entry));
+            }
+        }
+    }
+    (listed, leaves.iter().map(|leaf| leaf.at.blkno()).collect())
+}
+
+/// Gives a run the levels on which it may have been listed, if there are any.
+fn place(run: Run, lost: &[(BlockNo, Bounds)], missing: &[u64; LEVELS]) -> Option<Run> {
+    // With the first item block lost, the first key is anywhere before the readable ones.
+    let readable = run.entry.range().map_or(Key::MAX.into(), |(first, _)| first);
+    let fits = |level: &u8| {
+        let low = ManifestKey { level: *level, first: run.range.first().into(), order: 0.into() };
+        let high = ManifestKey { level: *level, first: readable, order: u64::MAX.into() };
+        missing[usize::from(*level)] > 0
+            && lost.iter().any(|(_, bounds)| bounds.admits(low.as_bytes(), high.as_bytes()))
+    };
+    let (level, level_max) = ((0..LEVELS as u8).find(fits)?, (0..LEVELS as u8).rfind(fits)?);
+    Some(Run { level, level_max, order: None, ..run })
+}
+
+/// Removes the dead runs from `candidates`, so that at most `wanted` remain.
+fn drop_dead(
+    cx: &mut Context<'_, '_>,
+    known: &[Run],
+    candidates: &mut Vec<Run>,
+    wanted: u64,
+) -> Result<(), Error> {
+    let is_excess = |candidates: &[Run]| candidates.len() as u64 > wanted;
+    drop_in_files(cx, known, candidates, known)?;
+    // A dead run has outdated extents, so the candidates' own count only if needed.
+    if is_excess(candidates) {
+        let sources = candidates.clone();
+        drop_in_files(cx, known, candidates, &sources)?;
+    }
+    if is_excess(candidates) {
+        candidates.retain(|run| run.order.is_some() || !run.has_holes());
+    }
+    match is_excess(candidates) {
+        true => Err(Error::DeadRuns { found: candidates.len() as u64, expected: wanted }),
+        false => Ok(()),
+    }
+}
+
+/// Removes the candidates whose blocks are in a current file extent that one of `sources` has.
+fn drop_in_files(
+    cx: &mut Context<'_, '_>,
+    known: &[Run],
+    candidates: &mut Vec<Run>,
+    sources: &[Run],
+) -> Result<(), Error> {
+    let item_blocks =
+        |run: &Run| Extent::new(run.entry.extent().start(), run.entry.item_blocks.get().into());
+    let mut blocks = BlockMap::new(cx.volume.blocks());
+    candidates.iter().for_each(|run| blocks.insert(item_blocks(run)));
+    let mut suspects = Vec::new();
+    cx.meter.begin(Phase::Runs, sources.iter().map(|run| run.entry.blocks()).sum());
+    for source in sources {
+        for (key, value) in source.items(cx)? {
+            if let Some(value) = value
+                && let Ok(Some(extent)) = parse_item(&key.into(), &Value::Bytes(&value))
+                && blocks.overlaps(extent)
+            {
+                suspects.push((key, value, extent));
+            }
+        }
+        cx.meter.advance(source.entry.blocks());
+    }
+    if suspects.is_empty() {
+        return Ok(());
+    }
+    let (mut all, notes) = ([known, candidates].concat(), cx.notes.len());
+    order::settle(cx, &mut all)?;
+    cx.notes.truncate(notes);
+    let mut in_files = BlockMap::new(cx.volume.blocks());
+    for (key, value, extent) in suspects {
+        if run::lookup(cx, &all, key)? == Some(value) {
+            in_files.insert(extent);
+        }
+    }
+    candidates.retain(|run| !in_files.overlaps(item_blocks(run)));
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Writes an overlay to the device, or takes it back.
+//!
+//! ```text
+//!   apply:   save old contents | data | nodes | root | other fixed blocks | spare | super block
+//!   revert:  the same stages in reverse                                     (each | is a flush)
+//! ```
+//!
+//! # Invariants
+//!
+//! * Until the root is durable, only blocks that the old state does not use are written. Once it
+//!   is, the volume is consistent, and a later stage that fails does not stop the others.
+//! * The undo file is durable before the first write to the device.
+//! * A revert restores the blocks that the new root refers to only after that root is gone.
+
+use crate::device::{Device, read_one, write_each};
+use crate::error::Error;
+use crate::fixed::find_super;
+use crate::options::{Meter, Phase, Progress};
+use crate::overlay::{Overlay, Stage, Version};
+use outrider_core::format::layout::SUPER_BLKNO;
+use outrider_core::format::root::Root;
+use outrider_core::format::super_block::{Super, Unverified};
+use outrider_core::format::{Block, BlockNo};
+
+/// Whether the old contents of the blocks are saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Undo {
+    /// They are saved in the overlay's store, which becomes an undo file.
+    Save,
+    /// They are not.
+    Skip,
+}
+
+/// How far the writing of an overlay got.
+pub(crate) enum Applied {
+    /// The new root is durable. The result is that of the remaining stages.
+    Published(Result<(), Error>),
+    /// This block cannot be written, and the old state is still the current one.
+    Blocked(BlockNo, Error),
+}
+
+/// Writes a planned overlay to the device. The volume must not have changed since the plan.
+pub fn apply(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    undo: Undo,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(), Error> {
+    match try_apply(device, overlay, undo, &mut Meter::new(progress))? {
+        Applied::Published(result) => result,
+        Applied::Blocked(_, error) => Err(error),
+    }
+}
+
+pub(crate) fn try_apply(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    undo: Undo,
+    meter: &mut Meter<'_>,
+) -> Result<Applied, Error> {
+    if overlay.is_empty() {
+        return Ok(Applied::Published(Ok(())));
+    }
+    if undo == Undo::Save && !overlay.has_old() {
+        overlay.save_old(device, meter)?;
+    }
+    meter.begin(Phase::Write, overlay.len());
+    let (mut is_published, mut result) = (false, Ok(()));
+    for stage in Stage::ALL {
+        for request in overlay.requests(stage) {
+            match copy(device, overlay, Version::New, request, meter) {
+                Ok(()) => is_published |= stage == Stage::Root,
+                Err(error @ Error::Write { blkno, .. }) if !is_published => {
+                    return Ok(Applied::Blocked(blkno, error));
+                }
+                Err(error @ Error::Write { .. }) => result = result.and(Err(error)),
+                Err(error) => return Err(error.after_writes()),
+            }
+        }
+        if stage >= Stage::Root || true {
+            device.flush().map_err(Error::Flush)?;
+        }
+    }
+    Ok(Applied::Published(result))
+}
+
+/// Copies consecutive blocks from the overlay to the device, as far as it takes them.
+fn copy(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    version: Version,
+    (start, count): (BlockNo, usize),
+    meter: &mut Meter<'_>,
+) -> Result<(), Error> {
+    let mut blocks = vec![Block::ZERO; count];
+    for (index, block) in (0..).zip(&mut blocks) {
+        overlay.read_version(start.plus(index), version, block)?;
+    }
+    meter.advance(count as u64);
+    write_each(device, start, &blocks)
+}
+
+/// Puts back the old contents of these stages, last first. It skips blocks that cannot be written
+/// if `is_tolerant`.
+pub(crate) fn restore(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    stages: &[Stage],
+    is_tolerant: bool,
+    meter: &mut Meter<'_>,
+) -> Result<(), Error> {
+    meter.begin(Phase::Write, overlay.len());
+    for stage in stages.iter().rev() {
+        for request in overlay.requests(*stage) {
+            match copy(device, overlay, Version::Old, request, meter) {
+                Err(Error::Write { .. }) if is_tolerant => {}
+                result => result.map_err(Error::after_writes)?,
+            }
+        }
+        device.flush().map_err(Error::Flush)?;
+    }
+    Ok(())
+}
+
+/// Puts back the old contents from an undo file. The repair, or an earlier revert, may have been
+/// interrupted. A block that was unreadable becomes zeroes.
+pub fn revert(
+    device: &mut dyn Device,
+    undo: &mut Overlay<'_>,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(), Error> {
+    let mut block = Block::ZERO;
+    if !undo.has_old() || !undo.read(SUPER_BLKNO, &mut block)? {
+        return Err(Error::BadUndoFile);
+    }
+    let current = find_super(device)?;
+    if current.fsid() != undo.origin().fsid {
+        return Err(Error::OtherVolume);
+    }
+    let repaired = Unverified::new(&block).verify(SUPER_BLKNO, device.blocks());
+    let repaired = repaired.map_err(|_| Error::OtherVolume)?;
+    let key = |volume: &Super| volume.fields().cluster_key;
+    if current.generation() >= repaired.generation() && key(&current) != key(&repaired) {
+        return Err(Error::Changed);
+    }
+    for blkno in repaired.root_blknos() {
+        let Ok(found) = read_one(device, blkno) else { continue };
+        let root = Root::open_copy(&found, &repaired, blkno);
+        let is_later = root.is_ok_and(|root| root.rank() > undo.origin().rank);
+        if is_later && !(undo.read(blkno, &mut block)? && block.0 == found.0) {
+            return Err(Error::Changed);
+        }
+    }
+    restore(device, undo, &Stage::ALL, false, &mut Meter::new(progress))
+}

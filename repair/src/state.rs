@@ -1,0 +1,259 @@
+//! The old state of the volume: a manifest, its runs, and the journals on top of them.
+//!
+//! The manifest is that of the newest root. If newer roots may be lost, a scan looks for the nodes
+//! that their commits wrote: in the root's reserves if one root is missing, otherwise everywhere.
+//!
+//! # Invariants
+//!
+//! * A manifest found by the scan is used only if all its nodes verify. Transactions are recorded
+//!   whole, so it then describes a consistent state.
+//! * A manifest whose blocks later commits may have reused is used only if all its items verify.
+//! * A subtree whose parent is lost looks like a manifest. It is recognized because an older and
+//!   higher tree has newer items, or because its files are inconsistent.
+
+use crate::block_map::BlockMap;
+use crate::context::Context;
+use crate::error::Error;
+use crate::fixed::{Fixed, LostRoots};
+use crate::holdings::{self, Counters, Holdings, raise};
+use crate::journals::Journals;
+use crate::options::Phase;
+use crate::report::NoteKind;
+use crate::run::{self, Run};
+use crate::scan::{Found, scan};
+use crate::tree::{self, Tree, Walked};
+use crate::{lost_runs, order};
+use outrider_core::format::BlockNo;
+use outrider_core::format::btree::TreeRoot;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::records::{ManifestEntry, ManifestKey};
+use outrider_core::format::root::Root;
+use std::collections::BTreeSet;
+
+/// The distance that counters skip if the numbers that were last lent are unknown.
+const UNKNOWN_NUMBERS: u64 = 1 << 32;
+
+/// The places in which the newest manifest may be.
+pub(crate) struct Search {
+    root: Option<Root>,
+    lost_roots: LostRoots,
+    /// The nodes that are newer than the root.
+    found: Found,
+    /// The newest commit that is known to have completed.
+    confirmed: u64,
+    /// Whether a commit after the root's was written, at least in part.
+    is_outdated: bool,
+    /// The manifests to try, in this order. The root's is the last.
+    pub(crate) manifests: Vec<TreeRoot>,
+}
+
+/// The state that the new root starts from.
+pub(crate) struct State {
+    /// Newest first.
+    pub(crate) runs: Vec<Run>,
+    /// The runs that stay in place, and the mirror ring.
+    pub(crate) metadata: BlockMap,
+    /// The blocks that hold no file data, if the trees that tell it are current.
+    pub(crate) not_data: Option<BlockMap>,
+    /// The metadata that must stay as it is until the new root is durable.
+    pub(crate) in_use: BlockMap,
+    /// The blocks that failed to verify.
+    pub(crate) bad: Vec<BlockNo>,
+    pub(crate) next: Counters,
+    /// The highest commit number that was seen.
+    pub(crate) commit_max: u64,
+    /// Whether a scan found the manifest.
+    pub(crate) is_scanned: bool,
+    /// The number of journal entries that were replayed.
+    pub(crate) entries: u64,
+}
+
+fn read_manifest(
+    cx: &mut Context<'_, '_>,
+    manifest: &TreeRoot,
+) -> (Vec<(ManifestKey, ManifestEntry)>, Walked) {
+    let (mut records, blocks) = (Vec::new(), cx.volume.blocks());
+    let walked = tree::walk(cx, Tree::Manifest, manifest, |key, value| {
+        run::parse_record(key, value, blocks).map(|record| records.push(record))
+    });
+    (records, walked)
+}
+
+fn read_runs(cx: &mut Context<'_, '_>, records: &[(ManifestKey, ManifestEntry)]) -> Vec<Run> {
+    cx.meter.begin(Phase::Runs, records.iter().map(|(_, entry)| entry.blocks()).sum());
+    records.iter().map(|(key, entry)| Run::read(cx, key.level, key.order.get(), entry)).collect()
+}
+
+fn seq_max(runs: &[Run]) -> u64 {
+    runs.iter().map(|run| run.seq_max).max().unwrap_or(0)
+}
+
+impl Search {
+    pub(crate) fn new(cx: &mut Context<'_, '_>, fixed: &Fixed) -> Search {
+        let (root, lost_roots) = (fixed.root, fixed.lost_roots(&cx.volume));
+        let commit = root.map_or(0, |root| root.commit().0);
+        let mut found = match (lost_roots, &root) {
+            (LostRoots::None, _) => Found::default(),
+            (LostRoots::One, Some(root)) => scan(cx, &holdings::reserves(root).collect::<Vec<_>>()),
+            (LostRoots::One | LostRoots::Any, _) => scan(cx, &[cx.area()]),
+        };
+        // If one root is lost, nodes of still later commits are those of an interrupted repair.
+        found
+            .retain_commits(|at| at > commit && (lost_roots == LostRoots::Any || at - 1 == commit));
+        let confirmed = fixed.confirmed();
+        let is_outdated =
+            root.is_none_or(|root| root.rank() < confirmed) || found.commit_max().is_some();
+        let mut manifests = found.tops(Tree::Manifest);
+        manifests.extend(root.map(|root| root.fields().manifest));
+        Search { root, lost_roots, found, confirmed: confirmed.1.0, is_outdated, manifests }
+    }
+
+    /// The newest version of a tree that lists clients or journals; the root's of any other.
+    fn root_of(&self, tree: Tree) -> TreeRoot {
+        let is_searched = matches!(tree, Tree::Clients | Tree::Loans);
+        let newer = self.found.tops(tree).first().copied().filter(|_| is_searched);
+        let own = self.root.filter(|_| is_searched || self.is_root_intact());
+        newer.or(own.map(|root| tree.root(root.fields()))).unwrap_or(TreeRoot::EMPTY)
+    }
+
+    /// The newest commit that is known to have begun.
+    fn commit_max(&self) -> u64 {
+        let own = self.root.map_or(0, |root| root.commit().0);
+        own.max(self.confirmed).max(self.found.commit_max().unwrap_or(0))
+    }
+
+    /// Whether no later commit can have reused the root's blocks.
+    fn is_root_intact(&self) -> bool {
+        self.root.is_some_and(|root| self.commit_max() - root.commit().0 <= 1)
+    }
+
+    /// The first commit that changed the manifest after this version of it.
+    fn successor(&self, manifest: &TreeRoot) -> Option<u64> {
+        let commits = self.found.nodes(Tree::Manifest).map(|node| node.at.seq());
+        commits.filter(|commit| *commit > manifest.node.seq()).min()
+    }
+
+    /// Whether an older and higher tree has newer items than `runs`, of the manifest `nth`.
+    fn is_subtree(&self, cx: &mut Context<'_, '_>, nth: usize, runs: &[Run]) -> bool {
+        let older = self.manifests[nth + 1..].iter();
+        let higher = older.filter(|older| older.height > self.manifests[nth].height);
+        let whole = higher.map(|older| read_manifest(cx, older)).find(|(_, it)| it.is_whole());
+        whole.is_some_and(|(records, _)| seq_max(&read_runs(cx, &records)) > seq_max(runs))
+    }
+
+    /// Reads the state with the manifest `nth`, unless that is not the one to use.
+    pub(crate) fn load(
+        &self,
+        cx: &mut Context<'_, '_>,
+        nth: usize,
+    ) -> Result<Option<State>, Error> {
+        let manifest = &self.manifests[nth];
+        let is_scanned = self.root.is_none() || nth + 1 < self.manifests.len();
+        let (records, walked) = read_manifest(cx, manifest);
+        if !walked.is_whole() && (is_scanned || !self.is_root_intact()) {
+            return Ok(None);
+        }
+        let mut runs = read_runs(cx, &records);
+        // The blocks that a commit frees are reused only once a later one has begun.
+        let may_be_reused = self.successor(manifest).is_some_and(|at| at < self.commit_max());
+        if may_be_reused && runs.iter().any(Run::has_holes)
+            || is_scanned && (runs.is_empty() || self.is_subtree(cx, nth, &runs))
+        {
+            return Ok(None);
+        }
+        self.note_root(cx, manifest, is_scanned);
+        walked.note(cx, Tree::Manifest);
+        let holdings = Holdings::read(cx, self.root.as_ref(), |tree| self.root_of(tree));
+        let mut in_use = BlockMap::new(cx.volume.blocks());
+        let node_blocks = cx.volume.volume().node_blocks();
+        for blkno in walked.nodes.iter().chain(&holdings.nodes) {
+            in_use.insert(Extent::new(*blkno, node_blocks));
+        }
+        cx.volume.mirror_ring().into_iter().for_each(|ring| in_use.insert(ring));
+        runs.iter().for_each(|run| in_use.insert(run.entry.extent()));
+        let mut claimed = holdings.unused.clone();
+        claimed.union_with(&in_use);
+        let mut leaves = Vec::new();
+        if let Some(root) = self.root.as_ref().filter(|_| !walked.is_whole()) {
+            leaves = lost_runs::recover(cx, root, &walked.lost, &claimed, &mut runs)?;
+        }
+        runs.iter().for_each(|run| run.note(cx));
+        let mut bad: Vec<BlockNo> = walked.lost.iter().map(|(blkno, _)| *blkno).collect();
+        for run in &runs {
+            in_use.insert(run.entry.extent());
+            bad.extend(&run.bad);
+        }
+        order::settle(cx, &mut runs)?;
+        let journals = Journals {
+            holdings: &holdings,
+            is_current: !self.is_outdated,
+            scanned: (self.lost_roots == LostRoots::Any).then_some(&self.found.entries[..]),
+            claimed: &claimed,
+        };
+        let replayed = journals.replay(cx, &mut runs)?;
+        leaves.iter().for_each(|leaf| in_use.insert(Extent::new(*leaf, node_blocks)));
+        replayed.evidence.iter().for_each(|extent| in_use.insert(*extent));
+        replayed.used.iter().for_each(|extent| claimed.remove(*extent));
+        replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
+        let mut next = holdings.next;
+        raise(&mut next.client, replayed.client_max);
+        Ok(Some(State {
+            metadata: keep_in_place(cx, &mut runs),
+            not_data: (!self.is_outdated).then_some(claimed),
+            in_use,
+            bad,
+            next: self.counters(next, &runs),
+            commit_max: self.commit_max(),
+            is_scanned,
+            entries: replayed.entries,
+            runs,
+        }))
+    }
+
+    fn counters(&self, mut next: Counters, runs: &[Run]) -> Counters {
+        for run in runs {
+            raise(&mut next.run, run.entry.run().0);
+            raise(&mut next.ino, run.ino_max);
+            raise(&mut next.seq, run.seq_max);
+        }
+        if self.is_outdated {
+            let Counters { client, ino, seq, run, job } = &mut next;
+            for counter in [client, ino, seq, run, job] {
+                *counter = counter.saturating_add(UNKNOWN_NUMBERS);
+            }
+        }
+        next
+    }
+
+    fn note_root(&self, cx: &mut Context<'_, '_>, manifest: &TreeRoot, is_scanned: bool) {
+        if !self.is_outdated {
+            return;
+        }
+        let lost = if self.root.is_some() { "the newest root is lost" } else { "no root is left" };
+        let commit = manifest.node.seq();
+        let how = if is_scanned { "that a scan found" } else { "of an older root" };
+        let text = format!("{lost}; the manifest {how}, from commit {commit}, is used");
+        let is_confirmed_seen = self.found.commit_max().is_some_and(|seen| seen >= self.confirmed);
+        match self.successor(manifest).is_none() && is_confirmed_seen {
+            true => cx.note(NoteKind::Root, None, text),
+            false => {
+                let risk = "later changes may be lost, and files changed since may have wrong data";
+                cx.note_loss(NoteKind::Root, None, format!("{text}: {risk}"));
+            }
+        }
+    }
+}
+
+/// Decides which runs stay in place: the intact ones that share neither ID nor blocks with a newer
+/// one. Returns their blocks and those of the mirror ring.
+fn keep_in_place(cx: &Context<'_, '_>, runs: &mut [Run]) -> BlockMap {
+    let (mut blocks, mut ids) = (BlockMap::new(cx.volume.blocks()), BTreeSet::new());
+    cx.volume.mirror_ring().into_iter().for_each(|ring| blocks.insert(ring));
+    for run in runs.iter_mut().filter(|run| !run.needs_rewrite) {
+        run.needs_rewrite = blocks.overlaps(run.entry.extent()) || !ids.insert(run.entry.run());
+        if !run.needs_rewrite {
+            blocks.insert(run.entry.extent());
+        }
+    }
+    blocks
+}

@@ -1,0 +1,273 @@
+//! Reading what is left of a btree, and building a new one from sorted records.
+//!
+//! # Invariants
+//!
+//! * A walk visits each node once, and verifies it against its reference, level and key range.
+//!   It uses the mirror of a bad node, and otherwise records the key range that is lost.
+//! * New nodes are at most three quarters full, so the first commits after a repair split none.
+
+use crate::context::Context;
+use crate::device::read_each;
+use crate::error::Error;
+use crate::overlay::{Overlay, Stage};
+use crate::report::NoteKind;
+use outrider_core::format::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
+use outrider_core::format::btree::{
+    self, BlockRef, INNER_ITEMS_MAX, NODE_BYTES, Node, NodeHeader, NodeItemHeader, SLOTS_AT,
+    TreeRoot, item_cost,
+};
+use outrider_core::format::extent::Extent;
+use outrider_core::format::root::RootBlock;
+use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo};
+use std::collections::BTreeSet;
+use zerocopy::{FromZeros, Immutable, IntoBytes};
+
+/// The children of a new inner node.
+const CHILDREN: usize = INNER_ITEMS_MAX * 3 / 4;
+
+/// The trees, by the kind number in their nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Tree {
+    FreeByBlock = 1,
+    FreeByLength = 2,
+    Manifest = 3,
+    Clients = 4,
+    Loans = 5,
+    OpenSeqs = 6,
+    Freed = 7,
+    Quarantine = 8,
+}
+
+impl Tree {
+    pub(crate) fn root(self, root: &RootBlock) -> TreeRoot {
+        match self {
+            Tree::FreeByBlock => root.free_by_block,
+            Tree::FreeByLength => root.free_by_length,
+            Tree::Manifest => root.manifest,
+            Tree::Clients => root.clients,
+            Tree::Loans => root.loans,
+            Tree::OpenSeqs => root.open_seqs,
+            Tree::Freed => root.freed,
+            Tree::Quarantine => root.quarantine,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Tree::FreeByBlock => "the tree of free extents by block",
+            Tree::FreeByLength => "the tree of free extents by length",
+            Tree::Manifest => "the manifest",
+            Tree::Clients => "the tree of clients",
+            Tree::Loans => "the tree of loans",
+            Tree::OpenSeqs => "the tree of open transactions",
+            Tree::Freed => "the tree of freed extents",
+            Tree::Quarantine => "the tree of quarantined extents",
+        }
+    }
+}
+
+/// The keys that a node may hold.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Bounds {
+    /// Inclusive.
+    pub(crate) low: Vec<u8>,
+    /// Exclusive.
+    pub(crate) high: Option<Vec<u8>>,
+}
+
+impl Bounds {
+    /// Whether any key from `first` to `last` is within the bounds.
+    pub(crate) fn admits(&self, first: &[u8], last: &[u8]) -> bool {
+        last >= &self.low[..] && self.high.as_ref().is_none_or(|high| first < &high[..])
+    }
+}
+
+/// The result of a walk.
+#[derive(Debug, Default)]
+pub(crate) struct Walked {
+    /// The first blocks of all referenced nodes.
+    pub(crate) nodes: BTreeSet<BlockNo>,
+    /// The nodes that are lost, or have an invalid record.
+    pub(crate) lost: Vec<(BlockNo, Bounds)>,
+    /// The bad blocks whose node has a good copy.
+    bad_copies: Vec<BlockNo>,
+}
+
+impl Walked {
+    pub(crate) fn is_whole(&self) -> bool {
+        self.lost.is_empty()
+    }
+
+    /// Notes the bad nodes.
+    pub(crate) fn note(&self, cx: &mut Context<'_, '_>, tree: Tree) {
+        let kind = if tree == Tree::Manifest { NoteKind::Manifest } else { NoteKind::Tree };
+        let name = tree.name();
+        for blkno in &self.bad_copies {
+            cx.note(kind, Some(*blkno), format!("a node of {name} is bad; its copy is used"));
+        }
+        for (blkno, _) in &self.lost {
+            cx.note(kind, Some(*blkno), format!("a node of {name} is bad; the tree is rebuilt"));
+        }
+    }
+}
+
+/// Passes each readable record of a tree to `visit`, which returns `None` for an invalid one.
+pub(crate) fn walk(
+    cx: &mut Context<'_, '_>,
+    tree: Tree,
+    root: &TreeRoot,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Option<()>,
+) -> Walked {
+    let (mut walked, volume) = (Walked::default(), cx.volume.volume());
+    let top = root.height.checked_sub(1).map(|level| (root.node, level, Bounds::default()));
+    let mut pending: Vec<_> = top.into_iter().collect();
+    let mut copies = vec![Block::ZERO; volume.node_blocks() as usize];
+    while let Some((at, level, bounds)) = pending.pop() {
+        let blkno = at.blkno();
+        if !Extent::new(blkno, 1).is_inside(cx.volume.blocks()) || !walked.nodes.insert(blkno) {
+            walked.lost.push((blkno, bounds));
+            continue;
+        }
+        read_each(cx.device, blkno, &mut copies);
+        let (good, bad): (Vec<usize>, Vec<usize>) = (0..copies.len()).partition(|copy| {
+            let blkno = blkno.plus(*copy as u64);
+            let node = open(&copies[*copy], &volume, blkno, Some(at.seq()));
+            node.is_some_and(|node| fits(&node, tree, level, &bounds))
+        });
+        let Some(node) = good.first().map(|copy| Node::new(&copies[*copy])) else {
+            walked.lost.push((blkno, bounds));
+            continue;
+        };
+        walked.bad_copies.extend(bad.iter().map(|copy| blkno.plus(*copy as u64)));
+        if level == 0 {
+            let records = (0..node.count()).map(|slot| node.item(slot));
+            if records.filter(|(key, value)| visit(key, value).is_none()).count() > 0 {
+                walked.lost.push((blkno, bounds));
+            }
+            continue;
+        }
+        let mut high = bounds.high;
+        for slot in (0..node.count()).rev() {
+            let low = if slot > 0 { node.key(slot).to_vec() } else { bounds.low.clone() };
+            let high = high.replace(low.clone());
+            pending.push((node.child(slot), level - 1, Bounds { low, high }));
+        }
+    }
+    walked
+}
+
+/// Verifies a node on its own.
+pub(crate) fn open<'b>(
+    block: &'b Block,
+    volume: &Volume,
+    blkno: BlockNo,
+    seq: Option<u64>,
+) -> Option<Node<'b>> {
+    block::open(block, volume, &ExpectedHeader { magic: Magic::Btree, blkno, seq }).ok()?;
+    btree::parse(block).ok().map(|()| Node::new(block))
+}
+
+fn fits(node: &Node<'_>, tree: Tree, level: u8, bounds: &Bounds) -> bool {
+    // The first key of an inner node is empty.
+    let mut keys = (usize::from(level > 0)..node.count()).map(|slot| node.key(slot));
+    node.kind() == tree as u8 && node.level() == level && keys.all(|key| bounds.admits(key, key))
+}
+
+/// The number of nodes on each level of a new tree, leaves first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Shape(Vec<usize>);
+
+impl Shape {
+    /// The shape for up to `records` records with keys of type `K` and values of type `V`.
+    pub(crate) fn of<K, V>(records: usize) -> Shape {
+        let per_leaf = NODE_BYTES * 3 / 4 / item_cost(size_of::<K>(), size_of::<V>());
+        let leaves = (records > 0).then(|| records.div_ceil(per_leaf));
+        let above = |nodes: &usize| (*nodes > 1).then(|| nodes.div_ceil(CHILDREN));
+        Shape(std::iter::successors(leaves, above).collect())
+    }
+
+    pub(crate) fn nodes(&self) -> usize {
+        self.0.iter().sum()
+    }
+}
+
+/// Writes new trees into an overlay.
+pub(crate) struct Builder<'a, 's> {
+    pub(crate) overlay: &'a mut Overlay<'s>,
+    pub(crate) volume: Volume,
+    pub(crate) commit: CommitNo,
+    /// The places for the nodes.
+    pub(crate) places: std::vec::IntoIter<BlockNo>,
+}
+
+impl Builder<'_, '_> {
+    /// Spreads the sorted records evenly over a tree of this shape.
+    pub(crate) fn build<K: IntoBytes + Immutable, V: IntoBytes + Immutable>(
+        &mut self,
+        tree: Tree,
+        shape: &Shape,
+        mut records: impl ExactSizeIterator<Item = (K, V)>,
+    ) -> Result<TreeRoot, Error> {
+        let Some((leaves, inner)) = shape.0.split_first() else { return Ok(TreeRoot::EMPTY) };
+        // The lowest key and the reference of each node of the last level.
+        let mut below: Vec<(Vec<u8>, BlockRef)> = Vec::new();
+        for left in (1..=*leaves).rev() {
+            let count = records.len().div_ceil(left);
+            let part: Vec<(K, V)> = records.by_ref().take(count).collect();
+            let items = part.iter().map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+            let low = part.first().map_or(Vec::new(), |(key, _)| key.as_bytes().to_vec());
+            below.push((low, self.write(tree, 0, items)?));
+        }
+        for (level, nodes) in (1..).zip(inner) {
+            let (mut rest, mut above) = (&below[..], Vec::new());
+            for left in (1..=*nodes).rev() {
+                let (part, after) = rest.split_at(rest.len().div_ceil(left));
+                let items = part.iter().enumerate().map(|(slot, (low, child))| {
+                    (if slot == 0 { &[][..] } else { &low[..] }, child.as_bytes())
+                });
+                above.push((part[0].0.clone(), self.write(tree, level, items)?));
+                rest = after;
+            }
+            below = above;
+        }
+        Ok(TreeRoot { node: below[0].1, height: shape.0.len() as u8, ..TreeRoot::EMPTY })
+    }
+
+    fn write<'i>(
+        &mut self,
+        tree: Tree,
+        level: u8,
+        items: impl Iterator<Item = (&'i [u8], &'i [u8])>,
+    ) -> Result<BlockRef, Error> {
+        let (mut block, mut heap, mut count) = (Block::ZERO, BLOCK_BYTES, 0u16);
+        for (key, value) in items {
+            let value_bytes = (value.len() as u16).into();
+            let header = NodeItemHeader { key_bytes: key.len() as u8, reserved: 0, value_bytes };
+            for bytes in [value, key, header.as_bytes()] {
+                heap -= bytes.len();
+                block.0[heap..][..bytes.len()].copy_from_slice(bytes);
+            }
+            let slot = SLOTS_AT + usize::from(count) * size_of::<u16>();
+            block.0[slot..][..size_of::<u16>()].copy_from_slice(&(heap as u16).to_le_bytes());
+            count += 1;
+        }
+        let header = NodeHeader {
+            block: BlockHeader::new_zeroed(),
+            kind: tree as u8,
+            level,
+            count: count.into(),
+            heap: (heap as u16).into(),
+            holes: 0.into(),
+            reserved: [0; 8],
+        };
+        block.0[..SLOTS_AT].copy_from_slice(header.as_bytes());
+        let blkno = self.places.next().expect("there is a place for each node of the shape");
+        let mut copies = vec![block; self.volume.node_blocks() as usize];
+        for (copy, block) in (0..).zip(&mut copies) {
+            block::seal(block, &self.volume, Magic::Btree, blkno.plus(copy), self.commit.0);
+        }
+        self.overlay.write(Stage::Nodes, blkno, &copies)?;
+        Ok(BlockRef::new(blkno, self.commit.0))
+    }
+}
