@@ -30,6 +30,7 @@ pub mod quorum;
 pub mod records;
 pub mod root;
 pub mod run;
+pub mod run_faults;
 pub mod super_block;
 pub mod wire;
 

@@ -253,7 +253,7 @@ fn serve(mut pump: MachinePump<Server<'static>>) -> ! {
         trace::drain(pump.node_mut().tracer());
         while let Some(event) = pump.node_mut().poll_event() {
             // A fatal event is printed once, as the last line.
-            if !matches!(event, ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_))) {
+            if !event.is_fatal() {
                 log::line(event.level(), format_args!("{event}"));
             }
             last = Some(event);
@@ -281,7 +281,7 @@ fn serve(mut pump: MachinePump<Server<'static>>) -> ! {
         Some(event @ ServerEvent::Refused(Refusal::Corrupt)) => {
             refuse!("{event} and boot with fenced=any")
         }
-        Some(event @ (ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)))) => {
+        Some(event) if event.is_fatal() => {
             refuse!("{event}")
         }
         _ => {

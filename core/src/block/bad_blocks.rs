@@ -6,8 +6,11 @@
 //! * An entry is *pending* from a failed read until it is polled, and is not evicted while it is
 //!   pending. If all entries are pending, a new block is left out until its next failed read.
 
+use super::{Cache, State};
+use crate::error::Error;
 use crate::format::BlockNo;
-use crate::format::bad_block::BadBlock;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
 use heapless::Vec;
 
 /// Number of blocks that are remembered.
@@ -21,6 +24,23 @@ struct Entry {
 /// The most recent bad blocks, oldest first.
 #[derive(Default)]
 pub(super) struct BadBlocks(Vec<Entry, ENTRIES_MAX>);
+
+impl Cache<'_> {
+    /// Records an error that a reader has found in the contents of a cached block, for
+    /// [`poll_bad_block`](Self::poll_bad_block). Failed reads are recorded without this call.
+    pub fn record_failure(&mut self, error: &Error) {
+        let Some((blkno, cause)) = Cause::of(error).filter(|(_, cause)| cause.is_in_contents())
+        else {
+            return;
+        };
+        let frame = self.find(blkno).map(|id| &self.frames[id.0 as usize]);
+        if let Some(frame) = frame.filter(|frame| frame.state == State::Clean) {
+            let (kind, seq) = (frame.magic, frame.at.seq());
+            let is_recovered = matches!(kind, Magic::RunIndex | Magic::RunFilter);
+            self.bad_blocks.add(BadBlock { blkno, kind, seq, cause, is_recovered });
+        }
+    }
+}
 
 impl BadBlocks {
     /// Records a failed read.

@@ -33,6 +33,7 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
 use crate::error::{Corruption, Stop, Wait};
+use crate::format::bad_block::BadBlock;
 use crate::format::extent::Extent;
 use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::run::SEGMENT_BLOCKS;
@@ -398,6 +399,11 @@ impl<'m> Compactor<'m> {
         job.end_if_drained();
     }
 
+    /// The next block of an input whose read has failed. The run may have left the manifest.
+    pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
+        self.cache.poll_bad_block()
+    }
+
     /// The `CompactReady` message, if it is due. The leader requests nothing before it.
     #[must_use]
     pub fn ready(&self) -> Option<CompactReady> {
@@ -483,7 +489,10 @@ impl<'m> Job<'m> {
                 return;
             }
             Err(Stop::Wait(Wait::Commit)) => unreachable!("the cache is read-only"),
-            Err(Stop::Fail(error)) => return self.fail(error.into(), cache),
+            Err(Stop::Fail(error)) => {
+                cache.record_failure(&error);
+                return self.fail(error.into(), cache);
+            }
         };
         cache.release(&mut self.pins);
         self.pins.begin(self.request);

@@ -449,6 +449,7 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_snapshot(now) == More::Yes {
             more = More::Yes;
         }
+        self.collect_bad_blocks();
         self.step_requests(now);
         self.step_shutdown(now);
         // Serialize this step's requests and answers into the send buffers.
@@ -485,6 +486,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.transaction_timeout(),
             self.sync_timeout(),
             self.compaction_timeout(),
+            self.report_timeout(),
             self.shutdown_timeout(),
             self.device_check_timeout(),
             works

@@ -67,6 +67,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Chaos, RequestId};
 use crate::btree::Tree;
 use crate::error::{Corruption, Error};
+use crate::format::bad_block::BadBlock;
 use crate::format::btree::{BlockRef, TreeRoot};
 use crate::format::records::ManifestEntry;
 use crate::format::run::{self, Value};
@@ -510,7 +511,10 @@ impl<'m> Reader<'m> {
         self.counters.io_errors += u64::from(matches!(failure, Some(Error::Io { .. })));
         match job.state {
             State::Done(result) => {
-                self.counters.failures += u64::from(result.is_err());
+                if let Err(error) = &result {
+                    self.counters.failures += 1;
+                    self.cache.record_failure(error);
+                }
                 Some(result)
             }
             State::Parked(_, _) => {
@@ -614,6 +618,11 @@ impl<'m> Reader<'m> {
     /// Handles a completed read.
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         self.cache.handle_completion(completion);
+    }
+
+    /// The next block whose read has failed. A stale root may explain the failure.
+    pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
+        self.cache.poll_bad_block()
     }
 
     /// Number of reads in flight.

@@ -19,12 +19,13 @@
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
-use super::records::ClientRecord;
+use super::records::{ClientRecord, ManifestEntry};
 use super::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, RUNS_MAX, RunRecord, USED_MAX};
 use super::{BLOCK_BYTES, Block, BlockNo, ClientId};
 use crate::error::Corruption;
 use crate::mutant::{Mutant, is_active};
 use crate::record;
+use heapless::Vec;
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -163,25 +164,46 @@ pub fn half(journal: Extent, half: u64) -> Extent {
     Extent::new(journal.start().plus(ENTRY_BLOCKS + half * blocks), blocks)
 }
 
-/// Returns the entries that a replay would apply, in order. `blocks` are the entry blocks of the
-/// client's journal, which begins at `start`.
+/// Returns the entries that a replay would apply if all their runs are intact, in order. `blocks`
+/// are the entry blocks of the client's journal, which begins at `start`.
 pub fn unreplayed<'b>(
     blocks: [&'b Block; ENTRY_BLOCKS as usize],
     volume: &Volume,
     start: BlockNo,
-    (client, record): (ClientId, &ClientRecord),
+    owner: (ClientId, &ClientRecord),
 ) -> impl Iterator<Item = JournalEntry<'b>> + use<'b> {
+    replayable(blocks, volume, start, owner, |_| true).into_iter()
+}
+
+/// Like [`unreplayed`], but skips the entries that a replay would refuse, and those that depend on
+/// them. `is_intact` is called for the runs of each candidate, newest entry first, and must return
+/// whether the run [has all its items](super::run_faults::verify_run).
+pub fn replayable<'b>(
+    blocks: [&'b Block; ENTRY_BLOCKS as usize],
+    volume: &Volume,
+    start: BlockNo,
+    (client, record): (ClientId, &ClientRecord),
+    mut is_intact: impl FnMut(&ManifestEntry) -> bool,
+) -> Vec<JournalEntry<'b>, { ENTRY_BLOCKS as usize }> {
     let entries: [_; ENTRY_BLOCKS as usize] = core::array::from_fn(|at| {
         let (magic, blkno) = (Magic::JournalEntry, start.plus(at as u64));
         block::open(blocks[at], volume, &ExpectedHeader { magic, blkno, seq: Some(client.0) })
             .ok()?;
         JournalEntry::parse(&blocks[at].0, &record.nonce).ok()
     });
-    let newest = move |base| {
-        let following = entries.into_iter().flatten().filter(|entry| entry.base == base);
-        following.max_by_key(|entry| entry.number)
-    };
-    core::iter::successors(newest(record.entries_void.get()), move |entry| newest(entry.number))
+    let (mut replayed, mut base, mut refused) = (Vec::new(), record.entries_void.get(), None);
+    while let Some(entry) = (entries.into_iter().flatten())
+        .filter(|entry| entry.base == base && refused.is_none_or(|from| entry.number < from))
+        .max_by_key(|entry| entry.number)
+    {
+        if entry.runs.iter().all(|run| is_intact(&run.entry)) {
+            base = entry.number;
+            replayed.extend([entry]);
+        } else {
+            refused = Some(entry.number);
+        }
+    }
+    replayed
 }
 
 #[cfg(test)]

@@ -40,6 +40,12 @@
 //! usual. It is never merged, copied or dropped: lookups find its intact items, and report the
 //! corrupt block when they reach it.
 //!
+//! # Rewrites
+//!
+//! A run with a bad block whose contents are recoverable is *rewritten*: merged alone into its own
+//! level. The outputs keep its order number and its tombstones, and lie within its key range. They
+//! can thus replace it in every argument below, and it is busy until they do.
+//!
 //! # Idle compaction
 //!
 //! A tombstone and the item that it hides both take space until they are merged. On a busy volume
@@ -466,6 +472,14 @@ impl Picker {
             Some(_) => Phase::Idle(0),
             None => Phase::Level(DEEPEST),
         };
+    }
+
+    /// Picks the rewrite of a run that is not busy.
+    pub fn pick_rewrite(&mut self, run: Run) {
+        let drop_tombstones = is_active(Mutant::RewriteDropsTombstones);
+        self.picked = Pick { target: run.level, drop_tombstones, ..Pick::NOTHING };
+        self.picked.uppers.extend([run]);
+        self.phase = Phase::Chosen;
     }
 
     /// The picked compaction.

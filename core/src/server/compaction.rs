@@ -7,6 +7,7 @@
 //! * [`budget`]: the size limit of a compaction.
 //! * [`reclaim`]: compaction when a loan finds no space.
 //! * [`space`]: the output space of a compaction.
+//! * [`rewrite`]: the reference to a run with a bad block.
 //! * [`idle`]: compaction of an idle volume.
 //!
 //! # Executors
@@ -41,6 +42,7 @@ pub(super) mod local;
 pub(super) mod planner;
 pub(super) mod reclaim;
 pub(super) mod remote;
+pub(super) mod rewrite;
 pub(super) mod space;
 
 use super::Server;
@@ -64,8 +66,9 @@ use budget::Placement;
 use heapless::Vec;
 use local::{LocalCompaction, Outcome};
 use outrider_hal::Instant;
-use planner::{Executor, Next, Planner};
+use planner::{Executor, Next, Planner, Trigger};
 use remote::Space;
+use rewrite::RunRef;
 
 /// The leader's compactions.
 pub(super) struct Compactions<'m> {
@@ -119,6 +122,7 @@ impl Server<'_> {
     pub(super) fn begin_compactions(&mut self, now: Instant) {
         self.abandon_overdue(now);
         self.free_unstarted_space(now);
+        self.begin_rewrite();
         self.begin_local_retry();
         let executor = self.executor(now);
         self.leader.compactions.planner.has_executor = executor.is_some();
@@ -144,6 +148,23 @@ impl Server<'_> {
             self.leader.compactions.planner.begin(index, aim, executor);
         } else {
             self.leader.compactions.planner.postpone(now);
+        }
+    }
+
+    /// A run with a bad block whose rewrite can begin now.
+    pub(super) fn due_rewrite(&self) -> Option<RunRef> {
+        let Compactions { planner, local } = &self.leader.compactions;
+        let run = self.bad_blocks.next_rewrite()?;
+        (planner.is_resting() && local.is_idle() && self.leader.requests.table.has_room())
+            .then_some(run)
+    }
+
+    fn begin_rewrite(&mut self) {
+        if let Some(run) = self.due_rewrite()
+            && let Ok(index) = self.leader.requests.table.begin(Work::PickCompaction, ClientId(0))
+        {
+            self.bad_blocks.on_rewrite_begun(run.id);
+            self.leader.compactions.planner.begin(index, Trigger::Rewrite(run), Executor::Server);
         }
     }
 
@@ -243,7 +264,12 @@ impl Server<'_> {
     pub(super) fn on_merged(&mut self, now: Instant, index: usize) {
         let error = match self.leader.compactions.local.on_durable() {
             Outcome::Continues => return self.leader.requests.table.ready(index),
-            Outcome::Succeeded => return self.leader.compactions.planner.on_local_done(now, None),
+            Outcome::Succeeded => {
+                for run in self.leader.compactions.local.last_inputs() {
+                    self.bad_blocks.on_compacted(now, run.id());
+                }
+                return self.leader.compactions.planner.on_local_done(now, None);
+            }
             Outcome::Failed(error) => error,
         };
         if let Some(run) = self.leader.compactions.local.unreadable_input(error) {

@@ -6,10 +6,12 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
+use crate::format::block::Magic;
 use crate::format::wire::ErrorCode;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
+use crate::store::TakeoverError;
 use crate::trace::Level;
 use core::fmt;
 use heapless::Deque;
@@ -43,6 +45,8 @@ pub enum ServerEvent {
     /// Journal replay cannot read this block. The read is retried, and the client's locks stay
     /// held.
     JournalUnreadable(ClientId, BlockNo),
+    /// Journal replay has refused an entry of this client because of this block.
+    JournalEntryLost(ClientId, BadBlock),
     /// Journal replay ended without entries that are corrupt or were abandoned.
     JournalCorrupt(ClientId),
     /// Two live clients on different hosts report the same machine-id.
@@ -62,6 +66,10 @@ pub enum ServerEvent {
     BlockCleared(BadBlock),
     /// The server ends its term because its store failed with this error.
     StoreFailed(Error),
+    /// The server ends its term because it cannot take over from the newest root.
+    TakeoverRefused(TakeoverError),
+    /// The server ends its term because it cannot hold the volume's client records.
+    ClientsNotLoaded(ErrorCode),
     /// The server has stopped and released its slot, because this block ended three of its terms.
     GaveUp(BadBlock),
     /// The server lost its term.
@@ -95,6 +103,7 @@ impl ServerEvent {
             | ServerEvent::Left(_)
             | ServerEvent::Replayed(..)
             | ServerEvent::CompactionFailed(..)
+            | ServerEvent::TakeoverRefused(_)
             | ServerEvent::BlockHealed(_)
             | ServerEvent::BlockCleared(_)
             | ServerEvent::Resigned(_)
@@ -109,6 +118,8 @@ impl ServerEvent {
             | ServerEvent::JournalCorrupt(_)
             | ServerEvent::BadBlock(_)
             | ServerEvent::StoreFailed(_)
+            | ServerEvent::ClientsNotLoaded(_)
+            | ServerEvent::JournalEntryLost(..)
             | ServerEvent::GaveUp(_)
             | ServerEvent::Refused(_)
             | ServerEvent::Stopped(Err(_)) => Level::Error,
@@ -138,6 +149,9 @@ impl fmt::Display for ServerEvent {
                  the client's locks stay held. Repair the device, or discard the client's last \
                  syncs with outrider fenced PATH {client}"
             ),
+            ServerEvent::JournalEntryLost(client, bad) => {
+                write!(f, "{bad}; a journal entry of client {client} is not replayed")
+            }
             ServerEvent::JournalCorrupt(client) => {
                 write!(f, "the journal of client {client} is corrupt: its last syncs are lost")
             }
@@ -158,7 +172,7 @@ impl fmt::Display for ServerEvent {
                 "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
                  all other runs are still compacted"
             ),
-            ServerEvent::BadBlock(bad) if bad.is_recovered => {
+            ServerEvent::BadBlock(bad) if bad.is_recovered && bad.kind != Magic::Super => {
                 write!(f, "{bad}; its contents are available from other blocks")
             }
             ServerEvent::BadBlock(bad) => write!(f, "{bad}; {REPAIR}"),
@@ -171,6 +185,15 @@ impl fmt::Display for ServerEvent {
             ServerEvent::StoreFailed(error) => {
                 f.write_str("resigning: ")?;
                 write_error(f, error)
+            }
+            ServerEvent::TakeoverRefused(TakeoverError::Round) => f.write_str(
+                "resigning: this round has no space for its first commit; a later one will",
+            ),
+            ServerEvent::TakeoverRefused(TakeoverError::Late) => {
+                f.write_str("resigning: a later term has already begun")
+            }
+            ServerEvent::ClientsNotLoaded(error) => {
+                write!(f, "resigning: the client records cannot be loaded: {error}")
             }
             ServerEvent::GaveUp(bad) => write!(f, "cannot serve the volume: {bad}; {REPAIR}"),
             ServerEvent::Deposed(term, loss) => {

@@ -152,7 +152,8 @@ impl ServerLimits {
             // job's space. A farewell or an eviction takes the place of these.
             + 3 * clients_max as u32
             // A new record for each connection in the greeting, and as many again for connections
-            // that have closed while their request is still in progress.
+            // that have closed while their request is still in progress. The check of a bad block
+            // borrows one of these.
             + 2 * half_open_max as u32
     }
 

@@ -111,7 +111,8 @@ impl<'m> Server<'m> {
                     self.end_term();
                 }
                 Notice::Stopped(result) => {
-                    self.events.push(ServerEvent::Stopped(result));
+                    let gave_up = self.fatal_block().map(ServerEvent::GaveUp);
+                    self.events.push(gave_up.unwrap_or(ServerEvent::Stopped(result)));
                     self.end_term();
                 }
                 Notice::Listening(term) => {
@@ -137,7 +138,10 @@ impl<'m> Server<'m> {
         }
         match self.store.take_over(term, &self.fenced_leaders()) {
             Ok(()) => self.phase = Phase::TakingOver(term),
-            Err(_) => self.end_term(),
+            Err(error) => {
+                self.events.push(ServerEvent::TakeoverRefused(error));
+                self.end_term();
+            }
         }
     }
 
@@ -174,6 +178,7 @@ impl<'m> Server<'m> {
         }
         self.counters.dropped += self.leader.requests.table.active().count() as u64;
         self.leader.reset(&mut self.store.cache);
+        self.bad_blocks.end_term();
         self.sessions.begin(Term::NONE);
         self.timers.end_term();
         self.cancel_retries();
@@ -186,6 +191,9 @@ impl<'m> Server<'m> {
         let Phase::Ending { is_flushed } = self.phase else { return };
         self.voter.step_down(now);
         if self.transfers.in_flight > 0 || !self.timers.is_due(now, Timer::Flush) {
+            return;
+        }
+        if !self.has_judged_resignation() {
             return;
         }
         if !is_flushed {

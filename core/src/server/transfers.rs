@@ -6,6 +6,8 @@
 //!   current step.
 //! * A failed read or write is retried, up to [`RETRIES_MAX`] times in a commit. A failed flush is
 //!   never retried, because a later success would not prove that the earlier writes are durable.
+//! * A block whose read fails [`READ_RETRIES_MAX`] times in a row is not retried further, and does
+//!   not use up the retries of other blocks.
 //! * A term's last flush is submitted only when `in_flight` is 0.
 
 use super::compaction::local::LocalCompaction;
@@ -15,22 +17,25 @@ use crate::node::{Action, More};
 use crate::quorum::Voter;
 use crate::store::Store;
 use heapless::Deque;
-use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
+use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
 
 /// The maximum number of I/O retries for each commit.
 pub(super) const RETRIES_MAX: u32 = 64;
+/// The maximum number of consecutive retries of the read of one block.
+const READ_RETRIES_MAX: u32 = 8;
 /// The flush before a resignation. The voter's tags lie between the store's and this.
 const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
 const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
+const TAG_PROBE: Tag = Tag(TAG_EPOCH.0 + 1);
 /// The first tag of the local compaction's writes.
-const TAG_COMPACTION: Tag = Tag(TAG_EPOCH.0 + 1);
+const TAG_COMPACTION: Tag = Tag(TAG_PROBE.0 + 1);
 const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
 #[derive(Default)]
 pub(super) struct Transfers<'m> {
-    /// Incomplete requests of the store and the local compaction, the epoch write and the last
-    /// flush.
+    /// Incomplete requests of the store and the local compaction, the epoch write, the probe of a
+    /// bad block and the last flush.
     pub(super) in_flight: u32,
     /// Failed reads and writes that wait to be retried.
     retries: Deque<Completion<'m>, 16>,
@@ -38,6 +43,33 @@ pub(super) struct Transfers<'m> {
     pub(super) retries_left: u32,
     /// Something was written since the term began.
     pub(super) has_written: bool,
+    /// The block whose read was retried last, and how many times in a row.
+    retried_read: Option<(BlockNo, u32)>,
+}
+
+impl Transfers<'_> {
+    /// Whether a completed request must be retried. Counts the retry.
+    fn take_retry(&mut self, done: &Completion<'_>) -> bool {
+        let mut retried = 0;
+        if let BlockOp::Read(blkno, _) = done.op {
+            retried = self.retried_read.take_if(|(last, _)| *last == blkno).map_or(0, |it| it.1);
+        }
+        if done.result.is_ok() || matches!(done.op, BlockOp::Flush) {
+            return false;
+        }
+        if retried == READ_RETRIES_MAX {
+            self.retries_left = RETRIES_MAX.min(self.retries_left + retried);
+            return false;
+        }
+        if self.retries_left == 0 || self.retries.is_full() {
+            return false;
+        }
+        if let BlockOp::Read(blkno, _) = done.op {
+            self.retried_read = Some((blkno, retried + 1));
+        }
+        self.retries_left -= 1;
+        true
+    }
 }
 
 impl<'m> Server<'m> {
@@ -64,6 +96,11 @@ impl<'m> Server<'m> {
         if let Some(stream) = self.net.poll_close() {
             return Some(Action::Close(stream));
         }
+        // A probe only reads, and also runs while a term ends.
+        if let Some(op) = self.bad_blocks.poll_read() {
+            self.transfers.in_flight += 1;
+            return Some(Action::Block(BlockRequest { tag: TAG_PROBE, op }));
+        }
         if !self.is_in_term() || !self.voter.may_act(now) {
             return None;
         }
@@ -87,15 +124,12 @@ impl<'m> Server<'m> {
         } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
             self.on_epoch_written(now, done);
+        } else if done.tag == TAG_PROBE {
+            self.transfers.in_flight -= 1;
+            self.on_probe_read(done);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
             self.voter.handle_completion(now, done);
-        } else if done.result.is_err()
-            && !matches!(done.op, BlockOp::Flush)
-            && self.is_in_term()
-            && self.transfers.retries_left > 0
-            && !self.transfers.retries.is_full()
-        {
-            self.transfers.retries_left -= 1;
+        } else if self.is_in_term() && self.transfers.take_retry(&done) {
             assert!(self.transfers.retries.push_back(done).is_ok(), "capacity was checked");
         } else {
             self.on_transferred(done);

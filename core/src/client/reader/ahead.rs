@@ -20,8 +20,7 @@
 //!
 //! * It reads one block at a time, at low priority: it holds no frame while others lack one, and
 //!   delays another read by at most one of its own.
-//! * It reads at most `budget` blocks. Any failure ends it silently; a fill that needs the block
-//!   reports the error.
+//! * It reads at most `budget` blocks. Any failure ends it; the cache records the bad block.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
@@ -102,7 +101,9 @@ impl<'m> Prefetch<'m> {
                 Err(Stop::Wait(Wait::Block(_))) => {
                     (self.asleep, self.spent) = (true, self.spent + 1);
                 }
-                Err(Stop::Wait(Wait::Frame | Wait::Commit) | Stop::Fail(_)) => {
+                Err(Stop::Wait(Wait::Frame | Wait::Commit)) => self.phase = Phase::Nothing,
+                Err(Stop::Fail(error)) => {
+                    cache.record_failure(&error);
                     self.phase = Phase::Nothing;
                 }
             }

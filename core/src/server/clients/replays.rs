@@ -7,6 +7,7 @@
 //!   sent after the failure, discards the journal.
 
 use crate::error::{Error, Stop};
+use crate::format::wire::ErrorCode;
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::events::ServerEvent;
@@ -33,21 +34,37 @@ impl Server<'_> {
         let store = &mut self.store;
         let mut cx = Context { store, pins, scratch, volume_blocks: self.config.volume.blocks() };
         let stepped = replay.step(&mut cx, member, payload);
+        let client = *client;
+        let unreadable = match stepped {
+            Ok(Replayed::Unreadable(bad)) => Some(bad.blkno),
+            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. }))) => Some(blkno),
+            Ok(_) | Err(_) => None,
+        };
+        let was_unreadable = member.is_journal_unreadable;
+        if let Some(blkno) = unreadable.filter(|_| !was_unreadable) {
+            member.is_journal_unreadable = true;
+            self.events.push(ServerEvent::JournalUnreadable(client, blkno));
+        }
         match stepped {
             Ok(Replayed::Entries(count)) => {
                 self.leader.compactions.planner.on_recorded(now);
                 self.counters.replayed += 1;
-                self.events.push(ServerEvent::Replayed(*client, count));
+                self.events.push(ServerEvent::Replayed(client, count));
+            }
+            Ok(Replayed::Refused(bad)) => {
+                self.list_journal_block(now, bad);
+                self.events.push(ServerEvent::JournalEntryLost(client, bad));
+            }
+            Ok(Replayed::Unreadable(bad)) => {
+                self.list_journal_block(now, bad);
+                return Some(Err(Halt::Refuse(ErrorCode::Io)));
             }
             Ok(Replayed::Finished { is_complete: false }) => {
                 self.counters.journals_corrupt += 1;
-                self.events.push(ServerEvent::JournalCorrupt(*client));
+                self.events.push(ServerEvent::JournalCorrupt(client));
             }
-            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. })))
-                if !member.is_journal_unreadable =>
-            {
-                member.is_journal_unreadable = true;
-                self.events.push(ServerEvent::JournalUnreadable(*client, blkno));
+            Ok(Replayed::Finished { is_complete: true }) if was_unreadable => {
+                self.recheck_bad_blocks(now);
             }
             Ok(Replayed::Nothing | Replayed::Finished { is_complete: true }) | Err(_) => {}
         }

@@ -228,6 +228,11 @@ impl<'m> LocalCompaction<'m> {
         self.merge.as_deref()?.inputs().iter().find(holds).map(Run::id)
     }
 
+    /// The inputs of the last compaction, even if it has ended.
+    pub(in crate::server) fn last_inputs(&self) -> &[Run] {
+        self.merge.as_deref().expect("carved").inputs()
+    }
+
     /// Whether it has just installed its outputs in the manifest.
     pub(in crate::server) fn has_installed(&self) -> bool {
         self.stage == Stage::Ending && self.failed.is_none()
@@ -264,7 +269,10 @@ impl<'m> LocalCompaction<'m> {
         match advanced {
             Ok(progress) => Ok(progress),
             Err(Stop::Wait(wait)) => Err(Stop::Wait(wait).into()),
-            Err(Stop::Fail(error)) => Ok(self.abort(error)),
+            Err(Stop::Fail(error)) => {
+                cx.store.cache.record_failure(&error);
+                Ok(self.abort(error))
+            }
         }
     }
 
@@ -348,6 +356,14 @@ impl<'m> LocalCompaction<'m> {
         let inputs = change.remove.iter().map(|run| run.entry.extent());
         let mut left: Vec<Extent, LIST_MAX> = inputs.chain(merge.unused()).collect();
         left.sort_unstable_by_key(|extent| extent.start());
+        let newest;
+        if let ([input], [output]) = (change.remove, change.add)
+            && input.level == output.level
+            && is_active(Mutant::RewriteChangesOrder)
+        {
+            newest = [Run { level: 0, order: u64::MAX, ..*output }];
+            change.add = &newest;
+        }
         if is_active(Mutant::InputsFreedEarly) {
             change = Change { remove: &[], add: &[] };
         }

@@ -13,7 +13,8 @@
 //! # Triggers
 //!
 //! A compaction is due when a level has too many runs, when an [idle](super::idle) volume has
-//! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)).
+//! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)). The rewrite
+//! of a run with a bad block takes precedence over these, and is always local.
 //!
 //! # Invariants
 //!
@@ -22,9 +23,9 @@
 //! * A failed compaction is retried after a delay, by another client if there is one. Each
 //!   consecutive failure doubles the time for which that client gets no request.
 //! * After a client's read or write error the server retries locally, to learn whether the client
-//!   or a run is at fault. A run that the server fails to read [`TRIES`] times counts as *corrupt*
-//!   for the rest of the term: it is never an input again, and the [picker](crate::lsm::picker)
-//!   works around it.
+//!   or a run is at fault. A run that the server fails to read [`TRIES`] times, or that has a lost
+//!   block, counts as *corrupt* until that block is found valid: it is not an input, and the
+//!   [picker](crate::lsm::picker) works around it. A busy run is never moved as a corrupt one.
 //! * Only the transactions throttled by [`Planner::throttles_writes`] wait for a compaction.
 
 use super::budget::{Placement, SpaceBudget};
@@ -32,6 +33,7 @@ use super::idle::IdleSchedule;
 use super::job::Job;
 use super::reclaim::Reclaim;
 use super::remote::Space;
+use super::rewrite::RunRef;
 use super::space::{Holder, OutputSpace};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::{Error, Stop};
@@ -95,6 +97,8 @@ pub(in crate::server) enum Trigger {
     Idle(u64),
     /// Space is needed: drop deleted items at once, with this ratio.
     Reclaim(u64),
+    /// This run has a bad block whose contents are recoverable.
+    Rewrite(RunRef),
 }
 
 /// The node that runs the compaction being picked.
@@ -290,6 +294,11 @@ impl<'m> Planner<'m> {
         jobs.flatten().chain(due).min()
     }
 
+    /// Whether a pick can begin.
+    pub(in crate::server) fn is_resting(&self) -> bool {
+        self.place.is_none()
+    }
+
     /// Whether the picker or a remote compaction is running.
     pub(in crate::server) fn is_active(&self) -> bool {
         self.place.is_some() || self.jobs.iter().any(|job| job.pick.is_some())
@@ -317,7 +326,7 @@ impl<'m> Planner<'m> {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
         (self.trigger, self.executor, self.is_cancelled) = (aim, executor, false);
         let ratio = match aim {
-            Trigger::Levels => None,
+            Trigger::Levels | Trigger::Rewrite(_) => None,
             Trigger::Idle(ratio) | Trigger::Reclaim(ratio) => Some(ratio),
         };
         self.picker.as_deref_mut().expect("carved").set_idle_ratio(ratio);
@@ -387,6 +396,16 @@ impl<'m> Planner<'m> {
         self.unreadable.push(UnreadableRun { run, tries: 1 }).expect("an entry was removed");
     }
 
+    /// Called when a block of `run` is known to be lost.
+    pub(in crate::server) fn on_corrupt(&mut self, run: RunId) {
+        (0..TRIES).for_each(|_| self.on_unreadable(run));
+    }
+
+    /// Called when no block of `run` is known to be lost, and one that had failed was read.
+    pub(in crate::server) fn on_readable(&mut self, run: RunId) {
+        self.unreadable.retain(|unread| unread.run != run);
+    }
+
     /// Takes a job that a client failed, for a local retry. `None` while the planner is picking
     /// another local compaction.
     pub(in crate::server) fn take_local_retry(&mut self) -> Option<Pick> {
@@ -429,6 +448,8 @@ impl<'m> Planner<'m> {
                 Trigger::Levels => self.not_before = Some(now.plus(PICKER_POLL_INTERVAL)),
                 Trigger::Idle(_) => self.idle.on_nothing(),
                 Trigger::Reclaim(ratio) => self.reclaim.on_nothing(ratio),
+                // The next check of its block asks again.
+                Trigger::Rewrite(_) => {}
             },
             (Stage::Declined, _) => self.defer(now),
             (Stage::Failed(error), _) => {
@@ -476,6 +497,7 @@ impl<'m> Planner<'m> {
             Ok(progress) => Ok(progress),
             Err(Stop::Wait(wait)) => Err(Stop::Wait(wait).into()),
             Err(Stop::Fail(error)) => {
+                cx.store.cache.record_failure(&error);
                 if let (Stage::Lending, Some(space)) = (self.stage, self.space(members))
                     && *space != Space::Free
                 {
@@ -520,8 +542,13 @@ impl<'m> Planner<'m> {
             busy.clear();
             pending = [0; LEVELS];
         }
+        if let Trigger::Rewrite(run) = self.trigger {
+            return self.choose_rewrite(&run, &busy, cx);
+        }
         let merges = self.counters.merges;
-        let corrupt = self.unreadable.iter().filter(|unread| unread.tries >= TRIES);
+        let is_corrupt =
+            |unread: &&UnreadableRun| unread.tries >= TRIES && !busy.contains(&unread.run);
+        let corrupt = self.unreadable.iter().filter(is_corrupt);
         let corrupt: Vec<RunId, UNREADABLE_MAX> = corrupt.map(|unread| unread.run).collect();
         let picker = self.picker.as_deref_mut().expect("carved");
         let durable = cx.store.root().map_or(0, |root| root.fields().next_seq.get());
@@ -561,6 +588,23 @@ impl<'m> Planner<'m> {
             }
         }
         Ok(Progress::More)
+    }
+
+    /// Picks the rewrite of a run, unless it has left its place or is being compacted.
+    fn choose_rewrite(
+        &mut self,
+        run: &RunRef,
+        busy: &[RunId],
+        cx: &mut Context<'_, '_>,
+    ) -> Result<Progress, Stop> {
+        let manifest = Manifest::new(cx.store.trees.manifest, cx.volume_blocks);
+        let found = run.find(&manifest, &mut cx.store.cache, cx.pins)?;
+        self.stage = Stage::Idle;
+        if let Some(run) = found.filter(|run| !busy.contains(&run.id())) {
+            self.picker.as_deref_mut().expect("carved").pick_rewrite(run);
+            self.stage = Stage::Chosen;
+        }
+        Ok(Progress::AlreadyDone)
     }
 
     /// Moves a run down one level without rewriting it.

@@ -229,7 +229,7 @@ impl Server<'_> {
             }
             ClientRequest::ReportBadBlock(bad) => {
                 let Some(ticket) = self.take(now, session) else { return };
-                return self.on_bad_block_report(session, ticket, bad);
+                return self.on_bad_block_report(now, session, ticket, bad);
             }
             ClientRequest::Clients(from) => {
                 let Some(ticket) = self.take(now, session) else { return };
@@ -256,7 +256,7 @@ impl Server<'_> {
                 Outcome::Done(ServerAnswer::ListBadBlocks(self.bad_block_entry(from)))
             }
             ClientRequest::ScrubFinished(scrub) => {
-                self.on_scrub_finished(scrub);
+                self.on_scrub_finished(now, scrub);
                 Outcome::Done(ServerAnswer::ScrubFinished)
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),

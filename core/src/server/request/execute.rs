@@ -119,6 +119,13 @@ impl Server<'_> {
             self.leader.requests.last_freeing_commit = self.store.current_commit();
         }
         let slot = &mut self.leader.requests.table.slots[index];
+        if let Err(Halt::Stop(Stop::Fail(error))) = result {
+            self.store.cache.record_failure(&error);
+            // The leader cannot serve without the client records.
+            if matches!(slot.work, Work::Load(_)) {
+                return self.resign(error);
+            }
+        }
         match result {
             Ok(progress) => {
                 self.store.cache.release(&mut slot.pins);
@@ -169,6 +176,7 @@ impl Server<'_> {
                 commit
             }
             Work::Evict(state) => state.commit,
+            Work::CheckBlock => self.store.current_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Farewell
@@ -194,7 +202,11 @@ impl Server<'_> {
             | Work::CancelCompaction { .. }
             | Work::PickCompaction
             | Work::LocalCompaction => self.answer(now, index),
-            Work::Greet { .. }
+            Work::CheckBlock if self.bad_blocks.has_found_bad() => {
+                self.on_corrupt_block(now, index)
+            }
+            Work::CheckBlock
+            | Work::Greet { .. }
             | Work::Loan
             | Work::Transaction { .. }
             | Work::Farewell
@@ -233,7 +245,7 @@ impl Server<'_> {
         };
         let error_if_full =
             if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
-        let Server { leader, store, config, counters, .. } = self;
+        let Server { leader, store, config, counters, bad_blocks, .. } = self;
         let LeaderState { requests, clients, compactions, .. } = leader;
         let Requests { table, drain, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
@@ -249,6 +261,7 @@ impl Server<'_> {
             Work::Load(loading) => load(&mut cx, loading, members),
             Work::DrainFreed => drain.step(&mut cx, counters),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
+            Work::CheckBlock => bad_blocks.step(&mut cx),
             Work::PickCompaction => planner.run(&mut cx, members, local.inputs()),
             Work::LocalCompaction => {
                 let progress = local.run(&mut cx)?;
@@ -264,7 +277,10 @@ impl Server<'_> {
                 let done = compacted(&mut cx, now, planner, members.find(client), &result);
                 let (progress, error) = done.map_err(|halt| match halt {
                     // The client resends the result, and the retry may succeed.
-                    Halt::Stop(Stop::Fail(_)) => Halt::Refuse(ErrorCode::Busy),
+                    Halt::Stop(Stop::Fail(error)) => {
+                        cx.store.cache.record_failure(&error);
+                        Halt::Refuse(ErrorCode::Busy)
+                    }
                     Halt::Stop(Stop::Wait(_)) | Halt::Refuse(_) => halt,
                 })?;
                 *failed = error;
@@ -380,6 +396,7 @@ impl Server<'_> {
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
                 return self.on_machine_id_cleared(client);
             }
+            Work::CheckBlock => return self.on_block_checked(now),
             Work::LocalCompaction => return self.on_merged(now, index),
             Work::PickCompaction => return self.on_planned(now),
             Work::Compacted { failed } => {
@@ -425,8 +442,11 @@ impl Server<'_> {
             Work::Farewell | Work::Evict(_) | Work::UpdateRecord(_) => {
                 self.on_eviction_failed(now, slot.client);
             }
-            // The leader cannot serve without the client records.
-            Work::Load(_) => self.end_term(),
+            Work::Load(_) => {
+                self.events.push(ServerEvent::ClientsNotLoaded(error));
+                self.end_term();
+            }
+            Work::CheckBlock => unreachable!("a check ends with a finding"),
             Work::DrainFreed => self.leader.requests.drain.on_refused(),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. }
@@ -473,9 +493,14 @@ impl Server<'_> {
                     self.leader.requests.claims.commit =
                         Some((commit, self.leader.requests.claims.begun));
                 }
-                Some(StoreEvent::Refused(_) | StoreEvent::Failed(_)) => {
+                Some(StoreEvent::Refused(error)) => {
                     self.emit(now, TraceEvent::StoreFailed {});
+                    self.events.push(ServerEvent::TakeoverRefused(error));
                     self.end_term();
+                }
+                Some(StoreEvent::Failed(error)) => {
+                    self.emit(now, TraceEvent::StoreFailed {});
+                    self.resign(error);
                 }
                 None if more == More::No => return More::No,
                 None => {}
@@ -494,7 +519,7 @@ impl Server<'_> {
         self.voter.check_claims(now, CheckToken(self.leader.requests.claims.begun));
     }
 
-    /// Called when a request has read a corrupt block. It is refused after a claim check.
+    /// Called when a request has read a corrupt block. It ends after a claim check.
     pub(super) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
         let Claims { begun, clear, .. } = self.leader.requests.claims;
         self.leader.requests.table.slots[index].stage = Stage::CorruptBlock(begun + 1);
@@ -520,8 +545,10 @@ impl Server<'_> {
         }
         let mut waiting = false;
         for index in 0..self.leader.requests.table.slots.len() {
-            if let Stage::CorruptBlock(wanted) = self.leader.requests.table.slots[index].stage {
+            let slot = &self.leader.requests.table.slots[index];
+            if let Stage::CorruptBlock(wanted) = slot.stage {
                 match wanted <= check {
+                    true if matches!(slot.work, Work::CheckBlock) => self.answer(now, index),
                     true => self.refuse(now, index, ErrorCode::Corrupt),
                     false => waiting = true,
                 }

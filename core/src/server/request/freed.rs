@@ -167,9 +167,14 @@ pub(in crate::server) fn drain_freed(
         *from = after;
         return Ok(Drained::Deferred);
     }
-    let Ok(extents) = list(item.value) else {
-        *from = after;
-        return Ok(Drained::Unreadable);
+    let extents = match list(item.value) {
+        Ok(extents) => extents,
+        Err(what) => {
+            let error = Error::Corrupt { blkno: item.leaf, what };
+            cx.store.cache.record_failure(&error);
+            *from = after;
+            return Ok(Drained::Unreadable);
+        }
     };
     let extents: Vec<Extent, LIST_MAX> = Vec::from_slice(extents).expect("a list is bounded");
     let (last, rest) = extents.split_last().expect("a list is not empty");

@@ -1,9 +1,9 @@
-//! Background jobs: free space maintenance and compaction.
+//! Background jobs: free space maintenance, checks of bad blocks and compaction.
 //!
 //! # Invariants
 //!
-//! * Each job is an ordinary request in the table. At most one maintains free space, one picks a
-//!   compaction, and one compacts.
+//! * Each job is an ordinary request in the table. At most one maintains free space, one checks a
+//!   block, one picks a compaction, and one compacts.
 
 use super::freed::FIRST_OF_LEADERS;
 use super::table::{Slot, Stage, Work};
@@ -38,6 +38,7 @@ impl Server<'_> {
         } else if needs_drain && !is_running {
             let _ = self.leader.requests.table.begin(Work::DrainFreed, ClientId(0));
         }
+        self.begin_block_check(now);
         self.begin_compactions(now);
     }
 }

@@ -1,10 +1,10 @@
 //! Journal replay: commits the entries that a client wrote to its journal but never sent.
 //!
 //! ```text
-//!   read the four entries --> pick the newest whose base equals entries_void ------> record it
-//!     ^                         | none                                                    |
-//!     |                         +--> the journal is finished                              |
-//!     +-----------------------------------------------------------------------------------+
+//!   read the four entries --> pick the newest whose base is entries_void --> read its --> record
+//!     ^                         | none                                       runs         it
+//!     |                         +--> the journal is finished                   | lost     |
+//!     +------------------------------------------------------------------------+----------+
 //! ```
 //!
 //! At most two entries are recorded: one of a transaction in flight, and one of the open
@@ -16,8 +16,10 @@
 //!   with a replayed entry is never served again.
 //! * An entry is recorded like a transaction, in one plan with its number. Its runs stay in place,
 //!   so a replay needs no space.
-//! * An unreadable block does not end the journal: the replay fails and is retried. A block without
-//!   a valid entry is read [`READS`] times before it counts as empty.
+//! * All blocks of an entry's runs are read before it is recorded. A run that has
+//!   [lost items](crate::format::run_faults) would hide older versions of their keys for good.
+//! * An unreadable block does not end the journal: unless its contents are recoverable, the replay
+//!   fails and is retried. A block is read [`READS`] times before it counts as empty or corrupt.
 //! * An entry that cannot be recorded is reported, and the previous entry is used.
 //! * One plan ends the journal and the client's open transaction. Until then none of the client's
 //!   resources are released, and no feed advances past the sequence numbers of its entries.
@@ -25,10 +27,14 @@
 use super::transaction::{Written, add_edits, validate_changes};
 use super::{Context, Halt, client_record, open_seq};
 use crate::error::{Error, Stop};
+use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
 use crate::format::btree::BlockRef;
 use crate::format::journal::{ENTRY_BLOCKS, JournalEntry};
-use crate::format::records::{ClientKey, ClientPart, ClientRecord, ClientState, Pool};
+use crate::format::records::{
+    ClientKey, ClientPart, ClientRecord, ClientState, ManifestEntry, Pool,
+};
+use crate::format::run_faults::{RunFaults, nth_block};
 use crate::format::{BLOCK_BYTES, ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Member;
@@ -36,6 +42,8 @@ use zerocopy::IntoBytes;
 
 /// The number of times that a block with invalid contents is read.
 const READS: u8 = 3;
+/// The number of blocks of a run that are prefetched at a time.
+const PREFETCH: u16 = 16;
 
 /// The progress of a replay.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,6 +60,10 @@ pub(in crate::server) struct Replay {
     base_max: u64,
     /// An unreadable block was skipped.
     has_skipped: bool,
+    /// The run of the best entry that is being read, its next block, and its bad blocks so far.
+    run: u8,
+    block: u16,
+    faults: RunFaults,
 }
 
 /// The result of a replay step.
@@ -61,6 +73,10 @@ pub(in crate::server) enum Replayed {
     Nothing,
     /// This many entries were recorded, by recording the newest of them.
     Entries(u64),
+    /// An entry was refused because of this block.
+    Refused(BadBlock),
+    /// The replay cannot continue without this unreadable block.
+    Unreadable(BadBlock),
     /// The journal is finished. `is_complete` is false if there is evidence of a lost entry.
     Finished { is_complete: bool },
 }
@@ -76,8 +92,7 @@ impl Replay {
         let record = client_record(cx, member.client)?;
         let buffer = &mut buffer[..BLOCK_BYTES];
         if self.at < ENTRY_BLOCKS && !is_active(Mutant::ReplaySkipped) {
-            self.read(cx, member, &record, buffer)?;
-            return Ok(Replayed::Nothing);
+            return self.read(cx, member, &record, buffer);
         }
         if self.newest.is_none() {
             end(cx, member, record)?;
@@ -86,6 +101,23 @@ impl Replay {
             return Ok(Replayed::Finished { is_complete });
         }
         let entry = JournalEntry::parse(buffer, &record.nonce).expect("it was parsed before");
+        if let Some(run) = entry.runs.get(usize::from(self.run))
+            // Recording refuses a run that is out of bounds.
+            && run.entry.check(cx.volume_blocks).is_ok()
+            && !is_active(Mutant::ReplayUnverified)
+        {
+            return Ok(match self.verify(cx, &run.entry)? {
+                None => Replayed::Nothing,
+                Some(bad) if bad.cause == Cause::Unreadable && !member.discards_journal => {
+                    Replayed::Unreadable(bad)
+                }
+                Some(bad) => {
+                    self.refused = Some(entry.number);
+                    self.restart();
+                    Replayed::Refused(bad)
+                }
+            });
+        }
         let replayed = match record_entry(cx, member.client, record, &entry) {
             Ok(()) => Replayed::Entries(entry.number - entry.base),
             Err(Halt::Refuse(_)) if self.tries_again() => return Ok(Replayed::Nothing),
@@ -98,8 +130,48 @@ impl Replay {
             }
             Err(halt) => return Err(halt),
         };
-        (self.at, self.tries, self.newest) = (0, 0, None);
+        self.restart();
         Ok(replayed)
+    }
+
+    /// Whether an entry has been found that is neither recorded nor refused yet.
+    pub(in crate::server) fn has_entry(&self) -> bool {
+        self.newest.is_some()
+    }
+
+    /// Begins to search for the next entry.
+    fn restart(&mut self) {
+        (self.at, self.tries, self.newest) = (0, 0, None);
+        (self.run, self.block, self.faults) = (0, 0, RunFaults::default());
+    }
+
+    /// Reads the next block of a run. After the last, returns the run's loss, if it has one.
+    fn verify(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        run: &ManifestEntry,
+    ) -> Result<Option<BadBlock>, Stop> {
+        let cache = &mut cx.store.cache;
+        let Some((at, kind)) = nth_block(run, self.block.into()) else {
+            (self.run, self.block) = (self.run + 1, 0);
+            return Ok(core::mem::take(&mut self.faults).loss(run));
+        };
+        let failure = match cache.get_run(&at, kind, cx.pins) {
+            Ok(frame) => cache.recovered_from(frame),
+            Err(Stop::Fail(error)) => Some(error),
+            Err(wait) => return Err(wait),
+        };
+        match failure.as_ref().and_then(Cause::of) {
+            Some((_, Cause::Corrupt(_))) if self.tries_again() => return Ok(None),
+            Some((_, cause)) => self.faults.add(&at, kind, cause),
+            None => {}
+        }
+        if self.block.is_multiple_of(PREFETCH) {
+            let ahead = (1..=PREFETCH).map_while(|by| nth_block(run, (self.block + by).into()));
+            ahead.for_each(|(at, kind)| cache.hint_run(&at, kind));
+        }
+        (self.block, self.tries) = (self.block + 1, 0);
+        Ok(None)
     }
 
     fn tries_again(&mut self) -> bool {
@@ -114,25 +186,37 @@ impl Replay {
         member: &Member,
         record: &ClientRecord,
         buffer: &mut [u8],
-    ) -> Result<(), Halt> {
+    ) -> Result<Replayed, Halt> {
         let (trees, cache, lent) = (&cx.store.trees, &mut cx.store.cache, &mut cx.scratch.loans[0]);
         lent.read(member.client, Pool::Journal, trees, cache, cx.pins)?;
         let Some(journal) = lent.extents().first().filter(|first| first.len() >= ENTRY_BLOCKS)
         else {
             (self.at, self.has_skipped) = (ENTRY_BLOCKS, true);
-            return Ok(());
+            return Ok(Replayed::Nothing);
         };
         let at = BlockRef::new(journal.start().plus(self.at), member.client.0);
         let skips_errors = member.discards_journal || is_active(Mutant::ReadErrorEndsJournal);
         match cache.get(at, Magic::JournalEntry, cx.pins) {
             Ok(frame) => self.consider(&cache.block(frame).0, record, buffer),
-            Err(Stop::Fail(Error::Corrupt { .. })) if self.tries_again() => return Ok(()),
+            Err(Stop::Fail(Error::Corrupt { .. })) if self.tries_again() => {
+                return Ok(Replayed::Nothing);
+            }
             Err(Stop::Fail(Error::Corrupt { .. })) => {}
             Err(Stop::Fail(Error::Io { .. })) if skips_errors => self.has_skipped = true,
+            Err(Stop::Fail(Error::Io { blkno, .. })) => {
+                let (kind, seq, cause) = (Magic::JournalEntry, at.seq(), Cause::Unreadable);
+                return Ok(Replayed::Unreadable(BadBlock {
+                    blkno,
+                    kind,
+                    seq,
+                    cause,
+                    is_recovered: false,
+                }));
+            }
             Err(stop) => return Err(stop.into()),
         }
         (self.at, self.tries) = (self.at + 1, 0);
-        Ok(())
+        Ok(Replayed::Nothing)
     }
 
     /// Copies the entry in `bytes` to `buffer` if it is the best candidate so far.

@@ -29,6 +29,8 @@ pub(in crate::server) enum Work {
     DrainFreed,
     /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
+    /// Checks a block that may be bad.
+    CheckBlock,
     /// Picks the next compaction.
     PickCompaction,
     /// Runs the local compaction.
@@ -140,6 +142,11 @@ impl<'m> Table<'m> {
     /// The requests in progress.
     pub(in crate::server) fn active(&self) -> impl Iterator<Item = &Slot<'m>> {
         self.slots.iter().filter(|slot| slot.stage != Stage::Free)
+    }
+
+    /// Whether a request can begin.
+    pub(in crate::server) fn has_room(&self) -> bool {
+        self.slots.iter().any(|slot| slot.stage == Stage::Free)
     }
 
     /// Begins a request and queues it.

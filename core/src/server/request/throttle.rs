@@ -30,6 +30,7 @@ impl Server<'_> {
             Work::Load(_)
             | Work::DrainFreed
             | Work::FreeQuarantined { .. }
+            | Work::CheckBlock
             | Work::LocalCompaction
             | Work::PickCompaction
             | Work::Compacted { .. }

@@ -14,11 +14,13 @@
 use crate::client::mount::ops::slots::Park;
 use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::OpError;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
 use crate::format::journal::JournalOwner;
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::time::Duration;
-use outrider_hal::{Completion, Instant};
+use outrider_hal::{BlockOp, Completion, Instant};
 
 /// Upper bound on the group commit delay, however slow the device was.
 const GATHER_MAX: Duration = Duration::from_millis(2);
@@ -167,6 +169,11 @@ impl<'m> Mount<'m> {
 
     /// Handles the completion of a journal request.
     pub(in crate::client::mount) fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
+        if let (BlockOp::Read(blkno, _), Err(_)) = (&done.op, done.result) {
+            // Nothing is lost: the sync falls back to a transaction.
+            let (blkno, kind, cause) = (*blkno, Magic::EvictionEpoch, Cause::Unreadable);
+            self.on_bad_block(BadBlock { blkno, kind, seq: 0, cause, is_recovered: true });
+        }
         if !self.journal.handle_completion(done) {
             return;
         }

@@ -1,16 +1,189 @@
-//! The bad blocks that the mount has met.
+//! The bad blocks that the mount has met: their reports to the leader, and their log entries.
+//!
+//! ```text
+//!   failed read --> Due --> Sent --> Listed ---+ a new leader, or another failed read
+//!                    ^       | |               |
+//!                    +-------+ +---> Dismissed +--> Due
+//!            busy, or a new leader
+//! ```
+//!
+//! # Invariants
+//!
+//! * A block is logged once, and only if no stale root can explain the failure: the device failed
+//!   the read, the checksum was valid, the read failed under a confirmed root, or the leader found
+//!   the block in use.
+//! * Every leader that supports it gets a report of each block that an earlier one has listed.
+//! * A block is reported to one leader at most once in [`REPORT_INTERVAL`], unless it was busy.
 
-use crate::client::mount::Mount;
-use crate::format::bad_block::BadBlock;
-use heapless::Deque;
+use crate::client::mount::{Lifecycle, Mount};
+use crate::error::Error;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::wire::greeting::FEATURE_BAD_BLOCKS;
+use crate::format::wire::message::{ClientRequest, Verdict};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::mutant::{Mutant, is_active};
+use core::time::Duration;
+use heapless::Vec;
+use outrider_hal::Instant;
 
-/// The bad blocks that the platform has not logged yet.
+/// Number of blocks that are remembered.
+const ENTRIES_MAX: usize = 32;
+/// The minimum time between two reports of a block.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay of a report that the leader could not check.
+const BUSY_DELAY: Duration = Duration::from_secs(1);
+
+/// The state of a block's report, in the order in which entries are evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Report {
+    Dismissed,
+    Listed,
+    Due,
+    Sent,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Log {
+    /// A stale root may explain the failure.
+    Unconfirmed,
+    Due,
+    Done,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    bad: BadBlock,
+    report: Report,
+    not_before: Instant,
+    log: Log,
+}
+
+impl Entry {
+    /// Marks the block as bad. Returns 1 if that is new.
+    fn confirm(&mut self) -> u64 {
+        let is_new = self.log == Log::Unconfirmed;
+        self.log = if is_new { Log::Due } else { self.log };
+        is_new.into()
+    }
+}
+
+/// The blocks whose reads have failed, oldest first.
 #[derive(Default)]
-pub(super) struct BadBlocks(Deque<BadBlock, 16>);
+pub(super) struct BadBlocks(Vec<Entry, ENTRIES_MAX>);
+
+impl BadBlocks {
+    /// Records a failed read.
+    fn add(&mut self, bad: BadBlock) -> &mut Entry {
+        let is_it = |entry: &Entry| (entry.bad.blkno, entry.bad.seq) == (bad.blkno, bad.seq);
+        let at = self.0.iter().position(is_it).unwrap_or_else(|| {
+            if self.0.is_full() {
+                let value = |at: &usize| (self.0[*at].report, self.0[*at].log == Log::Due);
+                self.0.remove((0..ENTRIES_MAX).min_by_key(value).expect("it is full"));
+            }
+            let (report, log) = (Report::Due, Log::Unconfirmed);
+            self.0.extend([Entry { bad, report, not_before: Instant(0), log }]);
+            self.0.len() - 1
+        });
+        let entry = &mut self.0[at];
+        (entry.bad, entry.report) = (bad, entry.report.max(Report::Due));
+        entry
+    }
+
+    fn sent(&mut self) -> Option<&mut Entry> {
+        self.0.iter_mut().find(|entry| entry.report == Report::Sent)
+    }
+
+    /// Called for a session with a new leader, which has none of the reports.
+    pub(super) fn on_new_leader(&mut self) {
+        let is_kept = |entry: &&mut Entry| match entry.report {
+            Report::Dismissed => false,
+            Report::Listed => !is_active(Mutant::BadBlockNotReportedAgain),
+            Report::Due | Report::Sent => true,
+        };
+        for entry in self.0.iter_mut().filter(is_kept) {
+            (entry.report, entry.not_before) = (Report::Due, Instant(0));
+        }
+    }
+}
 
 impl Mount<'_> {
     /// A bad block for the log. Each is returned once.
     pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
-        self.link.bad_blocks.0.pop_front()
+        let entry = self.link.bad_blocks.0.iter_mut().find(|entry| entry.log == Log::Due)?;
+        entry.log = Log::Done;
+        Some(entry.bad)
+    }
+
+    /// Takes the failed reads of the reader and the compactor.
+    pub(in crate::client::mount) fn collect_bad_blocks(&mut self) {
+        while let Some(bad) =
+            self.reader.poll_bad_block().or_else(|| self.space.compactor.poll_bad_block())
+        {
+            self.on_bad_block(bad);
+        }
+    }
+
+    /// Records a failed read.
+    pub(in crate::client::mount) fn on_bad_block(&mut self, bad: BadBlock) {
+        let entry = self.link.bad_blocks.add(bad);
+        // A snapshot's root is never stale.
+        if self.snapshot.is_some() || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
+            self.counters.bad_blocks += entry.confirm();
+        }
+    }
+
+    /// Called when a read of the reader has failed for good, which excludes a stale root.
+    pub(in crate::client::mount) fn on_read_failed(&mut self, error: &Error) {
+        let Some((blkno, _)) = Cause::of(error) else { return };
+        self.collect_bad_blocks();
+        let mut entries = self.link.bad_blocks.0.iter_mut();
+        if let Some(entry) = entries.rfind(|entry| entry.bad.blkno == blkno) {
+            self.counters.bad_blocks += entry.confirm();
+        }
+    }
+
+    /// The index of the next report, and its time.
+    fn next_report(&self) -> Option<(usize, Instant)> {
+        let entries = self.link.bad_blocks.0.iter().enumerate();
+        let due = entries.filter(|(_, entry)| entry.report == Report::Due);
+        let (at, entry) = due.min_by_key(|(_, entry)| entry.not_before)?;
+        let can_send = self.lifecycle == Lifecycle::Mounted
+            && self.link.is_up()
+            && self.link.leader.session.has_features(FEATURE_BAD_BLOCKS)
+            && self.link.can_send(Kind::ReportBadBlock);
+        (can_send && !is_active(Mutant::BadBlockNotReported)).then_some((at, entry.not_before))
+    }
+
+    /// The time at which a report is due.
+    pub(in crate::client::mount) fn report_timeout(&self) -> Option<Instant> {
+        self.next_report().map(|(_, at)| at)
+    }
+
+    /// Sends the next report, if one is due.
+    pub(super) fn send_bad_block_report(&mut self, now: Instant) {
+        let Some((at, _)) = self.next_report().filter(|(_, at)| *at <= now) else { return };
+        if self.link.send(&ClientRequest::ReportBadBlock(self.link.bad_blocks.0[at].bad)) {
+            self.link.bad_blocks.0[at].report = Report::Sent;
+        }
+    }
+
+    /// Handles the answer to a report.
+    pub(super) fn on_verdict(&mut self, now: Instant, answer: Result<Verdict, ErrorCode>) {
+        let Some(entry) = self.link.bad_blocks.sent() else { return };
+        let (report, delay, is_in_use) = match answer {
+            Ok(verdict @ (Verdict::Lost | Verdict::Recoverable)) => {
+                entry.bad.is_recovered = verdict == Verdict::Recoverable;
+                (Report::Listed, REPORT_INTERVAL, true)
+            }
+            Err(ErrorCode::TooMany) => (Report::Listed, REPORT_INTERVAL, true),
+            // This host's path has returned bad data.
+            Ok(Verdict::Valid) => (Report::Dismissed, REPORT_INTERVAL, true),
+            Err(ErrorCode::Busy) => (Report::Due, BUSY_DELAY, false),
+            Ok(Verdict::Unused) | Err(_) => (Report::Dismissed, REPORT_INTERVAL, false),
+        };
+        (entry.report, entry.not_before) = (report, now.plus(delay));
+        if is_in_use {
+            self.counters.bad_blocks += entry.confirm();
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::format::Term;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
-    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs,
+    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::client::Reply;
@@ -34,6 +34,7 @@ enum Received {
     Durable(Option<Durable>),
     Root(RootNow),
     Statfs(Statfs),
+    Verdict(Verdict),
     Failed(ErrorCode),
     /// An acknowledgement of a compaction message.
     Compaction,
@@ -70,6 +71,7 @@ impl<'m> Mount<'m> {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
                         self.space.compactor.handle_new_leader();
+                        self.link.bad_blocks.on_new_leader();
                         self.begin_file_locks();
                     }
                     self.on_up(now, term);
@@ -150,6 +152,7 @@ impl<'m> Mount<'m> {
                     }
                     ServerAnswer::Root(now) => Received::Root(now),
                     ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
+                    ServerAnswer::ReportBadBlock(verdict) => Received::Verdict(verdict),
                     ServerAnswer::CompactReady | ServerAnswer::Compacted => Received::Compaction,
                     // A plain acknowledgement, or an answer to a request that clients never send.
                     _ => Received::Handled,
@@ -193,6 +196,7 @@ impl<'m> Mount<'m> {
             Received::Durable(done) => self.on_transaction_done(now, done)?,
             Received::Root(root) => self.on_root(now, &root)?,
             Received::Statfs(numbers) => self.space.statfs.update(now, &numbers),
+            Received::Verdict(verdict) => self.on_verdict(now, Ok(verdict)),
             Received::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
             Received::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
         }
@@ -282,6 +286,7 @@ impl<'m> Mount<'m> {
                 self.on_loan_refused(now, error);
             }
             Kind::Transaction => self.on_transaction_refused(now, error),
+            Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {
                 self.on_compaction_answered(now, kind, Some(error))?;
@@ -308,6 +313,7 @@ impl<'m> Mount<'m> {
         self.request_root(now);
         self.request_statfs(now);
         self.send_orphan_query(now);
+        self.send_bad_block_report(now);
     }
 
     fn send_lock_messages(&mut self, now: Instant) {

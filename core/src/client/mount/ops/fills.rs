@@ -35,11 +35,17 @@ impl Mount<'_> {
     }
 
     fn on_reader_event(&mut self, now: Instant, event: ReaderEvent) {
+        if let ReaderEvent::Failed { error, .. }
+        | ReaderEvent::Searched(Err(error))
+        | ReaderEvent::Scanned(Err(error)) = &event
+        {
+            self.on_read_failed(error);
+        }
         match event {
             ReaderEvent::Filled { range } => self.ops.slots.wake(
                 |park| matches!(park, Park::Fill { at, asked: true, .. } if range.contains(at)),
             ),
-            ReaderEvent::Failed { at: failed, range, error: _ } => {
+            ReaderEvent::Failed { at: failed, range, .. } => {
                 self.counters.reads_failed += 1;
                 while let Some(at) = self.ops.slots.oldest_parked(
                     |park| matches!(park, Park::Fill { at, asked: true, .. } if *at == failed),

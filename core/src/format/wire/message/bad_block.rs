@@ -9,7 +9,6 @@ use crate::format::BlockNo;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
 use crate::record;
-use core::fmt;
 use zerocopy::little_endian::{U32, U64};
 
 record! {
@@ -65,47 +64,35 @@ impl BadBlockRecord {
     pub const RECOVERABLE: u8 = 1;
 }
 
-/// The causes, in the order of their wire values from 1, with their descriptions.
-const CAUSES: [(Cause, &str); 12] = [
-    (Cause::Unreadable, "the device cannot read it"),
-    (Cause::Corrupt(Corruption::Checksum), "bad checksum"),
-    (Cause::Corrupt(Corruption::Kind), "it holds another kind of block"),
-    (Cause::Corrupt(Corruption::Volume), "it holds a block of another volume"),
-    (Cause::Corrupt(Corruption::Misdirected), "it holds a block for another address"),
-    (Cause::Corrupt(Corruption::Stale), "it holds another version"),
-    (Cause::Corrupt(Corruption::Bounds), "a length or offset is out of bounds"),
-    (Cause::Corrupt(Corruption::Order), "its keys are out of order"),
-    (Cause::Corrupt(Corruption::Level), "it has the wrong tree level"),
-    (Cause::Corrupt(Corruption::Reserved), "a reserved byte is not zero"),
-    (Cause::Corrupt(Corruption::Value), "a field is invalid"),
-    (Cause::Corrupt(Corruption::Mismatch), "it contradicts another structure"),
+/// The causes, in the order of their wire values from 1.
+const CAUSES: [Cause; 12] = [
+    Cause::Unreadable,
+    Cause::Corrupt(Corruption::Checksum),
+    Cause::Corrupt(Corruption::Kind),
+    Cause::Corrupt(Corruption::Volume),
+    Cause::Corrupt(Corruption::Misdirected),
+    Cause::Corrupt(Corruption::Stale),
+    Cause::Corrupt(Corruption::Bounds),
+    Cause::Corrupt(Corruption::Order),
+    Cause::Corrupt(Corruption::Level),
+    Cause::Corrupt(Corruption::Reserved),
+    Cause::Corrupt(Corruption::Value),
+    Cause::Corrupt(Corruption::Mismatch),
 ];
 
-/// The kinds of blocks, with their descriptions.
-const KINDS: [(Magic, &str); 9] = [
-    (Magic::Super, "super block"),
-    (Magic::Quorum, "quorum block"),
-    (Magic::Root, "root block"),
-    (Magic::Btree, "tree node"),
-    (Magic::RunItems, "item block"),
-    (Magic::RunIndex, "index block"),
-    (Magic::RunFilter, "filter block"),
-    (Magic::JournalEntry, "journal entry"),
-    (Magic::EvictionEpoch, "eviction epoch block"),
+/// The kinds of blocks.
+const KINDS: [Magic; 10] = [
+    Magic::Super,
+    Magic::Quorum,
+    Magic::Root,
+    Magic::Btree,
+    Magic::RunItems,
+    Magic::RunIndex,
+    Magic::RunFilter,
+    Magic::RunParity,
+    Magic::JournalEntry,
+    Magic::EvictionEpoch,
 ];
-
-impl fmt::Display for BadBlock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = KINDS.iter().find(|(kind, _)| *kind == self.kind).map_or("", |kind| kind.1);
-        let cause = CAUSES.iter().find(|(cause, _)| *cause == self.cause).map_or("", |it| it.1);
-        write!(f, "block {} ({kind}", self.blkno)?;
-        if let Some(run) = self.run() {
-            write!(f, " of run {run}")?;
-        }
-        let state = if self.cause == Cause::Unreadable { "unreadable" } else { "corrupt" };
-        write!(f, ") is {state}: {cause}")
-    }
-}
 
 impl Content<'_> for BadBlock {
     const BYTES: Bytes = Bytes::of::<BadBlockRecord>();
@@ -117,19 +104,19 @@ impl Content<'_> for BadBlock {
         if record.flags & !BadBlockRecord::RECOVERABLE != 0 {
             return Err(Malformed::Value);
         }
-        let kind = KINDS.iter().find(|(kind, _)| *kind as u32 == record.magic.get());
+        let kind = KINDS.iter().find(|kind| **kind as u32 == record.magic.get());
         let cause = CAUSES.get(usize::from(record.cause).wrapping_sub(1));
         Ok(BadBlock {
             blkno: BlockNo(record.blkno.get()),
-            kind: kind.ok_or(Malformed::Value)?.0,
+            kind: *kind.ok_or(Malformed::Value)?,
             seq: record.seq.get(),
-            cause: cause.ok_or(Malformed::Value)?.0,
+            cause: *cause.ok_or(Malformed::Value)?,
             is_recovered: record.flags != 0,
         })
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
-        let cause = CAUSES.iter().position(|(cause, _)| *cause == self.cause);
+        let cause = CAUSES.iter().position(|cause| *cause == self.cause);
         to.put(&BadBlockRecord {
             blkno: self.blkno.0.into(),
             seq: self.seq.into(),
@@ -151,7 +138,7 @@ pub enum Verdict {
     /// The leader can read the block, and it is valid.
     Valid = 3,
     /// The volume does not use this version of the block: it is healed, or the reporter's root was
-    /// stale.
+    /// stale. Also the answer for quorum blocks and journals, which the leader does not check.
     Unused = 4,
 }
 

@@ -1,0 +1,147 @@
+//! The probe: reads one block from the device, past the cache, to learn whether it is bad.
+//!
+//! ```text
+//!          begin            valid, or the last failure
+//!   Idle --------> Block --------------------------------> Done
+//!                   ^ | read error                          ^
+//!                   | v             fails too: an outage    |
+//!                  Control ---------------------------------+
+//! ```
+//!
+//! # Invariants
+//!
+//! * A block is bad only if [`READS`] reads of it fail in a row.
+//! * A read error counts only if the next read of another block, the server's quorum block,
+//!   succeeds. A path outage therefore makes no block bad.
+//! * The cache is not touched: it may hold the last good copy.
+
+use crate::arena::{Arena, ArenaFull};
+use crate::error::Corruption;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::{ExpectedHeader, Magic, Volume, open};
+use crate::format::run::RunBlock;
+use crate::format::run_faults::verify_block;
+use crate::format::{Block, BlockNo, btree};
+use crate::mutant::{Mutant, is_active};
+use outrider_hal::{BlockOp, Completion};
+
+/// The number of times that a bad block is read.
+pub(super) const READS: u8 = 3;
+
+/// The result of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probed {
+    Valid,
+    Bad(Cause),
+    /// Other blocks cannot be read either.
+    Outage,
+}
+
+/// The block that is probed.
+#[derive(Debug, Clone, Copy)]
+struct Target {
+    header: ExpectedHeader,
+    /// Its position in a run, if that is known.
+    of_run: Option<RunBlock>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Idle,
+    Block(Target),
+    Control(Target),
+    Done(Probed),
+}
+
+/// The probe. See the module.
+pub(super) struct Probe<'m> {
+    volume: Volume,
+    /// The block that shows whether the device answers at all.
+    control: BlockNo,
+    /// `None` while a read is in flight.
+    buffer: Option<&'m mut Block>,
+    state: State,
+    failures: u8,
+    /// The read in flight belongs to an earlier probe.
+    is_outdated: bool,
+}
+
+impl<'m> Probe<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        volume: Volume,
+        control: BlockNo,
+    ) -> Result<Probe<'m>, ArenaFull> {
+        let buffer = arena.one(Block::ZERO)?;
+        Ok(Probe { volume, control, buffer, state: State::Idle, failures: 0, is_outdated: false })
+    }
+
+    /// Begins to probe a block. Any earlier probe is cancelled.
+    pub(super) fn begin(&mut self, bad: &BadBlock, of_run: Option<RunBlock>) {
+        self.cancel();
+        let seq = (bad.seq != 0).then_some(bad.seq);
+        let header = ExpectedHeader { magic: bad.kind, blkno: bad.blkno, seq };
+        (self.state, self.failures) = (State::Block(Target { header, of_run }), 0);
+    }
+
+    pub(super) fn cancel(&mut self) {
+        (self.state, self.is_outdated) = (State::Idle, self.buffer.is_none());
+    }
+
+    /// The result of the last probe, once it has ended.
+    pub(super) fn result(&self) -> Option<Probed> {
+        match self.state {
+            State::Done(probed) => Some(probed),
+            State::Idle | State::Block(_) | State::Control(_) => None,
+        }
+    }
+
+    /// The next read to submit.
+    pub(super) fn poll_read(&mut self) -> Option<BlockOp<'m>> {
+        let blkno = match self.state {
+            State::Block(target) => target.header.blkno,
+            State::Control(_) => self.control,
+            State::Idle | State::Done(_) => return None,
+        };
+        Some(BlockOp::Read(blkno, self.buffer.take()?))
+    }
+
+    pub(super) fn handle_completion(&mut self, done: Completion<'m>) {
+        let BlockOp::Read(_, block) = done.op else { unreachable!("a probe only reads") };
+        if !core::mem::take(&mut self.is_outdated) {
+            self.state = match (self.state, done.result) {
+                (State::Block(target), Ok(())) => match self.verify(block, &target) {
+                    Ok(()) => State::Done(Probed::Valid),
+                    Err(what) => self.after_failure(target, Cause::Corrupt(what)),
+                },
+                (State::Block(target), Err(_)) => State::Control(target),
+                (State::Control(_), Err(_)) if !is_active(Mutant::OutageMakesBlocksBad) => {
+                    State::Done(Probed::Outage)
+                }
+                (State::Control(target), _) => self.after_failure(target, Cause::Unreadable),
+                (State::Idle | State::Done(_), _) => unreachable!("no read was in flight"),
+            };
+        }
+        self.buffer = Some(block);
+    }
+
+    fn after_failure(&mut self, target: Target, cause: Cause) -> State {
+        self.failures += 1;
+        if self.failures < READS { State::Block(target) } else { State::Done(Probed::Bad(cause)) }
+    }
+
+    fn verify(&self, block: &Block, target: &Target) -> Result<(), Corruption> {
+        let Target { header, of_run } = target;
+        match (header.magic, of_run) {
+            (kind, Some(at)) => verify_block(block, &self.volume, at, kind),
+            (Magic::Btree, None) => {
+                open(block, &self.volume, header).and_then(|()| btree::parse(block))
+            }
+            (Magic::Super, None) => {
+                let header = ExpectedHeader { seq: None, ..*header };
+                open(block, &Volume { crc_seed: 0, ..self.volume }, &header)
+            }
+            (_, None) => open(block, &self.volume, header),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Resignation after a failure of the store, and stopping when one block causes it repeatedly.
+//!
+//! # Invariants
+//!
+//! * The server stops when the same block has ended [`TERMS_MAX`] of its terms. No election can
+//!   get past such a block, and the operator learns of it from the server's exit.
+//! * A term counts only if a probe confirms the block while the term ends. Transient errors and
+//!   path outages therefore never stop a server.
+
+use super::list::is_same;
+use super::probe::Probed;
+use crate::error::Error;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
+use crate::server::events::ServerEvent;
+use crate::server::{Phase, Server};
+
+/// The number of terms that one block may end.
+const TERMS_MAX: u8 = 3;
+
+/// The blocks that have ended terms.
+#[derive(Debug, Default)]
+pub(super) struct Resignations {
+    /// The block that has ended this term, while it is probed.
+    suspect: Option<BadBlock>,
+    /// The last confirmed block, and the number of terms that it has ended.
+    confirmed: Option<(BadBlock, u8)>,
+}
+
+impl Server<'_> {
+    /// Ends the term because the store, or the loading of the client records, has failed.
+    pub(in crate::server) fn resign(&mut self, error: Error) {
+        self.events.push(ServerEvent::StoreFailed(error));
+        let suspect = self.block_of(error);
+        self.end_term();
+        if let Some(bad) = &suspect {
+            self.bad_blocks.probe.begin(bad, None);
+        }
+        self.bad_blocks.resignations.suspect = suspect;
+    }
+
+    /// The node or root whose read has caused this error, if any.
+    fn block_of(&mut self, error: Error) -> Option<BadBlock> {
+        let (blkno, cause) = Cause::of(&error)?;
+        if matches!(self.phase, Phase::Loading(_)) {
+            return Some(BadBlock { blkno, kind: Magic::Root, seq: 0, cause, is_recovered: false });
+        }
+        self.store.cache.record_failure(&error);
+        let mut lost = None;
+        while let Some(bad) = self.store.poll_bad_block() {
+            lost = lost.or((bad.blkno == blkno && !bad.is_recovered).then_some(bad));
+            self.bad_blocks.suspect_own(bad);
+        }
+        // The cache's report may have been taken in an earlier step.
+        let is_it = |bad: &BadBlock| bad.blkno == blkno && !bad.is_recovered;
+        lost.or_else(|| self.bad_blocks.known().find(is_it))
+    }
+
+    /// Judges the block that has ended the term. Returns false until it has been probed.
+    pub(in crate::server) fn has_judged_resignation(&mut self) -> bool {
+        let Resignations { suspect, confirmed } = &mut self.bad_blocks.resignations;
+        let Some(mut bad) = *suspect else { return true };
+        let Some(probed) = self.bad_blocks.probe.result() else { return false };
+        *suspect = None;
+        match probed {
+            Probed::Bad(cause) => bad.cause = cause,
+            Probed::Valid if bad.cause.is_in_contents() => {}
+            Probed::Valid | Probed::Outage => return true,
+        }
+        let before = confirmed.filter(|(other, _)| is_same(other, &bad)).map_or(0, |it| it.1);
+        *confirmed = Some((bad, before + 1));
+        self.is_stopping |= before + 1 >= TERMS_MAX;
+        true
+    }
+
+    /// The block because of which the server stops, if that is the reason.
+    pub(in crate::server) fn fatal_block(&self) -> Option<BadBlock> {
+        let (bad, terms) = self.bad_blocks.resignations.confirmed?;
+        (terms >= TERMS_MAX).then_some(bad)
+    }
+}
