@@ -21,7 +21,8 @@
 //! ```
 //!
 //! `term` holds the leader's per-term state, with one field for each of `clients`, `locks`,
-//! `request`, `compaction` and `status`. `net` holds the network state, which outlives terms.
+//! `request`, `compaction` and `status`. `net` holds the network state, which outlives terms, as
+//! does the list of `bad_blocks`.
 //!
 //! # Invariants
 //!
@@ -104,7 +105,7 @@ pub struct Server<'m> {
     phase: Phase,
     /// The state that the server uses while it leads.
     leader: LeaderState<'m>,
-    bad_blocks: BadBlocks,
+    bad_blocks: BadBlocks<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
     actions: Deque<Action<'m>, ACTIONS>,
@@ -158,7 +159,7 @@ impl<'m> Server<'m> {
             sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
             phase: Phase::Following,
             leader: LeaderState::carve(arena, limits, config)?,
-            bad_blocks: BadBlocks::default(),
+            bad_blocks: BadBlocks::carve(arena, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
 
@@ -304,7 +305,8 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let (voter, sessions) = (self.voter.poll_timeout(), self.sessions.poll_timeout());
-        let due = [voter, sessions, self.compaction_timeout(), self.next_timer()];
+        let (compaction, bad_blocks) = (self.compaction_timeout(), self.bad_block_timeout());
+        let due = [voter, sessions, compaction, bad_blocks, self.next_timer()];
         due.into_iter().flatten().min()
     }
 

@@ -11,6 +11,8 @@
 //! * `list`: the confirmed blocks.
 //! * `resign`: blocks that end a term.
 //!
+//! The voter checks and heals the super block and its spare; the server only passes that on.
+//!
 //! # Invariants
 //!
 //! * A report is a hint. A block is listed after the leader's own check, and after a claim check:
@@ -35,13 +37,14 @@ use super::request::{Context, Halt, Progress};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::bad_block::BadBlock;
 use crate::format::block::Magic;
-use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
+use crate::format::layout::QUORUM_BLKNO;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{
     BadBlockEntry, BadBlockSummary, Outcome, ScrubRecord, ServerAnswer, Verdict,
 };
 use crate::format::{ClientId, RunId};
 use crate::net::{SessionId, Ticket};
+use crate::quorum::SuperEvent;
 use check::{Check, Finding};
 use core::time::Duration;
 use heapless::Deque;
@@ -165,7 +168,21 @@ fn verdict(bad: &BadBlock) -> Verdict {
 impl<'m> Server<'m> {
     /// The listed bad blocks.
     pub fn bad_blocks(&self) -> impl Iterator<Item = BadBlock> + '_ {
-        self.bad_blocks.list.blocks()
+        self.bad_blocks.list.blocks().chain(self.voter.bad_super_block())
+    }
+
+    /// Logs what the voter has found out about the super block and its spare.
+    pub(super) fn log_super_events(&mut self) {
+        while let Some(event) = self.voter.poll_super_event() {
+            match event {
+                SuperEvent::Bad(bad) => {
+                    self.counters.bad_blocks += 1;
+                    self.events.push(ServerEvent::BadBlock(bad));
+                }
+                SuperEvent::Healed(bad) => self.on_healed(bad, true),
+                SuperEvent::Cleared(bad) => self.on_cleared(bad),
+            }
+        }
     }
 
     /// Handles a report.
@@ -177,14 +194,13 @@ impl<'m> Server<'m> {
         bad: BadBlock,
     ) {
         let source = Source::Report(session, ticket);
-        let blocks = self.config.volume.blocks();
-        let is_possible = match bad.kind {
-            Magic::Super => [SUPER_BLKNO, spare_blkno(blocks)].contains(&bad.blkno),
-            _ => bad.blkno.0 < blocks,
-        };
         let listed = self.bad_blocks.list.on_reported(now, &bad);
         let answer = match listed {
-            _ if !is_possible => Err(ErrorCode::Invalid),
+            _ if bad.blkno.0 >= self.config.volume.blocks() => Err(ErrorCode::Invalid),
+            _ if bad.kind == Magic::Super => {
+                self.voter.check_spare();
+                Ok(verdict(&BadBlock { is_recovered: self.config.volume.is_redundant(), ..bad }))
+            }
             Some(listed) if bad.is_recovered || !listed.is_recovered => Ok(verdict(&listed)),
             _ if self.bad_blocks.suspects.len() >= REPORTS_MAX => Err(ErrorCode::Busy),
             _ => return self.bad_blocks.suspects.push_back((bad, source)).expect("there is room"),
@@ -216,7 +232,8 @@ impl<'m> Server<'m> {
     /// The statistics, and the first listed block from this address on.
     pub(super) fn bad_block_entry(&self, from: u64) -> BadBlockEntry {
         let BadBlocks { list, scrub, .. } = &self.bad_blocks;
-        let count = |state| list.blocks().filter(|bad| bad.is_recovered == state).count() as u32;
+        let count =
+            |state| self.bad_blocks().filter(|bad| bad.is_recovered == state).count() as u32;
         let summary = BadBlockSummary {
             found: self.counters.bad_blocks.into(),
             healed: self.counters.bad_blocks_healed.into(),
@@ -226,7 +243,7 @@ impl<'m> Server<'m> {
             recoverable: count(true).into(),
             overflow: list.overflow().into(),
         };
-        let block = list.blocks().filter(|bad| bad.blkno.0 >= from).min_by_key(|bad| bad.blkno);
+        let block = self.bad_blocks().filter(|bad| bad.blkno.0 >= from).min_by_key(|bad| bad.blkno);
         BadBlockEntry { summary, block }
     }
 

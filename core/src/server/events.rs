@@ -6,7 +6,6 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
-use crate::format::block::Magic;
 use crate::format::wire::ErrorCode;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
@@ -172,7 +171,7 @@ impl fmt::Display for ServerEvent {
                 "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
                  all other runs are still compacted"
             ),
-            ServerEvent::BadBlock(bad) if bad.is_recovered && bad.kind != Magic::Super => {
+            ServerEvent::BadBlock(bad) if bad.is_recovered => {
                 write!(f, "{bad}; its contents are available from other blocks")
             }
             ServerEvent::BadBlock(bad) => write!(f, "{bad}; {REPAIR}"),

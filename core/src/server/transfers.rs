@@ -129,6 +129,7 @@ impl<'m> Server<'m> {
             self.on_probe_read(done);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
             self.voter.handle_completion(now, done);
+            self.log_super_events();
         } else if self.is_in_term() && self.transfers.take_retry(&done) {
             assert!(self.transfers.retries.push_back(done).is_ok(), "capacity was checked");
         } else {

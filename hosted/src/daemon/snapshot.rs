@@ -16,6 +16,7 @@ use outrider_core::client::mount::SnapshotVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::platform::overlay::Overlay;
+use outrider_hosted::sys::log;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -32,6 +33,8 @@ pub(crate) fn read(
     let open = volume.first_open(&root).unwrap_or(Some(Seq(0)));
     let lent = volume.lent(&root).unwrap_or(0);
     // Without the journals, synced files would be missing. They live as long as the mount.
-    let logged: Vec<_> = journals::read(&volume, &root)?.iter().flat_map(Journal::runs).collect();
+    let journals = journals::read_verified(&volume, &root)?;
+    journals.iter().flat_map(Journal::losses).for_each(|loss| log::warn(&loss));
+    let logged: Vec<_> = journals.iter().flat_map(Journal::runs).collect();
     Ok(SnapshotVolume::new(&root, found.blocks(), open, lent, logged.leak()))
 }

@@ -3,17 +3,20 @@
 //! # Invariants
 //!
 //! * Nothing is written, and no server is contacted.
-//! * The entries are those that a replay under the same root would commit.
+//! * The entries are those that a replay under the same root would commit. That takes
+//!   [`read_verified`]: [`read`] assumes that their runs are intact.
 
 use super::reader::{Run, Volume, whole};
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
+use outrider_core::format::bad_block::BadBlock;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::journal::{ENTRY_BLOCKS, JournalEntry, half, unreplayed};
+use outrider_core::format::journal::{ENTRY_BLOCKS, JournalEntry, half, replayable};
 use outrider_core::format::records::{
     ClientKey, ClientPart, ClientRecord, LoanKey, ManifestEntry, Pool, list,
 };
 use outrider_core::format::root::Root;
+use outrider_core::format::run_faults::verify_run;
 use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
 use std::collections::BTreeMap;
@@ -27,6 +30,8 @@ pub(crate) struct Journal {
     volume: block::Volume,
     /// Its first blocks.
     head: Vec<Block>,
+    /// The runs that have lost items, each with a block that is to blame.
+    lost: Vec<(ManifestEntry, Option<BadBlock>)>,
 }
 
 /// Reads the journals of all clients that are recorded in `root`.
@@ -54,7 +59,8 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
                 return Err(Corruption::Bounds);
             }
             let (client, volume) = (ClientId(key.client.get()), volume.super_block.volume());
-            journals.push(Journal { client, blocks, record, volume, head: Vec::new() });
+            let (head, lost) = (Vec::new(), Vec::new());
+            journals.push(Journal { client, blocks, record, volume, head, lost });
         }
         Ok(())
     })?;
@@ -66,11 +72,46 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
     Ok(journals)
 }
 
+/// Like [`read`], and also reads the runs of the entries, as a replay does. No client may be writing
+/// its journal.
+pub(crate) fn read_verified(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
+    let mut journals = read(volume, root)?;
+    let mut buffer = Box::new(Block::ZERO);
+    let read_block = |blkno, to: &mut Block| volume.device.read(blkno).map(|it| *to = *it).is_ok();
+    for journal in &mut journals {
+        let mut lost = Vec::new();
+        journal.entries_if(|run| {
+            let loss = match run.check(volume.super_block.blocks()) {
+                Ok(()) => verify_run(run, &journal.volume, &mut buffer, read_block, drop).map(Some),
+                Err(_) => Some(None),
+            };
+            lost.extend(loss.map(|bad| (*run, bad)));
+            loss.is_none()
+        });
+        journal.lost = lost;
+    }
+    Ok(journals)
+}
+
 impl Journal {
-    /// The newest entry of each uncommitted transaction.
+    /// The newest usable entry of each uncommitted transaction.
     pub(crate) fn unreplayed(&self) -> impl Iterator<Item = JournalEntry<'_>> {
-        let head = std::array::from_fn(|at| &self.head[at]);
-        unreplayed(head, &self.volume, self.blocks.start(), (self.client, &self.record))
+        self.entries_if(|run| self.lost.iter().all(|(lost, _)| lost != run)).into_iter()
+    }
+
+    fn entries_if(&self, is_intact: impl FnMut(&ManifestEntry) -> bool) -> Vec<JournalEntry<'_>> {
+        let (head, owner) = (std::array::from_fn(|at| &self.head[at]), (self.client, &self.record));
+        replayable(head, &self.volume, self.blocks.start(), owner, is_intact).to_vec()
+    }
+
+    /// A message for each block that keeps an entry from being replayed.
+    pub(crate) fn losses(&self) -> Vec<String> {
+        let client = self.client;
+        let describe = |bad| format!("{bad}; the last syncs of client {client} are lost");
+        let mut losses: Vec<_> =
+            self.lost.iter().filter_map(|(_, bad)| bad.map(describe)).collect();
+        losses.dedup();
+        losses
     }
 
     /// The number of uncommitted entries.

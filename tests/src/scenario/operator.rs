@@ -1,24 +1,22 @@
-//! An operator that requests a manual fence of a client until a leader accepts it.
+//! An operator that repeats a request on an admin connection until a leader accepts it.
 
 use super::leader_link::LeaderConnection;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::{Machine, Role};
-use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, Outcome};
+use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Verdict};
 use outrider_core::net::Incoming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Instant, StreamId};
 use std::collections::VecDeque;
 
 /// The operator's program.
-pub(super) struct ManualFence {
+pub(super) struct AdminRequest {
     pub(super) volume: Super,
-    /// The client to fence.
-    pub(super) client: ClientId,
+    pub(super) request: ClientRequest<'static>,
 }
 
 /// Its node.
@@ -26,13 +24,23 @@ pub(super) struct Operator {
     caller: LeaderConnection,
     entropy: Rng,
     actions: VecDeque<Action<'static>>,
-    client: ClientId,
+    request: ClientRequest<'static>,
     has_asked: bool,
-    /// Whether a leader has confirmed that the client is removed.
+    /// Whether a leader has accepted the request.
     pub(super) is_accepted: bool,
+    /// The answer, if the request was the report of a bad block.
+    pub(super) verdict: Option<Verdict>,
 }
 
-impl ManualFence {
+impl Operator {
+    /// Makes another request, once the last has been accepted.
+    pub(super) fn ask(&mut self, request: ClientRequest<'static>) {
+        (self.request, self.verdict) = (request, None);
+        (self.has_asked, self.is_accepted) = (false, false);
+    }
+}
+
+impl AdminRequest {
     fn carve(&self, arena: &mut Arena<'static>) -> LeaderConnection {
         let limits = MountLimits::small().session;
         LeaderConnection::carve(
@@ -46,7 +54,7 @@ impl ManualFence {
     }
 }
 
-impl Program for ManualFence {
+impl Program for AdminRequest {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
         self.carve(&mut arena);
@@ -55,12 +63,13 @@ impl Program for ManualFence {
 
     fn start(&self, boot: Boot) -> Box<dyn Guest> {
         let caller = self.carve(&mut Arena::new(boot.region).expect("regions are aligned"));
-        let (entropy, actions, client) = (boot.entropy, VecDeque::new(), self.client);
+        let (entropy, actions, request) = (boot.entropy, VecDeque::new(), self.request);
         Box::new(Operator {
             caller,
             entropy,
             actions,
-            client,
+            request,
+            verdict: None,
             has_asked: false,
             is_accepted: false,
         })
@@ -78,14 +87,15 @@ impl Node<'static> for Operator {
         while session.poll_event().is_some() {}
         if let Some(Incoming::Answer(_, outcome)) = session.head() {
             self.is_accepted = matches!(outcome, Outcome::Done(_));
+            if let Outcome::Done(ServerAnswer::ReportBadBlock(verdict)) = outcome {
+                self.verdict = Some(verdict);
+            }
             self.has_asked = self.is_accepted;
             let ticket = session.take(now).expect("it is at the head");
             session.recorded(ticket);
         }
         if session.is_up() && !self.has_asked {
-            let request =
-                ClientRequest::Fence(FenceConfirmation { client: self.client, nonce: None });
-            self.has_asked = session.request(&request).is_ok();
+            self.has_asked = session.request(&self.request).is_ok();
         }
         session.step(now);
         self.caller.dial(now, &mut self.actions);

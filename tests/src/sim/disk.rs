@@ -533,6 +533,13 @@ impl Disk {
         self.dead_paths.extend(hosts);
     }
 
+    /// Replaces the contents of a block behind the hosts' backs.
+    pub fn overwrite(&mut self, blkno: BlockNo, block: Rc<Block>) {
+        self.cache.remove(&blkno.0);
+        self.medium.write(blkno.0, block);
+        self.note_change(blkno.0);
+    }
+
     /// Makes reads of a block fail until it is rewritten, or makes them succeed again.
     pub fn make_unreadable(&mut self, blkno: BlockNo, unreadable: bool) {
         match unreadable {

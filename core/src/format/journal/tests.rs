@@ -56,6 +56,23 @@ fn replay_follows_newest_entry_of_each_transaction() {
 }
 
 #[test]
+fn entry_with_lost_run_gives_way_to_its_predecessor() {
+    let (blocks, nonce) = (journal(&AUTHOR), AUTHOR.nonce);
+    let record = ClientRecord { nonce, entries_void: 2.into(), ..ClientRecord::new_zeroed() };
+    // The run with this number, in the order of verification, has lost items.
+    let numbers = |lost: usize| -> Vec<u64> {
+        let mut runs = 0..;
+        let is_intact = |_: &ManifestEntry| runs.next() != Some(lost);
+        let owner = (AUTHOR.client, &record);
+        let entries = replayable(blocks.each_ref(), &VOLUME, START, owner, is_intact);
+        entries.iter().map(|entry| entry.number).collect()
+    };
+    assert_eq!(numbers(2 * RUNS_MAX), [6, 9]);
+    assert_eq!(numbers(2 * RUNS_MAX - 1), [6, 8]);
+    assert_eq!(numbers(0), [5], "the next transaction builds on the lost entry");
+}
+
+#[test]
 fn entries_of_other_clients_are_ignored() {
     assert_eq!(numbers(&journal(&JournalOwner { client: ClientId(2), ..AUTHOR }), 2), []);
     // A volume that was rolled back to an older root reuses client IDs.

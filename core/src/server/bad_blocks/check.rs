@@ -6,7 +6,6 @@
 //!                        ^                        | the run has left its place
 //!                        +------------------------+
 //!   node or root:    Probing --> Healing --> Done
-//!   super block:     Probing --> Done
 //! ```
 //!
 //! # Invariants
@@ -126,12 +125,12 @@ impl Check {
             Magic::RunItems | Magic::RunIndex | Magic::RunFilter | Magic::RunParity => {
                 Stage::Locating(manifest::key(0, &Rank { order: 0, first: Key::MIN.into() }))
             }
-            Magic::Btree | Magic::Root | Magic::Super => {
+            Magic::Btree | Magic::Root => {
                 probe.begin(&self.bad, None);
                 Stage::Probing
             }
             // These are overwritten in place, and the trees do not refer to them.
-            Magic::Quorum | Magic::JournalEntry | Magic::EvictionEpoch => {
+            Magic::Super | Magic::Quorum | Magic::JournalEntry | Magic::EvictionEpoch => {
                 Stage::Done(Finding::Unused)
             }
         }
@@ -183,7 +182,6 @@ impl Check {
             (Probed::Outage, _) => Stage::Done(Finding::Unknown),
             _ if self.bad.run().is_some() && self.run.is_none() => self.unused(),
             (Probed::Valid, _) if !self.trusts_report => Stage::Done(Finding::Valid),
-            (_, Magic::Super) => self.found(Finding::Bad, true),
             // A copy of the node would have the same fault.
             (Probed::Valid, Magic::Btree | Magic::Root) => self.found(Finding::Bad, false),
             (Probed::Bad(_), Magic::Btree | Magic::Root) => Stage::Healing(HealJob::new(&self.bad)),

@@ -137,11 +137,58 @@ impl<'m> Probe<'m> {
             (Magic::Btree, None) => {
                 open(block, &self.volume, header).and_then(|()| btree::parse(block))
             }
-            (Magic::Super, None) => {
-                let header = ExpectedHeader { seq: None, ..*header };
-                open(block, &Volume { crc_seed: 0, ..self.volume }, &header)
-            }
             (_, None) => open(block, &self.volume, header),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::block::seal;
+    use crate::mutant::activate;
+    use outrider_hal::{IoError, Tag};
+
+    const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9, is_redundant: false };
+    const TARGET: BlockNo = BlockNo(500);
+    const CONTROL: BlockNo = BlockNo(32);
+
+    /// Probes a valid block. `fails` gets the address and the number of each read.
+    fn probed(fails: impl Fn(BlockNo, u32) -> bool) -> Probed {
+        let mut block = Block::ZERO;
+        let (buffer, state) = (Some(&mut block), State::Idle);
+        let mut probe = Probe {
+            volume: VOLUME,
+            control: CONTROL,
+            buffer,
+            state,
+            failures: 0,
+            is_outdated: false,
+        };
+        let (kind, cause) = (Magic::Root, Cause::Unreadable);
+        probe.begin(&BadBlock { blkno: TARGET, kind, seq: 3, cause, is_recovered: false }, None);
+        for number in 0.. {
+            let Some(BlockOp::Read(blkno, block)) = probe.poll_read() else { break };
+            seal(block, &VOLUME, kind, blkno, 3);
+            let result = if fails(blkno, number) { Err(IoError::Device) } else { Ok(()) };
+            let op = BlockOp::Read(blkno, block);
+            probe.handle_completion(Completion { tag: Tag(0), op, result });
+        }
+        probe.result().unwrap()
+    }
+
+    #[test]
+    fn only_persistent_read_error_makes_block_bad() {
+        assert_eq!(probed(|blkno, _| blkno == TARGET), Probed::Bad(Cause::Unreadable));
+        assert_eq!(probed(|blkno, number| blkno == TARGET && number < 4), Probed::Valid);
+    }
+
+    #[test]
+    fn outage_taken_for_bad_block_is_caught() {
+        assert_eq!(probed(|_, _| true), Probed::Outage);
+        activate(Some(Mutant::OutageMakesBlocksBad));
+        let mutated = probed(|_, _| true);
+        activate(None);
+        assert_eq!(mutated, Probed::Bad(Cause::Unreadable));
     }
 }

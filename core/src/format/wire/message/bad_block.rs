@@ -34,7 +34,7 @@ record! {
         finished_ms: U64,
         /// Its duration in milliseconds, until this request.
         duration_ms: U64,
-        /// Number of its findings, including those that are not bad blocks.
+        /// Number of its findings that need a repair, whether or not they are bad blocks.
         findings: U32,
         /// Zero.
         reserved: [u8; 4],
