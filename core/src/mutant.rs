@@ -330,6 +330,20 @@ mutants! {
     FragmentsUnused,
     /// Speculative preallocation is neither limited nor reclaimed.
     PreallocationKept,
+    /// A journal entry is recorded without reading its runs.
+    ReplayUnverified,
+    /// A mount reports no bad block to the leader.
+    BadBlockNotReported,
+    /// A mount does not report a listed bad block to the next leader.
+    BadBlockNotReportedAgain,
+    /// The rewrite of a run with a bad block drops its tombstones.
+    RewriteDropsTombstones,
+    /// The rewrite of a run with a bad block becomes the newest run.
+    RewriteChangesOrder,
+    /// The leader lists a reported block that only an older root refers to.
+    StaleReportListed,
+    /// A read error makes a block bad although no other block can be read either.
+    OutageMakesBlocksBad,
     /// statfs reports the server's numbers without the mount's own changes.
     StatfsOmitsOwnChanges,
 }

@@ -72,6 +72,10 @@
 //!   ENOSPC.
 //! * [`Mutant::ReturnedUnwritten`]: it takes a write that is aborted at that moment. A core test
 //!   checks which blocks would be returned.
+//! * [`Mutant::ReplayUnverified`], [`Mutant::BadBlockNotReported`],
+//!   [`Mutant::BadBlockNotReportedAgain`], [`Mutant::RewriteDropsTombstones`],
+//!   [`Mutant::RewriteChangesOrder`], [`Mutant::StaleReportListed`],
+//!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
 //!   journal has a change, plus a second fault.
@@ -80,7 +84,7 @@
 //!
 //! * Every mutant has an entry in [`detectors`].
 
-use crate::scenario::scripted::{self, Script, journals};
+use crate::scenario::scripted::{self, Script, bad_blocks, journals};
 use crate::scenario::{Scenario, chaos, full, mount, permissions, readers, register, server};
 use outrider_core::mutant::Mutant;
 
@@ -321,6 +325,17 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::LoggedFreesLock => {
             (Some((&mount::SCENARIO, 20)), Detector::Script(journals::HANDED_OVER))
+        }
+        Mutant::ReplayUnverified => (None, Detector::Script(bad_blocks::JOURNAL_CORRUPT)),
+        Mutant::BadBlockNotReportedAgain => {
+            (None, Detector::Script(bad_blocks::WITHOUT_REDUNDANCY))
+        }
+        Mutant::StaleReportListed => (None, Detector::Script(bad_blocks::FALSE_REPORTS)),
+        Mutant::BadBlockNotReported
+        | Mutant::RewriteDropsTombstones
+        | Mutant::RewriteChangesOrder => (None, Detector::Script(bad_blocks::RUNS_HEALED)),
+        Mutant::OutageMakesBlocksBad => {
+            (None, Detector::Core("outage_taken_for_bad_block_is_caught"))
         }
         Mutant::ReplayedTwice => (None, Detector::Script(journals::HANDED_OVER)),
         Mutant::EntryWithoutBase => (None, Detector::Script(journals::FLUSH_FAILS)),

@@ -8,6 +8,7 @@
 //! * The only randomness is the ordinary jitter of devices and networks. The script injects every
 //!   fault.
 
+pub mod bad_blocks;
 mod calls;
 mod copies;
 mod feeds;
@@ -87,6 +88,13 @@ pub const ALL: &[Script] = &[
     journals::syncfs::IN_OUTAGE,
     journals::syncfs::IDLE,
     journals::syncfs::UNMOUNT_IN_OUTAGE,
+    bad_blocks::RUNS_HEALED,
+    bad_blocks::TREES_HEALED,
+    bad_blocks::WITHOUT_REDUNDANCY,
+    bad_blocks::FALSE_REPORTS,
+    bad_blocks::NODE_LOST,
+    bad_blocks::JOURNAL_CORRUPT,
+    bad_blocks::UNDER_LOAD,
 ];
 
 /// No faults.

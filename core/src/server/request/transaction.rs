@@ -125,6 +125,10 @@ pub(super) fn validate_changes(
         return Err(Halt::Refuse(ErrorCode::Invalid));
     }
     use_loans(written, cx.volume_blocks, loans)?;
+    // A replay has read all blocks of its runs, and accepts a bad last one.
+    if written.pool == Pool::Journal {
+        return Ok(());
+    }
     match are_on_device(written.runs.iter().map(|run| &run.entry), cache, pins)? {
         true => Ok(()),
         false => Err(Halt::Refuse(ErrorCode::NotArrived)),

@@ -332,7 +332,8 @@ fn await_healing(stage: &mut Fixture, bad: &BadBlock) -> Result<(), Violation> {
 fn report(world: &mut World, volume: &Super, bad: BadBlock) -> Result<Verdict, Violation> {
     let request = ClientRequest::ReportBadBlock(bad);
     let host = world.hosts().find(|host| world.guest::<Operator>(*host).is_some());
-    let host = host.unwrap_or_else(|| world.add_host("scrub", AdminRequest { volume: *volume, request }));
+    let host =
+        host.unwrap_or_else(|| world.add_host("scrub", AdminRequest { volume: *volume, request }));
     world.with(host, |at: &mut Operator, _| at.ask(request));
     let verdict = |world: &World| world.guest::<Operator>(host).and_then(|at| at.verdict);
     let is_answered = world.run_until(MINUTE, |world| verdict(world).is_some())?;
@@ -347,7 +348,8 @@ fn await_events(world: &mut World, events: &[ServerEvent]) -> Result<(), Violati
     while !left.is_empty() && world.now() < deadline {
         run(world, MILLI * 50)?;
         for host in world.hosts() {
-            while let Some(Some(event)) = world.with(host, |at: &mut Server<'_>, _| at.poll_event()) {
+            while let Some(Some(event)) = world.with(host, |at: &mut Server<'_>, _| at.poll_event())
+            {
                 left = left.strip_prefix(&[event]).unwrap_or(left);
                 seen.push(event);
             }

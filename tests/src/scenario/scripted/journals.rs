@@ -3,7 +3,7 @@
 //!
 //! Power cuts at every write are covered by the [crash tests](crate::crash).
 
-mod stage;
+pub(super) mod stage;
 pub mod syncfs;
 
 use super::calls::{File, begin, call, change, create_named, fsync, outcome, write};
@@ -18,8 +18,9 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
 use outrider_core::client::op::{FallocateMode, Op};
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::journal::ENTRY_BLOCKS;
-use outrider_core::format::{BLOCK_BYTES, BlockNo};
 use outrider_core::server::Server;
 use stage::{Fixture, OTHER, WRITER, counted, name, writer};
 use std::time::Duration;
@@ -184,11 +185,11 @@ fn dies_in_replay() -> Result<(), Violation> {
     let mut stage = Fixture::new(&[Fault::DiskHeldWrite])?;
     let leader = stage.leader();
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
-    let last = stage.journal().runs.last().expect("it has some").extent().last();
-    stage.world.disk_mut().make_unreadable(last, true);
+    let last = stage.journal().runs.last().expect("it has some").extent();
+    make_unreadable(&mut stage, last, true);
     stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
     run(&mut stage.world, SECOND * 2)?;
-    stage.world.disk_mut().make_unreadable(last, false);
+    make_unreadable(&mut stage, last, false);
     // Its last writes of the replay land after another leader has finished it.
     stage.until("the replay continues", |world| {
         counted(world, |counters| counters.replayed) > 1 && world.disk().is_writing(leader)
@@ -200,9 +201,9 @@ fn dies_in_replay() -> Result<(), Violation> {
     stage.audit()
 }
 
-fn make_unreadable(stage: &mut Fixture, journal: BlockNo, is_so: bool) {
-    (0..ENTRY_BLOCKS)
-        .for_each(|at| stage.world.disk_mut().make_unreadable(journal.plus(at), is_so));
+fn make_unreadable(stage: &mut Fixture, blocks: Extent, is_so: bool) {
+    (0..blocks.len())
+        .for_each(|at| stage.world.disk_mut().make_unreadable(blocks.start().plus(at), is_so));
 }
 
 /// A journal is unreadable under two successive leaders, while another mount looks up its files and
@@ -214,7 +215,7 @@ fn unreadable() -> Result<(), Violation> {
     let mut stage = Fixture::new(&[])?;
     let own = create_named(&mut stage.world, OTHER, "other's")?;
     let ino = stage.sync("first")?.ino;
-    let journal = stage.journal().start;
+    let journal = Extent::new(stage.journal().start, ENTRY_BLOCKS);
     make_unreadable(&mut stage, journal, true);
     stage.world.crash(WRITER);
     for sec in 0..15 {
@@ -246,8 +247,8 @@ fn abandoned() -> Result<(), Violation> {
     stage.sync("lost")?;
     stage.synced.insert("lost".to_owned(), None);
     let journal = stage.journal();
-    let last = journal.runs.last().expect("it has some").extent().last();
-    stage.world.disk_mut().make_unreadable(last, true);
+    let last = journal.runs.last().expect("it has some").extent();
+    make_unreadable(&mut stage, last, true);
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 15)?;
     stage.fence_manually(journal.client)?;

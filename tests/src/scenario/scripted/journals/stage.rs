@@ -1,4 +1,4 @@
-//! The fixture of the journal scripts: two servers, a mount that syncs, and a second mount.
+//! The fixture of the journal and bad block scripts: two servers, a mount that syncs, and a second mount.
 //!
 //! # Invariants
 //!
@@ -11,8 +11,11 @@ use crate::check::Violation;
 use crate::check::image::first_corruption;
 use crate::fixtures::journals::{self, Journal};
 use crate::scenario::leader;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
-use crate::scenario::operator::{ManualFence, Operator};
+use crate::scenario::mount::{
+    MountProgram, ServerProgram, formatted, formatted_without_redundancy,
+};
+use crate::scenario::operator::{AdminRequest, Operator};
+use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
@@ -24,50 +27,75 @@ use outrider_core::client::mount::{Mount, MountLimits, MountState};
 use outrider_core::client::op::{NameBuf, Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
-use outrider_core::server::{Counters, Server};
+use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation};
+use outrider_core::server::{Counters, Server, ServerLimits};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const SERVERS: u16 = 2;
-pub(super) const WRITER: HostId = HostId(SERVERS);
-pub(super) const OTHER: HostId = HostId(SERVERS + 1);
+pub(in crate::scenario::scripted) const WRITER: HostId = HostId(SERVERS);
+pub(in crate::scenario::scripted) const OTHER: HostId = HostId(SERVERS + 1);
 
-pub(super) struct Fixture {
-    pub(super) world: World,
-    volume: Super,
+pub(in crate::scenario::scripted) struct Fixture {
+    pub(in crate::scenario::scripted) world: World,
+    pub(in crate::scenario::scripted) volume: Super,
     /// The expected contents of each file; `None` if it must not exist.
-    pub(super) synced: BTreeMap<String, Option<Vec<u8>>>,
+    pub(in crate::scenario::scripted) synced: BTreeMap<String, Option<Vec<u8>>>,
 }
 
-pub(super) fn name(name: &str) -> NameBuf {
+pub(in crate::scenario::scripted) fn name(name: &str) -> NameBuf {
     NameBuf::parse(name.as_bytes()).expect("a name")
 }
 
 /// The sum of a counter of the servers that run.
-pub(super) fn counted(world: &World, counter: fn(Counters) -> u64) -> u64 {
+pub(in crate::scenario::scripted) fn counted(world: &World, counter: fn(Counters) -> u64) -> u64 {
     let servers = world.hosts().filter_map(|host| world.guest::<Server<'static>>(host));
     servers.map(|server| counter(server.counters())).sum()
 }
 
-pub(super) fn writer(world: &World) -> &Mount<'static> {
+pub(in crate::scenario::scripted) fn writer(world: &World) -> &Mount<'static> {
     &world.guest::<Platform>(WRITER).expect("it runs").mount
 }
 
 impl Fixture {
     /// Starts all hosts. The given faults occur at every opportunity.
-    pub(super) fn new(faults: &[Fault]) -> Result<Fixture, Violation> {
+    pub(in crate::scenario::scripted) fn new(faults: &[Fault]) -> Result<Fixture, Violation> {
         Fixture::with_limits(faults, MountLimits::small())
     }
 
     /// As [`new`](Self::new), with these limits for both mounts.
-    pub(super) fn with_limits(faults: &[Fault], limits: MountLimits) -> Result<Fixture, Violation> {
-        let ((image, volume), root, survives) =
-            (formatted(SERVERS), Rng::new(15), FaultSet::of(faults));
+    pub(in crate::scenario::scripted) fn with_limits(
+        faults: &[Fault],
+        limits: MountLimits,
+    ) -> Result<Fixture, Violation> {
+        Fixture::start(faults, limits, formatted(SERVERS), None)
+    }
+
+    /// Starts all hosts without faults. The servers compact as rarely as real ones.
+    pub(in crate::scenario::scripted) fn on_volume(
+        is_redundant: bool,
+    ) -> Result<Fixture, Violation> {
+        let formatted = if is_redundant { formatted } else { formatted_without_redundancy };
+        let server = ServerLimits::for_clients(8);
+        Fixture::start(&[], MountLimits::small(), formatted(SERVERS), Some(server))
+    }
+
+    fn start(
+        faults: &[Fault],
+        limits: MountLimits,
+        (image, volume): (DiskImage, Super),
+        server: Option<ServerLimits>,
+    ) -> Result<Fixture, Violation> {
+        let (root, survives) = (Rng::new(15), FaultSet::of(faults));
         let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
         let injector = FaultInjector::fixed(&root, promise, survives, 1_000_000);
         let mut world = World::with_injector(&root, injector, image);
         for me in 0..SERVERS {
-            world.add_host("server", ServerProgram::new(me, volume));
+            let program = ServerProgram::new(me, volume);
+            world.add_host(
+                "server",
+                ServerProgram { limits: server.unwrap_or(program.limits), ..program },
+            );
         }
         for _ in [WRITER, OTHER] {
             world.add_host("mount", MountProgram::new(volume, limits));
@@ -78,7 +106,7 @@ impl Fixture {
     }
 
     /// Boots what is down, and waits for both mounts.
-    pub(super) fn boot(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn boot(&mut self) -> Result<(), Violation> {
         self.world.hosts().for_each(|host| self.world.boot(host));
         let is_mounted = |at: &Platform| at.mount.state() == MountState::Mounted;
         self.until("both are mounted", |world| {
@@ -86,12 +114,16 @@ impl Fixture {
         })
     }
 
-    pub(super) fn require(&self, what: &str, is_so: bool) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn require(
+        &self,
+        what: &str,
+        is_so: bool,
+    ) -> Result<(), Violation> {
         let (at, what) = (self.world.now(), format!("expectation failed: {what}"));
         if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
     }
 
-    pub(super) fn until(
+    pub(in crate::scenario::scripted) fn until(
         &mut self,
         what: &str,
         so: impl FnMut(&World) -> bool,
@@ -100,24 +132,33 @@ impl Fixture {
         self.require(what, is_so)
     }
 
-    pub(super) fn leader(&self) -> HostId {
+    pub(in crate::scenario::scripted) fn leader(&self) -> HostId {
         leader(&self.world).expect("there is a leader")
     }
 
+    pub(in crate::scenario::scripted) fn await_state(
+        &mut self,
+        host: HostId,
+        state: MountState,
+    ) -> Result<(), Violation> {
+        let is_so = |at: &Platform| at.mount.state() == state;
+        self.until(&format!("a mount is {state:?}"), |world| world.guest(host).is_some_and(is_so))
+    }
+
     /// Partitions the writer from all servers.
-    pub(super) fn partition(&mut self, how_long: Duration) {
+    pub(in crate::scenario::scripted) fn partition(&mut self, how_long: Duration) {
         partition(&mut self.world, WRITER, SERVERS, how_long);
     }
 
     /// Shuts down all servers.
-    pub(super) fn stop_servers(&mut self) {
+    pub(in crate::scenario::scripted) fn stop_servers(&mut self) {
         for host in (0..SERVERS).map(HostId) {
             self.world.with(host, |server: &mut Server<'_>, _| server.stop());
         }
     }
 
     /// The writer's journal.
-    pub(super) fn journal(&self) -> Journal {
+    pub(in crate::scenario::scripted) fn journal(&self) -> Journal {
         let (image, client) = (self.world.disk().image(), writer(&self.world).client());
         let root = journals::newest_root(&image, &self.volume).expect("it is in use");
         let mut all = journals::read(&image, &self.volume, &root).into_iter();
@@ -125,26 +166,26 @@ impl Fixture {
     }
 
     /// Creates a file on the writer, with its name as its contents.
-    pub(super) fn put(&mut self, name: &str) -> Result<File, Violation> {
+    pub(in crate::scenario::scripted) fn put(&mut self, name: &str) -> Result<File, Violation> {
         let file = create_named(&mut self.world, WRITER, name)?;
         write(&mut self.world, file, 0, name.as_bytes())?;
         Ok(file)
     }
 
     /// As [`put`](Self::put), followed by fsync.
-    pub(super) fn sync(&mut self, name: &str) -> Result<File, Violation> {
+    pub(in crate::scenario::scripted) fn sync(&mut self, name: &str) -> Result<File, Violation> {
         let file = self.put(name)?;
         call(&mut self.world, WRITER, fsync(file))?;
         self.expect_file(name, name.as_bytes());
         Ok(file)
     }
 
-    pub(super) fn expect_file(&mut self, name: &str, data: &[u8]) {
+    pub(in crate::scenario::scripted) fn expect_file(&mut self, name: &str, data: &[u8]) {
         self.synced.insert(name.to_owned(), Some(data.to_vec()));
     }
 
     /// Waits up to `how_long` for an fsync. If it succeeds, the audit will expect the file.
-    pub(super) fn try_sync(
+    pub(in crate::scenario::scripted) fn try_sync(
         &mut self,
         name: &str,
         call: u64,
@@ -158,21 +199,29 @@ impl Fixture {
     }
 
     /// Waits until the writer has handed another transaction to its session.
-    pub(super) fn await_transaction(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn await_transaction(&mut self) -> Result<(), Violation> {
         let before = writer(&self.world).counters().transactions;
         self.until("a transaction is sent", |world| writer(world).counters().transactions > before)
     }
 
     /// Fences the client manually, and waits until the leader has accepted that.
-    pub(super) fn fence_manually(&mut self, client: ClientId) -> Result<(), Violation> {
-        let host = self.world.add_host("operator", ManualFence { volume: self.volume, client });
+    pub(in crate::scenario::scripted) fn fence_manually(
+        &mut self,
+        client: ClientId,
+    ) -> Result<(), Violation> {
+        let request = ClientRequest::Fence(FenceConfirmation { client, nonce: None });
+        let host = self.world.add_host("operator", AdminRequest { volume: self.volume, request });
         self.until("the manual fence is accepted", |world| {
             world.guest(host).is_some_and(|at: &Operator| at.is_accepted)
         })
     }
 
     /// Opens a file, if it is there.
-    pub(super) fn open(&mut self, host: HostId, file: &str) -> Result<Option<File>, Violation> {
+    pub(in crate::scenario::scripted) fn open(
+        &mut self,
+        host: HostId,
+        file: &str,
+    ) -> Result<Option<File>, Violation> {
         let lookup = begin(&mut self.world, host, Op::Lookup { dir: ROOT, name: name(file) });
         let found = outcome(&mut self.world, host, lookup, MINUTE)?;
         self.require("a lookup ends", found.is_some())?;
@@ -187,7 +236,12 @@ impl Fixture {
     }
 
     /// Checks that the other mount finds everything synced, and that the volume is consistent.
-    pub(super) fn audit(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn audit(&mut self) -> Result<(), Violation> {
+        self.audit_files()?;
+        self.audit_volume()
+    }
+
+    pub(in crate::scenario::scripted) fn audit_files(&mut self) -> Result<(), Violation> {
         for (name, synced) in self.synced.clone() {
             let mut found = None;
             if let Some(File { ino, handle, .. }) = self.open(OTHER, &name)? {
@@ -197,12 +251,16 @@ impl Fixture {
             }
             self.require(&format!("the file {name:?} is as it was synced"), found == synced)?;
         }
+        Ok(())
+    }
+
+    pub(in crate::scenario::scripted) fn audit_volume(&self) -> Result<(), Violation> {
         let wrong = first_corruption(&self.world.disk().image(), &self.volume);
         self.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())
     }
 
     /// Crashes the writer, and checks that nothing is lost.
-    pub(super) fn crash_and_audit(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn crash_and_audit(&mut self) -> Result<(), Violation> {
         self.world.crash(WRITER);
         self.audit()
     }
