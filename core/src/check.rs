@@ -288,6 +288,11 @@ impl<'m> Check<'m> {
         self.log.findings.pop_front()
     }
 
+    /// Counts a finding that the caller has made outside the root's trees, in a journal.
+    pub fn count_finding(&mut self) {
+        self.log.count += 1;
+    }
+
     /// Whether the check has ended.
     #[must_use]
     pub fn is_done(&self) -> bool {

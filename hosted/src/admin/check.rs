@@ -11,14 +11,16 @@ use crate::admin::pin::RootPin;
 use crate::admin::throttle::Throttled;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, carved, drive};
-use crate::volume::journals::{self, Journal};
+use crate::volume::journals::{self, Journal, Loss};
 use crate::volume::reader::Volume;
 use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
+use outrider_hal::IoError;
 use outrider_hosted::platform::disk::Access;
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -49,6 +51,8 @@ pub(crate) struct Checked {
     pub(crate) pinned: bool,
     /// The number of journal entries that the checked root lacks; `None` if they are unreadable.
     pub(crate) unreplayed: Option<u64>,
+    /// The blocks that cost journal entries. Each is also a finding.
+    pub(crate) journal_losses: Vec<Loss>,
 }
 
 impl Checked {
@@ -149,7 +153,7 @@ pub(crate) fn check_volume(
             },
         )?;
     }
-    let (check, name) = (throttled.node, reader.name());
+    let (mut check, name) = (throttled.node, reader.name());
     if check.is_busy() {
         return Err(Failure::new(format!(
             "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \
@@ -160,9 +164,31 @@ pub(crate) fn check_volume(
         return Err(Failure::new(format!("the check of {name} did not complete")));
     }
     let volume = Volume { device: reader, super_block: volume };
-    let journals = check.root().and_then(|root| journals::read(&volume, root).ok());
+    let journals = check.root().and_then(|root| read_journals(&volume, root, pin.is_some()));
+    let journal_losses: Vec<_> = journals.iter().flatten().flat_map(Journal::losses).collect();
+    for loss in &journal_losses {
+        findings.push(journal_finding(&loss.bad));
+        check.count_finding();
+    }
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(RootPin::holds);
-    Ok(Checked { volume: volume.super_block, check, findings, pinned, unreplayed })
+    Ok(Checked { volume: volume.super_block, check, findings, pinned, unreplayed, journal_losses })
+}
+
+/// Reads the journals. Their runs are verified if no leader is serving; a leader does that itself
+/// when it replays them.
+fn read_journals(volume: &Volume, root: &Root, has_leader: bool) -> Option<Vec<Journal>> {
+    let is_newest = || volume.newest_root().is_ok_and(|newest| newest.rank() == root.rank());
+    let verified = (!has_leader).then(|| journals::read_verified(volume, root).ok()).flatten();
+    verified.filter(|_| is_newest()).or_else(|| journals::read(volume, root).ok())
+}
+
+/// The finding for a lost block of a journal's run. It names no run, since the manifest has none.
+fn journal_finding(bad: &BadBlock) -> Finding {
+    let wrong = match bad.cause {
+        Cause::Corrupt(what) => Problem::Corrupt(what),
+        Cause::Unreadable => Problem::Io(IoError::Device),
+    };
+    Finding { id: Id::RunItems, blkno: bad.blkno, blocks: 1, key: None, wrong, run: None }
 }

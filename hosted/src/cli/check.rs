@@ -183,6 +183,9 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
     if let Some(limit) = check.limit() {
         text += &skipped_checks(limit);
     }
+    for loss in &checked.journal_losses {
+        text += &format!("{loss}\n");
+    }
     if let Some(entries @ 1..) = checked.unreplayed {
         text += &format!(
             "{entries} journal entries are not replayed yet; their clients or the next leader will \

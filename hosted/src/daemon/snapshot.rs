@@ -34,7 +34,7 @@ pub(crate) fn read(
     let lent = volume.lent(&root).unwrap_or(0);
     // Without the journals, synced files would be missing. They live as long as the mount.
     let journals = journals::read_verified(&volume, &root)?;
-    journals.iter().flat_map(Journal::losses).for_each(|loss| log::warn(&loss));
+    journals.iter().flat_map(Journal::losses).for_each(|loss| log::warn(&loss.to_string()));
     let logged: Vec<_> = journals.iter().flat_map(Journal::runs).collect();
     Ok(SnapshotVolume::new(&root, found.blocks(), open, lent, logged.leak()))
 }

@@ -20,6 +20,7 @@ use outrider_core::format::run_faults::verify_run;
 use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// A client's journal.
 pub(crate) struct Journal {
@@ -32,6 +33,20 @@ pub(crate) struct Journal {
     head: Vec<Block>,
     /// The runs that have lost items, each with a block that is to blame.
     lost: Vec<(ManifestEntry, Option<BadBlock>)>,
+}
+
+/// A block that keeps an entry of a client's journal from being replayed.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Loss {
+    client: ClientId,
+    pub(crate) bad: BadBlock,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Loss { client, bad } = self;
+        write!(f, "{bad}; the last syncs in the journal of client {client} are not replayed")
+    }
 }
 
 /// Reads the journals of all clients that are recorded in `root`.
@@ -72,8 +87,8 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
     Ok(journals)
 }
 
-/// Like [`read`], and also reads the runs of the entries, as a replay does. No client may be writing
-/// its journal.
+/// Like [`read`], and also reads the runs of the entries, as a replay does. The result holds only if no
+/// commit has followed `root`: a client reuses the blocks of entries that are committed.
 pub(crate) fn read_verified(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
     let mut journals = read(volume, root)?;
     let mut buffer = Box::new(Block::ZERO);
@@ -104,12 +119,10 @@ impl Journal {
         replayable(head, &self.volume, self.blocks.start(), owner, is_intact).to_vec()
     }
 
-    /// A message for each block that keeps an entry from being replayed.
-    pub(crate) fn losses(&self) -> Vec<String> {
-        let client = self.client;
-        let describe = |bad| format!("{bad}; the last syncs of client {client} are lost");
-        let mut losses: Vec<_> =
-            self.lost.iter().filter_map(|(_, bad)| bad.map(describe)).collect();
+    /// The blocks that keep entries from being replayed.
+    pub(crate) fn losses(&self) -> Vec<Loss> {
+        let loss = |bad| Loss { client: self.client, bad };
+        let mut losses: Vec<_> = self.lost.iter().filter_map(|(_, bad)| bad.map(loss)).collect();
         losses.dedup();
         losses
     }
