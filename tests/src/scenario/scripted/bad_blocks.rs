@@ -60,6 +60,8 @@ pub const TREES_HEALED: Script =
 
 fn trees_healed() -> Result<(), Violation> {
     let mut stage = populated(true)?;
+    // Idle compaction would replace the nodes too.
+    run(&mut stage.world, SECOND * 70)?;
     for cause in [NOISE, Cause::Unreadable] {
         let bad = node(&root(&stage).fields().manifest, 0, cause);
         met_by_mount(&mut stage, bad)?;
