@@ -346,6 +346,12 @@ mutants! {
     OutageMakesBlocksBad,
     /// statfs reports the server's numbers without the mount's own changes.
     StatfsOmitsOwnChanges,
+    /// Repair takes a version for the newest although a lost block may have held a newer one.
+    DoubtfulTakenAsSure,
+    /// Repair writes no tombstone over a doubtful value that it rejects.
+    DoubtfulNotCovered,
+    /// Repair keeps the permissions of an inode whose ACL may be lost.
+    PermissionsOutliveAcl,
 }
 
 #[cfg(any(test, outrider_mutants))]

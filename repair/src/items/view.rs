@@ -13,6 +13,7 @@ use crate::error::Error;
 use outrider_core::format::Block;
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::run::{Items, Value};
+use outrider_core::mutant::{self, Mutant};
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
@@ -183,7 +184,9 @@ impl<'a> View<'a> {
     /// Gives an item this value, or deletes it. Returns whether that takes a correction.
     pub(super) fn set(&mut self, key: Key, value: Option<&[u8]>) -> Result<bool, Error> {
         let old = self.uncorrected(key)?;
-        if old.bytes() == value {
+        let is_left_out =
+            value.is_none() && !old.is_sure && mutant::is_active(Mutant::DoubtfulNotCovered);
+        if old.bytes() == value || is_left_out {
             self.corrections.remove(&key);
             return Ok(false);
         }

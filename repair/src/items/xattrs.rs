@@ -19,6 +19,7 @@ use outrider_core::client::acl::Acl;
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Inode, XattrHead};
 use outrider_core::format::key::{FsKind, Key, NameSecret, name_hash};
+use outrider_core::mutant::{self, Mutant};
 
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
@@ -158,7 +159,8 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
         }
         attributes.end(ino, &inode, &work.view.holes, &work.secret);
         let case = work.case(ino)?;
-        let is_restricted = attributes.is_restriction_lost || attributes.has_other_mode(&inode);
+        let is_restricted = (attributes.is_restriction_lost || attributes.has_other_mode(&inode))
+            && !mutant::is_active(Mutant::PermissionsOutliveAcl);
         let mut revoked = Vec::new();
         if (case.is_private || is_restricted)
             && let Some((keys, _)) = attributes.acl.take()

@@ -55,6 +55,8 @@
 //!   election tests catch it.
 //! * [`Mutant::ChecksumSkipped`]: cluster simulations corrupt no blocks. The corruption tests catch
 //!   it.
+//! * [`Mutant::DoubtfulTakenAsSure`], [`Mutant::DoubtfulNotCovered`],
+//!   [`Mutant::PermissionsOutliveAcl`]: no volume is repaired there.
 //! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
 //! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
 //!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
@@ -309,6 +311,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (Some((&full::SCENARIO, 60)), Detector::Test("full_volume_mutants_are_caught"))
         }
         Mutant::StatfsOmitsOwnChanges => (None, Detector::Test("full_volume_mutants_are_caught")),
+        Mutant::DoubtfulTakenAsSure
+        | Mutant::DoubtfulNotCovered
+        | Mutant::PermissionsOutliveAcl => (None, Detector::Test("item_repair_mutants_are_caught")),
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))
