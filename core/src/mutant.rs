@@ -352,6 +352,12 @@ mutants! {
     DoubtfulNotCovered,
     /// Repair keeps the permissions of an inode whose ACL may be lost.
     PermissionsOutliveAcl,
+    /// Repair writes its root although the blocks it refers to have not been flushed.
+    RepairRootBeforeFlush,
+    /// Repair adopts every run that its scan finds, even in free space.
+    RepairAdoptsDeadRun,
+    /// Without a client's record, repair replays journal entries that are already committed.
+    RepairReplaysCommittedEntry,
 }
 
 #[cfg(any(test, outrider_mutants))]

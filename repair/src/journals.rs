@@ -26,6 +26,7 @@ use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::records::{ManifestEntry, Pool};
 use outrider_core::format::wire::message::PoolParts;
 use outrider_core::format::{Block, BlockNo, ClientId};
+use outrider_core::mutant::{Mutant, is_active};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::FromBytes;
@@ -166,7 +167,8 @@ impl Journals<'_> {
                 lost = lost.or(run.bad.first().copied().filter(|_| is_exact || self.is_current));
                 continue;
             }
-            if !is_exact && !is_uncommitted(cx, &own, runs)? {
+            let is_trusted = is_exact || is_active(Mutant::RepairReplaysCommittedEntry);
+            if !is_trusted && !is_uncommitted(cx, &own, runs)? {
                 continue;
             }
             let newest = runs.first().filter(|run| run.level == 0).and_then(|run| run.order);

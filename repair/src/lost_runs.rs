@@ -26,6 +26,7 @@ use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::root::{LEVELS, Root};
 use outrider_core::format::run::{Value, parse_item};
 use outrider_core::format::{BlockNo, RunId};
+use outrider_core::mutant::{Mutant, is_active};
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::IntoBytes;
 
@@ -43,7 +44,7 @@ pub(crate) fn recover(
         missing[usize::from(run.level)] = missing[usize::from(run.level)].saturating_sub(1);
     }
     let wanted = missing.iter().fold(0u64, |sum, count| sum.saturating_add(*count));
-    let adopts_all = false;
+    let adopts_all = is_active(Mutant::RepairAdoptsDeadRun);
     let unclaimed: Vec<Extent> = match adopts_all {
         true => vec![cx.area()],
         false => claimed.clear_extents(cx.area()).collect(),

@@ -21,6 +21,7 @@ use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::{Block, BlockNo};
+use outrider_core::mutant::{Mutant, is_active};
 
 /// Whether the old contents of the blocks are saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +78,7 @@ pub(crate) fn try_apply(
                 Err(error) => return Err(error.after_writes()),
             }
         }
-        if stage >= Stage::Root || true {
+        if stage >= Stage::Root || !is_active(Mutant::RepairRootBeforeFlush) {
             device.flush().map_err(Error::Flush)?;
         }
     }

@@ -57,6 +57,8 @@
 //!   it.
 //! * [`Mutant::DoubtfulTakenAsSure`], [`Mutant::DoubtfulNotCovered`],
 //!   [`Mutant::PermissionsOutliveAcl`]: no volume is repaired there.
+//! * [`Mutant::RepairRootBeforeFlush`], [`Mutant::RepairAdoptsDeadRun`],
+//!   [`Mutant::RepairReplaysCommittedEntry`]: no repair runs there.
 //! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
 //! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
 //!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
@@ -314,6 +316,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::DoubtfulTakenAsSure
         | Mutant::DoubtfulNotCovered
         | Mutant::PermissionsOutliveAcl => (None, Detector::Test("item_repair_mutants_are_caught")),
+        Mutant::RepairRootBeforeFlush => {
+            (None, Detector::Test("repair_root_before_flush_is_caught"))
+        }
+        Mutant::RepairAdoptsDeadRun => (None, Detector::Test("adopted_dead_run_is_caught")),
+        Mutant::RepairReplaysCommittedEntry => {
+            (None, Detector::Test("replayed_committed_entry_is_caught"))
+        }
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))
