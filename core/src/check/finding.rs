@@ -142,7 +142,7 @@ ids! {
     XattrName = "E-XATTR-NAME",
     /// An extended attribute's ID is not below the inode's `next_xattr_id`.
     XattrNumber = "E-XATTR-NUMBER",
-    /// The parts of a symlink's target do not add up to its size.
+    /// The parts of a symlink's target are invalid, or do not add up to its size.
     Symlink = "E-SYMLINK",
     /// Extents of a file overlap.
     ExtentOrder = "E-EXTENT-ORDER",

@@ -54,7 +54,8 @@ pub(super) struct InodeCheck {
     entry_names: NameCheck,
     /// Bytes of the symlink target seen so far.
     target: u64,
-    is_target_bad: bool,
+    /// What is wrong with the first bad part of the target.
+    bad_target: Option<Corruption>,
     /// The file block after the last extent, and after the last extent that holds data.
     extent_end: u64,
     data_end: u64,
@@ -86,7 +87,7 @@ impl InodeCheck {
             parent: None,
             entry_names: NameCheck::new(secret, Id::DirentHash, Id::DirentName),
             target: 0,
-            is_target_bad: false,
+            bad_target: None,
             extent_end: 0,
             data_end: 0,
             online: 0,
@@ -147,7 +148,7 @@ impl InodeCheck {
             ItemKey::Symlink { part, .. } => {
                 self.require_kind(FileKind::Symlink, place, log);
                 let size = self.inode().map_or(0, |inode| inode.size);
-                self.is_target_bad |= parse_symlink_part(value, *part, size).is_err();
+                self.bad_target = self.bad_target.or(parse_symlink_part(value, *part, size).err());
                 self.target += value.len() as u64;
             }
             ItemKey::Extent { last, .. } => {
@@ -287,6 +288,11 @@ impl InodeCheck {
             let expected = u64::from(inode.nlink > 0);
             log.put_item(Id::Parent, self.place, Problem::Count { stored: self.names, expected });
         }
+        // A target of the wrong length is reported with the counts.
+        let is_whole_target = inode.kind == FileKind::Symlink && self.target == inode.size;
+        if let Some(what) = self.bad_target.filter(|_| is_whole_target) {
+            log.put_item(Id::Symlink, self.place, what);
+        }
         self.end_counts(&inode, log);
         Some(Summary { is_directory, parent: self.parent.filter(|_| inode.nlink > 0) })
     }
@@ -321,11 +327,7 @@ impl InodeCheck {
                     compare(Id::ExtentEnd, self.data_end, end);
                 }
             }
-            FileKind::Symlink => {
-                if self.is_target_bad || self.target != inode.size {
-                    compare(Id::Symlink, inode.size, self.target);
-                }
-            }
+            FileKind::Symlink => compare(Id::Symlink, inode.size, self.target),
             FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket => {
                 compare(Id::InodeSize, inode.size, 0);
             }

@@ -45,8 +45,7 @@ impl XattrCheck {
         let is_same = |open: &Open| (open.hash, open.number) == (hash, number);
         if !self.open.as_ref().is_some_and(is_same) {
             self.end(log);
-            let (part, left) = (0, 0);
-            self.open = Some(Open { hash, number, place, part, left, is_bad: false });
+            self.open = Some(Open { hash, number, place, part: 0, left: 0, is_bad: false });
             if let Some(next) = next.filter(|next| number >= *next) {
                 log.put_item(
                     Id::XattrNumber,

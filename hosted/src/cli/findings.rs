@@ -68,7 +68,7 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::XattrHash => "the attribute's hash does not match its name",
         Id::XattrName => "the inode has two attributes of this name",
         Id::XattrNumber => "an attribute has a number that was never allocated",
-        Id::Symlink => "the target's length does not match the symlink's size",
+        Id::Symlink => "the target is invalid, or its length does not match the symlink's size",
         Id::ExtentOrder => "extents of the file overlap",
         Id::ExtentEnd => "the file has data past EOF",
         Id::FileBlocks => "the file's block count does not match its extents",

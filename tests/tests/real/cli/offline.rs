@@ -247,22 +247,25 @@ fn invalid_volume_is_rejected_unchanged() {
         change(&open(dir, "v"));
         let before = content(dir, "v");
         refused(dir, &["print", "v"], 1, expected);
-        if check == 8 {
-            refused(dir, &["check", "v"], 8, expected);
-        } else {
-            assert_eq!(outrider(dir, &["check", "v"]).status.code(), Some(check), "{expected}");
-        }
+        refused(dir, &["check", "v"], check, expected);
         assert_eq!(content(dir, "v"), before, "{expected}");
     };
     change(|file| file.set_len(0).unwrap(), 8, "holds no Outrider volume");
     change(|file| file.set_len(60_000).unwrap(), 8, "holds no Outrider volume");
     change(|file| file.set_len(100_000).unwrap(), 8, "restore the device's size");
-    change(|file| file.write_all_at(&[0; 4096], 16 * BLOCK).unwrap(), 8, "holds no Outrider");
+    change(|file| change_both_copies(file, 0, &[0; 4096]), 8, "the remains of an Outrider volume");
     change(|file| file.set_len(40 << 20).unwrap(), 8, "restore the device's size");
-    change(|file| file.write_all_at(&[9], 16 * BLOCK + 60).unwrap(), 4, "is corrupt (checksum)");
+    change(|file| change_both_copies(file, 64, &[9]), 8, "is corrupt (checksum)");
     change(|file| reseal_super(file, 144), 8, "features that this version does not support");
     // The recovery window: 560 ms.
     change(|file| reseal_super(file, 233), 8, "has inconsistent timeouts");
+}
+
+/// Writes `bytes` at this offset of the super block and of its spare.
+fn change_both_copies(file: &File, at: u64, bytes: &[u8]) {
+    for blkno in [16, spare_blkno(BLOCKS).0] {
+        file.write_all_at(bytes, blkno * BLOCK + at).unwrap();
+    }
 }
 
 /// Sets a byte of the super block and recomputes the checksum.

@@ -357,6 +357,12 @@ fn inodes() -> Vec<Case> {
             let hash = draft.hash("user.short");
             draft.items.insert(Key::xattr(Ino(7), hash, 0, 1), vec![1]);
         }),
+        // A later part that looks like a first part is not taken for one.
+        draft(Id::XattrParts, &[], |draft| {
+            let hash = draft.hash("user.short");
+            let value = draft.items.remove(&Key::xattr(Ino(7), hash, 0, 0)).unwrap();
+            draft.items.insert(Key::xattr(Ino(7), hash ^ 1, 0, 1), value);
+        }),
         draft(Id::XattrHash, &[], |draft| {
             let hash = draft.hash("user.short");
             let value = draft.items.remove(&Key::xattr(Ino(7), hash, 0, 0)).unwrap();
@@ -366,6 +372,10 @@ fn inodes() -> Vec<Case> {
         draft(Id::XattrNumber, &[], |draft| draft.change(7, |inode| inode.next_xattr_id = 1)),
         draft(Id::Symlink, &[], |draft| draft.change(4, |inode| inode.size = 1201)),
         draft(Id::Symlink, &[], |draft| remove(draft, Key::symlink(Ino(4), 2))),
+        // A target of the right length with a NUL byte.
+        draft(Id::Symlink, &[], |draft| {
+            draft.items.get_mut(&Key::symlink(Ino(4), 1)).unwrap()[5] = 0;
+        }),
         draft(Id::ExtentOrder, &[Id::FileBlocks], |draft| {
             draft.extent(3, 4, 3, Mapping::Data(BlockNo(FREE)));
             assert!(draft.items.contains_key(&Key::extent(Ino(3), FileBlock(6))));
