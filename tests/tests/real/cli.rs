@@ -11,6 +11,7 @@ pub(crate) mod named_volume;
 pub(crate) mod odd_names;
 pub(crate) mod offline;
 pub(crate) mod remount;
+pub(crate) mod repair;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 pub(crate) mod tune;

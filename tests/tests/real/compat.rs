@@ -12,9 +12,10 @@ use crate::posix::acls::{ACCESS, shared_with_1234};
 use crate::posix::chattr::chattr;
 use crate::process::{program, unused_port};
 use crate::volume::Volume;
-use outrider_core::format::super_block::INCOMPAT_JOURNALS;
+use outrider_core::format::super_block::{INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY};
 use rustix::fs::{FallocateFlags, IFlags, XattrFlags, fallocate, getxattr, setxattr};
 use rustix::io::Errno;
+use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
@@ -158,4 +159,67 @@ fn tune_enables_journals_and_excludes_old_versions() {
         volume.check();
         outrider(&volume, &["tune", "--journals"]);
     }
+}
+
+/// Overwrites the super block, and the top node of the free extents by block.
+fn corrupt_structures(volume: &Volume) {
+    let mut print = Command::new(program());
+    let printed = print.args(["print", "--json"]).arg(volume.device()).arg("roots").output();
+    let printed: Value = serde_json::from_slice(&printed.unwrap().stdout).unwrap();
+    let root = printed["roots"].as_array().unwrap().iter().find(|root| root["newest"] == true);
+    let node = root.unwrap()["trees"]["free_by_block"]["blkno"].as_u64().unwrap();
+    let file = File::options().write(true).open(volume.device()).unwrap();
+    for blkno in [16, node] {
+        file.write_all_at(&[0x5a; 4096], blkno * 4096).unwrap();
+    }
+}
+
+/// The images have the first format. With `acls` and `journals` they have the second.
+#[test]
+fn corrupt_old_volumes_are_repaired() {
+    let _alone = VOLUME.lock();
+    for (image, features, fenced) in [
+        ("at-rest.xz", &[][..], &[][..]),
+        ("at-rest.xz", &["--acls", "--journals"], &[]),
+        ("crashed.xz", &[], &["--fenced", "any"]),
+    ] {
+        let Some(volume) = unpacked(image) else { return };
+        if !features.is_empty() {
+            outrider(&volume, &[&["tune"], features].concat());
+        }
+        corrupt_structures(&volume);
+        let repair = |options: &[&str]| {
+            let mut repair = Command::new(program());
+            repair.arg("repair").args(options).arg(volume.device()).output().unwrap()
+        };
+        if !fenced.is_empty() {
+            assert_eq!(repair(&[]).status.code(), Some(8), "its client ran on another host");
+        }
+        let repaired = repair(fenced);
+        assert_eq!(repaired.status.code(), Some(1), "{image}: {repaired:?}");
+        volume.check();
+        let (mount, at) = volume.mount_with("at", "snapshot");
+        assert_original_contents(&at);
+        mount.stop();
+    }
+}
+
+#[test]
+fn tune_enables_redundancy_on_old_volume() {
+    let _alone = VOLUME.lock();
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    outrider(&volume, &["tune", "--redundancy", "--journals"]);
+    volume.check();
+    // Each run can now lose a block.
+    let mut print = Command::new(program());
+    let printed = print.args(["print", "--json"]).arg(volume.device()).output();
+    let printed: Value = serde_json::from_slice(&printed.unwrap().stdout).unwrap();
+    assert_eq!(printed["super"]["features"]["incompat"], INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY);
+    let file = File::options().write(true).open(volume.device()).unwrap();
+    for run in printed["manifest"].as_array().unwrap() {
+        file.write_all_at(&[0x5a; 4096], run["blkno"].as_u64().unwrap() * 4096).unwrap();
+    }
+    let mut server = volume.serve();
+    assert_intact_and_writable(&volume);
+    server.stop();
 }
