@@ -32,7 +32,19 @@ impl Progress {
     /// Runs `work`, and shows the progress that it reports as a bar.
     pub(crate) fn during<T>(work: impl FnOnce(&mut dyn FnMut(Step)) -> T) -> T {
         let mut progress = Progress::new();
-        work(&mut |step| progress.show(|| bar(step)))
+        work(&mut |step| progress.show_bar(step))
+    }
+
+    /// Updates the bar if an update is due.
+    pub(crate) fn show_bar(&mut self, step: Step) {
+        self.show(|| bar(step));
+    }
+
+    /// Erases the line, until the next update.
+    pub(crate) fn erase(&mut self) {
+        if std::mem::take(&mut self.is_shown) {
+            let _ = write!(stderr(), "{WIPE}");
+        }
     }
 
     /// Updates the line if an update is due.
@@ -54,8 +66,6 @@ fn bar(Step { phase, done, total }: Step) -> String {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.is_shown {
-            let _ = write!(stderr(), "{WIPE}");
-        }
+        self.erase();
     }
 }

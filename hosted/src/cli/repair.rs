@@ -25,6 +25,7 @@ use outrider_repair::report::Report;
 use outrider_repair::{Error, Overlay, Undo};
 use report::Plan;
 use rustix::io::Errno;
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -97,21 +98,11 @@ struct Outputs {
 }
 
 fn repair(options: &Options) -> Result<u8, Failure> {
-    let (path, name) = (&options.device, plain(options.device.display()));
+    let path = &options.device;
     let create = |path: &Option<PathBuf>| path.as_deref().map(NewFile::create).transpose();
     let mut outputs =
         Outputs { undo: create(&options.undo)?, restore_list: create(&options.restore_list)? };
-    let found = DeviceReader::open(path)?.volume_to_repair()?;
-    if let Some(what) = found.foreign.filter(|_| !options.force) {
-        let what = format!(
-            "{name} holds {what}, written over a volume; to destroy it and repair the volume, use \
-             --force"
-        );
-        match options.dry_run {
-            true => log::warn(&what),
-            false => return Err(Failure::new(what)),
-        }
-    }
+    check_label(options)?;
     let mut target = match options.dry_run {
         true => Target::open_for_reading(path)?,
         false => Target::open_for_writing(path, &options.fenced)?,
@@ -121,25 +112,56 @@ fn repair(options: &Options) -> Result<u8, Failure> {
         None => (scratch_file()?, Undo::Skip),
     };
     let (mut overlay, inputs) = (Overlay::new(&mut store), repair::options()?);
-    let failed = |error| failure(path, &error);
-    let report = Progress::during(|progress| {
-        outrider_repair::plan(&mut target.device, &mut overlay, &inputs, progress)
-    });
-    let report = report.map_err(failed)?;
-    publish(options, &mut outputs, &report, overlay.len())?;
+    let (bar, mut published) = (RefCell::new(Progress::new()), Ok(()));
+    let mut progress = |step| bar.borrow_mut().show_bar(step);
+    let mut confirm = |report: &Report, blocks| {
+        bar.borrow_mut().erase();
+        published = publish(options, &mut outputs, report, blocks);
+        published.is_ok()
+    };
+    let device = &mut target.device;
+    let done = match options.dry_run {
+        true => outrider_repair::plan(device, &mut overlay, &inputs, &mut progress),
+        false => outrider_repair::repair(
+            device,
+            &mut overlay,
+            &inputs,
+            undo,
+            &mut confirm,
+            &mut progress,
+        ),
+    };
+    drop(bar);
+    published?;
+    let report = done.map_err(|error| failure(path, &error))?;
     if overlay.is_empty() || options.dry_run {
+        publish(options, &mut outputs, &report, overlay.len())?;
         return Ok(if overlay.is_empty() { CLEAN } else { ERRORS_LEFT });
     }
-    Progress::during(|progress| {
-        outrider_repair::apply(&mut target.device, &mut overlay, undo, progress)
-    })
-    .map_err(failed)?;
+    let repaired = format!("{} is repaired", plain(path.display()));
     if !options.json
-        && let Err(failure) = output::put(format!("{name} is repaired\n").as_bytes())
+        && let Err(failure) = output::put(format!("{repaired}\n").as_bytes())
     {
-        log::warn(&format!("{name} is repaired; {}", failure.what));
+        log::warn(&format!("{repaired}; {}", failure.what));
     }
     Ok(REPAIRED)
+}
+
+/// Refuses to destroy a foreign format without `--force`. A dry run only warns.
+fn check_label(options: &Options) -> Result<(), Failure> {
+    let reader = DeviceReader::open(&options.device)?;
+    let Some(what) = reader.volume_to_repair()?.foreign.filter(|_| !options.force) else {
+        return Ok(());
+    };
+    let what = format!(
+        "{} holds {what}, written over a volume; to destroy it and repair the volume, use --force",
+        reader.name()
+    );
+    if !options.dry_run {
+        return Err(Failure::new(what));
+    }
+    log::warn(&what);
+    Ok(())
 }
 
 /// An error of a repair, with the exit code that tells whether the volume is at fault.
@@ -147,6 +169,7 @@ fn failure(path: &Path, error: &Error) -> Failure {
     let is_beyond_repair = matches!(
         error,
         Error::NoManifest
+            | Error::DeadRuns { .. }
             | Error::TooCorrupt { .. }
             | Error::NoSpace
             | Error::NoNumbers

@@ -18,7 +18,10 @@ const NOISE: [u8; BLOCK as usize] = [0x5a; BLOCK as usize];
 /// The exit code of a command on the device, and its standard output followed by standard error.
 fn run(volume: &Volume, args: &[&str]) -> (i32, String) {
     let output = Command::new(program()).args(args).arg(volume.device()).output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    )
 }
 
 /// Asserts a command's exit code, and that it prints each of `words` once.
