@@ -67,7 +67,7 @@ const MOUNT_TIMING: MountTiming = MountTiming {
 
 struct ServerProgram {
     volume: Super,
-    clients: u16,
+    limits: ServerLimits,
     /// Number of power losses so far. Determines the boot id.
     power: u8,
 }
@@ -100,16 +100,14 @@ impl ServerProgram {
 impl Program for ServerProgram {
     fn region_bytes(&self) -> usize {
         let mut arena = Arena::measuring();
-        let limits = ServerLimits::for_clients(self.clients);
-        drop(Server::carve(&mut arena, &limits, &self.config(&mut Rng::new(0))));
+        drop(Server::carve(&mut arena, &self.limits, &self.config(&mut Rng::new(0))));
         arena.bytes_used()
     }
 
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let config = self.config(&mut boot.entropy);
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        let limits = ServerLimits::for_clients(self.clients);
-        Box::new(Server::carve(&mut arena, &limits, &config).expect("measured"))
+        Box::new(Server::carve(&mut arena, &self.limits, &config).expect("measured"))
     }
 }
 
@@ -171,8 +169,19 @@ impl Cluster {
     /// As [`new`](Self::new), for a volume with up to `clients` client records.
     #[must_use]
     pub fn with_clients(image: DiskImage, volume: Super, power: u8, clients: u16) -> Cluster {
+        Cluster::with_limits(image, volume, power, ServerLimits::for_clients(clients))
+    }
+
+    /// As [`new`](Self::new), with these limits of the server.
+    #[must_use]
+    pub fn with_limits(
+        image: DiskImage,
+        volume: Super,
+        power: u8,
+        limits: ServerLimits,
+    ) -> Cluster {
         let mut world = World::fault_free(power.into(), image);
-        world.add_host("server", ServerProgram { volume, clients, power });
+        world.add_host("server", ServerProgram { volume, limits, power });
         let mount = world.add_host("mount", MountProgram { volume, snapshot: None });
         Cluster { world: Rc::new(RefCell::new(world)), mount }
     }
@@ -250,6 +259,14 @@ impl Cluster {
             }
         }
         Err("the server does not stop committing".to_owned())
+    }
+
+    /// The number of compactions that the server has completed, without trivial moves.
+    #[must_use]
+    pub fn compactions(&self) -> u64 {
+        let world = self.world.borrow();
+        let counters = world.guest::<Server<'static>>(SERVER).map(|it| it.counters().compaction);
+        counters.map_or(0, |counters| counters.merges - counters.moves)
     }
 
     fn commits(&self) -> Option<u64> {

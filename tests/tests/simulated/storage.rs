@@ -2,5 +2,6 @@
 
 pub(crate) mod check_findings;
 pub(crate) mod corruption;
+pub(crate) mod every_block;
 pub(crate) mod power_cuts;
 pub(crate) mod second_reader;
