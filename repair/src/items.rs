@@ -81,7 +81,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         may_lose_data: false,
     });
     Ok(Plan {
-        corrections: work.view.into_corrections(&survey.unordered)?,
+        corrections: work.view.into_corrections(),
         copies: space.copies,
         data: space.data,
         released: space.released,

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * A hole *may hold* a key if it contains the key and the run's filter does not exclude it.
-//! * A version is *doubtful* if a hole of a run that is not older may hold its key. An absence is
+//! * A version is *doubtful* if a hole of a newer run may hold its key. An absence is
 //!   doubtful if any hole may. All else is *sure*.
 
 use super::input::Source;
@@ -92,7 +92,7 @@ impl<'a> Holes<'a> {
     /// Whether a version of this age is doubtful or, without an age, an absence.
     pub(super) fn is_doubtful(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
         let mut sources = self.covering[self.interval(key)].iter().map(|at| &self.sources[*at]);
-        sources.any(|source| age.is_none_or(|age| source.age <= age) && self.admits(source, key))
+        sources.any(|source| age.is_none_or(|age| source.age < age) && self.admits(source, key))
             && !mutant::is_active(Mutant::DoubtfulTakenAsSure)
     }
 

@@ -28,7 +28,7 @@ pub(super) fn is_usable(number: u64) -> bool {
 
 /// A run, as far as it is readable.
 pub(crate) struct Source {
-    /// A smaller value is newer. The order of overlapping runs of equal age is unknown.
+    /// A smaller value is newer. Runs of equal age do not overlap.
     pub(crate) age: (u8, u64),
     pub(crate) run: RunId,
     /// The run's first block.

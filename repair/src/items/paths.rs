@@ -121,6 +121,9 @@ pub(super) fn report(
             Some(_) if is_lossless => Outcome::Corrected,
             Some(_) => Outcome::Changed,
         };
+        if outcome >= Outcome::Moved {
+            case.changes.retain(|change| !change.is_lossless());
+        }
         let (kind, changes) = (case.kind, case.changes.iter().copied().collect());
         let old_paths = paths.of(work, ino, When::Before)?;
         let new_path = paths.of(work, ino, When::After)?.into_iter().next();

@@ -42,8 +42,6 @@ pub(super) struct Survey {
     pub(super) name_hashes: BTreeSet<(Ino, u64)>,
     /// Index entries that no inode accounts for.
     pub(super) unmatched_index: Vec<(Ino, Key)>,
-    /// The keys on which runs of unknown order differ.
-    pub(super) unordered: Vec<Key>,
     /// Each directory and its parent, or 0, in ascending order.
     pub(super) directories: Vec<(Ino, Ino)>,
     /// The blocks of all sure extents.
@@ -183,7 +181,6 @@ impl<'a> Pass<'a> {
             positions: BTreeMap::new(),
             name_hashes: BTreeSet::new(),
             unmatched_index: Vec::new(),
-            unordered: Vec::new(),
             directories: Vec::new(),
             data: BlockMap::new(input.volume_blocks),
             shared: None,
@@ -198,10 +195,6 @@ impl<'a> Pass<'a> {
     }
 
     fn take(&mut self, item: &Item, view: &View<'_>) -> Result<(), Error> {
-        if item.version.is_unordered {
-            self.survey.unordered.push(item.key);
-            check_limit(self.survey.unordered.len())?;
-        }
         match item.parsed {
             ItemKey::MetaSeq { seq, ino } | ItemKey::DataSeq { seq, ino } => {
                 self.note_seq(seq.0);
@@ -329,7 +322,7 @@ impl<'a> Pass<'a> {
             needs_decision |= !item.version.is_sure
                 && twins.iter().all(|twin| view.holes.is_doubtful(twin, None));
         }
-        if needs_decision || item.version.is_unordered {
+        if needs_decision {
             self.survey.add_position(dir, pos, item.key);
         }
     }

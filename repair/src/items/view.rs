@@ -4,7 +4,6 @@
 //!
 //! * A scan returns each valid key once, in ascending order, also if its version is a tombstone.
 //! * A correction is sure. So is a tombstone whose key is never used again.
-//! * Where runs of unknown order differ, the version is doubtful.
 //! * A correction exists only where it differs from what the runs hold.
 
 use super::holes::{Holes, between};
@@ -35,8 +34,6 @@ enum Stored {
 pub(super) struct Version {
     stored: Stored,
     pub(super) is_sure: bool,
-    /// Runs of unknown order have different versions.
-    pub(super) is_unordered: bool,
 }
 
 impl Version {
@@ -62,7 +59,7 @@ impl Version {
 
     fn corrected(value: Option<&Vec<u8>>) -> Version {
         let stored = value.map_or(Stored::Tombstone, |bytes| Stored::Correction(bytes.clone()));
-        Version { stored, is_sure: true, is_unordered: false }
+        Version { stored, is_sure: true }
     }
 }
 
@@ -79,7 +76,7 @@ pub(super) struct View<'a> {
     pub(super) holes: Holes<'a>,
     reader: &'a mut dyn ItemBlocks,
     sources: &'a [Source],
-    /// Sources of one age that do not overlap, in key order. Each chain needs one cursor.
+    /// The sources of each age, in key order. Each chain needs one cursor.
     chains: Vec<Vec<usize>>,
     cache: HashMap<(usize, usize), Rc<Block>>,
     /// The keys of `cache`, oldest first.
@@ -98,10 +95,7 @@ impl<'a> View<'a> {
         order.sort_by_key(|at| (sources[*at].age, sources[*at].range.first()));
         let mut chains: Vec<Vec<usize>> = Vec::new();
         for at in order {
-            let source = &sources[at];
-            let last = |chain: &[usize]| &sources[chain[chain.len() - 1]];
-            let mut peers = chains.iter_mut().rev().take_while(|peer| last(peer).age == source.age);
-            match peers.find(|chain| last(chain).range.last() < source.range.first()) {
+            match chains.last_mut().filter(|chain| sources[chain[0]].age == sources[at].age) {
                 Some(chain) => chain.push(at),
                 None => chains.push(vec![at]),
             }
@@ -177,7 +171,6 @@ impl<'a> View<'a> {
         Ok(version.unwrap_or_else(|| Version {
             stored: Stored::Absent,
             is_sure: !self.holes.is_doubtful(&key, None),
-            is_unordered: false,
         }))
     }
 
@@ -195,17 +188,8 @@ impl<'a> View<'a> {
         Ok(true)
     }
 
-    /// The corrections. They also cover the keys in `unordered`, so that the order which the new
-    /// manifest gives to their runs does not matter.
-    pub(super) fn into_corrections(
-        mut self,
-        unordered: &[Key],
-    ) -> Result<BTreeMap<Key, Option<Vec<u8>>>, Error> {
-        for key in unordered {
-            let value = self.get(*key)?.bytes().map(<[u8]>::to_vec);
-            self.corrections.insert(*key, value);
-        }
-        Ok(self.corrections)
+    pub(super) fn into_corrections(self) -> BTreeMap<Key, Option<Vec<u8>>> {
+        self.corrections
     }
 }
 
@@ -275,7 +259,7 @@ impl Cursor {
             Value::Bytes(_) => Stored::InBlock(Rc::clone(&self.block), self.item),
             Value::Tombstone => Stored::Tombstone,
         };
-        Version { stored, is_sure: true, is_unordered: false }
+        Version { stored, is_sure: true }
     }
 }
 
@@ -329,24 +313,15 @@ impl Scan {
         while let Some(mut head) = self.heap.peek_mut()
             && head.0.0 == key
         {
-            let Reverse((_, other_age, at)) = *head;
-            let cursor = &mut self.cursors[at];
-            if at != newest && other_age == age && cursor.version().bytes() != version.bytes() {
-                // A final tombstone is the newer one. Otherwise a value leaves more to decide on.
-                let other = cursor.version();
-                if other.is_tombstone() == is_never_reused(&key) {
-                    version = other;
-                }
-                version.is_unordered = true;
-            }
+            let cursor = &mut self.cursors[head.0.2];
             cursor.item += 1;
             match cursor.settle(view, self.last)? {
                 Some(next) => head.0.0 = next,
                 None => drop(PeekMut::pop(head)),
             }
         }
-        let is_doubtful = version.is_unordered || view.holes.is_doubtful(&key, Some(age));
-        version.is_sure = !is_doubtful || version.is_tombstone() && is_never_reused(&key);
+        version.is_sure = !view.holes.is_doubtful(&key, Some(age))
+            || version.is_tombstone() && is_never_reused(&key);
         Ok(Some(version))
     }
 }

@@ -3,5 +3,6 @@
 pub(crate) mod check_findings;
 pub(crate) mod corruption;
 pub(crate) mod every_block;
+pub(crate) mod inconsistent_items;
 pub(crate) mod power_cuts;
 pub(crate) mod second_reader;

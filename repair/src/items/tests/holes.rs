@@ -341,21 +341,6 @@ fn directory_without_a_name_moves_with_its_entries() {
 }
 
 #[test]
-fn runs_of_unknown_order_make_their_differences_doubtful() {
-    let (mut volume, _, file) = sample();
-    volume.update(file, |inode| inode.permissions = 0o700);
-    volume.delete("/d/g");
-    let run = volume.commit();
-    volume.runs[run].is_unordered = true;
-    let repaired = volume.repair();
-    assert_eq!((repaired.volume.find("/d/g"), repaired.volume.access(file)), (None, (0, 0o600)));
-    // The order that the runs get afterwards does not matter.
-    let differs = |key: &&Key| volume.runs[0].items.contains_key(key);
-    let mut keys = volume.runs[run].items.keys().filter(differs);
-    assert!(keys.all(|key| repaired.plan.corrections.contains_key(key)));
-}
-
-#[test]
 fn many_differences_take_a_larger_table() {
     let mut volume = Volume::new();
     for number in 0..7000 {

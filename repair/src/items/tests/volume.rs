@@ -39,8 +39,6 @@ pub(super) struct Run {
     pub(super) items: BTreeMap<Key, Option<Vec<u8>>>,
     pub(super) holes: Vec<KeyRange>,
     pub(super) has_no_filter: bool,
-    /// It has the same age as the run before it.
-    pub(super) is_unordered: bool,
 }
 
 #[derive(Clone, Default)]
@@ -253,11 +251,8 @@ impl Volume {
     }
 
     pub(super) fn plan(&self) -> Plan {
-        let (mut disk, mut sources, mut age) = (Disk::default(), Vec::new(), u64::MAX);
-        for run in &self.runs {
-            age -= u64::from(!run.is_unordered);
-            sources.push(disk.add(run, (0, age)));
-        }
+        let mut disk = Disk::default();
+        let sources: Vec<Source> = self.runs.iter().map(|run| disk.add(run)).collect();
         let (mut metadata, mut free) = (BlockMap::new(BLOCKS), BlockMap::new(BLOCKS));
         metadata.insert(blocks(METADATA, 10));
         self.free.iter().for_each(|extent| free.insert(*extent));
@@ -308,7 +303,7 @@ impl Run {
 struct Disk(Vec<Vec<Block>>);
 
 impl Disk {
-    fn add(&mut self, run: &Run, age: (u8, u64)) -> Source {
+    fn add(&mut self, run: &Run) -> Source {
         let mut filter = Box::new(Block::ZERO);
         let mut writer = FilterWriter::new(&mut filter);
         run.items.keys().for_each(|key| writer.insert(filter_hash(&NAME_KEY, &(*key).into())));
@@ -316,7 +311,7 @@ impl Disk {
         // Few items per block, so that searches and scans cross blocks.
         let blocks: Vec<Block> = items.chunks(5).map(item_block).collect();
         let source = Source {
-            age,
+            age: (0, !(self.0.len() as u64)),
             run: RunId(self.0.len() as u64),
             start: BlockNo(0),
             range: KeyRange::ALL,

@@ -38,12 +38,17 @@ enum Fault {
 
 const FAULTS: [Fault; 4] = [Fault::Noise, Fault::Zeros, Fault::Older, Fault::ReadError];
 
-struct Disk {
+/// An image as a device.
+pub(super) struct Disk {
     image: DiskImage,
     unreadable: Option<u64>,
 }
 
 impl Disk {
+    pub(super) fn new(image: DiskImage) -> Disk {
+        Disk { image, unreadable: None }
+    }
+
     fn with_fault(sample: &Sample, place: &Place, fault: Fault) -> Disk {
         let (blkno, mut block) = (place.blkno.0, Block::ZERO);
         let now = sample.image.block(blkno);
@@ -98,9 +103,10 @@ impl Device for Disk {
 }
 
 /// Repairs a disk, and verifies that it is clean and that a second repair would write nothing.
-fn repair_cleanly(disk: &mut Disk) -> Result<Report, String> {
+pub(super) fn repair_cleanly(disk: &mut Disk) -> Result<Report, String> {
     let mut store = Memory::new(1 << 20);
-    let report = repair(disk, &mut Overlay::new(&mut store), &OPTIONS, Undo::Skip, &mut |_| {});
+    let overlay = &mut Overlay::new(&mut store);
+    let report = repair(disk, overlay, &OPTIONS, Undo::Skip, &mut |_, _| true, &mut |_| {});
     let report = report.map_err(|error| format!("repair fails: {error}"))?;
     let findings = check(&disk.image, &volume(&disk.image).ok_or("no super block")?);
     if !findings.is_empty() {

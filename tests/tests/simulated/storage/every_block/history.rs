@@ -38,7 +38,10 @@ pub(super) struct Sample {
 /// Mounts an image under a server that compacts early, into small runs.
 pub(super) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<Cluster, String> {
     let compaction = Policy { level_0_runs: 4, level_0_blocks: 12, small_blocks: 2, fanout: 2 };
-    let limits = ServerLimits { compaction, run_blocks: 6, ..ServerLimits::for_clients(4) };
+    // Runs with parity get an index only from nine item blocks on. The others are kept so short that
+    // the manifest needs several nodes.
+    let run_blocks = if volume.volume().is_redundant { 12 } else { 4 };
+    let limits = ServerLimits { compaction, run_blocks, ..ServerLimits::for_clients(4) };
     let cluster = Cluster::with_limits(image, volume, power, limits);
     cluster.mount().map(|()| cluster)
 }
@@ -104,8 +107,11 @@ impl History {
         self.run(&Step::Close { slot: 0 });
     }
 
-    fn setxattr(&mut self, path: Path, name: &'static str, value: Vec<u8>) {
-        self.run(&Step::Setxattr { path, name, value, mode: XattrMode::Any });
+    /// The model has no ACLs, so it only gets the mode that the ACL implies.
+    fn set_acl(&mut self, path: Path, users: u32) {
+        self.model.run(&User::ROOT, &Step::Chmod { path: path.clone(), mode: 0o644 }).unwrap();
+        let step = Step::Setxattr { path, name: ACL, value: acl(users), mode: XattrMode::Any };
+        self.mount.run(&User::ROOT, &step).unwrap();
     }
 
     fn create(&mut self) {
@@ -144,10 +150,10 @@ impl History {
                 self.run(&Step::Link { path, to: to.clone() });
                 self.files.push(to);
             }
-            7 => self.setxattr(path, ACL, acl(0)),
+            7 => self.set_acl(path, 0),
             8 => {
                 let value = vec![self.below(256) as u8; self.below(900)];
-                self.setxattr(path, "user.one", value);
+                self.run(&Step::Setxattr { path, name: "user.one", value, mode: XattrMode::Any });
             }
             9 => self.run(&Step::Removexattr { path, name: "user.one" }),
             _ => {
@@ -177,16 +183,16 @@ impl Sample {
         }
         // This ACL is longer than a block, so some block holds a part of it but not the inode.
         history.write(&vec!["guarded"], 0, false);
-        history.setxattr(vec!["guarded"], ACL, acl(495));
+        history.set_acl(vec!["guarded"], 495);
         let mut earlier = vec![history.round(40, 0)];
         let level_runs = |image: &DiskImage| -> Vec<u64> {
             newest(image, &volume).unwrap().1.fields().level_runs.map(|runs| runs.get()).to_vec()
         };
         let has_three_levels =
             |image: &DiskImage| level_runs(image).iter().filter(|runs| **runs > 0).count() >= 3;
-        while earlier.len() < 8 || !has_three_levels(&earlier[earlier.len() - 1]) {
+        while earlier.len() < 14 || !has_three_levels(&earlier[earlier.len() - 1]) {
             assert!(earlier.len() < 40, "the runs do not reach three levels");
-            earlier.push(history.round(6, 16));
+            earlier.push(history.round(10, 20));
         }
         history.run(&Step::Chmod { path: DIRS[2].to_vec(), mode: 0o700 });
         history.round(10, 50);
@@ -210,7 +216,9 @@ fn assert_same(found: &Files, model: &Files) {
         let seen = |(ino, file): (&Ino, &files::File)| {
             let attr = &file.attr;
             let attr = (attr.kind, attr.permissions, attr.uid, attr.gid, attr.nlink);
-            (files::paths(files, *ino), (attr, file.data.clone(), file.xattrs.clone()))
+            let mut xattrs = file.xattrs.clone();
+            xattrs.remove(ACL.as_bytes());
+            (files::paths(files, *ino), (attr, file.data.clone(), xattrs))
         };
         files.iter().map(seen).collect()
     };

@@ -32,8 +32,8 @@ pub(super) fn has_acl_without_inode(sample: &Sample, place: &Place) -> bool {
     })
 }
 
-/// The inodes that may suffer. Index entries can be derived, and so can an entry of which the block
-/// does not hold all three items.
+/// The inodes that may suffer: those with an item in the block. Index entries do not count, and a
+/// directory's entries only if the block has all three items of one.
 fn described(items: &[(ItemKey, Value<'_>)]) -> BTreeSet<Ino> {
     let has = |wanted: ItemKey| items.iter().any(|(key, _)| *key == wanted);
     let mut inos = BTreeSet::new();
@@ -45,12 +45,14 @@ fn described(items: &[(ItemKey, Value<'_>)]) -> BTreeSet<Ino> {
                 | ItemKey::Symlink { ino, .. }
                 | ItemKey::Extent { ino, .. },
                 _,
-            ) => inos.extend([ino]),
+            )
+            | (ItemKey::Backref { ino, .. }, Value::Tombstone) => inos.extend([ino]),
             (ItemKey::Backref { ino, dir, pos }, Value::Bytes(value)) => {
                 let hash = Dirent::parse(value).unwrap().hash;
                 if has(ItemKey::Readdir { dir, pos }) && has(ItemKey::Dirent { dir, hash, pos }) {
-                    inos.extend([ino, dir]);
+                    inos.insert(dir);
                 }
+                inos.insert(ino);
             }
             _ => {}
         }
