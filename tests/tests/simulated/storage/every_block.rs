@@ -4,8 +4,8 @@
 //! One case in twenty runs by default, and all of them with `OUTRIDER_TRIALS=20`.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
-mod files;
-mod history;
+pub(crate) mod files;
+pub(crate) mod history;
 mod verdict;
 
 use history::Sample;

@@ -9,30 +9,30 @@ use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User};
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 
-pub(super) const ROOT: Ino = Ino(1);
-pub(super) const ACL: &str = "system.posix_acl_access";
+pub(crate) const ROOT: Ino = Ino(1);
+pub(crate) const ACL: &str = "system.posix_acl_access";
 
 /// An inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct File {
+pub(crate) struct File {
     /// Its entries: directory and name.
-    pub(super) names: BTreeSet<(Ino, Vec<u8>)>,
+    pub(crate) names: BTreeSet<(Ino, Vec<u8>)>,
     /// Without the atime.
-    pub(super) attr: Attr,
+    pub(crate) attr: Attr,
     /// The contents of a regular file, or the target of a symlink.
-    pub(super) data: Vec<u8>,
-    pub(super) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) data: Vec<u8>,
+    pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-pub(super) type Files = BTreeMap<Ino, File>;
+pub(crate) type Files = BTreeMap<Ino, File>;
 
-pub(super) fn execute(fs: &mut impl Executor, op: &Op) -> Result<OpOutput, OpError> {
+pub(crate) fn execute(fs: &mut impl Executor, op: &Op) -> Result<OpOutput, OpError> {
     let (now, reply_capacity) = (Time { sec: 4_000_000, nsec: 0 }, Some(1 << 17));
     fs.execute(&ModelRequest { user: &User::ROOT, now, op, data: &[], reply_capacity })
 }
 
 /// Reads all files that are reachable from the root.
-pub(super) fn read(fs: &mut impl Executor) -> Result<Files, OpError> {
+pub(crate) fn read(fs: &mut impl Executor) -> Result<Files, OpError> {
     let mut files = Files::from([(ROOT, read_file(fs, ROOT)?)]);
     let mut dirs = vec![ROOT];
     while let Some(dir) = dirs.pop() {
@@ -51,7 +51,7 @@ pub(super) fn read(fs: &mut impl Executor) -> Result<Files, OpError> {
 }
 
 /// The paths of an inode. That of the root is empty.
-pub(super) fn paths(files: &Files, ino: Ino) -> BTreeSet<Vec<u8>> {
+pub(crate) fn paths(files: &Files, ino: Ino) -> BTreeSet<Vec<u8>> {
     if ino == ROOT {
         return BTreeSet::from([Vec::new()]);
     }

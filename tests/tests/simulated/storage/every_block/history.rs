@@ -21,24 +21,24 @@ use std::collections::BTreeMap;
 
 const DIRS: [&[&str]; 4] = [&["a"], &["b"], &["a", "deep"], &["a", "deep", "deeper"]];
 
-pub(super) struct Sample {
-    pub(super) image: DiskImage,
-    pub(super) volume: Super,
+pub(crate) struct Sample {
+    pub(crate) image: DiskImage,
+    pub(crate) volume: Super,
     /// The device at earlier times, oldest first.
-    pub(super) earlier: Vec<DiskImage>,
+    pub(crate) earlier: Vec<DiskImage>,
     /// All its metadata blocks.
-    pub(super) places: Vec<Place>,
-    pub(super) level_runs: Vec<u64>,
+    pub(crate) places: Vec<Place>,
+    pub(crate) level_runs: Vec<u64>,
     /// Its files, which are those of the model.
-    pub(super) files: Files,
+    pub(crate) files: Files,
     /// The highest inode number that was ever lent.
-    pub(super) highest_ino: Ino,
+    pub(crate) highest_ino: Ino,
 }
 
 /// Mounts an image under a server that compacts early, into small runs.
-pub(super) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<Cluster, String> {
+pub(crate) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<Cluster, String> {
     let compaction = Policy { level_0_runs: 4, level_0_blocks: 12, small_blocks: 2, fanout: 2 };
-    // Runs with parity get an index only from nine item blocks on. The others are kept so short that
+    // Runs with parity get an index only from nine item blocks on. The others are so short that
     // the manifest needs several nodes.
     let run_blocks = if volume.volume().is_redundant { 12 } else { 4 };
     let limits = ServerLimits { compaction, run_blocks, ..ServerLimits::for_clients(4) };
@@ -47,7 +47,7 @@ pub(super) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<Cluste
 }
 
 /// Makes directories, whose numbers must be above `highest`, until there has been a compaction.
-pub(super) fn write_and_compact(cluster: &Cluster, highest: Ino) -> Result<(), String> {
+pub(crate) fn write_and_compact(cluster: &Cluster, highest: Ino) -> Result<(), String> {
     for number in 0..20 {
         let name = NameBuf::parse(format!("after-{number}").as_bytes()).unwrap();
         let op = Op::Mkdir { dir: ROOT, name, mode: NewMode { permissions: 0o755, umask: 0 } };
@@ -172,7 +172,7 @@ impl History {
 }
 
 impl Sample {
-    pub(super) fn new(is_redundant: bool) -> Sample {
+    pub(crate) fn new(is_redundant: bool) -> Sample {
         let (image, volume) =
             if is_redundant { formatted(1) } else { formatted_without_redundancy(1) };
         let cluster = mount(image, volume, 1).unwrap();

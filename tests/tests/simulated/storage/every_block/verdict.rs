@@ -121,7 +121,10 @@ fn judge_old(
             || changes.contains(&Change::EntriesChanged) && *new == File { attr, ..old.clone() }
     });
     let Some(listed) = listed.filter(|file| file.outcome != Outcome::Corrected) else {
-        let in_gap = |gap: &Gap| matches!(gap, Gap::Inodes { first, last } if (*first..=*last).contains(&ino));
+        let in_gap = |gap: &Gap| match gap {
+            Gap::Inodes { first, last } => (*first..=*last).contains(&ino),
+            Gap::Entries { .. } => false,
+        };
         let has_vanished = is_described && new.is_none() && report.gaps.iter().any(in_gap);
         require!(is_same || has_vanished, "{ino} differs unreported: {:?}", new.map(|it| it.attr));
         return Ok(());
