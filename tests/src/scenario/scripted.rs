@@ -89,6 +89,7 @@ pub const ALL: &[Script] = &[
     journals::syncfs::IDLE,
     journals::syncfs::UNMOUNT_IN_OUTAGE,
     bad_blocks::RUNS_HEALED,
+    bad_blocks::FULL_VOLUME,
     bad_blocks::TREES_HEALED,
     bad_blocks::WITHOUT_REDUNDANCY,
     bad_blocks::FALSE_REPORTS,

@@ -63,6 +63,8 @@ impl Server<'_> {
         let Some(probed) = self.bad_blocks.probe.result() else { return false };
         *suspect = None;
         match probed {
+            // A blank block of the ring is no root, but only its read error can end a term.
+            Probed::Bad(Cause::Corrupt(_)) if bad.cause == Cause::Unreadable => return true,
             Probed::Bad(cause) => bad.cause = cause,
             Probed::Valid if bad.cause.is_in_contents() => {}
             Probed::Valid | Probed::Outage => return true,

@@ -403,7 +403,11 @@ impl<'m> Planner<'m> {
 
     /// Called when no block of `run` is known to be lost, and one that had failed was read.
     pub(in crate::server) fn on_readable(&mut self, run: RunId) {
-        self.unreadable.retain(|unread| unread.run != run);
+        if let Some(at) = self.unreadable.iter().position(|unread| unread.run == run) {
+            self.unreadable.remove(at);
+            // Idle compaction has skipped the run.
+            self.idle = IdleSchedule::NEW;
+        }
     }
 
     /// Takes a job that a client failed, for a local retry. `None` while the planner is picking

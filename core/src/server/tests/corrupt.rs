@@ -54,3 +54,24 @@ fn corrupt_run_does_not_block_compaction() {
         assert!(rig.read() == rig.model, "seed {seed}");
     }
 }
+
+/// A run is never an input while a block of it is listed as lost, and is compacted afterwards.
+#[test]
+fn corrupt_run_is_compacted_once_it_is_readable() {
+    let mut rig = Rig::new(1);
+    rig.record();
+    let victim = rig.runs()[0].id();
+    let remains = |rig: &mut Rig| {
+        for _ in 0..60 {
+            rig.record();
+            (0..200).for_each(|_| rig.turn());
+        }
+        rig.compact_all();
+        assert!(rig.store.trees.level_runs[0] < 4 && rig.read() == rig.model);
+        rig.runs().iter().any(|run| run.id() == victim)
+    };
+    rig.planner.on_corrupt(victim);
+    assert!(remains(&mut rig));
+    rig.planner.on_readable(victim);
+    assert!((0..4).any(|_| !remains(&mut rig)));
+}

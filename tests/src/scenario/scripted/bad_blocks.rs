@@ -1,7 +1,8 @@
 //! Bad block scripts: a metadata block goes bad on a volume in use. It is reported, and healed if
 //! its contents are recoverable.
 
-use super::calls::{begin, call, outcome};
+use super::calls::{begin, call, create_named, outcome};
+use super::journals::fill;
 use super::journals::stage::{Fixture, OTHER, WRITER, counted, name};
 use super::{Script, run};
 use crate::check::Violation;
@@ -52,6 +53,19 @@ fn runs_healed() -> Result<(), Violation> {
     // No mount reads a parity block.
     let bad = block_of_run(&largest(&stage), RunParity, NOISE);
     met_by_scrub(&mut stage, bad)
+}
+
+/// An item block goes bad on an idle volume that has no more space for files.
+pub const FULL_VOLUME: Script = Script { name: "a run is healed on a full volume", run: full };
+
+fn full() -> Result<(), Violation> {
+    let mut stage = populated(true)?;
+    let large = create_named(&mut stage.world, OTHER, "large")?;
+    fill(&mut stage, large)?;
+    run(&mut stage.world, SECOND * 70)?;
+    let bad = block_of_run(&largest(&stage), Magic::RunItems, NOISE);
+    met_by_scrub(&mut stage, bad)?;
+    stage.audit_files()
 }
 
 /// Either copy of a node goes bad, and a copy of the newest root.

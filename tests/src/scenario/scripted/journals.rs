@@ -325,6 +325,19 @@ fn reserve(File { ino, handle, .. }: File, at: u64, len: u64) -> Op {
     Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate }
 }
 
+/// Gives all free space to a file.
+pub(super) fn fill(stage: &mut Fixture, file: File) -> Result<(), Violation> {
+    let (mut at, mut len) = (0, 1 << 27);
+    while len >= 1 << 16 {
+        let asked = begin(&mut stage.world, file.host, reserve(file, at, len));
+        match outcome(&mut stage.world, file.host, asked, MINUTE)? {
+            Some(Ok(_)) => at += len,
+            Some(Err(_)) | None => len /= 2,
+        }
+    }
+    Ok(())
+}
+
 /// A journal is replayed on a volume that has no more space for files.
 pub const FULL_VOLUME: Script =
     Script { name: "a journal is replayed on a full volume", run: full };
@@ -333,14 +346,7 @@ fn full() -> Result<(), Violation> {
     let mut stage = Fixture::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "large")?;
     let file = stage.sync("first")?;
-    let (mut at, mut len) = (0, 1 << 27);
-    while len >= 1 << 16 {
-        let asked = begin(&mut stage.world, OTHER, reserve(theirs, at, len));
-        match outcome(&mut stage.world, OTHER, asked, MINUTE)? {
-            Some(Ok(_)) => at += len,
-            Some(Err(_)) | None => len /= 2,
-        }
-    }
+    fill(&mut stage, theirs)?;
     write(&mut stage.world, file, 5, b" and last")?;
     call(&mut stage.world, WRITER, fsync(file))?;
     stage.expect_file("first", b"first and last");

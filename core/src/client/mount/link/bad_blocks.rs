@@ -30,8 +30,9 @@ use outrider_hal::Instant;
 const ENTRIES_MAX: usize = 32;
 /// The minimum time between two reports of a block.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay of a report that the leader could not check.
+/// The delay of a report that the leader could not check. It doubles up to [`BUSY_DOUBLINGS`] times.
 const BUSY_DELAY: Duration = Duration::from_secs(1);
+const BUSY_DOUBLINGS: u8 = 6;
 
 /// The state of a block's report, in the order in which entries are evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +56,8 @@ struct Entry {
     bad: BadBlock,
     report: Report,
     not_before: Instant,
+    /// Consecutive times that the leader was busy.
+    refusals: u8,
     log: Log,
 }
 
@@ -81,7 +84,7 @@ impl BadBlocks {
                 self.0.remove((0..ENTRIES_MAX).min_by_key(value).expect("it is full"));
             }
             let (report, log) = (Report::Due, Log::Unconfirmed);
-            self.0.extend([Entry { bad, report, not_before: Instant(0), log }]);
+            self.0.extend([Entry { bad, report, not_before: Instant(0), refusals: 0, log }]);
             self.0.len() - 1
         });
         let entry = &mut self.0[at];
@@ -178,10 +181,12 @@ impl Mount<'_> {
             Err(ErrorCode::TooMany) => (Report::Listed, REPORT_INTERVAL, true),
             // This host's path has returned bad data.
             Ok(Verdict::Valid) => (Report::Dismissed, REPORT_INTERVAL, true),
-            Err(ErrorCode::Busy) => (Report::Due, BUSY_DELAY, false),
+            Err(ErrorCode::Busy) => (Report::Due, BUSY_DELAY * (1 << entry.refusals), false),
             Ok(Verdict::Unused) | Err(_) => (Report::Dismissed, REPORT_INTERVAL, false),
         };
         (entry.report, entry.not_before) = (report, now.plus(delay));
+        entry.refusals =
+            if report == Report::Due { BUSY_DOUBLINGS.min(entry.refusals + 1) } else { 0 };
         if is_in_use {
             self.counters.bad_blocks += entry.confirm();
         }
