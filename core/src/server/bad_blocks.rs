@@ -39,9 +39,7 @@ use crate::format::bad_block::BadBlock;
 use crate::format::block::Magic;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{
-    BadBlockEntry, BadBlockSummary, Outcome, ScrubRecord, ServerAnswer, Verdict,
-};
+use crate::format::wire::message::{BadBlockEntry, BadBlockSummary, ScrubRecord, Verdict};
 use crate::format::{ClientId, RunId};
 use crate::net::{SessionId, Ticket};
 use crate::quorum::SuperEvent;
@@ -209,13 +207,9 @@ impl<'m> Server<'m> {
     }
 
     fn answer_report(&mut self, source: Source, answer: Result<Verdict, ErrorCode>) {
-        let Source::Report(session, ticket) = source else { return };
-        let outcome = match answer {
-            Ok(verdict) => Outcome::Done(ServerAnswer::ReportBadBlock(verdict)),
-            Err(error) => Outcome::Failed(error, None),
-        };
-        // The session may have ended.
-        let _ = self.sessions.answer(session, ticket, &outcome);
+        if let Source::Report(session, ticket) = source {
+            self.send_verdict(session, ticket, answer);
+        }
     }
 
     /// Handles the end of a scrub.

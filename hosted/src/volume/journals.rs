@@ -87,8 +87,8 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
     Ok(journals)
 }
 
-/// Like [`read`], and also reads the runs of the entries, as a replay does. The result holds only if no
-/// commit has followed `root`: a client reuses the blocks of entries that are committed.
+/// Like [`read`], and also reads the runs of the entries, as a replay does. The result holds only
+/// if no commit has followed `root`: a client reuses the blocks of entries that are committed.
 pub(crate) fn read_verified(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure> {
     let mut journals = read(volume, root)?;
     let mut buffer = Box::new(Block::ZERO);

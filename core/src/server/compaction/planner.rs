@@ -13,8 +13,8 @@
 //! # Triggers
 //!
 //! A compaction is due when a level has too many runs, when an [idle](super::idle) volume has
-//! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)). The rewrite
-//! of a run with a bad block takes precedence over these, and is always local.
+//! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)). The
+//! rewrite of a run with a bad block takes precedence over these, and is always local.
 //!
 //! # Invariants
 //!

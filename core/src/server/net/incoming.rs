@@ -11,7 +11,7 @@
 
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer,
+    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
@@ -284,6 +284,21 @@ impl Server<'_> {
         let Some(ticket) = self.sessions.take(now, session) else { return };
         // The session exists: its message was just received.
         let _ = self.sessions.answer(session, ticket, answer);
+    }
+
+    /// Answers the report of a bad block.
+    pub(in crate::server) fn send_verdict(
+        &mut self,
+        session: SessionId,
+        ticket: Ticket,
+        verdict: Result<Verdict, ErrorCode>,
+    ) {
+        let outcome = match verdict {
+            Ok(verdict) => Outcome::Done(ServerAnswer::ReportBadBlock(verdict)),
+            Err(error) => Outcome::Failed(error, None),
+        };
+        // The session may have ended.
+        let _ = self.sessions.answer(session, ticket, &outcome);
     }
 
     /// Turns the message at the head of a session into a request. `number` is the client's number

@@ -30,8 +30,9 @@ use outrider_hal::Instant;
 const ENTRIES_MAX: usize = 32;
 /// The minimum time between two reports of a block.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay of a report that the leader could not check. It doubles up to [`BUSY_DOUBLINGS`] times.
+/// The delay of a report that the leader could not check.
 const BUSY_DELAY: Duration = Duration::from_secs(1);
+/// The number of times that this delay doubles.
 const BUSY_DOUBLINGS: u8 = 6;
 
 /// The state of a block's report, in the order in which entries are evicted.

@@ -1,4 +1,5 @@
-//! The fixture of the journal and bad block scripts: two servers, a mount that syncs, and a second mount.
+//! The fixture of the journal and bad block scripts: two servers, a mount that syncs, and a
+//! second mount.
 //!
 //! # Invariants
 //!
