@@ -49,8 +49,23 @@ impl Search {
     /// Pins the target. Also returns a range around `key` in which all of the run's items are in
     /// that block.
     ///
-    /// Restartable: may stop to wait for a block, and keeps its progress.
+    /// Restartable: may stop to wait for a block, and keeps its progress. After a failure it starts
+    /// again, so that a retry reads the blocks that have failed.
     pub(super) fn find(
+        &mut self,
+        run: &RunPlace,
+        key: &KeyBytes,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<(FrameId, KeyRange), Stop> {
+        let found = self.advance(run, key, cache, pins);
+        if let Err(Stop::Fail(_)) = found {
+            *self = Search::new(run);
+        }
+        found
+    }
+
+    fn advance(
         &mut self,
         run: &RunPlace,
         key: &KeyBytes,

@@ -442,3 +442,20 @@ fn search_skipping_a_block_caught() {
     let test = search_without_index_loses_only_the_keys_of_a_bad_item_block;
     assert!(is_caught(Mutant::SearchSkipsBadBlock, test));
 }
+
+#[test]
+fn retry_of_search_reads_again() {
+    for blocks in 1..=4 {
+        let mut bench = Bench::new(REDUNDANT, blocks);
+        let all: Vec<u64> = (0..bench.entry.blocks()).collect();
+        bench.spoil(&all, Fault::Unreadable);
+        assert!(matches!(bench.lookup(2, Reach::Point), Err(Error::Io { .. })));
+        bench.unreadable.clear();
+        let retried = bench.run(|bench| {
+            while bench.fill.step(4, &mut bench.cache, &mut bench.pins[0])? == More::Yes {}
+            Ok(())
+        });
+        assert_eq!(retried, Ok(()), "{blocks} blocks");
+        compare(&bench.fill, &bench.model, &key(2), &KeyRange::all());
+    }
+}
