@@ -13,6 +13,7 @@
 
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
+use crate::storage::repair::disk::{Disk, spoiled};
 use outrider_core::format::block::{header, seal};
 use outrider_core::format::btree::{self, Node};
 use outrider_core::format::item::{
@@ -41,6 +42,8 @@ use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::tree;
 use outrider_tests::crash::volume::LIVELOCK;
 use outrider_tests::crash::workload::BaseVolume;
+use outrider_tests::fixtures::volumes::Draft;
+use outrider_tests::scenario::mount::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use std::collections::BTreeMap;
@@ -446,5 +449,43 @@ fn volumes() {
             assert!(!what.starts_with(LIVELOCK), "{what}");
         }
         clean
+    });
+}
+
+/// Repairs a volume with several forged blocks, and some that are noise. The result is clean, or
+/// nothing is written.
+#[test]
+fn repair() {
+    let plain = BaseVolume::on(formatted_without_redundancy(1)).unwrap();
+    let images = [sample().0, plain.image().clone(), Draft::consistent().lay_out().image()];
+    let samples = images.map(|image| {
+        let volume = volume(&image).unwrap();
+        (parts(&image, &volume), image, volume)
+    });
+    let make = |rng: &mut Rng| -> (usize, Vec<Forged>, Vec<u64>) {
+        let nth = rng.below(samples.len() as u64) as usize;
+        let (places, image, volume) = &samples[nth];
+        let forged = (0..rng.within(1..=4)).map(|_| forge(rng, image, volume, places)).collect();
+        (nth, forged, (0..rng.below(3)).map(|_| rng.pick(places).unwrap().blkno.0).collect())
+    };
+    let show = |(nth, forged, noise): &(usize, Vec<Forged>, Vec<u64>)| {
+        let block = |forged: &Forged| format!("{:?} {}\n", forged.place, hex(&forged.block.0));
+        format!("volume {nth}, noise {noise:?}\n{}", forged.iter().map(block).collect::<String>())
+    };
+    fuzz("repair", 200, make, show, |(nth, forged, noise)| {
+        let mut image = spoiled(&samples[*nth].1, noise.iter().copied());
+        for Forged { place, block } in forged {
+            image.write(place.blkno.0, Rc::new(Block(block.0)));
+        }
+        let mut disk = Disk::new(&image);
+        match disk.repair() {
+            Ok(_) => assert_eq!(check(&disk.image, &volume(&disk.image).unwrap()), []),
+            Err(error) => {
+                assert!(!disk.is_written(), "{error}");
+                println!("refused: {error}");
+                return false;
+            }
+        }
+        true
     });
 }

@@ -4,13 +4,14 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 7] =
-    ["blocks", "frames_and_greetings", "items", "locks", "messages", "records", "volumes"];
+const TARGETS: [&str; 8] =
+    ["blocks", "frames_and_greetings", "items", "locks", "messages", "records", "repair", "volumes"];
 
 /// The targets and their duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Only this target: blocks, `frames_and_greetings`, items, locks, messages, records, volumes.
+    /// Only this target: blocks, `frames_and_greetings`, items, locks, messages, records, repair,
+    /// volumes.
     target: Option<String>,
     /// Duration of each target.
     #[arg(long, default_value_t = 60)]

@@ -402,6 +402,14 @@ fn with_defect(plant: &Defect) -> (Layout, DiskImage) {
     (layout, image)
 }
 
+/// The volume of each case, with its name.
+pub(crate) fn planted() -> impl Iterator<Item = (String, DiskImage)> {
+    let named = |(at, case): (usize, Case)| {
+        (format!("case {at}, {}", case.id.name()), with_defect(&case.defect).1)
+    };
+    cases().into_iter().enumerate().map(named)
+}
+
 fn names(ids: impl IntoIterator<Item = Id>) -> BTreeSet<&'static str> {
     ids.into_iter().map(Id::name).collect()
 }
