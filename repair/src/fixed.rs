@@ -62,9 +62,10 @@ pub(crate) struct Fixed {
     pub(crate) commit_max: u64,
     /// The highest round in any root or quorum block.
     round_max: u64,
-    /// The positions in the first ring of which no copy is valid, and no copy is blank.
+    /// The positions in the first ring that may have had a root, and have no valid copy of it.
     lost_roots: Vec<BlockNo>,
     is_super_lost: bool,
+    is_spare_lost: bool,
     /// The blocks that must be blank on a volume without roots, and are not.
     to_erase: Vec<BlockNo>,
 }
@@ -95,6 +96,7 @@ impl Fixed {
             round_max: 0,
             lost_roots: Vec::new(),
             is_super_lost: false,
+            is_spare_lost: false,
             to_erase: Vec::new(),
         };
         fixed.check_supers(cx);
@@ -138,6 +140,7 @@ impl Fixed {
             cx.volume.seal(&mut expected, blkno);
             if !read_one(cx.device, blkno).is_ok_and(|block| block.0 == expected.0) {
                 self.is_super_lost |= blkno == SUPER_BLKNO;
+                self.is_spare_lost |= blkno == spare;
                 let text = format!("the {name} is bad or outdated; restored from the other copy");
                 cx.note(NoteKind::SuperBlock, Some(blkno), text);
             }
@@ -145,22 +148,25 @@ impl Fixed {
     }
 
     fn read_rings(&mut self, cx: &mut Context<'_, '_>) {
-        // For each position: whether a copy is valid, and whether one is blank.
+        // For each position: whether a copy is valid or known to be unused, and whether one is bad.
         let mut positions = [(false, false); RING_BLOCKS as usize];
         let mut bad = Vec::new();
         let mirror = cx.volume.mirror_ring().map(|ring| ring.start());
-        for start in [ROOT_BLKNO].into_iter().chain(mirror) {
+        // What overwrote a super block may have blanked the ring next to it.
+        let mirror = mirror.map(|start| (start, self.is_spare_lost));
+        for (start, is_suspect) in [(ROOT_BLKNO, self.is_super_lost)].into_iter().chain(mirror) {
             let mut blocks = vec![Block::ZERO; RING_BLOCKS as usize];
             let unreadable = read_each(cx.device, start, &mut blocks);
             for (at, block) in blocks.iter().enumerate() {
                 let blkno = start.plus(at as u64);
                 if block.0 == Block::ZERO.0 && !unreadable.contains(&at) {
-                    positions[at].1 = true;
+                    positions[at].0 |= !is_suspect;
                     continue;
                 }
                 self.to_erase.push(blkno);
                 let Ok(root) = Root::open_copy(block, &cx.volume, blkno) else {
                     bad.push(blkno);
+                    positions[at].1 = true;
                     continue;
                 };
                 positions[at].0 = true;
@@ -171,7 +177,7 @@ impl Fixed {
                 }
             }
         }
-        let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, false));
+        let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, true));
         self.lost_roots = lost.map(|(at, _)| ROOT_BLKNO.plus(at)).collect();
         match bad[..] {
             [] => {}

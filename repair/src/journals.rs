@@ -16,7 +16,7 @@ use crate::device::read_one;
 use crate::error::Error;
 use crate::holdings::Holdings;
 use crate::report::NoteKind;
-use crate::run::{self, Run};
+use crate::run::{self, Run, seq_max};
 use crate::scan::scan;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::extent::Extent;
@@ -125,7 +125,10 @@ impl Journals<'_> {
             let Some((client, nonce, entry)) = parse(cx, &block, blkno) else { continue };
             let is_owned = match self.holdings.clients.get(&client) {
                 Some(record) => record.has_journal() && record.nonce == nonce,
-                None if self.holdings.has_all_clients => false,
+                // An outdated tree lacks the clients that came later.
+                None if self.holdings.has_all_clients => {
+                    !self.is_current && self.holdings.clients.keys().all(|known| *known < client)
+                }
                 None if is_lent => {
                     self.holdings.journals.get(&client).is_some_and(|it| it.contains(blkno))
                 }
@@ -164,12 +167,27 @@ impl Journals<'_> {
             let mut own: Vec<Run> = entry.runs.iter().map(|run| Run::read(cx, 0, 0, run)).collect();
             if let Some(run) = own.iter().find(|run| run.has_holes()) {
                 // Without a record, this may be a committed entry whose runs were overwritten.
-                lost = lost.or(run.bad.first().copied().filter(|_| is_exact || self.is_current));
+                lost = lost.or(run
+                    .bad
+                    .first()
+                    .copied()
+                    .filter(|_| record.is_some() || self.is_current));
                 continue;
             }
             let is_trusted = is_exact || is_active(Mutant::RepairReplaysCommittedEntry);
-            if !is_trusted && !is_uncommitted(cx, &own, runs)? {
-                continue;
+            match if is_trusted { Some(true) } else { is_uncommitted(cx, &own, runs)? } {
+                Some(true) => {}
+                Some(false) => {
+                    void = entry.number;
+                    continue;
+                }
+                None => {
+                    let may_be_new =
+                        seq_max(&own) > seq_max(runs) || runs.iter().any(Run::has_holes);
+                    lost = lost.or(may_be_new.then_some(entry.blkno));
+                    void = entry.number;
+                    continue;
+                }
             }
             let newest = runs.first().filter(|run| run.level == 0).and_then(|run| run.order);
             for (later, run) in (1..).zip(&mut own) {
@@ -183,8 +201,7 @@ impl Journals<'_> {
             (void, is_exact) = (entry.number, true);
         }
         if lost.is_some() {
-            let text =
-                format!("the journal of client {client} is corrupt; its last syncs may be lost");
+            let text = format!("the journal of client {client} is incomplete; syncs may be lost");
             cx.note_loss(NoteKind::Journal, lost, text);
         }
         Ok(())
@@ -211,8 +228,13 @@ fn parse(
     is_valid.then_some((ClientId(header.header.seq.get()), header.nonce, entry))
 }
 
-/// Whether the runs of an entry, oldest first, continue from exactly the state in `runs`.
-fn is_uncommitted(cx: &mut Context<'_, '_>, own: &[Run], runs: &[Run]) -> Result<bool, Error> {
+/// Whether the runs of an entry, oldest first, continue from exactly the state in `runs`, or are
+/// part of it. `None` if the inodes show neither.
+fn is_uncommitted(
+    cx: &mut Context<'_, '_>,
+    own: &[Run],
+    runs: &[Run],
+) -> Result<Option<bool>, Error> {
     let (mut inodes, mut deleted) = (BTreeMap::new(), BTreeSet::new());
     for run in own {
         for (key, value) in run.items(cx)? {
@@ -224,14 +246,16 @@ fn is_uncommitted(cx: &mut Context<'_, '_>, own: &[Run], runs: &[Run]) -> Result
         }
     }
     let seq_of = |value: Option<Vec<u8>>| Some(Inode::parse(&value?).ok()?.meta_seq);
-    let mut continues = false;
+    let (mut continues, mut is_contained, mut differs) = (false, false, false);
     for (ino, value) in inodes.into_iter().take(INODES_COMPARED) {
         let Some(seq) = seq_of(run::lookup(cx, runs, Key::inode(ino))?) else { continue };
         if deleted.contains(&Key::meta_seq(seq, ino)) {
             continues = true;
-        } else if seq_of(value) != Some(seq) {
-            return Ok(false);
+        } else if seq_of(value) == Some(seq) {
+            is_contained = true;
+        } else {
+            differs = true;
         }
     }
-    Ok(continues)
+    Ok(if continues { (!differs).then_some(true) } else { is_contained.then_some(false) })
 }

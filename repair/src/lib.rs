@@ -30,6 +30,7 @@ mod fixed;
 mod holdings;
 mod items;
 mod journals;
+mod levels;
 mod lost_runs;
 mod operations;
 mod options;

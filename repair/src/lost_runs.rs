@@ -180,7 +180,7 @@ fn drop_in_files(
         return Ok(());
     }
     let (mut all, notes) = ([known, candidates].concat(), cx.notes.len());
-    order::settle(cx, &mut all)?;
+    order::settle(cx, &mut all, None)?;
     cx.notes.truncate(notes);
     let mut in_files = BlockMap::new(cx.volume.blocks());
     for (key, value, extent) in suspects {

@@ -64,8 +64,9 @@ pub fn plan(
 
 /// Plans and applies a repair, and plans again around blocks that cannot be written.
 ///
-/// Unless the volume is clean, `confirm` gets the report and the number of blocks to write, once,
-/// before the first write. If it returns false, the result is [`Error::Cancelled`].
+/// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before the
+/// first write, and again if a later plan has other losses. If it returns false, the result is
+/// [`Error::Cancelled`].
 pub fn repair(
     device: &mut dyn Device,
     overlay: &mut Overlay<'_>,
@@ -105,7 +106,14 @@ fn plan_and_apply(
                 if undo == Undo::Save {
                     restore(device, overlay, &[Stage::Data, Stage::Nodes], true, meter)?;
                 }
-                planned = request.plan(device, overlay, meter).map_err(Error::after_writes)?;
+                let again = request.plan(device, overlay, meter).map_err(Error::after_writes)?;
+                let (old, new) = (&planned.report, &again.report);
+                if (&old.files, &old.gaps, old.has_loss())
+                    != (&new.files, &new.gaps, new.has_loss())
+                {
+                    confirm(new, overlay.len()).map_err(Error::after_writes)?;
+                }
+                planned = again;
                 applied = try_apply(device, overlay, undo, meter).map_err(Error::after_writes)?;
             }
         }

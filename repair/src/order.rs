@@ -2,11 +2,12 @@
 //!
 //! Of two runs that overlap, one is newer in all keys that they share. The items tell which:
 //!
-//! | evidence for the newer run | why |
-//! |---|---|
-//! | a tombstone for an inode or a directory entry | numbers and positions are never reused |
-//! | an inode with a higher next position, next attribute ID or data version | these only grow |
-//! | failing that, tombstones for entries of the change index, in one direction only | an inode seldom returns to a sequence number |
+//! * An inode or a directory entry is older than its tombstone, because numbers and positions are
+//!   never reused. An inode's next position, next attribute ID and data version only grow.
+//! * Failing that, an index entry or a back reference is older than its tombstone, and an inode is
+//!   older than one with both a later `meta_seq` and a later ctime. These have rare exceptions, so
+//!   they count only if all of them agree.
+//! * Failing that, the number of runs in each level may decide: see [`levels`].
 //!
 //! # Invariants
 //!
@@ -16,10 +17,12 @@
 
 use crate::context::Context;
 use crate::error::Error;
+use crate::levels;
 use crate::report::NoteKind;
 use crate::run::Run;
 use outrider_core::format::item::Inode;
 use outrider_core::format::key::{ItemKey, Key, KeyRange};
+use outrider_core::format::root::LEVELS;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 
@@ -31,8 +34,13 @@ struct Comparison {
     differing: Vec<Key>,
 }
 
-/// Gives each run a level and an order, and sorts the runs, newest first.
-pub(crate) fn settle(cx: &mut Context<'_, '_>, runs: &mut Vec<Run>) -> Result<(), Error> {
+/// Gives each run a level and an order, and sorts the runs, newest first. `counts` are the runs
+/// in each level, if a root tells them.
+pub(crate) fn settle(
+    cx: &mut Context<'_, '_>,
+    runs: &mut Vec<Run>,
+    counts: Option<[u64; LEVELS]>,
+) -> Result<(), Error> {
     runs.retain(|run| !run.is_empty());
     sort(runs);
     let is_placed =
@@ -43,7 +51,7 @@ pub(crate) fn settle(cx: &mut Context<'_, '_>, runs: &mut Vec<Run>) -> Result<()
     }
     let pairs = overlapping(runs);
     let mut older = vec![Vec::new(); runs.len()];
-    let mut compared = Vec::new();
+    let (mut compared, mut overlaps) = (Vec::new(), Vec::new());
     for &(a, b) in &pairs {
         let mut order = by_place(&runs[a], &runs[b]);
         if order.is_none() {
@@ -51,11 +59,17 @@ pub(crate) fn settle(cx: &mut Context<'_, '_>, runs: &mut Vec<Run>) -> Result<()
             order = comparison.order;
             compared.push((a, b, comparison));
         }
+        overlaps.push((a, b, order));
         match order {
             Some(Ordering::Less) => older[a].push(b),
             Some(Ordering::Greater) => older[b].push(a),
             Some(Ordering::Equal) | None => {}
         }
+    }
+    let open = compared.iter().filter(|(.., it)| it.order.is_none() && !it.differing.is_empty());
+    let open: Vec<_> = open.map(|(a, b, _)| (*a, *b)).collect();
+    for (a, b) in counts.into_iter().flat_map(|it| levels::decide(runs, &overlaps, &open, it)) {
+        older[a].push(b);
     }
     let ranks = ranks(runs, &older);
     for (a, b, comparison) in compared {
@@ -79,7 +93,7 @@ pub(crate) fn settle(cx: &mut Context<'_, '_>, runs: &mut Vec<Run>) -> Result<()
     Ok(())
 }
 
-pub(crate) fn sort(runs: &mut [Run]) {
+fn sort(runs: &mut [Run]) {
     runs.sort_by_key(|run| (run.age(), run.range.first()));
 }
 
@@ -127,16 +141,24 @@ fn by_items(cx: &mut Context<'_, '_>, a: &Run, b: &Run) -> Result<Comparison, Er
                     certain.insert(theirs.next_readdir_pos.cmp(&mine.next_readdir_pos));
                     certain.insert(theirs.next_xattr_id.cmp(&mine.next_xattr_id));
                     certain.insert(theirs.data_version.cmp(&mine.data_version));
+                    let by_seq = theirs.meta_seq.cmp(&mine.meta_seq);
+                    likely.extend((by_seq == theirs.ctime.cmp(&mine.ctime)).then_some(by_seq));
                 }
             }
             (Ok(ItemKey::Inode(_) | ItemKey::Dirent { .. } | ItemKey::Readdir { .. }), ..) => {
                 certain.insert(by_tombstone);
             }
-            (Ok(ItemKey::MetaSeq { .. }), ..) => _ = likely.insert(by_tombstone),
+            (
+                Ok(ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Backref { .. }),
+                ..,
+            ) => {
+                likely.insert(by_tombstone);
+            }
             _ => {}
         }
     }
     certain.remove(&Ordering::Equal);
+    likely.remove(&Ordering::Equal);
     let votes = if certain.is_empty() { likely } else { certain };
     Ok(Comparison { order: votes.first().copied().filter(|_| votes.len() == 1), differing })
 }

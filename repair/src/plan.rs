@@ -15,7 +15,7 @@ use crate::items::{self, Input, Plan};
 use crate::options::{Meter, Options, Phase};
 use crate::overlay::{Origin, Overlay};
 use crate::reader::{self, Reader};
-use crate::report::{NoteKind, Outcome, Report};
+use crate::report::{Note, NoteKind, Outcome, Report};
 use crate::run::Run;
 use crate::state::{Search, State};
 use outrider_core::check::{Finding, Id, Problem};
@@ -80,18 +80,25 @@ impl Request<'_> {
             cx.notes.truncate(notes);
             let Some(mut state) = search.load(cx, nth)? else { continue };
             let run_blocks = state.runs.iter().map(|run| run.entry.blocks()).sum();
-            if let Some(inodes) = self.inodes_if_done(cx, &state, run_blocks) {
-                return Ok(Planned {
-                    report: Report { inodes, ..Report::default() },
-                    runs_converted: 0,
-                });
+            let may_be_done = self.may_be_done(cx, &state);
+            let checked = may_be_done.then(|| check(cx.device, &cx.volume, cx.meter, run_blocks));
+            if let Some(Ok(inodes)) = checked {
+                let report = Report { inodes, ..Report::default() };
+                return Ok(Planned { report, runs_converted: 0 });
             }
             self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
             let mut plan = self.correct(cx, &state, run_blocks)?;
             let has_holes = state.runs.iter().any(Run::has_holes);
             let has_loss = plan.files.iter().any(|file| file.outcome != Outcome::Corrected);
-            if state.is_scanned && has_loss && !has_holes {
+            if state.is_scanned && has_loss && (!has_holes || state.has_sibling) {
                 continue;
+            }
+            cx.notes.append(&mut plan.notes);
+            if let Some(Err(findings)) = &checked
+                && cx.notes.is_empty()
+                && plan.files.is_empty()
+            {
+                note_finding(cx, &findings[0]);
             }
             if state.entries > 0 {
                 cx.note(
@@ -100,7 +107,6 @@ impl Request<'_> {
                     format!("journal entries replayed: {}", state.entries),
                 );
             }
-            cx.notes.append(&mut plan.notes);
             let (files, gaps) = (std::mem::take(&mut plan.files), std::mem::take(&mut plan.gaps));
             let (inodes, cluster_key) = (plan.inodes, self.options.cluster_key);
             let build =
@@ -116,42 +122,16 @@ impl Request<'_> {
         Err(Error::NoManifest)
     }
 
-    /// The number of inodes, if there is nothing to do. If only the checker sees what is wrong,
-    /// notes its first finding.
-    fn inodes_if_done(
-        &self,
-        cx: &mut Context<'_, '_>,
-        state: &State,
-        run_blocks: u64,
-    ) -> Option<u64> {
+    /// Whether there may be nothing to do, so that it is up to the checker.
+    fn may_be_done(&self, cx: &Context<'_, '_>, state: &State) -> bool {
         let is_redundant = |run: &Run| run.entry.stripe().is_some();
         let is_reached = match self.goal {
             Goal::Repair => true,
             Goal::Redundancy => cx.volume.is_redundant() && state.runs.iter().all(is_redundant),
         };
         // The checker knows which bad blocks of two rings matter.
-        let is_harmless =
-            cx.notes.iter().all(|note| note.kind == NoteKind::Root && !note.may_lose_data);
-        if !is_reached || !is_harmless || state.is_scanned {
-            return None;
-        }
-        let findings = match check(cx.device, &cx.volume, cx.meter, run_blocks) {
-            Ok(inodes) => return Some(inodes),
-            Err(findings) => findings,
-        };
-        let Finding { id, blkno, key, .. } = findings[0];
-        // The decisions about items report those.
-        if key.is_none() && cx.notes.is_empty() {
-            let kind = match id {
-                Id::Leak | Id::Double | Id::FreeTrees | Id::FreeBlocks => NoteKind::Space,
-                Id::Root | Id::Ring | Id::RootCopy | Id::Next => NoteKind::Root,
-                Id::Levels | Id::LevelOrder | Id::Manifest => NoteKind::Manifest,
-                Id::Unnamed | Id::MetaIndex | Id::DataIndex => NoteKind::Index,
-                _ => NoteKind::Tree,
-            };
-            cx.note(kind, Some(blkno), format!("check finds {}; all trees are rebuilt", id.name()));
-        }
-        None
+        let is_harmless = |note: &Note| note.kind == NoteKind::Root && !note.may_lose_data;
+        is_reached && cx.notes.iter().all(is_harmless) && !state.is_scanned
     }
 
     fn correct(
@@ -189,4 +169,16 @@ fn rejection(findings: Vec<Finding>, overlay: &Overlay<'_>) -> Error {
         Some(finding) => Error::Unstable(finding.blkno),
         None => Error::NotClean(findings),
     }
+}
+
+/// Notes a defect that only the checker has seen.
+fn note_finding(cx: &mut Context<'_, '_>, finding: &Finding) {
+    let kind = match finding.id {
+        Id::Leak | Id::Double | Id::FreeTrees | Id::FreeBlocks => NoteKind::Space,
+        Id::Root | Id::Ring | Id::RootCopy | Id::Next => NoteKind::Root,
+        Id::Levels | Id::LevelOrder | Id::Manifest => NoteKind::Manifest,
+        _ if finding.key.is_some() => NoteKind::Run,
+        _ => NoteKind::Tree,
+    };
+    cx.note(kind, Some(finding.blkno), format!("check finds {}; corrected", finding.id.name()));
 }

@@ -71,6 +71,11 @@ pub(crate) fn try_apply(
         for request in overlay.requests(stage) {
             match copy(device, overlay, Version::New, request, meter) {
                 Ok(()) => is_published |= stage == Stage::Root,
+                Err(Error::Write { blkno, .. })
+                    if stage == Stage::Root && has_landed(device, overlay, blkno)? =>
+                {
+                    is_published = true;
+                }
                 Err(error @ Error::Write { blkno, .. }) if !is_published => {
                     return Ok(Applied::Blocked(blkno, error));
                 }
@@ -83,6 +88,18 @@ pub(crate) fn try_apply(
         }
     }
     Ok(Applied::Published(result))
+}
+
+/// Whether a write that reported an error has taken effect all the same.
+fn has_landed(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    blkno: BlockNo,
+) -> Result<bool, Error> {
+    device.flush().map_err(Error::Flush)?;
+    let mut block = Block::ZERO;
+    overlay.read(blkno, &mut block).map_err(Error::after_writes)?;
+    Ok(read_one(device, blkno).is_ok_and(|found| found.0 == block.0))
 }
 
 /// Copies consecutive blocks from the overlay to the device, as far as it takes them.

@@ -377,3 +377,8 @@ pub(crate) fn lookup(
     }
     Ok(None)
 }
+
+/// The highest sequence number in the change index of these runs.
+pub(crate) fn seq_max(runs: &[Run]) -> u64 {
+    runs.iter().map(|run| run.seq_max).max().unwrap_or(0)
+}

@@ -11,9 +11,10 @@ use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use outrider_core::format::btree::{BlockRef, TreeRoot};
 use outrider_core::format::extent::Extent;
+use outrider_core::format::key::ItemKey;
 use outrider_core::format::parity;
 use outrider_core::format::records::ManifestEntry;
-use outrider_core::format::run::{INDEX_KEYS, RunBlock, RunHeader, SEGMENT_BLOCKS};
+use outrider_core::format::run::{INDEX_KEYS, Items, RunBlock, RunHeader, SEGMENT_BLOCKS};
 use outrider_core::format::{Block, BlockNo, RunId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,8 @@ pub(crate) struct Found {
     runs: BTreeMap<(BlockNo, RunId), FoundRun>,
     /// The blocks with journal entries.
     pub(crate) entries: Vec<BlockNo>,
+    /// The highest sequence number in the change index of any run, be it live or not.
+    pub(crate) seq_max: u64,
     /// The address, version and body checksum of the last node, to recognize its mirror.
     last_node: Option<(BlockNo, u64, u32)>,
 }
@@ -95,7 +98,17 @@ impl Found {
             blkno.0.checked_sub(index.into()).filter(|_| u64::from(index) < SEGMENT_BLOCKS)?;
         let (run, index) = (self.runs.entry((BlockNo(start), at.run)).or_default(), index as u16);
         match magic {
-            Magic::RunItems => run.items_end = index + 1,
+            Magic::RunItems => {
+                run.items_end = index + 1;
+                let items = Items::open(block, volume, &at).ok()?;
+                let keys =
+                    (0..items.count()).map(|nth| ItemKey::parse(&(*items.get(nth).0).into()));
+                let seq = |key| match key {
+                    Ok(ItemKey::MetaSeq { seq, .. }) => Some(seq.0),
+                    _ => None,
+                };
+                self.seq_max = keys.map_while(seq).fold(self.seq_max, u64::max);
+            }
             Magic::RunIndex => run.first_index = run.first_index.or(Some(index)),
             Magic::RunFilter => run.filter = Some((run.filter.map_or(index, |at| at.0), index + 1)),
             _ => run.parity = Some((index, parity::open(block, volume, &at).ok()?.item_blocks)),

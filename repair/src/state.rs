@@ -9,7 +9,8 @@
 //!   whole, so it then describes a consistent state.
 //! * A manifest whose blocks later commits may have reused is used only if all its items verify.
 //! * A subtree whose parent is lost looks like a manifest. It is recognized because an older and
-//!   higher tree has newer items, or because its files are inconsistent.
+//!   higher tree has newer items, or because its files are inconsistent. If bad blocks could
+//!   explain that, it takes a sibling too.
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
@@ -19,7 +20,7 @@ use crate::holdings::{self, Counters, Holdings, raise};
 use crate::journals::Journals;
 use crate::options::Phase;
 use crate::report::NoteKind;
-use crate::run::{self, Run};
+use crate::run::{self, Run, seq_max};
 use crate::scan::{Found, scan};
 use crate::tree::{self, Tree, Walked};
 use crate::{lost_runs, order};
@@ -29,6 +30,7 @@ use outrider_core::format::extent::Extent;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::root::Root;
 use std::collections::BTreeSet;
+use zerocopy::IntoBytes;
 
 /// The distance that counters skip if the numbers that were last lent are unknown.
 const UNKNOWN_NUMBERS: u64 = 1 << 32;
@@ -64,6 +66,8 @@ pub(crate) struct State {
     pub(crate) commit_max: u64,
     /// Whether a scan found the manifest.
     pub(crate) is_scanned: bool,
+    /// Whether it also found a tree that could be the rest of that manifest.
+    pub(crate) has_sibling: bool,
     /// The number of journal entries that were replayed.
     pub(crate) entries: u64,
 }
@@ -82,10 +86,6 @@ fn read_manifest(
 fn read_runs(cx: &mut Context<'_, '_>, records: &[(ManifestKey, ManifestEntry)]) -> Vec<Run> {
     cx.meter.begin(Phase::Runs, records.iter().map(|(_, entry)| entry.blocks()).sum());
     records.iter().map(|(key, entry)| Run::read(cx, key.level, key.order.get(), entry)).collect()
-}
-
-fn seq_max(runs: &[Run]) -> u64 {
-    runs.iter().map(|run| run.seq_max).max().unwrap_or(0)
 }
 
 impl Search {
@@ -141,6 +141,22 @@ impl Search {
         whole.is_some_and(|(records, _)| seq_max(&read_runs(cx, &records)) > seq_max(runs))
     }
 
+    /// Whether all keys of another tree of the same height lie before or after `records`.
+    fn has_sibling(
+        &self,
+        cx: &mut Context<'_, '_>,
+        nth: usize,
+        records: &[(ManifestKey, ManifestEntry)],
+    ) -> bool {
+        let precedes = |a: &[(ManifestKey, _)], b: &[(ManifestKey, _)]| {
+            a.last().zip(b.first()).is_some_and(|(a, b)| a.0.as_bytes() < b.0.as_bytes())
+        };
+        let peers =
+            self.manifests.iter().filter(|other| other.height == self.manifests[nth].height);
+        let mut others = peers.map(|other| read_manifest(cx, other).0);
+        others.any(|other| precedes(&other, records) || precedes(records, &other))
+    }
+
     /// Reads the state with the manifest `nth`, unless that is not the one to use.
     pub(crate) fn load(
         &self,
@@ -161,7 +177,6 @@ impl Search {
         {
             return Ok(None);
         }
-        self.note_root(cx, manifest, is_scanned);
         walked.note(cx, Tree::Manifest);
         let holdings = Holdings::read(cx, self.root.as_ref(), |tree| self.root_of(tree));
         let mut in_use = BlockMap::new(cx.volume.blocks());
@@ -183,7 +198,8 @@ impl Search {
             in_use.insert(run.entry.extent());
             bad.extend(&run.bad);
         }
-        order::settle(cx, &mut runs)?;
+        let counts = self.root.filter(|_| !is_scanned).map(|root| root.fields().level_runs);
+        order::settle(cx, &mut runs, counts.map(|counts| counts.map(|count| count.get())))?;
         let journals = Journals {
             holdings: &holdings,
             is_current: !self.is_outdated,
@@ -191,8 +207,9 @@ impl Search {
             claimed: &claimed,
         };
         let replayed = journals.replay(cx, &mut runs)?;
+        self.note_root(cx, manifest, is_scanned, &runs);
         leaves.iter().for_each(|leaf| in_use.insert(Extent::new(*leaf, node_blocks)));
-        replayed.evidence.iter().for_each(|extent| in_use.insert(*extent));
+        replayed.evidence.iter().chain(&replayed.freed).for_each(|extent| in_use.insert(*extent));
         replayed.used.iter().for_each(|extent| claimed.remove(*extent));
         replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
         let mut next = holdings.next;
@@ -205,6 +222,7 @@ impl Search {
             next: self.counters(next, &runs),
             commit_max: self.commit_max(),
             is_scanned,
+            has_sibling: is_scanned && self.has_sibling(cx, nth, &records),
             entries: replayed.entries,
             runs,
         }))
@@ -225,8 +243,17 @@ impl Search {
         next
     }
 
-    fn note_root(&self, cx: &mut Context<'_, '_>, manifest: &TreeRoot, is_scanned: bool) {
-        if !self.is_outdated {
+    fn note_root(
+        &self,
+        cx: &mut Context<'_, '_>,
+        manifest: &TreeRoot,
+        is_scanned: bool,
+        runs: &[Run],
+    ) {
+        // The nodes of later commits may be lost with their roots, but their runs lie elsewhere.
+        let has_later_runs =
+            self.lost_roots == LostRoots::Any && self.found.seq_max > seq_max(runs);
+        if !self.is_outdated && !has_later_runs {
             return;
         }
         let lost = if self.root.is_some() { "the newest root is lost" } else { "no root is left" };
@@ -234,10 +261,11 @@ impl Search {
         let how = if is_scanned { "that a scan found" } else { "of an older root" };
         let text = format!("{lost}; the manifest {how}, from commit {commit}, is used");
         let is_confirmed_seen = self.found.commit_max().is_some_and(|seen| seen >= self.confirmed);
-        match self.successor(manifest).is_none() && is_confirmed_seen {
+        match self.successor(manifest).is_none() && is_confirmed_seen && !has_later_runs {
             true => cx.note(NoteKind::Root, None, text),
             false => {
-                let risk = "later changes may be lost, and files changed since may have wrong data";
+                let risk = "later changes may be lost, and files that were changed or deleted \
+                            since may now show the data of other files";
                 cx.note_loss(NoteKind::Root, None, format!("{text}: {risk}"));
             }
         }

@@ -4,8 +4,16 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 8] =
-    ["blocks", "frames_and_greetings", "items", "locks", "messages", "records", "repair", "volumes"];
+const TARGETS: [&str; 8] = [
+    "blocks",
+    "frames_and_greetings",
+    "items",
+    "locks",
+    "messages",
+    "records",
+    "repair",
+    "volumes",
+];
 
 /// The targets and their duration.
 #[derive(Args)]

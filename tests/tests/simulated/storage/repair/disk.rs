@@ -12,7 +12,6 @@ use outrider_repair::report::Report;
 use outrider_repair::{Device, Error, Memory, Options, Overlay, Undo, plan, repair};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Recording;
-use outrider_tests::crash::parts::newest;
 use outrider_tests::scenario::mount::volume;
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
@@ -30,13 +29,21 @@ pub(crate) struct Disk {
     /// The number of reads that each of these blocks survives. A write makes it good again.
     pub(crate) reads_left: BTreeMap<u64, u32>,
     pub(crate) unwritable: BTreeSet<u64>,
+    /// Writes of this block take effect, but report an error.
+    pub(crate) times_out: Option<u64>,
 }
 
 impl Disk {
     pub(crate) fn new(image: &DiskImage) -> Disk {
         let (reads_left, unwritable) = Default::default();
         let recording = Recording::new(image.clone());
-        Disk { image: recording.start().clone(), recording, reads_left, unwritable }
+        Disk {
+            image: recording.start().clone(),
+            recording,
+            reads_left,
+            unwritable,
+            times_out: None,
+        }
     }
 
     pub(crate) fn is_written(&self) -> bool {
@@ -59,7 +66,9 @@ impl Disk {
         let mut store = Memory::default();
         let mut overlay = Overlay::new(&mut store);
         match plan(self, &mut overlay, &OPTIONS, &mut |_| {}) {
-            Ok(again) if findings.is_empty() && again.is_empty() && overlay.is_empty() => Ok(report),
+            Ok(again) if findings.is_empty() && again.is_empty() && overlay.is_empty() => {
+                Ok(report)
+            }
             again => Err(format!("check finds {findings:?}, and a second repair {again:?}")),
         }
     }
@@ -92,7 +101,7 @@ impl Device for Disk {
             self.recording.write(blkno, block.clone());
             self.image.write(blkno, Rc::new(block.clone()));
         }
-        Ok(())
+        if self.times_out == Some(start.0) { Err(IoError::Device) } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
@@ -110,9 +119,11 @@ pub(crate) fn spoiled(image: &DiskImage, blknos: impl IntoIterator<Item = u64>) 
     image
 }
 
-/// The newest root in the first ring of a volume with a valid super block.
+/// The newest root of a volume with a valid super block.
 pub(crate) fn root(image: &DiskImage) -> Root {
-    newest(image, &volume(image).unwrap()).unwrap().1
+    let volume = volume(image).unwrap();
+    let open = |blkno: BlockNo| Root::open_copy(image.block(blkno.0), &volume, blkno).ok();
+    volume.root_blknos().filter_map(open).min_by_key(|root| Reverse(root.rank())).unwrap()
 }
 
 /// The records of the newest manifest, newest first.
@@ -152,7 +163,8 @@ pub(crate) fn contents(image: &DiskImage) -> BTreeMap<Key, Vec<u8>> {
     }
     for (key, value) in &mut live {
         if let Ok(ItemKey::Extent { last, .. }) = ItemKey::parse(key)
-            && let Ok(FileExtent { len, mapping: Mapping::Data(at), .. }) = FileExtent::parse(last, value)
+            && let Ok(FileExtent { len, mapping: Mapping::Data(at), .. }) =
+                FileExtent::parse(last, value)
         {
             (at.0..at.0 + len).for_each(|blkno| value.extend_from_slice(&image.block(blkno).0));
         }

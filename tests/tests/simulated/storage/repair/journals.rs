@@ -12,6 +12,7 @@ use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
 use outrider_tests::scenario::mount::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
+use std::collections::BTreeSet;
 
 /// A crashed volume, and the files that its client had synced.
 struct Crash {
@@ -26,8 +27,10 @@ fn crashes() -> (Super, [Crash; 3]) {
     let cluster = Cluster::new(image, volume, 1);
     cluster.mount().unwrap();
     let mut walk = Walk::over(cluster.clone());
+    let mut created = BTreeSet::new();
     let mut write = |name: &'static str, len: u32, is_synced: bool| {
-        let how = OpenArg { read: true, write: true, create: Some(0o644), truncate: true, append: false };
+        let create = created.insert(name).then_some(0o644);
+        let how = OpenArg { read: true, write: true, create, truncate: true, append: false };
         let open = Step::Open { slot: 0, path: vec![name], how };
         let steps = [open, Step::Write { slot: 0, at: 0, len, byte: len as u8 }];
         let sync = is_synced.then_some(Step::Fsync { slot: 0 });
@@ -55,10 +58,16 @@ fn survives(crash: &Crash) -> Result<(), String> {
     let root = root(&crash.image);
     let [clients, loans] = [root.fields().clients, root.fields().loans].map(|it| it.node.blkno().0);
     let first_mebibyte = (0..FIRST_BLKNO.0).collect();
-    for lost in [vec![clients], vec![loans], vec![clients, loans], vec![root.blkno().0], first_mebibyte] {
+    for lost in
+        [vec![clients], vec![loans], vec![clients, loans], vec![root.blkno().0], first_mebibyte]
+    {
         let (report, files) = repaired(&spoiled(&crash.image, lost.iter().copied()))?;
         if files != crash.files || report.has_loss() {
-            return Err(format!("without block {} and {} more: {report:?}", lost[0], lost.len() - 1));
+            return Err(format!(
+                "without block {} and {} more: {report:?}",
+                lost[0],
+                lost.len() - 1
+            ));
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
 use outrider_core::format::{Block, BlockNo};
 use outrider_repair::{Device, Enabled, Error, Memory, Overlay, enable_redundancy, revert};
 use outrider_tests::check::image::check;
-use outrider_tests::crash::recovery::tree;
+use outrider_tests::crash::recovery::{record, tree};
 use outrider_tests::crash::workload::BaseVolume;
 use outrider_tests::crash::{Bounds, Cut, Recording, Step, explore};
 use outrider_tests::fixtures::volumes::{Draft, Tree, root_at};
@@ -127,7 +127,8 @@ fn undo_file_is_durable_before_the_device_is_written() {
 #[test]
 fn revert_refuses_what_does_not_fit() {
     let base = BaseVolume::new().unwrap();
-    let (mut disk, mut file) = (Disk::new(&spoiled(base.image(), 0..FIRST_BLKNO.0)), Memory::default());
+    let (mut disk, mut file) =
+        (Disk::new(&spoiled(base.image(), 0..FIRST_BLKNO.0)), Memory::default());
     disk.repair_with(&mut file).unwrap();
     let refusal = |image: &DiskImage, file: &Memory| {
         let mut disk = Disk::new(image);
@@ -143,7 +144,7 @@ fn revert_refuses_what_does_not_fit() {
         assert_eq!(refusal(&disk.image, &altered), Some(Error::BadUndoFile));
     }
     let mut served = disk.image.clone();
-    let recording = outrider_tests::crash::recovery::record(served.clone(), &volume(&served).unwrap(), 2);
+    let recording = record(served.clone(), &volume(&served).unwrap(), 2);
     for step in recording.unwrap().steps() {
         if let Step::Write { blkno, data, .. } = step {
             served.write(*blkno, Rc::clone(data));

@@ -3,16 +3,17 @@
 use super::disk::{Disk, contents, restores, root, runs, spoiled};
 use crate::storage::check_findings::planted;
 use crate::storage::every_block::history::{Sample, mount, write_and_compact};
+use outrider_core::format::block::{Magic, header, seal};
 use outrider_core::format::btree::Node;
 use outrider_core::format::item::{FileKind, Mapping};
-use outrider_core::format::key::{FileBlock, Key};
+use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::Changes;
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_repair::{Error, Memory, Overlay, revert};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Step;
-use outrider_tests::crash::parts::Part;
+use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::fixtures::volumes::{Draft, Tree, VOLUME_BLOCKS};
 use outrider_tests::scenario::mount::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
@@ -57,7 +58,7 @@ fn lost_manifest_nodes_and_roots_cost_nothing() {
     let (image, nodes) = (&sample.image, manifest_nodes(&sample));
     assert!(nodes.len() >= 3, "the manifest has an inner node and leaves");
     // Earlier images have other orders in level 0, journals, and commits in flight.
-    for earlier in sample.earlier.iter().rev().take(trials(1) as usize) {
+    for earlier in sample.earlier.iter().rev().take(trials(2) as usize) {
         let top = root(earlier).fields().manifest.node.blkno().0;
         let node = Node::new(earlier.block(top));
         let children = (0..node.count()).filter(|_| node.level() > 0);
@@ -78,6 +79,33 @@ fn lost_manifest_nodes_and_roots_cost_nothing() {
 }
 
 #[test]
+fn return_to_an_older_manifest_is_reported() {
+    let sample = Sample::new(false);
+    // The roots and the newest nodes are gone. Older nodes have survived, and all their runs.
+    let mut image = spoiled(&sample.image, (0..FIRST_BLKNO.0).chain(manifest_nodes(&sample)));
+    let older = sample.earlier.last().unwrap();
+    for Place { part, blkno } in parts(older, &sample.volume) {
+        if part.has_version() {
+            image.write(blkno.0, Rc::clone(older.block(blkno.0)));
+        }
+    }
+    let report = Disk::new(&image).repair_cleanly().unwrap();
+    assert!(report.notes.iter().any(|note| note.may_lose_data), "{report:?}");
+
+    // A leaf does not pass for the manifest, even if a bad block may explain what it lacks.
+    let top = root(&sample.image).fields().manifest.node.blkno().0;
+    let is_stale = |at: &u64| {
+        header(sample.image.block(*at)).magic.get() == Magic::Btree as u32
+            && !manifest_nodes(&sample).contains(at)
+    };
+    let stale = (FIRST_BLKNO.0..sample.image.blocks()).filter(is_stale);
+    let all = runs(&sample.image);
+    let items = [all[0].1.blkno.get(), all[all.len() - 1].1.blkno.get()];
+    let lost = (0..FIRST_BLKNO.0).chain([top]).chain(stale).chain(items);
+    assert_eq!(Disk::new(&spoiled(&sample.image, lost)).repair(), Err(Error::NoManifest));
+}
+
+#[test]
 fn first_mebibyte_needs_no_scan_with_redundancy() {
     let sample = Sample::new(true);
     let mut image = sample.image.clone();
@@ -87,6 +115,10 @@ fn first_mebibyte_needs_no_scan_with_redundancy() {
     assert!((reads.borrow().order().len() as u64) < image.blocks() / 8);
     assert_eq!(root(&repaired).fields().next_ino, root(&sample.image).fields().next_ino);
     restores(&spoiled(&sample.image, manifest_nodes(&sample)), &sample.image).unwrap();
+    // The blank first ring does not hide that the last copy of the newest root is bad.
+    let mirror = sample.volume.other_root_copy(root(&sample.image).blkno()).unwrap();
+    let repaired = restores(&spoiled(&image, [mirror.0]), &sample.image).unwrap();
+    assert!(root(&repaired).fields().next_ino.get() > 1 << 32);
 }
 
 /// A volume without its manifest, and the same volume intact. Its last run is dead: it has the
@@ -98,8 +130,8 @@ fn with_dead_run(is_in_file: bool) -> (DiskImage, DiskImage) {
     old.name(1, "deleted", 12);
     (0..40).for_each(|number| old.attribute(12, &format!("user.{number}"), &[7; 4000]));
     let old = old.lay_out().image();
-    let mut dead = runs(&old).into_iter().map(|(_, run)| run);
-    let dead = dead.by_ref().max_by_key(|run| run.blkno.get()).unwrap();
+    let dead =
+        runs(&old).into_iter().map(|(_, run)| run).max_by_key(|run| run.blkno.get()).unwrap();
     let mut draft = Draft::consistent();
     if is_in_file {
         draft.extent(3, 100, dead.blocks(), Mapping::Reserved(dead.extent().start()));
@@ -107,7 +139,6 @@ fn with_dead_run(is_in_file: bool) -> (DiskImage, DiskImage) {
     let layout = draft.lay_out();
     let mut image = layout.image();
     for blkno in dead.extent().start().0..dead.extent().end().0 {
-        use outrider_core::format::block::{Magic, header, seal};
         assert!(!layout.blocks.contains_key(&blkno));
         let mut block = (**old.block(blkno)).clone();
         let magics = [Magic::RunItems, Magic::RunIndex, Magic::RunFilter];
@@ -161,7 +192,8 @@ fn volume_without_roots_and_manifest_is_refused() {
 fn free_trees_of_several_levels_serve_a_server() {
     let mut draft = Draft::consistent();
     let voters = Some(std::array::from_fn(|at| formatted_without_redundancy(1).1.voter(at as u8)));
-    draft.volume = draft.volume.changed(&Changes { voters, ..Changes::default() }, [4; 32]).unwrap();
+    draft.volume =
+        draft.volume.changed(&Changes { voters, ..Changes::default() }, [4; 32]).unwrap();
     for number in 0..700 {
         draft.extent(3, 100 + number, 1, Mapping::Reserved(BlockNo(8000 + 2 * number)));
     }
@@ -181,16 +213,25 @@ fn full(spare: u64) -> (DiskImage, DiskImage) {
     draft.quarantine.clear();
     let free = draft.lay_out().of_tree(Tree::FreeByLength).clone();
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap());
-    let mut extents: Vec<(u64, u64)> =
-        free.keys().map(|key| (number(&key[8..]) + 1 - number(&key[..8]), number(&key[..8]))).collect();
+    let mut extents: Vec<(u64, u64)> = free
+        .keys()
+        .map(|key| (number(&key[8..]) + 1 - number(&key[..8]), number(&key[..8])))
+        .collect();
     extents.extend(draft.freed.drain(..).map(|extent| (extent.start().0, extent.len())));
     let reserve = draft.lay_out().root.reserve[0];
     extents.push((reserve.start().0 + spare, reserve.len() - spare));
-    for (start, blocks) in extents {
-        draft.extent(3, 100 + start, blocks, Mapping::Reserved(BlockNo(start)));
-    }
-    assert!(draft.items.contains_key(&Key::extent(Ino(3), FileBlock(100 + VOLUME_BLOCKS - 2))));
-    let mut layout = draft.lay_out();
+    let fill = |runs_end: u64| {
+        let mut draft = draft.clone();
+        for (start, end) in extents.iter().map(|(start, blocks)| (*start, start + blocks)) {
+            let start = if (512..runs_end).contains(&start) { runs_end } else { start };
+            draft.extent(3, 100 + start, end - start, Mapping::Reserved(BlockNo(start)));
+        }
+        draft.lay_out()
+    };
+    // The new extents make the runs longer.
+    let mut layout = fill(fill(0).blocks.keys().max().unwrap() + 1);
+    layout.of_tree(Tree::Freed).clear();
+    layout.of_tree(Tree::Quarantine).clear();
     layout.root.reserve[0] = reserve.split(spare).0;
     let good = layout.image();
     let run = runs(&good)[0].1;
@@ -218,7 +259,8 @@ fn failing_blocks_are_avoided() {
     // A block of the new run, a new node, and the place of the new root cannot be written.
     let (mut disk, mut undo) = (Disk::new(&bad), Memory::default());
     let new_root = root(&first.image);
-    disk.unwritable.insert(runs(&first.image).iter().map(|(_, run)| run.blkno.get()).max().unwrap());
+    disk.unwritable
+        .insert(runs(&first.image).iter().map(|(_, run)| run.blkno.get()).max().unwrap());
     disk.unwritable.extend([new_root.fields().manifest.node.blkno().0, new_root.blkno().0]);
     assert!(!disk.repair_with(&mut undo).unwrap().has_loss());
     assert_eq!(check(&disk.image, &volume(&disk.image).unwrap()), []);
@@ -229,6 +271,10 @@ fn failing_blocks_are_avoided() {
             assert!(disk.image.block(*blkno).0 == bad.block(*blkno).0, "{blkno}");
         }
     }
+
+    let mut disk = Disk::new(&bad);
+    disk.times_out = Some(new_root.blkno().0);
+    assert!(!disk.repair_cleanly().unwrap().is_empty() && contents(&disk.image) == contents(&good));
 
     // A block that fails only at its second or third read counts as bad.
     for (blkno, reads) in [(run.blkno.get(), 1), (index + 1, 1)] {
