@@ -5,4 +5,5 @@ pub(crate) mod corruption;
 pub(crate) mod every_block;
 pub(crate) mod inconsistent_items;
 pub(crate) mod power_cuts;
+pub(crate) mod repair;
 pub(crate) mod second_reader;
