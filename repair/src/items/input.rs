@@ -23,7 +23,7 @@ pub(super) fn check_limit(len: usize) -> Result<(), Error> {
 /// Whether a counter can continue above this inode or sequence number. No volume gets that far, so
 /// a higher number is corrupt.
 pub(super) fn is_usable(number: u64) -> bool {
-    number < 1 << 63
+    number < 1 << 59
 }
 
 /// A run, as far as it is readable.
