@@ -188,14 +188,8 @@ fn corrupt_old_volumes_are_repaired() {
             outrider(&volume, &[&["tune"], features].concat());
         }
         corrupt_structures(&volume);
-        let repair = |options: &[&str]| {
-            let mut repair = Command::new(program());
-            repair.arg("repair").args(options).arg(volume.device()).output().unwrap()
-        };
-        if !fenced.is_empty() {
-            assert_eq!(repair(&[]).status.code(), Some(8), "its client ran on another host");
-        }
-        let repaired = repair(fenced);
+        let mut repair = Command::new(program());
+        let repaired = repair.arg("repair").args(fenced).arg(volume.device()).output().unwrap();
         assert_eq!(repaired.status.code(), Some(1), "{image}: {repaired:?}");
         volume.check();
         let (mount, at) = volume.mount_with("at", "snapshot");

@@ -45,6 +45,17 @@ fn refuses(volume: &Volume, args: &[&str], expected: &str) {
     assert!(printed.contains(expected), "{args:?}: {printed}");
 }
 
+/// The message of a command that is refused on a host with another machine id and boot id.
+fn elsewhere(volume: &Volume, args: &[&str]) -> String {
+    let script = r#"cat /proc/sys/kernel/random/uuid > id
+        for id in /etc/machine-id /var/lib/dbus/machine-id /proc/sys/kernel/random/boot_id; do
+            [ ! -e $id ] || mount --bind id $id || exit
+        done; exec "$0" "$@""#;
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--mount", "sh", "-c", script]).arg(program()).args(args);
+    exits(unshare.current_dir(home(volume)), 8)
+}
+
 fn name(number: usize) -> String {
     format!("d{}/file {number}", number / 40)
 }
@@ -154,6 +165,10 @@ fn repair_needs_proof_that_servers_and_clients_are_gone() {
     server.kill();
     refuses(&volume, &["repair", other.name()], "is mounted at");
     mount.kill();
+    let printed = elsewhere(&volume, &["repair", other.name()]);
+    let (_, id) = printed.trim_end().split_once("confirm with --fenced ").unwrap();
+    let printed = elsewhere(&volume, &["repair", "--fenced", id, other.name()]);
+    assert!(printed.contains("has not left the volume"), "{printed}");
 
     let write = |offset, bytes: &[u8]| {
         let device = File::options().write(true).open(&other.0).unwrap();
@@ -194,8 +209,8 @@ fn salvage_reads_a_read_only_device_and_reports_what_it_lacks() {
     assert!(lost.iter().all(|name| report.contains(&format!("/{name} "))), "{lost:?}: {report}");
     let found = at.join("lost+found");
     assert_eq!(found.metadata().unwrap().mode() & 0o777, 0o700);
-    let mut files = fs::read_dir(found).unwrap().map(|file| fs::read(file.unwrap().path()));
-    assert!(files.any(|content| content.unwrap().starts_with(b"d1/file")));
+    let mut names = fs::read_dir(found).unwrap().map(|file| file.unwrap().file_name());
+    assert!(names.any(|name| name.to_str().unwrap().ends_with("-file 60")));
     assert!(fs::write(at.join("new"), "").is_err());
     mount.stop();
     assert_bytes(&volume, &before);
