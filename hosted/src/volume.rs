@@ -1,6 +1,7 @@
 //! Direct access to a volume's device, without a server: finding, opening and reading it.
 
 pub(crate) mod device;
+pub(crate) mod direct_device;
 pub(crate) mod exclusive;
 pub(crate) mod features;
 pub(crate) mod journals;

@@ -4,6 +4,7 @@
 //!
 //! * The report and the restore list are written, and synced if they are files, before the device
 //!   is. If that fails, the device is unchanged. A repaired volume no longer shows what was lost.
+//!   A later plan that would lose more is declined.
 //! * No signal is handled: a repair may be killed anywhere, and run again.
 //! * The exit code is that of fsck(8).
 
@@ -59,7 +60,7 @@ pub(crate) struct Options {
     #[arg(conflicts_with_all = ["dry_run", "undo", "restore_list", "json", "force"])]
     revert: Option<PathBuf>,
     /// Write the paths to restore from a backup to this new file, each terminated by NUL: for
-    /// rsync --from0 --files-from, or tar --null -T.
+    /// rsync --from0 --files-from, or tar --no-recursion --null -T.
     #[arg(long, value_name = "FILE")]
     restore_list: Option<PathBuf>,
     /// Report as JSON.
@@ -114,9 +115,17 @@ fn repair(options: &Options) -> Result<u8, Failure> {
     let (mut overlay, inputs) = (Overlay::new(&mut store), repair::options()?);
     let (bar, mut published) = (RefCell::new(Progress::new()), Ok(()));
     let mut progress = |step| bar.borrow_mut().show_bar(step);
+    let mut is_reported = false;
     let mut confirm = |report: &Report, blocks| {
         bar.borrow_mut().erase();
-        published = publish(options, &mut outputs, report, blocks);
+        published = match std::mem::replace(&mut is_reported, true) {
+            false => publish(options, &mut outputs, report, blocks),
+            true => Err(Failure::new(format!(
+                "more blocks of {} failed after the report, so it is not repaired; the device is \
+                 failing: copy it with ddrescue, and repair the copy",
+                path.display()
+            ))),
+        };
         published.is_ok()
     };
     let device = &mut target.device;
@@ -132,7 +141,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
         ),
     };
     drop(bar);
-    published?;
+    target.device.interruption(path).map_or(published, Err)?;
     let report = done.map_err(|error| failure(path, &error))?;
     if overlay.is_empty() || options.dry_run {
         publish(options, &mut outputs, &report, overlay.len())?;
@@ -221,7 +230,8 @@ fn revert(options: &Options, file: &Path) -> Result<(), Failure> {
         error => explain(path, &error),
     })?;
     let mut target = Target::open_for_writing(path, &options.fenced)?;
-    Progress::during(|progress| outrider_repair::revert(&mut target.device, &mut undo, progress))
-        .map_err(|error| explain(path, &error))?;
+    let device = &mut target.device;
+    let done = Progress::during(|progress| outrider_repair::revert(device, &mut undo, progress));
+    device.interruption(path).map_or(done.map_err(|error| explain(path, &error)), Err)?;
     output::put(format!("{} is as it was before the repair\n", plain(path.display())).as_bytes())
 }

@@ -1,88 +1,31 @@
-//! What `outrider-repair` needs on Linux: the device, a scratch file, its inputs, and error messages.
+//! What `outrider-repair` needs on Linux: an offline device, a scratch file, and messages.
 //!
 //! # Invariants
 //!
 //! * A [`Target`] that is opened for reading has a read-only descriptor, so nothing can write it.
-//! * One that is opened for writing has proven that the volume is offline, and keeps it so.
+//! * One that is opened for writing has proven that the volume is offline. It keeps this host's
+//!   nodes out, and stops if a server starts on another.
 //! * A scratch file has no name, so it vanishes however the process ends.
 
-use super::device::{DeviceReader, system_error};
+use super::device::DeviceReader;
+use super::direct_device::DirectDevice;
 use super::exclusive::in_use::QuorumBlocks;
 use super::exclusive::offline::{Offline, server_is_running};
 use crate::failure::Failure;
 use outrider_core::format::item::Time;
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
-use outrider_hal::{BLOCK_BYTES, Block, BlockNo, Entropy, IoError};
+use outrider_hal::Entropy;
 use outrider_hosted::platform::clock::SystemEntropy;
-use outrider_hosted::platform::disk::{Access, open_file, transfer_error};
-use outrider_repair::{Device, Error, Options, survey};
-use rustix::io::{preadv, pwritev};
+use outrider_hosted::platform::disk::Access;
+use outrider_repair::{Error, Options, survey};
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The directories for scratch files, unless `TMPDIR` names one. The first is on a disk; the last
 /// two are writable early in a boot.
 const SCRATCH_DIRS: [&str; 4] = ["/var/tmp", "/tmp", "/run", "/dev/shm"];
-
-/// The part of a device that holds a volume, with direct I/O where possible.
-pub(crate) struct DirectDevice {
-    file: File,
-    blocks: u64,
-}
-
-impl DirectDevice {
-    pub(crate) fn open(path: &Path, volume: &Super, access: Access) -> Result<Self, Failure> {
-        let file = open_file(path, access).map_err(|error| system_error(path, "open", &error))?;
-        Ok(DirectDevice { file, blocks: volume.blocks() })
-    }
-
-    /// The byte offset of `start`, if `count` blocks from there are within the device.
-    fn offset(&self, start: BlockNo, count: usize) -> Result<u64, IoError> {
-        match start.0.checked_add(count as u64) {
-            Some(end) if end <= self.blocks => Ok(start.0 * BLOCK_BYTES as u64),
-            Some(_) | None => Err(IoError::OutOfRange),
-        }
-    }
-}
-
-/// The offsets of consecutive blocks.
-fn offsets(first: u64) -> impl Iterator<Item = u64> {
-    (first..).step_by(BLOCK_BYTES)
-}
-
-impl Device for DirectDevice {
-    fn blocks(&self) -> u64 {
-        self.blocks
-    }
-
-    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
-        let at = self.offset(start, blocks.len())?;
-        let mut parts: Vec<_> = blocks.iter_mut().map(|it| IoSliceMut::new(&mut it.0)).collect();
-        let read = preadv(&self.file, &mut parts, at).map_err(io::Error::from).and_then(|bytes| {
-            let mut rest = blocks.iter_mut().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
-            rest.try_for_each(|(block, at)| self.file.read_exact_at(&mut block.0, at))
-        });
-        read.map_err(|error| transfer_error(&error))
-    }
-
-    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        let at = self.offset(start, blocks.len())?;
-        let parts: Vec<_> = blocks.iter().map(|block| IoSlice::new(&block.0)).collect();
-        let written = pwritev(&self.file, &parts, at).map_err(io::Error::from).and_then(|bytes| {
-            let mut rest = blocks.iter().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
-            rest.try_for_each(|(block, at)| self.file.write_all_at(&block.0, at))
-        });
-        written.map_err(|error| transfer_error(&error))
-    }
-
-    fn flush(&mut self) -> Result<(), IoError> {
-        self.file.sync_data().map_err(|error| transfer_error(&error))
-    }
-}
 
 /// A device whose volume no server uses.
 pub(crate) struct Target {
@@ -106,8 +49,8 @@ impl Target {
     pub(crate) fn open_for_writing(path: &Path, fenced: &[ManualFence]) -> Result<Target, Failure> {
         let (reader, target) = Target::open(path)?;
         let offline = Offline::take(path, &target.volume)?;
-        offline.check_servers(&reader, &target.volume, fenced)?;
         let mut device = DirectDevice::open(path, &target.volume, Access::ReadWrite)?;
+        offline.check_servers(&reader, &target.volume, fenced)?;
         let found = survey(&mut device).map_err(|error| explain(path, &error))?;
         offline.check_clients(&found, fenced)?;
         Ok(Target { device, _offline: Some(offline), ..target })

@@ -9,9 +9,10 @@
 
 use crate::failure::Failure;
 use crate::volume::device::{carved, corruption_name, drive};
+use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::offline::{Offline, StoppedSlot};
 use crate::volume::reader::Volume;
-use crate::volume::repair::{self, DirectDevice, cluster_key, explain, scratch_file};
+use crate::volume::repair::{self, cluster_key, explain, scratch_file};
 use outrider_core::error::Error;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::super_block::{Changes, Super};
@@ -36,6 +37,7 @@ pub(crate) struct Unused<'a> {
     volume: Volume,
     overrides: &'a Overrides<'a>,
     offline: Offline,
+    device: DirectDevice,
     slots: [StoppedSlot; SLOTS],
 }
 
@@ -47,9 +49,10 @@ impl<'a> Unused<'a> {
         overrides: &'a Overrides<'a>,
     ) -> Result<Unused<'a>, Failure> {
         let offline = Offline::take(path, &volume.super_block)?;
+        let device = DirectDevice::open(path, &volume.super_block, Access::ReadWrite)?;
         let slots = offline.check_servers(&volume.device, &volume.super_block, overrides.fenced)?;
         check_clients(path, &volume, overrides)?;
-        Ok(Unused { path, volume, overrides, offline, slots })
+        Ok(Unused { path, volume, overrides, offline, device, slots })
     }
 
     /// The current configuration generation.
@@ -62,12 +65,11 @@ impl<'a> Unused<'a> {
         &mut self,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Enabled, Failure> {
-        let mut device =
-            DirectDevice::open(self.path, &self.volume.super_block, Access::ReadWrite)?;
         let (mut store, inputs) = (scratch_file()?, repair::options()?);
         let mut scratch = Overlay::new(&mut store);
         let enabled =
-            outrider_repair::enable_redundancy(&mut device, &mut scratch, &inputs, progress);
+            outrider_repair::enable_redundancy(&mut self.device, &mut scratch, &inputs, progress);
+        self.device.interruption(self.path).map_or(Ok(()), Err)?;
         let enabled = enabled.map_err(|error| explain(self.path, &error))?;
         let Volume { device, super_block } = &mut self.volume;
         *super_block = device.volume_to_use()?;

@@ -209,8 +209,8 @@ fn salvage_reads_a_read_only_device_and_reports_what_it_lacks() {
     assert!(lost.iter().all(|name| report.contains(&format!("/{name} "))), "{lost:?}: {report}");
     let found = at.join("lost+found");
     assert_eq!(found.metadata().unwrap().mode() & 0o777, 0o700);
-    let mut names = fs::read_dir(found).unwrap().map(|file| file.unwrap().file_name());
-    assert!(names.any(|name| name.to_str().unwrap().ends_with("-file 60")));
+    let is_moved = |file: fs::DirEntry| file.file_name().to_str().unwrap().ends_with("-file 60");
+    assert!(fs::read_dir(found).unwrap().map(Result::unwrap).any(is_moved));
     assert!(fs::write(at.join("new"), "").is_err());
     mount.stop();
     assert_bytes(&volume, &before);
