@@ -49,7 +49,7 @@ fn verdict_names_the_problem() {
         let output = Command::new(program()).arg("status").arg(&at).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let cells = concat!(" ", env!("CARGO_PKG_VERSION"), " acls,journals ");
+        let cells = concat!(" ", env!("CARGO_PKG_VERSION"), " acls,journals,redundancy ");
         (words.matches(cells).count() == 2).then_some(())
     });
     // This host sees the cause. Other hosts see only an unresponsive client until its eviction.

@@ -251,7 +251,7 @@ fn invalid_volume_is_rejected_unchanged() {
         assert_eq!(content(dir, "v"), before, "{expected}");
     };
     change(|file| file.set_len(0).unwrap(), 8, "holds no Outrider volume");
-    change(|file| file.set_len(60_000).unwrap(), 8, "holds no Outrider volume");
+    change(|file| file.set_len(60_000).unwrap(), 8, "the remains of an Outrider volume");
     change(|file| file.set_len(100_000).unwrap(), 8, "restore the device's size");
     change(|file| change_both_copies(file, 0, &[0; 4096]), 8, "the remains of an Outrider volume");
     change(|file| file.set_len(40 << 20).unwrap(), 8, "restore the device's size");
