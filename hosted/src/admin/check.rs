@@ -18,12 +18,15 @@ use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_hal::IoError;
+use outrider_hal::{Block, BlockNo};
 use outrider_hosted::platform::disk::Access;
 use std::num::NonZeroU64;
 use std::path::Path;
+use std::time::Duration;
 
 /// Maximum number of findings that are stored. Further findings are only counted.
 const FINDINGS_MAX: usize = 10_000;
@@ -45,6 +48,8 @@ pub(crate) enum Remedy {
 /// The result of a check.
 pub(crate) struct Checked {
     volume: Super,
+    /// The bad quorum blocks that their servers have rewritten since.
+    rewritten: Vec<BlockNo>,
     pub(crate) check: Check<'static>,
     pub(crate) findings: Vec<Finding>,
     /// The leader kept the checked state pinned until the end.
@@ -66,6 +71,7 @@ impl Checked {
             Id::Super if is_redundant && self.pinned => Remedy::Rewrite,
             // A valid spare that differs may be newer, and is left alone.
             Id::Spare if is_redundant && !is_mismatch => Remedy::Rewrite,
+            Id::Quorum if self.rewritten.contains(&finding.blkno) => Remedy::Rewrite,
             Id::Quorum if slot.is_some_and(|slot| self.volume.voter(slot).is_none()) => {
                 Remedy::Unneeded
             }
@@ -73,6 +79,26 @@ impl Checked {
             Id::Ring => Remedy::Unneeded,
             _ if finding.bad_block().is_some_and(|bad| bad.is_recovered) => Remedy::Rewrite,
             _ => Remedy::Repair,
+        }
+    }
+
+    /// Gives running servers two leases to rewrite their bad quorum blocks, which then need no
+    /// repair. Returns at once if there are none.
+    pub(crate) fn await_quorum_blocks(&mut self, reader: &DeviceReader) {
+        let is_awaited = |at: &&Finding| at.id == Id::Quorum && self.remedy(at) == Remedy::Repair;
+        let awaited: Vec<_> = self.findings.iter().filter(is_awaited).map(|at| at.blkno).collect();
+        if awaited.is_empty() {
+            return;
+        }
+        let lease_ms = self.volume.fields().limits.lease_ms.get();
+        std::thread::sleep(Duration::from_millis(lease_ms.into()) * 2);
+        let volume = self.volume.volume();
+        for slot in Slot::ALL {
+            let blkno = slot.blkno(QUORUM_BLKNO);
+            let is_valid = |block: Box<Block>| parse(&block, &volume, QUORUM_BLKNO, slot).is_ok();
+            if awaited.contains(&blkno) && reader.read(blkno).is_ok_and(is_valid) {
+                self.rewritten.push(blkno);
+            }
         }
     }
 
@@ -173,7 +199,15 @@ pub(crate) fn check_volume(
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(RootPin::holds);
-    Ok(Checked { volume: volume.super_block, check, findings, pinned, unreplayed, journal_losses })
+    Ok(Checked {
+        volume: volume.super_block,
+        rewritten: Vec::new(),
+        check,
+        findings,
+        pinned,
+        unreplayed,
+        journal_losses,
+    })
 }
 
 /// Reads the journals. Their runs are verified if no leader is serving; a leader does that itself

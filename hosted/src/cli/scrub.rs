@@ -94,8 +94,9 @@ fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
         return output::put(line.as_bytes()).map(|()| CLEAN);
     }
     let began = Instant::now();
-    let checked = check_with_progress(device, Some(options.rate))?;
+    let mut checked = check_with_progress(device, Some(options.rate))?;
     let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    checked.await_quorum_blocks(&reader);
     let (errors, is_complete) = (checked.count(Remedy::Repair), checked.check.limit().is_none());
     let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
     let blocks = checked.bad_blocks();
