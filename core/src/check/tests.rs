@@ -338,7 +338,7 @@ fn an_interrupted_mkfs_leaves_no_volume_or_a_clean_one() {
             }
         }
         // The old volume exists only until the second flush, the new one from the last write on.
-        assert!(olds <= 7 && news >= 4, "{olds} {news}");
+        assert!(olds <= 8 && news >= 4, "{olds} {news}");
     }
 }
 

@@ -4,15 +4,18 @@
 //!
 //! * A leader without [`FEATURE_BAD_BLOCKS`] is sent none of these requests.
 //! * The number of requests and the time for each are bounded, whatever the leader answers.
+//! * A scrub is not recorded if the leader refutes one of its losses. Otherwise a failing path on
+//!   one host would mark a healthy volume for repair.
 
 use super::connection::{self, AdminConnection};
 use crate::volume::device::DeviceReader;
-use outrider_core::format::bad_block::BadBlock;
+use outrider_core::error::Corruption;
+use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::greeting::FEATURE_BAD_BLOCKS;
 use outrider_core::format::wire::message::{
-    BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer,
+    BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer, Verdict,
 };
 use outrider_hosted::platform::memory::ScratchRegion;
 use std::thread::sleep;
@@ -83,43 +86,88 @@ pub(crate) fn last_scrub_ms(reader: &DeviceReader, volume: &Super) -> Option<u64
     with_leader(reader, volume, BadBlockList::query).ok()??.scrubbed_ms()
 }
 
-/// Reports bad blocks to the leader, and the end of the scrub if it was complete. Returns the
-/// number of blocks for which the leader's list had no room.
+/// What the leader made of a scrub's bad blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reported {
+    /// It took all but this many, for which its list had no room.
+    AllBut(usize),
+    /// It does not confirm the loss of this block, so the fault is on this host.
+    Refuted(BadBlock),
+}
+
+/// Whether the leader's verdict shows that a block was wrongly taken for lost.
+fn refutes(verdict: Verdict, bad: &BadBlock) -> bool {
+    let is_refuted = match verdict {
+        Verdict::Lost => false,
+        // A block with a valid checksum may still contradict others, which only a check sees.
+        Verdict::Valid | Verdict::Recoverable => {
+            matches!(bad.cause, Cause::Unreadable | Cause::Corrupt(Corruption::Checksum))
+        }
+        Verdict::Unused => bad.cause == Cause::Unreadable,
+    };
+    is_refuted && !bad.is_recovered
+}
+
+/// Reports bad blocks to the leader, and the end of the scrub if it was complete.
 pub(crate) fn report(
     reader: &DeviceReader,
     volume: &Super,
     blocks: &[BadBlock],
     scrub: Option<ScrubRecord>,
-) -> Result<usize, String> {
+) -> Result<Reported, String> {
     with_leader(reader, volume, |connection| {
         let mut left = blocks.len();
         for bad in blocks {
-            if !report_block(connection, *bad)? {
-                break;
+            match report_block(connection, *bad)? {
+                Some(verdict) if refutes(verdict, bad) => return Ok(Reported::Refuted(*bad)),
+                Some(_) => left -= 1,
+                None => break,
             }
-            left -= 1;
         }
         if let Some(scrub) = scrub {
             connection.request(&ClientRequest::ScrubFinished(scrub), |answer| {
                 matches!(answer, ServerAnswer::ScrubFinished).then_some(())
             })?;
         }
-        Ok(left)
+        Ok(Reported::AllBut(left))
     })
 }
 
-/// Reports one block. Returns false if the leader's list is full.
-fn report_block(connection: &mut AdminConnection<'_>, bad: BadBlock) -> Result<bool, String> {
+/// Reports one block. Returns `None` if the leader's list is full.
+fn report_block(
+    connection: &mut AdminConnection<'_>,
+    bad: BadBlock,
+) -> Result<Option<Verdict>, String> {
     let (request, began) = (ClientRequest::ReportBadBlock(bad), Instant::now());
-    let take =
-        |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::ReportBadBlock(_)).then_some(());
+    let take = |answer: &ServerAnswer<'_>| match answer {
+        ServerAnswer::ReportBadBlock(verdict) => Some(*verdict),
+        _ => None,
+    };
     loop {
         match connection.request_with_timeout(REPORT_TIMEOUT, &request, take)? {
+            Ok(verdict) => return Ok(Some(verdict)),
             // A corrupt reference may point outside the volume, where no block can be listed.
-            Ok(()) | Err(ErrorCode::Invalid) => return Ok(true),
-            Err(ErrorCode::TooMany) => return Ok(false),
+            Err(ErrorCode::Invalid) => return Ok(Some(Verdict::Lost)),
+            Err(ErrorCode::TooMany) => return Ok(None),
             Err(ErrorCode::Busy) if began.elapsed() < REPORT_TIMEOUT => sleep(BUSY_DELAY),
             Err(error) => return Err(format!("the report of block {}: {error}", bad.blkno)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BadBlock, Cause, Verdict, refutes};
+    use outrider_core::format::block::Magic;
+    use outrider_hal::BlockNo;
+
+    #[test]
+    fn only_a_loss_that_the_leader_does_not_confirm_is_refuted() {
+        let (blkno, kind, cause) = (BlockNo(300), Magic::RunItems, Cause::Unreadable);
+        let lost = BadBlock { blkno, kind, seq: 1, cause, is_recovered: false };
+        for verdict in [Verdict::Lost, Verdict::Recoverable, Verdict::Valid, Verdict::Unused] {
+            assert_eq!(refutes(verdict, &lost), verdict != Verdict::Lost);
+            assert!(!refutes(verdict, &BadBlock { is_recovered: true, ..lost }));
         }
     }
 }

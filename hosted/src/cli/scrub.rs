@@ -9,7 +9,7 @@
 use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
 use super::status::names::duration;
 use super::{check, output};
-use crate::admin::bad_blocks;
+use crate::admin::bad_blocks::{self, Reported};
 use crate::admin::check::{Checked, Remedy};
 use crate::admin::connection::Target;
 use crate::failure::Failure;
@@ -100,7 +100,17 @@ fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
     let (errors, is_complete) = (checked.count(Remedy::Repair), checked.check.limit().is_none());
     let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
     let blocks = checked.bad_blocks();
-    let reported = bad_blocks::report(&reader, &volume, &blocks, is_complete.then_some(record));
+    let record = is_complete.then_some(record);
+    let reported = match bad_blocks::report(&reader, &volume, &blocks, record) {
+        Ok(Reported::AllBut(left)) => Ok(left),
+        Ok(Reported::Refuted(bad)) => {
+            return Err(Failure::new(format!(
+                "on this host, {bad}; the leader does not confirm that. Check this host's path to \
+                 {name}, and scrub again"
+            )));
+        }
+        Err(why) => Err(why),
+    };
     if options.json {
         let mut value = check::value(device, &checked);
         value["duration_ms"] = took_ms.into();
