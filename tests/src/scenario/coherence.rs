@@ -85,7 +85,8 @@ fn world(seed: u64) -> World {
     let mut limits = MountLimits::small();
     // Entries are cached again soon after an invalidation.
     (limits.locks.ttl, limits.locks.backoff_max) = (TIMING.lease / 10, HOLD_TIME_MIN);
-    let mut world = mount::fault_free(seed, HOSTS, limits);
+    let mut world =
+        mount::fault_free_on(seed, HOSTS, limits, mount::formatted_without_redundancy(1));
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
     let (mut rng, moves) = (Rng::new(seed).fork("coherence"), Progress::default());
     let mut threads = Threads::default();

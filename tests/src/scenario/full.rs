@@ -155,7 +155,9 @@ pub fn world(seed: u64, plan: Plan) -> World {
     let (port, outcome, removed) = (Port::default(), Rc::default(), Rc::default());
     let rng = Rng::new(seed).fork("script");
     let floor = Floors::of(&volume).data();
-    let run = Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor };
+    let reserve_min = RESERVE_MIN * volume.volume().node_blocks();
+    let run =
+        Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor, reserve_min };
     world.set_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
     world.add_checker(VolumeChecker::new(volume));
@@ -180,6 +182,8 @@ struct Run {
     removed: Rc<Cell<u64>>,
     /// The free blocks that growth must leave.
     floor: u64,
+    /// The blocks of the smallest commit reserve.
+    reserve_min: u64,
 }
 
 impl Run {
@@ -264,7 +268,7 @@ impl Run {
         // The commit reserve, and compactions in flight, take and return blocks all the time.
         self.port.sleep(SECOND).await;
         let (spare, floor) = (self.port.until(|world| spare_blocks(world)).await, self.floor);
-        if spare < floor + RESERVE_MIN - RESERVE_SLACK {
+        if spare < floor + self.reserve_min - RESERVE_SLACK {
             return Err(format!(
                 "growth has used the reserves: {spare} blocks of {floor} are left"
             ));

@@ -439,7 +439,16 @@ pub fn fault_free(seed: u64, mounts: u16, limits: MountLimits) -> World {
 /// As [`fault_free`], on a volume of this many blocks.
 #[must_use]
 pub fn fault_free_with(seed: u64, mounts: u16, limits: MountLimits, blocks: u64) -> World {
-    let (image, volume) = formatted_with(1, blocks);
+    fault_free_on(seed, mounts, limits, formatted_with(1, blocks))
+}
+
+/// As [`fault_free`], on this volume with one voter.
+pub(super) fn fault_free_on(
+    seed: u64,
+    mounts: u16,
+    limits: MountLimits,
+    (image, volume): (DiskImage, Super),
+) -> World {
     let mut world = World::fault_free(seed, image);
     world.add_host("server", ServerProgram::new(0, volume));
     for _ in 0..mounts {

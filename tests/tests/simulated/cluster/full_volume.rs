@@ -367,7 +367,7 @@ fn links_with_refill() -> Plan {
 }
 
 fn names_in_fragments() -> Plan {
-    Plan { fragments: true, free_blocks: 1600, ..Plan::plain(Filler::Attributes) }
+    Plan { fragments: true, free_blocks: 2400, ..Plan::plain(Filler::Attributes) }
 }
 
 fn logs_after_crash() -> Plan {

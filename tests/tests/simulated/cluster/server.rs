@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 #[test]
 fn every_commit_accounts_for_all_blocks_and_mounts_finish() {
     let mut work: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 24..36 {
+    for seed in 24..38 {
         let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
         assert_eq!(report.violation, None, "seed {seed}");
         let again = SCENARIO.run(&mut (SCENARIO.world)(seed));

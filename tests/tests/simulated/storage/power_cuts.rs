@@ -12,6 +12,12 @@ const EVERY: usize = 11;
 /// Power cuts in recoveries tear writes in these two ways.
 const FEW_TEARS: Bounds = Bounds { tears: &[0x01, 0xfe], ..Bounds::USUAL };
 
+/// Second copies multiply the states that a power cut can leave, so the longest searches run without
+/// them. `cargo xtask crash` runs with them.
+fn without_redundancy() -> CrashTester {
+    CrashTester::on(BaseVolume::on(formatted_without_redundancy(1)).expect("nothing fails"))
+}
+
 /// Prints the totals.
 fn print_totals(cuts: &CrashTester) {
     let totals = cuts.totals().to_string();
@@ -23,7 +29,7 @@ fn print_totals(cuts: &CrashTester) {
 
 #[test]
 fn power_cut_in_workload_keeps_durable_data() {
-    let mut cuts = CrashTester::new().expect("nothing fails");
+    let mut cuts = without_redundancy();
     let of_three: Vec<Vec<WorkloadOp>> = all(3).into_iter().step_by(EVERY).collect();
     for last in all(2) {
         assert!(of_three.iter().any(|acts| acts.ends_with(&last)), "none ends with {last:?}");
@@ -36,18 +42,19 @@ fn power_cut_in_workload_keeps_durable_data() {
 }
 
 #[test]
-fn power_cut_without_redundancy_keeps_durable_data() {
-    let volume = BaseVolume::on(formatted_without_redundancy(1)).expect("nothing fails");
-    let mut cuts = CrashTester::on(volume);
-    for acts in all(1) {
+fn power_cut_between_copies_keeps_durable_data() {
+    let mut cuts = CrashTester::new().expect("nothing fails");
+    for acts in all(1).into_iter().chain(all(2).into_iter().step_by(EVERY)) {
         cuts.of_workload(&acts, &Bounds::USUAL).unwrap_or_else(|what| panic!("{what}"));
     }
-    assert!(cuts.totals().cuts.subsets > 100, "{}", cuts.totals());
+    cuts.of_recoveries(&[WorkloadOp::Create], &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
+    print_totals(&cuts);
+    assert!(cuts.totals().cuts.subsets > 3000 && cuts.totals().recoveries > 0);
 }
 
 #[test]
 fn power_cut_in_recovery_keeps_durable_data() {
-    let mut cuts = CrashTester::new().expect("nothing fails");
+    let mut cuts = without_redundancy();
     for acts in all(1) {
         cuts.of_recoveries(&acts, &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
     }
