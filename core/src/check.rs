@@ -23,9 +23,9 @@
 //!
 //! * The super block and its spare, all quorum blocks, and the root rings (`ring`).
 //! * Starting from the newest root: every node (checksum, kind, level, order, range, mirror), every
-//!   record of every tree, the consistency of each client's records, that both free trees hold the same
-//!   extents and add up to `free_blocks`, the run count of each level, and that runs overlap only
-//!   where they may.
+//!   record of every tree, the consistency of each client's records, that both free trees hold the
+//!   same extents and add up to `free_blocks`, the run count of each level, and that runs overlap
+//!   only where they may.
 //! * Every block of every run, and every item in isolation: order, index, filter, key, value.
 //! * Across the newest versions of all items: the consistency of each inode's items (`inode`); that
 //!   each directory entry has its three items, and that inodes and index entries match in both

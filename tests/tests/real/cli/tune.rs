@@ -144,8 +144,8 @@ fn corrupt_spare_and_quorum_block_do_not_block_tune_of_a_file() {
     volume.succeeds(&["check", "v"]);
 }
 
-/// Both copies of the newest root are corrupt. Its commit was confirmed, so no server continues from the previous
-/// root unless the operator allows it.
+/// Both copies of the newest root are corrupt. Its commit was confirmed, so no server continues
+/// from the previous root unless the operator allows it.
 #[test]
 fn corrupt_newest_root_needs_forget_commits() {
     let volume = Volume::make();

@@ -12,8 +12,8 @@ const EVERY: usize = 11;
 /// Power cuts in recoveries tear writes in these two ways.
 const FEW_TEARS: Bounds = Bounds { tears: &[0x01, 0xfe], ..Bounds::USUAL };
 
-/// Second copies multiply the states that a power cut can leave, so the longest searches run without
-/// them. `cargo xtask crash` runs with them.
+/// Second copies multiply the states that a power cut can leave, so the longest searches run
+/// without them. `cargo xtask crash` runs with them.
 fn without_redundancy() -> CrashTester {
     CrashTester::on(BaseVolume::on(formatted_without_redundancy(1)).expect("nothing fails"))
 }
