@@ -64,8 +64,8 @@ pub fn plan(
 
 /// Plans and applies a repair, and plans again around blocks that cannot be written.
 ///
-/// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before the
-/// first write, and again if a later plan has other losses. If it returns false, the result is
+/// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before
+/// the first write, and again if a later plan has other losses. If it returns false, the result is
 /// [`Error::Cancelled`].
 pub fn repair(
     device: &mut dyn Device,

@@ -6,14 +6,16 @@
 
 use super::disk::{Disk, OPTIONS, contents, runs, spoiled};
 use outrider_core::check::Id;
+use outrider_core::format::item::Mapping;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
+use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::{Block, BlockNo};
 use outrider_repair::{Device, Enabled, Error, Memory, Overlay, enable_redundancy, revert};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::recovery::{record, tree};
 use outrider_tests::crash::workload::BaseVolume;
 use outrider_tests::crash::{Bounds, Cut, Recording, Step, explore};
-use outrider_tests::fixtures::volumes::{Draft, Tree, root_at};
+use outrider_tests::fixtures::volumes::{Draft, Tree, VOLUME_BLOCKS, root_at};
 use outrider_tests::scenario::mount::{formatted, formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::trials::trials;
@@ -191,6 +193,23 @@ fn interrupted_enabling_of_redundancy_opens_and_completes() {
         is_complete.then_some(()).ok_or("the second run does not complete it".to_owned())
     })
     .unwrap();
+}
+
+#[test]
+fn long_runs_get_parity_in_batches_on_a_nearly_full_volume() {
+    let mut draft = Draft::consistent();
+    (0..60).for_each(|number| draft.attribute(7, &format!("user.{number}"), &[number; 60_000]));
+    for (start, end) in [(2400, 4096), (4200, 6000), (7400, VOLUME_BLOCKS - 1)] {
+        draft.extent(3, start, end - start, Mapping::Reserved(BlockNo(start)));
+    }
+    let image = draft.lay_out().image();
+    let mut disk = Disk::new(&image);
+    assert_eq!(enable(&mut disk).unwrap().runs_rewritten, runs(&image).len() as u64);
+    let (after, new_runs) = (volume(&disk.image).unwrap(), runs(&disk.image));
+    assert!(after.generation() > draft.volume.generation() + 2, "there were several batches");
+    assert!(new_runs.iter().all(|(_, run)| run.stripe().is_some()));
+    assert!(new_runs.iter().any(|(_, run)| run.blocks() == SEGMENT_BLOCKS));
+    assert!(check(&disk.image, &after).is_empty() && contents(&disk.image) == contents(&image));
 }
 
 #[test]
