@@ -43,9 +43,9 @@ use zerocopy::{FromBytes, IntoBytes};
 ///
 /// | for | nodes |
 /// |---|---|
-/// | taking an extent out of the free trees: a path and both siblings in one, two such paths in the
-/// other, and what may be split | 16 + 32 + 14 | | up to 24 lists spilled at the right edge of the
-/// tree of freed extents: a path, and a leaf and its parents for every fourth | 6 + 12 | | | 80 |
+/// | taking an extent out of the free trees: a path and both siblings in one, two such paths in the other, and what may be split | 16 + 32 + 14 |
+/// | up to 24 lists spilled at the right edge of the tree of freed extents: a path, and a leaf and its parents for every fourth | 6 + 12 |
+/// | | 80 |
 pub const MARGIN: Margin = Margin { dirty: 80, blocks: 80, freed: 80 };
 
 /// The reserve is refilled below this many nodes. It covers the largest transaction, finalization,
