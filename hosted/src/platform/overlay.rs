@@ -51,7 +51,7 @@ impl Overlay {
         self.offsets.get(&blkno.0).map(|offset| self.store.read_exact_at(&mut block.0, *offset))
     }
 
-    /// Reads whole blocks from `first` on: the replaced ones from the store, the rest from `device`.
+    /// Reads whole blocks from `first` on: replaced ones from the store, the rest from `device`.
     ///
     /// # Errors
     ///
