@@ -122,7 +122,7 @@ impl Bench {
             let block = self.disk.0.get_mut(&blkno.0).unwrap();
             match fault {
                 Fault::Noise => {
-                    block.0[100..200].iter_mut().for_each(|byte| *byte ^= blkno.0 as u8)
+                    block.0[100..200].iter_mut().for_each(|byte| *byte ^= blkno.0 as u8);
                 }
                 Fault::Zeros => *block = Block::ZERO,
                 Fault::Older => *block = self.older.read(blkno),

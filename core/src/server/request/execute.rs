@@ -203,7 +203,7 @@ impl Server<'_> {
             | Work::PickCompaction
             | Work::LocalCompaction => self.answer(now, index),
             Work::CheckBlock if self.bad_blocks.has_found_bad() => {
-                self.on_corrupt_block(now, index)
+                self.on_corrupt_block(now, index);
             }
             Work::CheckBlock
             | Work::Greet { .. }
