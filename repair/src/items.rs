@@ -69,6 +69,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     let highest = survey.highest_ino.max(highest.map_or(0, |ino| ino.0));
     let mut next_ino = input.next_ino.max(highest + 1);
     tree::connect(&mut work, &survey.name_hashes, survey.directories, &mut next_ino)?;
+    let closed = input.has_reused_blocks.then(|| xattrs::close_root(&mut work)).transpose()?;
     let seq = Seq(input.next_seq.max(survey.highest_seq + 1));
     let settled = totals::settle(&mut work, seq)?;
     let next_seq = seq.0.checked_add(settled.is_seq_used.into()).ok_or(Error::NoNumbers)?;
@@ -89,7 +90,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         next_seq,
         files,
         gaps,
-        notes: notes.into_iter().collect(),
+        notes: closed.into_iter().chain(notes).collect(),
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
 }

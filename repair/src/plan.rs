@@ -15,7 +15,7 @@ use crate::items::{self, Input, Plan};
 use crate::options::{Meter, Options, Phase};
 use crate::overlay::{Origin, Overlay};
 use crate::reader::{self, Reader};
-use crate::report::{Note, NoteKind, Outcome, Report};
+use crate::report::{Change, Note, NoteKind, Report};
 use crate::run::Run;
 use crate::state::{Search, State};
 use outrider_core::check::{Finding, Id, Problem};
@@ -89,7 +89,8 @@ impl Request<'_> {
             self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
             let mut plan = self.correct(cx, &state, run_blocks)?;
             let has_holes = state.runs.iter().any(Run::has_holes);
-            let has_loss = plan.files.iter().any(|file| file.outcome != Outcome::Corrected);
+            let mut changes = plan.files.iter().flat_map(|file| &file.changes);
+            let has_loss = changes.any(|it| !it.is_lossless() && *it != Change::Closed);
             if state.is_scanned && has_loss && (!has_holes || state.has_sibling) {
                 continue;
             }
@@ -149,6 +150,7 @@ impl Request<'_> {
             metadata: &state.metadata,
             not_data: state.not_data.as_ref(),
             in_use: &state.in_use,
+            has_reused_blocks: state.has_reused_blocks,
             next_ino: state.next.ino,
             next_seq: state.next.seq,
             now: self.options.now,

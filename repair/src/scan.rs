@@ -48,8 +48,8 @@ pub(crate) struct Found {
     runs: BTreeMap<(BlockNo, RunId), FoundRun>,
     /// The blocks with journal entries.
     pub(crate) entries: Vec<BlockNo>,
-    /// The highest sequence number in the change index of any run, be it live or not.
-    pub(crate) seq_max: u64,
+    /// The two highest sequence numbers in the change index of any run, be it live or not.
+    pub(crate) highest_seqs: BTreeSet<u64>,
     /// The address, version and body checksum of the last node, to recognize its mirror.
     last_node: Option<(BlockNo, u64, u32)>,
 }
@@ -107,7 +107,10 @@ impl Found {
                     Ok(ItemKey::MetaSeq { seq, .. }) => Some(seq.0),
                     _ => None,
                 };
-                self.seq_max = keys.map_while(seq).fold(self.seq_max, u64::max);
+                self.highest_seqs.extend(keys.map_while(seq));
+                while self.highest_seqs.len() > 2 {
+                    self.highest_seqs.pop_first();
+                }
             }
             Magic::RunIndex => run.first_index = run.first_index.or(Some(index)),
             Magic::RunFilter => run.filter = Some((run.filter.map_or(index, |at| at.0), index + 1)),

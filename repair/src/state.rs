@@ -64,6 +64,8 @@ pub(crate) struct State {
     pub(crate) next: Counters,
     /// The highest commit number that was seen.
     pub(crate) commit_max: u64,
+    /// Whether lost commits may have given blocks of this state's files to other files.
+    pub(crate) has_reused_blocks: bool,
     /// Whether a scan found the manifest.
     pub(crate) is_scanned: bool,
     /// Whether it also found a tree that could be the rest of that manifest.
@@ -133,6 +135,12 @@ impl Search {
         commits.filter(|commit| *commit > manifest.node.seq()).min()
     }
 
+    /// Whether blocks that the successor of this manifest freed may have been reused. That happens
+    /// only once a later commit has begun.
+    fn may_be_reused(&self, manifest: &TreeRoot) -> bool {
+        self.successor(manifest).is_some_and(|at| at < self.commit_max())
+    }
+
     /// Whether an older and higher tree has newer items than `runs`, of the manifest `nth`.
     fn is_subtree(&self, cx: &mut Context<'_, '_>, nth: usize, runs: &[Run]) -> bool {
         let older = self.manifests[nth + 1..].iter();
@@ -170,9 +178,7 @@ impl Search {
             return Ok(None);
         }
         let mut runs = read_runs(cx, &records);
-        // The blocks that a commit frees are reused only once a later one has begun.
-        let may_be_reused = self.successor(manifest).is_some_and(|at| at < self.commit_max());
-        if may_be_reused && runs.iter().any(Run::has_holes)
+        if self.may_be_reused(manifest) && runs.iter().any(Run::has_holes)
             || is_scanned && (runs.is_empty() || self.is_subtree(cx, nth, &runs))
         {
             return Ok(None);
@@ -207,20 +213,22 @@ impl Search {
             claimed: &claimed,
         };
         let replayed = journals.replay(cx, &mut runs)?;
-        self.note_root(cx, manifest, is_scanned, &runs);
         leaves.iter().for_each(|leaf| in_use.insert(Extent::new(*leaf, node_blocks)));
         replayed.evidence.iter().chain(&replayed.freed).for_each(|extent| in_use.insert(*extent));
         replayed.used.iter().for_each(|extent| claimed.remove(*extent));
         replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
         let mut next = holdings.next;
         raise(&mut next.client, replayed.client_max);
+        let next = self.counters(next, &runs);
+        let has_reused_blocks = self.note_root(cx, manifest, is_scanned, &runs, next.seq);
         Ok(Some(State {
             metadata: keep_in_place(cx, &mut runs),
             not_data: (!self.is_outdated).then_some(claimed),
             in_use,
             bad,
-            next: self.counters(next, &runs),
+            next,
             commit_max: self.commit_max(),
+            has_reused_blocks,
             is_scanned,
             has_sibling: is_scanned && self.has_sibling(cx, nth, &records),
             entries: replayed.entries,
@@ -243,32 +251,40 @@ impl Search {
         next
     }
 
+    /// Notes the loss of roots. Returns whether files' blocks may have been reused since.
     fn note_root(
         &self,
         cx: &mut Context<'_, '_>,
         manifest: &TreeRoot,
         is_scanned: bool,
         runs: &[Run],
-    ) {
+        next_seq: u64,
+    ) -> bool {
         // The nodes of later commits may be lost with their roots, but their runs lie elsewhere.
+        // An interrupted repair has left runs with the number that this one skips to.
+        let is_later = |seq: &u64| *seq > seq_max(runs) && !(self.is_outdated && *seq == next_seq);
         let has_later_runs =
-            self.lost_roots == LostRoots::Any && self.found.seq_max > seq_max(runs);
+            self.lost_roots == LostRoots::Any && self.found.highest_seqs.iter().any(is_later);
         if !self.is_outdated && !has_later_runs {
-            return;
+            return false;
         }
         let lost = if self.root.is_some() { "the newest root is lost" } else { "no root is left" };
         let commit = manifest.node.seq();
         let how = if is_scanned { "that a scan found" } else { "of an older root" };
         let text = format!("{lost}; the manifest {how}, from commit {commit}, is used");
         let is_confirmed_seen = self.found.commit_max().is_some_and(|seen| seen >= self.confirmed);
-        match self.successor(manifest).is_none() && is_confirmed_seen && !has_later_runs {
-            true => cx.note(NoteKind::Root, None, text),
-            false => {
-                let risk = "later changes may be lost, and files that were changed or deleted \
-                            since may now show the data of other files";
-                cx.note_loss(NoteKind::Root, None, format!("{text}: {risk}"));
-            }
+        if self.successor(manifest).is_none() && is_confirmed_seen && !has_later_runs {
+            cx.note(NoteKind::Root, None, text);
+            return false;
         }
+        let has_reused_blocks = has_later_runs
+            || !self.is_root_intact() && (self.may_be_reused(manifest) || !is_confirmed_seen);
+        let risk = match has_reused_blocks {
+            true => ", and files that were changed or deleted since may show the data of others",
+            false => "",
+        };
+        cx.note_loss(NoteKind::Root, None, format!("{text}: later changes may be lost{risk}"));
+        has_reused_blocks
     }
 }
 

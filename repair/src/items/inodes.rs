@@ -156,7 +156,8 @@ fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
         return Ok(());
     }
     case.changes.insert(Change::InodeLost);
-    if !evidence.is_linked && !(exists && orphan.is_sure) {
+    let is_surely_live = evidence.is_linked || exists && orphan.is_sure;
+    if !is_surely_live {
         case.changes.insert(Change::MaybeDeleted);
     }
     let Some(kind) = evidence.kind else { return Ok(()) };

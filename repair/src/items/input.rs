@@ -60,6 +60,8 @@ pub(crate) struct Input<'a> {
     pub(crate) not_data: Option<&'a BlockMap>,
     /// The blocks that must not be written before the new root is durable.
     pub(crate) in_use: &'a BlockMap,
+    /// The runs are an older state, and files may have blocks that others have written since.
+    pub(crate) has_reused_blocks: bool,
     /// A lower bound on the inode numbers that were never lent.
     pub(crate) next_ino: u64,
     /// A lower bound on the unused sequence numbers.

@@ -10,11 +10,11 @@
 
 use super::holes::{Holes, of_hash, of_kind};
 use super::inodes::COUNTER_MARGIN;
-use super::input::check_limit;
+use super::input::{ROOT, check_limit};
 use super::view::Item;
 use super::work::Work;
 use crate::error::Error;
-use crate::report::Change;
+use crate::report::{Change, Note, NoteKind};
 use outrider_core::client::acl::Acl;
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Inode, XattrHead};
@@ -48,6 +48,8 @@ pub(super) struct Attributes {
     capability: Vec<Key>,
     /// The items to delete.
     removed: Vec<Key>,
+    /// Some of them are sure, but belong to no attribute.
+    has_stray_parts: bool,
     is_lost: bool,
     is_restriction_lost: bool,
 }
@@ -76,6 +78,8 @@ impl Attributes {
         let kept = head.filter(|head| self.keep(head, &parts, secret));
         let count = kept.map_or(0, |head| usize::from(head.parts()));
         self.removed.extend(parts[count..].iter().map(|part| part.key));
+        self.has_stray_parts |= (kept.is_some() || is_deleted)
+            && parts[count..].iter().any(|part| part.version.is_sure);
         if kept.is_some() {
             self.kept_end = self.kept_end.max(id + 1);
         } else if !is_deleted {
@@ -178,6 +182,10 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
             case.changes.insert(Change::XattrsLost);
             case.is_changed |= !revoked.is_empty() || !attributes.removed.is_empty();
         }
+        if attributes.has_stray_parts {
+            case.changes.insert(Change::ItemsRemoved);
+            case.is_changed = true;
+        }
         inode.next_xattr_id = match case.is_sure {
             true => inode.next_xattr_id.max(attributes.kept_end),
             false => inode.next_xattr_id.max(attributes.seen_end).saturating_add(COUNTER_MARGIN),
@@ -188,4 +196,21 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Lets only root enter the volume. The note tells how to open it again.
+pub(super) fn close_root(work: &mut Work<'_>) -> Result<Note, Error> {
+    let acl = of_hash(ROOT, FsKind::Xattr, name_hash(&work.secret, ACCESS_ACL));
+    let and_acl = if work.delete(acl)? { ", and an ACL" } else { "" };
+    let case = work.case(ROOT)?;
+    let root = case.inode.as_mut().expect("the root directory is always kept");
+    let text = format!(
+        "the root directory is closed to all but root: restore all files from a backup, then open \
+         it again. It had owner {}:{} and mode {:04o}{and_acl}",
+        root.uid, root.gid, root.permissions
+    );
+    (root.uid, root.gid, root.permissions) = (0, 0, 0o700);
+    case.is_changed = true;
+    case.changes.insert(Change::Closed);
+    Ok(Note { kind: NoteKind::Root, blkno: None, text, may_lose_data: false })
 }

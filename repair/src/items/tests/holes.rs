@@ -5,8 +5,8 @@ use super::{ACL, acl, sample};
 use crate::items::holes::{between, of_index, of_kind};
 use crate::items::input::ROOT;
 use crate::report::Change::{
-    AccessRestricted, DataDoubtful, DataLost, EntriesLost, EntryRebuilt, InodeLost, MaybeDeleted,
-    NameLost, TargetLost, XattrsLost,
+    AccessRestricted, Closed, DataDoubtful, DataLost, EntriesLost, EntryRebuilt, InodeLost,
+    MaybeDeleted, NameLost, TargetLost, XattrsLost,
 };
 use crate::report::Gap;
 use crate::report::Outcome::{Changed, Corrected, Moved, Removed};
@@ -338,6 +338,19 @@ fn directory_without_a_name_moves_with_its_entries() {
     assert_eq!(repaired.volume.find("/lost+found/2/g"), volume.find("/d/g"));
     assert_eq!(repaired.file(dir).outcome, Moved);
     repaired.assert(file, Moved, &["<2>/f"], &[DataLost]);
+}
+
+#[test]
+fn older_state_with_reused_blocks_is_closed_to_users() {
+    let (mut volume, _, file) = sample();
+    volume.setxattr(ROOT, ACL, &acl());
+    volume.has_reused_blocks = true;
+    let repaired = volume.repair();
+    repaired.assert(ROOT, Changed, &["/"], &[Closed]);
+    assert_eq!(repaired.volume.access(ROOT), (0, 0o700));
+    assert_eq!(repaired.volume.count(ROOT, FsKind::Xattr), 0);
+    assert_eq!(repaired.volume.inode(file), volume.inode(file));
+    assert!(repaired.plan.notes[0].text.ends_with("owner 1000:0 and mode 0755, and an ACL"));
 }
 
 #[test]

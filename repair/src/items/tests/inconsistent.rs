@@ -168,6 +168,16 @@ fn duplicate_and_misplaced_attributes_are_removed() {
 }
 
 #[test]
+fn surplus_part_of_an_attribute_is_removed_and_reported() {
+    let (mut volume, _, file) = sample();
+    let key = volume.setxattr(file, "user.one", b"1");
+    volume.items.insert(Key { fourth: 1, ..key }, vec![1]);
+    let repaired = volume.repair();
+    repaired.assert(file, Changed, &["/d/f"], &[ItemsRemoved]);
+    assert_eq!(repaired.volume.count(file, FsKind::Xattr), 1);
+}
+
+#[test]
 fn lost_and_found_of_a_user_is_left_alone() {
     let (mut volume, _, file) = sample();
     let foreign = volume.mkdir(ROOT, "lost+found");

@@ -48,6 +48,7 @@ pub(super) struct Volume {
     /// Oldest first.
     pub(super) runs: Vec<Run>,
     pub(super) free: Vec<Extent>,
+    pub(super) has_reused_blocks: bool,
     pub(super) next_ino: u64,
     pub(super) seq: u64,
 }
@@ -263,6 +264,7 @@ impl Volume {
             metadata: &metadata,
             not_data: Some(&free),
             in_use: &metadata,
+            has_reused_blocks: self.has_reused_blocks,
             next_ino: self.next_ino,
             next_seq: self.seq,
             now: NOW,

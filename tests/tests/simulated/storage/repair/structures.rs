@@ -5,7 +5,7 @@ use crate::storage::check_findings::planted;
 use crate::storage::every_block::history::{Sample, mount, write_and_compact};
 use outrider_core::format::block::{Magic, header, seal};
 use outrider_core::format::btree::Node;
-use outrider_core::format::item::{FileKind, Mapping};
+use outrider_core::format::item::{FileKind, Inode, Mapping};
 use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::Changes;
@@ -89,8 +89,14 @@ fn return_to_an_older_manifest_is_reported() {
             image.write(blkno.0, Rc::clone(older.block(blkno.0)));
         }
     }
-    let report = Disk::new(&image).repair_cleanly().unwrap();
+    let mut disk = Disk::new(&image);
+    let report = disk.repair_cleanly().unwrap();
     assert!(report.notes.iter().any(|note| note.may_lose_data), "{report:?}");
+    // Its files may have blocks that others have written since, so users are kept out.
+    let top = Inode::parse(&contents(&disk.image)[&Key::inode(Ino(1))]).unwrap();
+    assert_eq!((top.uid, top.permissions), (0, 0o700));
+    assert!(report.to_restore().map(|file| file.ino).eq([Ino(1)]), "{report:?}");
+    assert!(report.notes.iter().any(|note| note.text.ends_with("owner 0:0 and mode 0755")));
 
     // A leaf does not pass for the manifest, even if a bad block may explain what it lacks.
     let top = root(&sample.image).fields().manifest.node.blkno().0;
