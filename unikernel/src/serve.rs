@@ -48,6 +48,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const LAST_TURNS: u32 = 64;
 /// Debug events that the server can record in one turn of the pump.
 const TRACE_RECORDS: u32 = 512;
+/// Blocks in the server's cache: fewer than on Linux, so that 64 clients fit in 32 MiB.
+const CACHE_FRAMES: u32 = 1536;
 
 /// Serves until a shutdown is requested.
 pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
@@ -56,7 +58,8 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     if disk.read_only() {
         refuse!("the disk is read-only; a server needs write access");
     }
-    let limits = ServerLimits::of(&volume.fields().limits);
+    let mut limits = ServerLimits::of(&volume.fields().limits);
+    limits.cache.frames = CACHE_FRAMES;
     let sessions = limits.sessions;
     let connections = sessions.clients_max + sessions.admins_max + sessions.half_open_max;
     let net_limits = NetLimits::serving(connections.into());
