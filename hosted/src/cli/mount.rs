@@ -125,7 +125,12 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if parsed.remount {
         return if options.fake { Ok(0) } else { remount(dir, &list).map(|()| 0) };
     }
-    let open = if parsed.snapshot { DeviceReader::volume } else { DeviceReader::volume_to_use };
+    let open = match parsed.snapshot {
+        false => DeviceReader::volume_to_use,
+        true if is_daemon || options.fake => DeviceReader::volume,
+        // The background process warns if the spare is used.
+        true => DeviceReader::volume_or_spare,
+    };
     let volume = open(&DeviceReader::open(device)?)?;
     // A service manager restarts the process without unmounting first.
     if options.foreground && !options.fake && fuse::remove_dead_mount(dir, &mount::source(device)) {

@@ -466,8 +466,10 @@ fn independent_reader_agrees() {
 
 #[test]
 fn independent_reader_detects_corruption() {
-    let dir = made();
+    // On a redundant volume the reader would use the second copy of a block.
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
+    succeed(dir, &["mkfs", "-s", "64M", "--no-redundancy", "v"]);
     let (_, blocks) = content(dir, "v");
     let file = open(dir, "v");
     // Only foreign programs read the marker block.

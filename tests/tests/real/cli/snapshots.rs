@@ -174,7 +174,15 @@ fn snapshot_mount_errors_name_the_cause() {
         blocks.for_each(|block| file.write_all_at(&[0x5a; 2048], block * 4096 + 2048).unwrap());
         corrupt
     };
-    assert!(refused("snapshot", &corrupt("super", 0..64), &at).contains("super block"));
+    // The spare super block suffices for reading.
+    let without_super = corrupt("super", 0..64);
+    let output = outrider(&["mount", "-o", "snapshot", without_super.to_str().unwrap()], &at);
+    let unmounted = outrider(&["umount"], &at);
+    assert!(output.status.success() && unmounted.status.success(), "{output:?} {unmounted:?}");
+    assert_eq!(String::from_utf8(output.stderr).unwrap().matches("using the spare").count(), 1);
+    let file = File::options().write(true).open(&without_super).unwrap();
+    file.write_all_at(&[0x5a; 2048], file.metadata().unwrap().len() - 2048).unwrap();
+    assert!(refused("snapshot", &without_super, &at).contains("super block"));
     let nothing = copy.with_file_name("nothing");
     File::create(&nothing).unwrap().set_len(1 << 26).unwrap();
     assert!(refused("snapshot", &nothing, &at).contains("holds no Outrider volume"));
