@@ -36,7 +36,7 @@ const HOSTS: u16 = 3;
 const BUSY: Duration = Duration::from_secs(8);
 const TICK: Duration = MICRO.saturating_mul(250);
 /// The seeds of [`first_seeds`].
-const FIRST_SEEDS: u64 = 8;
+const FIRST_SEEDS: u64 = if cfg!(outrider_mutants) { 64 } else { 8 };
 
 const CACHE_HITS: &str = "calls served by a kernel cache";
 const STALLS: &str = "replies applied late";

@@ -80,6 +80,7 @@
 //!   [`Mutant::BadBlockNotReportedAgain`], [`Mutant::RewriteDropsTombstones`],
 //!   [`Mutant::RewriteChangesOrder`], [`Mutant::StaleReportListed`],
 //!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
+//! * [`Mutant::FragmentsUnused`]: sixty seeds of the full volume miss it.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
 //!   journal has a change, plus a second fault.
@@ -308,11 +309,12 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::ReserveServesGrowth
         | Mutant::DirtyWithoutBlocks
         | Mutant::GarbageKept
-        | Mutant::FragmentsUnused
         | Mutant::PreallocationKept => {
             (Some((&full::SCENARIO, 60)), Detector::Test("full_volume_mutants_are_caught"))
         }
-        Mutant::StatfsOmitsOwnChanges => (None, Detector::Test("full_volume_mutants_are_caught")),
+        Mutant::StatfsOmitsOwnChanges | Mutant::FragmentsUnused => {
+            (None, Detector::Test("full_volume_mutants_are_caught"))
+        }
         Mutant::DoubtfulTakenAsSure
         | Mutant::DoubtfulNotCovered
         | Mutant::PermissionsOutliveAcl => (None, Detector::Test("item_repair_mutants_are_caught")),
