@@ -225,7 +225,11 @@ impl Run {
             let large = take(&mut owner.tree);
             while owner.available().await? > UNUSED_MAX {
                 for _ in 0..8 {
-                    owner.allocate(FRAGMENT_BLOCKS).await?;
+                    match owner.allocate(FRAGMENT_BLOCKS).await {
+                        // A loan for runs can take the rest at any time.
+                        Err(Halt::Full) if owner.available().await? <= UNUSED_MAX => break,
+                        result => result?,
+                    }
                 }
             }
             owner.fill(Filler::Data).await?;
@@ -257,7 +261,12 @@ impl Run {
         join(users.iter_mut().map(|user| Box::pin(user.fill(filler)) as Script<'_>).collect())
             .await?;
         let unused_max = UNUSED_MAX * u64::from(self.plan.mounts);
-        let available = users[0].available().await?;
+        let mut available = users[0].available().await?;
+        if available > unused_max && self.plan.mounts > 1 {
+            // statfs(2) may show the allocations of other mounts a second late.
+            self.port.sleep(SECOND).await;
+            available = users[0].available().await?;
+        }
         if available > unused_max {
             return Err(format!("ENOSPC with {available} of {room} blocks free"));
         }
