@@ -24,8 +24,8 @@ use crate::arena::{Arena, ArenaFull};
 use crate::block::{Limits, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
-use crate::format::item::{FileKind, Inode, InodeRecord, Protection, Time};
-use crate::format::key::{FIRST_POS, Key, KeyBytes};
+use crate::format::item::{FileKind, Inode, InodeRecord, Time};
+use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::marker;
 use crate::format::quorum::{Slot, emit_blank};
@@ -254,30 +254,8 @@ impl<'m> Mkfs<'m> {
 
     /// The items of an empty root directory, in key order.
     fn items(now: Time) -> [RootItem; 2] {
-        let inode = Inode {
-            kind: FileKind::Directory,
-            permissions: 0o755,
-            truncating: false,
-            preallocated: false,
-            protection: Protection::NONE,
-            unwritten_blocks: 0,
-            size: 0,
-            meta_seq: SEQ,
-            data_seq: Seq(0),
-            data_version: 0,
-            online_blocks: 0,
-            offline_blocks: 0,
-            next_readdir_pos: FIRST_POS,
-            next_xattr_id: 0,
-            nlink: 2,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            atime: now,
-            ctime: now,
-            mtime: now,
-            crtime: now,
-        };
+        let empty = Inode::empty(FileKind::Directory, now);
+        let inode = Inode { permissions: 0o755, meta_seq: SEQ, nlink: 2, ..empty };
         [
             (Key::meta_seq(SEQ, ROOT_INO).into(), None),
             (Key::inode(ROOT_INO).into(), Some(inode.emit())),

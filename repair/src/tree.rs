@@ -11,6 +11,7 @@ use crate::device::read_each;
 use crate::error::Error;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
+use outrider_core::alloc::{BY_BLOCK, BY_LENGTH};
 use outrider_core::format::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use outrider_core::format::btree::{
     self, BlockRef, INNER_ITEMS_MAX, NODE_BYTES, Node, NodeHeader, NodeItemHeader, SLOTS_AT,
@@ -19,6 +20,7 @@ use outrider_core::format::btree::{
 use outrider_core::format::extent::Extent;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo};
+use outrider_core::store::trees::{CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE};
 use std::collections::BTreeSet;
 use zerocopy::{FromZeros, Immutable, IntoBytes};
 
@@ -29,14 +31,14 @@ const CHILDREN: usize = INNER_ITEMS_MAX * 3 / 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Tree {
-    FreeByBlock = 1,
-    FreeByLength = 2,
-    Manifest = 3,
-    Clients = 4,
-    Loans = 5,
-    OpenSeqs = 6,
-    Freed = 7,
-    Quarantine = 8,
+    FreeByBlock = BY_BLOCK.0,
+    FreeByLength = BY_LENGTH.0,
+    Manifest = MANIFEST.0,
+    Clients = CLIENTS.0,
+    Loans = LOANS.0,
+    OpenSeqs = OPEN_SEQS.0,
+    Freed = FREED.0,
+    Quarantine = QUARANTINE.0,
 }
 
 impl Tree {

@@ -315,6 +315,35 @@ pub struct Inode {
 }
 
 impl Inode {
+    /// An empty inode with one link, which belongs to root and has mode 0700.
+    #[must_use]
+    pub fn empty(kind: FileKind, now: Time) -> Inode {
+        Inode {
+            kind,
+            permissions: 0o700,
+            truncating: false,
+            preallocated: false,
+            protection: Protection::NONE,
+            size: 0,
+            meta_seq: Seq(0),
+            data_seq: Seq(0),
+            data_version: 0,
+            online_blocks: 0,
+            offline_blocks: 0,
+            unwritten_blocks: 0,
+            next_readdir_pos: if kind == FileKind::Directory { FIRST_POS } else { 0 },
+            next_xattr_id: 0,
+            nlink: 1,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            atime: now,
+            ctime: now,
+            mtime: now,
+            crtime: now,
+        }
+    }
+
     /// Parses the value of an inode item.
     pub fn parse(value: &[u8]) -> Result<Inode, Corruption> {
         let record = InodeRecord::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;

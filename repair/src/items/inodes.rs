@@ -16,11 +16,11 @@ use super::input::{ROOT, is_usable};
 use super::work::{Work, index_keys};
 use crate::error::Error;
 use crate::report::Change;
+use outrider_core::format::Ino;
 use outrider_core::format::item::{
-    FileKind, Inode, Protection, Time, VALUE_BYTES_MAX, parse_symlink_part, symlink_parts,
+    FileKind, Inode, Protection, VALUE_BYTES_MAX, parse_symlink_part, symlink_parts,
 };
-use outrider_core::format::key::{FIRST_POS, FsKind, IndexKind, Key};
-use outrider_core::format::{Ino, Seq};
+use outrider_core::format::key::{FsKind, IndexKind, Key};
 
 /// How far a rebuilt inode's counters skip ahead of all that is readable, past numbers that only
 /// lost items had.
@@ -28,34 +28,6 @@ pub(super) const COUNTER_MARGIN: u64 = 1 << 20;
 
 /// The same for `data_version`, which counts writes.
 const VERSION_MARGIN: u64 = 1 << 40;
-
-/// An empty inode of root's.
-pub(super) fn blank(kind: FileKind, now: Time) -> Inode {
-    Inode {
-        kind,
-        permissions: 0o700,
-        truncating: false,
-        preallocated: false,
-        protection: Protection::NONE,
-        size: 0,
-        meta_seq: Seq(0),
-        data_seq: Seq(0),
-        data_version: 0,
-        online_blocks: 0,
-        offline_blocks: 0,
-        unwritten_blocks: 0,
-        next_readdir_pos: if kind == FileKind::Directory { FIRST_POS } else { 0 },
-        next_xattr_id: 0,
-        nlink: 1,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        atime: now,
-        ctime: now,
-        mtime: now,
-        crtime: now,
-    }
-}
 
 pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
     for ino in work.inos() {
@@ -182,7 +154,7 @@ fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
         && has_size
         && file.is_some_and(|old| old.nlink as usize == evidence.names);
 
-    let base = old.unwrap_or(blank(kind, work.input.now));
+    let base = old.unwrap_or(Inode::empty(kind, work.input.now));
     let case = work.case(ino)?;
     case.inode = Some(Inode {
         truncating: base.truncating && has_size,

@@ -8,13 +8,12 @@
 //! * A directory is moved only if it has no name, or to break a cycle. Its entries stay in it.
 
 use super::holes::{of_hash, of_kind};
-use super::inodes::blank;
 use super::input::ROOT;
 use super::work::{Entry, Work};
 use crate::error::Error;
 use crate::report::Change;
 use outrider_core::format::Ino;
-use outrider_core::format::item::{FileKind, NAME_BYTES_MAX, Protection};
+use outrider_core::format::item::{FileKind, Inode, NAME_BYTES_MAX, Protection};
 use outrider_core::format::key::{FIRST_POS, FsKind, Key, LAST_POS, name_hash};
 use std::collections::BTreeSet;
 
@@ -171,7 +170,7 @@ fn lost_and_found(work: &mut Work<'_>, next_ino: &mut u64) -> Result<Ino, Error>
         let Some(entry) = lookup(work, ROOT, &name)? else {
             let ino = Ino(*next_ino);
             *next_ino = next_ino.checked_add(1).ok_or(Error::NoNumbers)?;
-            let inode = blank(FileKind::Directory, work.input.now);
+            let inode = Inode::empty(FileKind::Directory, work.input.now);
             work.case(ino)?.inode = Some(inode);
             add_entry(work, ROOT, name, ino, FileKind::Directory)?;
             return Ok(ino);

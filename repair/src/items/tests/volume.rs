@@ -3,7 +3,6 @@
 use crate::block_map::BlockMap;
 use crate::error::Error;
 use crate::items::holes::of_kind;
-use crate::items::inodes::blank;
 use crate::items::input::ROOT;
 use crate::items::work::{Entry, index_keys};
 use crate::items::{Input, ItemBlocks, Plan, Source, plan};
@@ -94,8 +93,12 @@ impl Volume {
     fn create(&mut self, kind: FileKind) -> Ino {
         let (ino, seq) = (Ino(self.next_ino), Seq(self.seq));
         self.next_ino += 1;
-        let inode =
-            Inode { uid: USER, permissions: 0o755, nlink: 0, ..blank(kind, Time::default()) };
+        let inode = Inode {
+            uid: USER,
+            permissions: 0o755,
+            nlink: 0,
+            ..Inode::empty(kind, Time::default())
+        };
         self.put(ino, &Inode { meta_seq: seq, data_seq: seq, ..inode });
         ino
     }
@@ -120,7 +123,7 @@ impl Volume {
     pub(super) fn symlink(&mut self, dir: Ino, name: &str, target: &[u8]) -> Ino {
         let (ino, size) = (Ino(self.next_ino), target.len() as u64);
         self.next_ino += 1;
-        let inode = blank(FileKind::Symlink, Time::default());
+        let inode = Inode::empty(FileKind::Symlink, Time::default());
         self.put(ino, &Inode { size, nlink: 0, uid: USER, permissions: 0o777, ..inode });
         for part in 0..symlink_parts(size) {
             self.items.insert(Key::symlink(ino, part), symlink_part(target, part).to_vec());
