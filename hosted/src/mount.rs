@@ -41,7 +41,7 @@
 //!
 //! # Status attributes
 //!
-//! The root has unlisted extended attributes that do not go through the core's request slots, so
+//! Every inode has unlisted extended attributes that do not go through the core's request slots, so
 //! they can be read even while the core is blocked:
 //!
 //! | attribute | contents | readable by |

@@ -11,7 +11,7 @@ use clap::Args;
 use outrider_hosted::fuse;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::mountinfo::enter_namespace;
+use outrider_hosted::sys::mountinfo::{enter_namespace, mounts};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +22,7 @@ const MOUNT_OPTIONS: &str = "\
 Mount options:
   ro, rw                 Read-only or writable. Default: rw
   snapshot               Read an unused copy of a volume without a server. Implies ro
+  subdir=PATH            Mount this directory of the volume instead of its root. Needs root
   remount                Change ro, nodev, nosuid and noexec of an existing mount
   nosuid                 Ignore set-user-ID and set-group-ID bits
   noexec                 Do not allow programs to be executed
@@ -137,6 +138,11 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         log::warn(&format!("replacing the dead mount at {}", dir.display()));
     }
     fuse::mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
+    // `mount -a` does not recognize the fstab line of such a mount, and repeats it.
+    if !options.foreground && parsed.subdir.as_ref().is_some_and(|it| is_mounted(device, it, dir)) {
+        log::notice(&format!("{} is already mounted", dir.display()));
+        return Ok(0);
+    }
     if let Some(slot) = parsed.quorum_slot {
         check_slot(device, &volume, slot)?;
     }
@@ -153,6 +159,16 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let background = options.background;
     let (volume, overlay) = (&volume, None);
     mount::run(&Config { device, dir, options: &parsed, volume, overlay, background }).map(|()| 0)
+}
+
+/// Whether the topmost mount at `dir` is this directory of the volume on `device`.
+fn is_mounted(device: &Path, subdir: &Path, dir: &Path) -> bool {
+    let (table, dir) = (mounts().unwrap_or_default(), dir.canonicalize().ok());
+    table.iter().rfind(|mount| Some(&mount.path) == dir.as_ref()).is_some_and(|there| {
+        there.is_outrider()
+            && there.source == *mount::source(device)
+            && there.root == Path::new("/").join(subdir)
+    })
 }
 
 /// Fails if this host cannot mount FUSE file systems.

@@ -15,7 +15,7 @@ use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
 use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
-use super::mounting::{self, Detach, MountPoint, Options};
+use super::mounting::{self, Detach, MountPoint, Options, Staging};
 use super::reader_token::ReaderToken;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
@@ -234,6 +234,19 @@ pub struct Mount {
 impl Mount {
     /// Mounts at an existing directory. `filesystem` builds the file system from its reply handle.
     pub fn new<F: Filesystem>(
+        at: &Path,
+        options: &Options,
+        filesystem: impl FnOnce(Replies) -> Arc<F>,
+    ) -> io::Result<Mount> {
+        let Some(subdir) = &options.subdir else { return Mount::whole(at, options, filesystem) };
+        let (target, staging) = (mounting::mount_point(at)?, Staging::new()?);
+        let mut mount = Mount::whole(&staging.mount_point(), options, filesystem)?;
+        mount.point.move_to(subdir, target)?;
+        Ok(mount)
+    }
+
+    /// Mounts the root of the volume.
+    fn whole<F: Filesystem>(
         at: &Path,
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,

@@ -27,8 +27,10 @@ use std::process::{Command, Stdio};
 
 mod fuseblk;
 mod self_wait;
+mod subdir;
 
 pub(super) use self_wait::NamespacePin;
+pub(super) use subdir::Staging;
 
 /// Whether to mount as `fuseblk`, which needs root and a loop device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub enum Fuseblk {
 pub struct Options {
     /// The first column of the mount table.
     pub source: String,
+    /// The directory of the volume to mount, instead of its root. Needs root.
+    pub subdir: Option<PathBuf>,
     /// The mount is read-only.
     pub read_only: bool,
     /// Other users may access the mount, subject to file permissions. Turn it off only for
@@ -83,6 +87,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             source: "outrider".to_owned(),
+            subdir: None,
             read_only: false,
             allow_other: true,
             nodev: false,
@@ -302,6 +307,15 @@ impl MountPoint {
     pub(super) fn sync(&self) -> io::Result<()> {
         let flags = FsPickFlags::FSPICK_CLOEXEC | FsPickFlags::FSPICK_SYMLINK_NOFOLLOW;
         without_descriptors(|| fsconfig_reconfigure(fspick(CWD, &self.path, flags)?))
+    }
+
+    /// Mounts a directory of the file system at `target` instead. Requests must be served by now.
+    pub(super) fn move_to(&mut self, subdir: &Path, target: PathBuf) -> io::Result<()> {
+        let bound = without_descriptors(|| subdir::bind(&self.path, subdir, &target));
+        bound.map_err(|error| subdir::explain(subdir, &error))?;
+        let detached = self.detach(Detach::Lazily);
+        self.path = target;
+        detached
     }
 
     /// Whether our mount is the topmost at the path.

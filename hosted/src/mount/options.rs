@@ -30,6 +30,8 @@ pub struct MountOptions {
     pub read_only: bool,
     /// The volume is an unused copy, and is read without a server.
     pub snapshot: bool,
+    /// The directory of the volume to mount, instead of its root.
+    pub subdir: Option<PathBuf>,
     /// Users other than the mounting user have access.
     pub allow_other: bool,
     /// Device files cannot be opened.
@@ -84,6 +86,7 @@ impl Default for MountOptions {
             remount: false,
             read_only: false,
             snapshot: false,
+            subdir: None,
             allow_other: true,
             nodev: true,
             nosuid: false,
@@ -231,6 +234,9 @@ impl MountOptions {
             ("ro", None) => self.read_only = true,
             ("rw", None) => self.read_only = false,
             ("snapshot", None) => self.snapshot = true,
+            ("subdir", value) => {
+                self.subdir = Some(value.and_then(unquoted).ok_or_else(wrong)?.into());
+            }
             ("allow_other", None) => self.allow_other = true,
             ("noallow_other", None) => self.allow_other = false,
             ("dev", None) => self.nodev = false,
@@ -246,7 +252,7 @@ impl MountOptions {
                 self.sync_timeout = Duration::from_secs(seconds.ok_or_else(wrong)?.get().into());
             }
             ("context" | "fscontext" | "defcontext" | "rootcontext", value) => {
-                let label = value.and_then(selinux_label).ok_or_else(wrong)?;
+                let label = value.and_then(unquoted).ok_or_else(wrong)?;
                 self.contexts.retain(|other| other.split('=').next() != Some(name));
                 self.contexts.push(format!("{name}=\"{label}\""));
             }
@@ -313,8 +319,8 @@ fn split(list: &str) -> impl Iterator<Item = &str> {
     options.map(str::trim).filter(|option| !option.is_empty())
 }
 
-/// An SELinux label without the quotes around it.
-fn selinux_label(value: &str) -> Option<&str> {
+/// A value without the quotes that protect its commas.
+fn unquoted(value: &str) -> Option<&str> {
     let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
     (!label.is_empty() && !label.contains('"')).then_some(label)
 }
@@ -455,6 +461,12 @@ mod tests {
         {
             assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
         }
+    }
+
+    #[test]
+    fn subdir_may_contain_quoted_commas() {
+        assert_eq!(parse(r#"subdir="a,b/c",ro"#).unwrap().subdir, Some("a,b/c".into()));
+        assert!(parse("subdir").is_err() && parse("subdir=").is_err());
     }
 
     #[test]

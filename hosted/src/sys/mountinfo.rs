@@ -27,6 +27,8 @@ pub struct MountEntry {
     pub id: u32,
     /// The `major:minor` of the file system.
     pub device: String,
+    /// The directory or file of the file system that is mounted.
+    pub root: PathBuf,
     /// The mount point.
     pub path: PathBuf,
     /// The flags of this mount point, such as `rw,nodev`.
@@ -190,7 +192,8 @@ fn parse(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|byte| *byte == b' ');
     let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
     let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
-    let path = PathBuf::from(unescape(fields.nth(1)?));
+    let root = PathBuf::from(unescape(fields.next()?));
+    let path = PathBuf::from(unescape(fields.next()?));
     let flags = String::from_utf8_lossy(fields.next()?).into_owned();
     // Any number of optional fields end with a dash.
     fields.find(|field| *field == b"-")?;
@@ -205,6 +208,7 @@ fn parse(line: &[u8]) -> Option<MountEntry> {
         updates_atime,
         id,
         device,
+        root,
         path,
         flags,
         owner,
@@ -266,6 +270,7 @@ mod tests {
             flags: "rw".to_owned(),
             owner: Some(0),
             device: "0:9".to_owned(),
+            root: "/".into(),
             path: dir.join(path),
             kind: kind.to_owned(),
             source: "/dev/x".into(),

@@ -15,4 +15,5 @@ pub(crate) mod remount;
 pub(crate) mod repair;
 pub(crate) mod server;
 pub(crate) mod snapshots;
+pub(crate) mod subdir;
 pub(crate) mod tune;

@@ -154,6 +154,7 @@ fn fuse_options(config: &Config<'_>) -> fuse::Options {
     let options = config.options;
     fuse::Options {
         source: source(config.device),
+        subdir: options.subdir.clone(),
         read_only: options.read_only,
         allow_other: options.allow_other,
         nodev: options.nodev,

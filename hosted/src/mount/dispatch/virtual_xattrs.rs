@@ -9,17 +9,17 @@ use crate::mount::control::status::{
 };
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
-use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
 
 impl<H: CoreHandle> Dispatcher<H> {
-    /// The value of a status attribute. `None` for any other request.
+    /// The value of a status attribute. `None` for any other request. Every inode has them, because
+    /// any may be the root of a mount.
     pub(super) fn status_xattr(
         &self,
         request: &Request<Buffer>,
     ) -> Option<Result<Vec<u8>, OpError>> {
-        let Op::Getxattr { ino: ROOT, name } = &request.op else { return None };
+        let Op::Getxattr { name, .. } = &request.op else { return None };
         let name = std::str::from_utf8(name.bytes()).ok()?;
         let name = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
         if name == PID_XATTR {
