@@ -415,6 +415,7 @@ impl<'m> OnDevice<'m> for Mkfs<'m> {
                 self.flush = Flush::Done;
                 SUPER_BLKNO
             }
+            BlockOp::Discard(..) => unreachable!("mkfs issues no discards"),
         };
         if let Err(error) = completion.result {
             self.fail(Error::Io { blkno, error });

@@ -665,6 +665,7 @@ impl<'m> Store<'m> {
         let failed = |blkno| completion.result.err().map(|error| Error::Io { blkno, error });
         match completion.op {
             BlockOp::Flush => self.on_flushed(failed(BlockNo(0))),
+            BlockOp::Discard(..) => unreachable!("servers issue no discards"),
             BlockOp::Write(blkno, buffer) => {
                 self.on_root_written(completion.tag, buffer, failed(blkno));
             }

@@ -181,6 +181,7 @@ fn block_op(op: &BlockOp<'_>) -> (&'static str, Option<BlockNo>) {
         BlockOp::Read(block, _) => ("read", Some(*block)),
         BlockOp::Write(block, _) => ("write", Some(*block)),
         BlockOp::Flush => ("flush", None),
+        BlockOp::Discard(block, _) => ("discard", Some(*block)),
     }
 }
 

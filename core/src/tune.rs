@@ -191,6 +191,7 @@ impl<'m> OnDevice<'m> for Tune<'m> {
                 blkno
             }
             BlockOp::Flush => SUPER_BLKNO,
+            BlockOp::Discard(..) => unreachable!("tune issues no discards"),
         };
         if let Err(error) = done.result {
             self.next = usize::MAX;

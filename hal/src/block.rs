@@ -55,6 +55,10 @@ pub enum BlockOp<'m> {
     Write(BlockNo, &'m mut Block),
     /// Make every write that had completed when this was submitted durable.
     Flush,
+    /// Tell the device that this many blocks, from this one on, hold nothing of value. Their
+    /// contents are unspecified afterwards. It is a write in all other respects, and may take effect
+    /// as late as one.
+    Discard(BlockNo, u64),
 }
 
 /// A block operation and the tag that its completion will carry.

@@ -112,6 +112,7 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/arena.rs",
     "core/src/crc32c.rs",
     "core/src/crc32c/",
+    "hosted/src/platform/disk/discard.rs",
     "hosted/src/platform/disk/ring.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",

@@ -314,7 +314,11 @@ impl<'m> SelfTest<'m> {
             (Phase::PastEnd, BlockOp::Read(..) | BlockOp::Write(..), Err(IoError::OutOfRange)) => {}
             (Phase::PastEnd, _, _) => self.fail(Failure::PastEnd),
             (_, BlockOp::Flush, Err(error)) => self.fail(Failure::Flush(error)),
-            (_, BlockOp::Read(at, _) | BlockOp::Write(at, _), Err(error)) => {
+            (
+                _,
+                BlockOp::Read(at, _) | BlockOp::Write(at, _) | BlockOp::Discard(at, _),
+                Err(error),
+            ) => {
                 self.fail(Failure::Disk(*at, error));
             }
             (Phase::Inspect, BlockOp::Read(_, block), Ok(())) => {
@@ -337,7 +341,7 @@ impl<'m> SelfTest<'m> {
                 }
                 self.disk.idle += 1;
             }
-            BlockOp::Flush => {}
+            BlockOp::Flush | BlockOp::Discard(..) => {}
         }
         self.disk.finished += 1;
         if self.disk.finished == self.phase_requests() {

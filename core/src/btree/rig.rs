@@ -328,7 +328,7 @@ impl<W: Clone> Rig<W> {
                 self.disk.0.insert(blkno.0, buffer.clone());
                 Ok(())
             }
-            BlockOp::Flush => unreachable!(),
+            BlockOp::Flush | BlockOp::Discard(..) => unreachable!(),
         };
         self.cache.handle_completion(Completion { tag, op, result });
         true

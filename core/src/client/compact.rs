@@ -388,7 +388,7 @@ impl<'m> Compactor<'m> {
             BlockOp::Flush if job.stage == Stage::Cancelling => job.tags &= !(1 << POOL_MAX),
             BlockOp::Flush if !failed && !job.writes_suspect => job.stage = Stage::Done(None),
             BlockOp::Flush => job.stage = Stage::Done(Some(ErrorCode::Io)),
-            BlockOp::Read(..) => unreachable!("only the cache issues reads"),
+            BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!("a job only writes"),
         }
         if job.pause == Pause::Write {
             job.pause = Pause::None;

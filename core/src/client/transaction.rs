@@ -553,7 +553,7 @@ impl<'m> Transactions<'m> {
         match op {
             BlockOp::Write(_, block) => self.on_written(tag, block, result.is_ok()),
             BlockOp::Flush => self.on_flushed(result.is_ok()),
-            BlockOp::Read(..) => unreachable!("transactions issue no reads"),
+            BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!("transactions only write"),
         }
     }
 

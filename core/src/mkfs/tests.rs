@@ -51,6 +51,7 @@ impl Disk {
                 self.steps.push(Step::Write(blkno.0, Box::new(block.clone())));
             }
             BlockOp::Flush => self.steps.push(Step::Flush),
+            BlockOp::Discard(..) => unreachable!("nothing is discarded"),
         }
         Ok(())
     }

@@ -171,6 +171,7 @@ impl Rig {
                 if of_merge && fails { Err(IoError::Device) } else { Ok(()) }
             }
             BlockOp::Flush => Ok(()),
+            BlockOp::Discard(..) => unreachable!("nothing is discarded"),
         };
         let done = Completion { tag, op, result };
         match of_merge {

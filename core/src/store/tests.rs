@@ -96,7 +96,7 @@ impl Disk {
         match op {
             BlockOp::Read(at, _) if self.unreadable.contains(&at.0) => Err(IoError::Device),
             BlockOp::Write(at, _) if self.unwritable.contains(&at.0) => Err(IoError::Device),
-            BlockOp::Read(..) | BlockOp::Write(..) | BlockOp::Flush => {
+            BlockOp::Read(..) | BlockOp::Write(..) | BlockOp::Flush | BlockOp::Discard(..) => {
                 self.transfer(op);
                 Ok(())
             }
@@ -122,6 +122,7 @@ impl Disk {
                 self.unreadable.remove(&blkno.0);
             }
             BlockOp::Flush => self.unflushed.clear(),
+            BlockOp::Discard(..) => unreachable!("nothing is discarded"),
         }
     }
 
@@ -917,7 +918,7 @@ fn root_write(leader: &mut Leader, disk: &mut Disk, rng: &mut Rng) -> (BlockNo, 
                 BlockOp::Write(blkno, block) if blkno < FIRST_BLKNO => {
                     return (blkno, block.clone());
                 }
-                BlockOp::Read(..) | BlockOp::Write(..) | BlockOp::Flush => {
+                BlockOp::Read(..) | BlockOp::Write(..) | BlockOp::Flush | BlockOp::Discard(..) => {
                     leader.queue.push(request);
                 }
             }

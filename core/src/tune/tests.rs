@@ -97,7 +97,7 @@ fn record(volume: &Super, disk: &BTreeMap<u64, Block>) -> Vec<Option<(u64, Block
         all.push(match &request.op {
             BlockOp::Write(blkno, block) => Some((blkno.0, (**block).clone())),
             BlockOp::Flush => None,
-            BlockOp::Read(..) => unreachable!(),
+            BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!(),
         });
         let done = Completion { tag: request.tag, op: request.op, result: Ok(()) };
         tune.handle(Instant(0), Event::Completed(done));

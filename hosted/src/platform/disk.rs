@@ -39,6 +39,7 @@ use std::path::Path;
 use std::sync::Arc;
 use threads::Threads;
 
+mod discard;
 mod neighbours;
 mod ring;
 mod threads;
@@ -154,7 +155,7 @@ impl FileDevice {
         if let Some(ring) = &mut self.ring {
             let is_free = |request: &BlockRequest<'_>| match request.op {
                 BlockOp::Read(blkno, _) => !self.write_behind.has_block(blkno),
-                BlockOp::Write(..) | BlockOp::Flush => false,
+                BlockOp::Write(..) | BlockOp::Flush | BlockOp::Discard(..) => false,
             };
             let mut reads;
             (reads, self.queued) = self.queued.drain(..).partition(is_free);
@@ -221,6 +222,7 @@ fn is_in_range(op: &BlockOp<'_>, blocks: u64) -> bool {
     match op {
         BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => blkno.0 < blocks,
         BlockOp::Flush => true,
+        BlockOp::Discard(blkno, count) => blkno.plus(*count).0 <= blocks,
     }
 }
 
@@ -322,6 +324,20 @@ mod tests {
             };
             assert_eq!((blkno.0, result), (tag.0, Ok(())));
             assert_eq!(block.0, [tag.0 as u8; 4096]);
+        }
+    }
+
+    #[test]
+    fn discard_frees_exactly_its_blocks() {
+        let mut rig = rig(Access::ReadWrite);
+        let path = rig.dir.path().join("volume");
+        std::fs::write(&path, [7; BLOCKS as usize * 4096]).unwrap();
+        rig.submit(0, BlockOp::Discard(BlockNo(3), 5));
+        assert_eq!(rig.next().result, Ok(()));
+        rig.submit(1, BlockOp::Discard(BlockNo(BLOCKS - 1), 2));
+        assert_eq!(rig.next().result, Err(IoError::OutOfRange));
+        for (blkno, block) in std::fs::read(&path).unwrap().chunks(4096).enumerate() {
+            assert_eq!(block, [if (3..8).contains(&blkno) { 0 } else { 7 }; 4096], "{blkno}");
         }
     }
 

@@ -247,7 +247,7 @@ fn formatted_as(servers: u16, blocks: u64, is_redundant: bool) -> (DiskImage, Su
             match &mut op {
                 BlockOp::Read(blkno, block) => block.0 = image.block(blkno.0).0,
                 BlockOp::Write(blkno, block) => image.write(blkno.0, Rc::new((**block).clone())),
-                BlockOp::Flush => {}
+                BlockOp::Flush | BlockOp::Discard(..) => {}
             }
             mkfs.handle(now, Event::Completed(Completion { tag, op, result: Ok(()) }));
         }

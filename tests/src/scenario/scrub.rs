@@ -145,7 +145,7 @@ impl Scrubber {
     fn on_completed(&mut self, done: Completion<'static>) {
         let (blkno, block) = match done.op {
             BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) => (blkno.0, block),
-            BlockOp::Flush => return,
+            BlockOp::Flush | BlockOp::Discard(..) => return,
         };
         self.done += 1;
         match (self.busy.remove(&blkno).flatten(), done.result) {

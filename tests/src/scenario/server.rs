@@ -274,7 +274,7 @@ pub(super) fn formatted(volume: &Super) -> DiskImage {
             match &mut op {
                 BlockOp::Read(blkno, block) => block.0 = image.block(blkno.0).0,
                 BlockOp::Write(blkno, block) => image.write(blkno.0, Rc::new((**block).clone())),
-                BlockOp::Flush => {}
+                BlockOp::Flush | BlockOp::Discard(..) => {}
             }
             store.handle_completion(Completion { tag, op, result: Ok(()) });
         }
@@ -734,7 +734,7 @@ impl Mount {
             }
             BlockOp::Flush if done.result.is_ok() => self.state = State::Transaction,
             BlockOp::Flush => self.restart_writes(),
-            BlockOp::Read(..) => unreachable!("it reads nothing"),
+            BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!("it only writes"),
         }
     }
 

@@ -17,6 +17,8 @@
 //! * After a power loss, each block holds its durable version or a later one. In a torn block, this
 //!   is true of each sector separately.
 //! * A node crash loses no write that has landed.
+//! * A discard lands like a write, but is durable at once. It leaves zeroes, garbage or the old
+//!   contents.
 //!
 //! The disk never references node memory: data is copied at submission and at completion.
 //! (data is copied in at submission, and out at completion by the host).
@@ -55,8 +57,17 @@ pub enum Command {
     Read(BlockNo),
     /// Write a block.
     Write(BlockNo, Rc<Block>),
+    /// Discard this many blocks.
+    Discard(BlockNo, u64),
     /// Make completed writes durable.
     Flush,
+}
+
+impl Command {
+    /// Whether it changes the contents of the device.
+    fn writes(&self) -> bool {
+        matches!(self, Command::Write(..) | Command::Discard(..))
+    }
 }
 
 /// A completed request.
@@ -81,6 +92,8 @@ pub struct DiskStats {
     pub writes: u64,
     /// Flushes that succeeded.
     pub flushes: u64,
+    /// Blocks discarded.
+    pub discarded: u64,
     /// Resumes from a pause after which a [tracked](Disk::track_late_writes) write landed.
     pub late_landings: u64,
 }
@@ -147,6 +160,7 @@ enum Note {
     FullUntil(Time),
     LostPower(usize),
     Fenced(usize),
+    Discard(RequestId, u64, u64),
 }
 
 /// The device.
@@ -301,7 +315,7 @@ impl Disk {
     pub fn is_writing(&self, host: HostId) -> bool {
         let owner = self.owner(host);
         self.requests.values().any(|flying| {
-            let writes = matches!(flying.command, Command::Write(..)) && !flying.landed;
+            let writes = flying.command.writes() && !flying.landed;
             writes && flying.owner == owner && !flying.orphan
         })
     }
@@ -312,7 +326,17 @@ impl Disk {
         let may_land = |flying: &&InFlight| !flying.landed && !flying.is_void;
         self.requests.values().filter(may_land).filter_map(|flying| match flying.command {
             Command::Write(blkno, _) => Some((flying.owner.host, blkno)),
-            Command::Read(_) | Command::Flush => None,
+            Command::Read(_) | Command::Discard(..) | Command::Flush => None,
+        })
+    }
+
+    /// The host and blocks of every discard that can still land, including those of crashed or
+    /// paused nodes.
+    pub fn discards(&self) -> impl Iterator<Item = (HostId, Range<u64>)> + '_ {
+        let may_land = |flying: &&InFlight| !flying.landed && !flying.is_void;
+        self.requests.values().filter(may_land).filter_map(|flying| match flying.command {
+            Command::Discard(first, count) => Some((flying.owner.host, first.0..first.0 + count)),
+            Command::Read(_) | Command::Write(..) | Command::Flush => None,
         })
     }
 
@@ -414,18 +438,24 @@ impl Disk {
         for (id, landed) in mine {
             let Some(flying) = self.requests.get_mut(&id) else { continue };
             let over = landed || flying.is_void;
-            let (Command::Write(blkno, data), false) = (&flying.command, over) else {
+            if over || !flying.command.writes() {
                 self.requests.remove(&id);
                 continue;
-            };
+            }
             flying.orphan = true;
             flying.generation += 1;
-            let (turn, blkno, data) = (flying.generation, blkno.0, data.clone());
+            let (turn, command) = (flying.generation, flying.command.clone());
             if lifetime > MILLI && injector.draw(Fault::DiskLateWrite) {
                 let at = now.plus(self.rng.span(MILLI, lifetime));
                 self.agenda.push(at, DiskEvent::Land { id, turn });
                 continue;
             }
+            let Command::Write(BlockNo(blkno), data) = command else {
+                // A discard that lands may leave the old contents, so this covers all outcomes.
+                let _ = self.perform(now, id, &command, injector, trace);
+                self.requests.remove(&id);
+                continue;
+            };
             if injector.inject(Fault::DiskTorn) {
                 let sectors = self.some_sectors();
                 trace.note(now, Some(host), &Note::LandedPart(id, sectors));
@@ -510,7 +540,9 @@ impl Disk {
                 Command::Write(blkno, data) if !flying.landed && !flying.is_void => {
                     Some((blkno.0, data.clone()))
                 }
-                Command::Read(_) | Command::Write(..) | Command::Flush => None,
+                Command::Read(_) | Command::Write(..) | Command::Discard(..) | Command::Flush => {
+                    None
+                }
             };
             if flying.orphan {
                 self.requests.remove(&id);
@@ -630,6 +662,10 @@ impl Disk {
                 Note::Write(id, blkno.0, Digest::of(&data.0))
             }
             Command::Flush => Note::Flush(id, covers),
+            Command::Discard(first, count) => {
+                assert!(self.recording.is_none(), "a recording has no discards");
+                Note::Discard(id, first.0, *count)
+            }
         };
         trace.note(now, Some(host), &note);
     }
@@ -645,6 +681,7 @@ impl Disk {
             Command::Read(_) => (50 * MICRO, 500 * MICRO),
             Command::Write(..) => (50 * MICRO, MILLI),
             Command::Flush => (200 * MICRO, 5 * MILLI),
+            Command::Discard(..) => (200 * MICRO, 20 * MILLI),
         };
         let mut latency: Duration = self.rng.span(min, max);
         let mut completion_delay = self.rng.span(MICRO, 200 * MICRO);
@@ -686,7 +723,7 @@ impl Disk {
         if result.is_ok() {
             self.late_landings.extend(tracked_resume);
         }
-        if (orphan || held) && matches!(command, Command::Write(..)) {
+        if (orphan || held) && command.writes() {
             let fault = if orphan { Fault::DiskLateWrite } else { Fault::DiskHeldWrite };
             injector.record(fault);
             trace.note(now, Some(host), &Note::LandedLate(id));
@@ -727,7 +764,16 @@ impl Disk {
             Command::Write(blkno, data) => {
                 (self.write(now, id, blkno.0, data, injector, trace), None)
             }
-            Command::Flush if injector.inject(Fault::DiskError) => (Err(IoError::Device), None),
+            Command::Discard(first, count) if first.plus(*count).0 > self.blocks() => {
+                (Err(IoError::OutOfRange), None)
+            }
+            Command::Flush | Command::Discard(..) if injector.inject(Fault::DiskError) => {
+                (Err(IoError::Device), None)
+            }
+            Command::Discard(first, count) => {
+                self.discard(first.0..first.0 + count);
+                (Ok(()), None)
+            }
             Command::Flush => {
                 let covers = self.requests.get_mut(&id).map(|f| std::mem::take(&mut f.covers));
                 let covers = covers.unwrap_or_default();
@@ -815,6 +861,25 @@ impl Disk {
         Ok(())
     }
 
+    /// Leaves zeroes, garbage or the old contents. Of the blocks that were never written, only the
+    /// first changes.
+    fn discard(&mut self, blocks: Range<u64>) {
+        let left = match self.rng.below(4) {
+            0 => return,
+            1 => Rc::new(Block::ZERO),
+            _ => {
+                let mut garbage = Block::ZERO;
+                self.rng.fill(&mut garbage.0);
+                Rc::new(garbage)
+            }
+        };
+        let cached = self.cache.range(blocks.clone()).map(|(blkno, _)| *blkno);
+        let written = cached.chain(self.medium.written(blocks.clone())).chain([blocks.start]);
+        for blkno in written.collect::<Vec<_>>() {
+            self.overwrite(BlockNo(blkno), Rc::clone(&left));
+        }
+    }
+
     /// Writes `data` to `other` instead of `blkno`, if both may be corrupted. Skips blocks with
     /// cached versions, because the fault happens at the medium.
     fn misdirect(
@@ -859,6 +924,7 @@ impl Disk {
         if flying.result.is_ok() {
             match &flying.command {
                 Command::Read(_) => self.stats.reads += 1,
+                Command::Discard(_, count) => self.stats.discarded += count,
                 Command::Write(blkno, _) => {
                     self.stats.writes += 1;
                     let completed = Completed { owner: flying.owner, blkno: blkno.0 };

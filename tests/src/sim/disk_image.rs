@@ -9,6 +9,7 @@ use crate::sim::trace::Digest;
 use outrider_hal::Block;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 /// The blocks read from an image, in order of first read.
@@ -82,6 +83,11 @@ impl DiskImage {
         if blkno < self.blocks {
             self.overlay.insert(blkno, block);
         }
+    }
+
+    /// Those of these blocks that were ever written, some perhaps twice.
+    pub fn written(&self, blocks: Range<u64>) -> impl Iterator<Item = u64> + '_ {
+        self.base.range(blocks.clone()).chain(self.overlay.range(blocks)).map(|(blkno, _)| *blkno)
     }
 
     /// Moves recent writes into the shared base layer, which makes cloning cheap again.

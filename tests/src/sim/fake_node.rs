@@ -177,7 +177,7 @@ impl Node<'static> for FakeNode {
                         let byte = block.0[0];
                         (Some(block), Some(byte))
                     }
-                    BlockOp::Flush => (None, None),
+                    BlockOp::Flush | BlockOp::Discard(..) => (None, None),
                 };
                 self.free.extend(block);
                 FakeEvent::Completed(done.tag, done.result, byte)

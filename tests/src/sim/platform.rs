@@ -395,6 +395,7 @@ impl Platform {
         match request.op {
             BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.has_deferred_write(blkno),
             BlockOp::Flush => !self.write_behind.is_empty(),
+            BlockOp::Discard(..) => false,
         }
     }
 
@@ -445,7 +446,7 @@ impl Platform {
                     .push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
             }
             BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) => self.buffers.push(buffer),
-            BlockOp::Flush => unreachable!("the platform issues no flushes"),
+            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
         }
         self.is_lost |= done.result.is_err();
         self.is_writing = false;
@@ -525,7 +526,7 @@ impl Platform {
                 running.moved += block_io.within.len();
                 self.buffers.push(buffer);
             }
-            BlockOp::Flush => unreachable!("the platform issues no flushes"),
+            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
         }
         running.block_ios.pop_front();
         if let Err(error) = done.result {

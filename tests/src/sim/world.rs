@@ -761,6 +761,9 @@ impl World {
                         Command::Write(device.plus(blkno.0), Rc::new(Block::clone(from)))
                     }
                     BlockOp::Flush => Command::Flush,
+                    BlockOp::Discard(blkno, count) => {
+                        Command::Discard(device.plus(blkno.0), *count)
+                    }
                 };
                 match disk.submit(*now, host, command, injector, trace) {
                     Err(_) => return Some(action),

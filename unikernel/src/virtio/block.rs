@@ -197,6 +197,7 @@ impl Disk {
                 Some(Err(IoError::OutOfRange))
             }
             BlockOp::Write(..) if self.read_only => Some(Err(IoError::Unsupported)),
+            BlockOp::Discard(..) => Some(Err(IoError::Unsupported)),
             BlockOp::Flush => match self.durability {
                 Durability::Flush => None,
                 Durability::WriteThrough => Some(Ok(())),
@@ -210,6 +211,7 @@ impl Disk {
             BlockOp::Read(at, block) => (Kind::Read(at, NonNull::from(block)), TYPE_READ, at),
             BlockOp::Write(at, block) => (Kind::Write(at, NonNull::from(block)), TYPE_WRITE, at),
             BlockOp::Flush => (Kind::Flush, TYPE_FLUSH, BlockNo(0)),
+            BlockOp::Discard(..) => unreachable!("it was refused"),
         };
         let mut header = [0; 16];
         header[..4].copy_from_slice(&code.to_le_bytes());

@@ -146,6 +146,7 @@ impl Rig {
             }
             BlockOp::Flush if fails => {}
             BlockOp::Flush => self.unflushed.clear(),
+            BlockOp::Discard(..) => unreachable!("nothing is discarded"),
         }
         let result = if fails { Err(IoError::Device) } else { Ok(()) };
         self.compactor.handle_completion(Completion { tag, op, result });

@@ -223,6 +223,7 @@ impl<'m> Writer<'m> {
         self.has_failed |= result.is_err();
         match op {
             BlockOp::Flush => self.counters.flushes += 1,
+            BlockOp::Discard(..) => unreachable!("a journal issues no discards"),
             BlockOp::Write(_, block) => {
                 self.counters.blocks += 1;
                 match tag {

@@ -522,7 +522,7 @@ impl World {
                 // A failed flush may have lost everything.
                 BlockOp::Flush if failed => self.cached.clear(),
                 BlockOp::Flush => self.disk.append(&mut self.cached),
-                BlockOp::Read(..) => panic!("nothing is read"),
+                BlockOp::Read(..) | BlockOp::Discard(..) => panic!("not a write"),
             }
             let result = if failed { Err(IoError::Device) } else { Ok(()) };
             let completion = Completion { tag: request.tag, op: request.op, result };

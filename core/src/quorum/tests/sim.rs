@@ -729,6 +729,7 @@ impl<'m> Sim<'m> {
                 None
             }
             Op::Voter(BlockRequest { op: BlockOp::Read(..), .. }) | Op::ReadRoots(_) => None,
+            Op::Voter(BlockRequest { op: BlockOp::Discard(..), .. }) => unreachable!(),
         };
         let is_own = matches!(write, Some(Data::Claim(..)));
         let is_root = matches!(write, Some(Data::Root(..)));

@@ -111,6 +111,7 @@ impl Rig {
                 self.put(*at, block.clone());
             }
             BlockOp::Flush => {}
+            BlockOp::Discard(..) => unreachable!("nothing is discarded"),
         }
         Ok(())
     }

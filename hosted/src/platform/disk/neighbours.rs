@@ -29,12 +29,12 @@ pub(super) fn take_adjacent(waiting: &mut Requests, merge: bool) -> Option<Reque
     Some(taken)
 }
 
-/// Whether the operation is a write, and its block. `None` for a flush.
+/// Whether the operation is a write, and its block. `None` for a flush or a discard.
 pub(super) fn target(op: &BlockOp<'_>) -> Option<(bool, u64)> {
     match op {
         BlockOp::Read(blkno, _) => Some((false, blkno.0)),
         BlockOp::Write(blkno, _) => Some((true, blkno.0)),
-        BlockOp::Flush => None,
+        BlockOp::Flush | BlockOp::Discard(..) => None,
     }
 }
 
@@ -42,6 +42,6 @@ pub(super) fn target(op: &BlockOp<'_>) -> Option<(bool, u64)> {
 pub(super) fn blocks(requests: &mut Requests) -> impl Iterator<Item = &mut [u8]> {
     requests.iter_mut().filter_map(|request| match &mut request.op {
         BlockOp::Read(_, block) | BlockOp::Write(_, block) => Some(&mut block.0[..]),
-        BlockOp::Flush => None,
+        BlockOp::Flush | BlockOp::Discard(..) => None,
     })
 }

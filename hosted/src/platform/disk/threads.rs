@@ -8,6 +8,7 @@
 //!   its block. Merging then stays off, so that a block that is slow to fail does not repeatedly
 //!   delay its neighbours.
 
+use super::discard::discard;
 use super::neighbours::{Requests, blocks, take_adjacent, target};
 use super::transfer_error;
 use crate::platform::wait::Waker;
@@ -196,6 +197,7 @@ fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> BlockResult {
     let done = match op {
         BlockOp::Read(blkno, block) => file.read_exact_at(&mut block.0, at(blkno)),
         BlockOp::Write(blkno, block) => file.write_all_at(&block.0, at(blkno)),
+        BlockOp::Discard(blkno, count) => return discard(file, *blkno, *count),
         BlockOp::Flush => {
             let settled = shared.write_behind.drain();
             return settled.and(file.sync_data().map_err(|error| transfer_error(&error)));

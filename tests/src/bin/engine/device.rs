@@ -57,6 +57,7 @@ impl Traffic {
             BlockOp::Read(_, block) => self.reads[kind(block)] += 1,
             BlockOp::Write(..) => self.writes += 1,
             BlockOp::Flush => self.flushes += 1,
+            BlockOp::Discard(..) => {}
         }
     }
 
@@ -215,7 +216,7 @@ fn perform(file: &File, op: &mut BlockOp<'_>) {
             let written = file.write_all_at(&block.0, at(*blkno));
             written.expect("there is room for the volume");
         }
-        BlockOp::Flush => {}
+        BlockOp::Flush | BlockOp::Discard(..) => {}
     }
 }
 

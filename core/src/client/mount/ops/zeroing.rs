@@ -115,7 +115,7 @@ impl<'m> Zeroing<'m> {
                 job.block = Some(block);
                 job.stage = Stage::Ended(ok);
             }
-            BlockOp::Flush => unreachable!("zeroing issues no flush"),
+            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("zeroing reads and writes"),
         }
     }
 
