@@ -126,7 +126,8 @@ def main(minutes: str = "10", seed: str = "1") -> None:
         while time.monotonic() < end:
             time.sleep(draw.uniform(0.5, 2))
             for role in draw.choice([["mount"], ["mount"], ["leader"], ["leader", "mount"]]):
-                faults_known = ["killed", "without power", "paused", "partitioned", "without device"]
+                faults_known = ["killed", "without power", "paused", "partitioned"]
+                faults_known += ["without device"]
                 fault = draw.choice(faults_known)
                 struck[f"{role} {fault}"] += 1
                 host = leader(cluster) if role == "leader" else draw.choice(cluster.mounts)

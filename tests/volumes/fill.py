@@ -22,7 +22,8 @@ def write(name, size, at=0):
         file.write(text(name, size))
 
 
-for name, mode in [("dir", 0o750), ("dir/deep", 0o700), ("dir/deep/deeper", 0o755), ("sticky", 0o1777)]:
+modes = {"dir": 0o750, "dir/deep": 0o700, "dir/deep/deeper": 0o755, "sticky": 0o1777}
+for name, mode in modes.items():
     os.mkdir(name)
     os.chmod(name, mode)
 write("small", 6)

@@ -7,6 +7,7 @@ mod bench;
 mod ci;
 mod cluster;
 mod guest;
+mod guests;
 mod image;
 mod interrupt;
 mod package;
@@ -47,6 +48,14 @@ enum Task {
     Qemu(cluster::Options),
     /// Run a cluster on this machine, with processes as servers.
     Hosted(cluster::Options),
+    /// Run Linux guests with the package on a shared disk, and cut their power or network; needs
+    /// root.
+    #[command(disable_help_flag = true)]
+    Guests {
+        /// Incidents to run, `--disk iscsi`, `--run COMMAND`, ...: see `--help`.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// Simulate clusters under faults.
     #[command(disable_help_flag = true)]
     Sim {
@@ -125,6 +134,7 @@ fn main() -> ExitCode {
         Task::Trace(options) => trace::run(&tools, options),
         Task::Package(options) => package::run(&tools, options),
         Task::Test { filter } => ci::test::run(&tools, filter.as_deref()),
+        Task::Guests { arguments } => guests::run(&tools, arguments),
         Task::Sim { arguments } => stress::simulate::sim(arguments),
         Task::Prove(options) => stress::prove::run(options),
         Task::Crash { arguments } => stress::simulate::crash(arguments),

@@ -59,10 +59,11 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Builds the Debian package from the tests' build of the program, and checks its contents.
-pub(crate) fn check(tools: &Tools) -> Result<(), Failure> {
-    let (dir, tree) = stage(tools, true)?;
-    deb(&dir, &tree, "none").map(drop)
+/// Builds the Debian package without compression, checks its contents, and returns its path. With
+/// `dev`, it has the tests' build of the program.
+pub(crate) fn uncompressed(tools: &Tools, dev: bool) -> Result<PathBuf, Failure> {
+    let (dir, tree) = stage(tools, dev)?;
+    deb(&dir, &tree, "none")
 }
 
 /// Stages the files to install. Returns the output directory and the tree.

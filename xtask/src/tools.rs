@@ -137,6 +137,12 @@ pub(crate) struct Tool {
 /// The emulator that boots the image.
 pub(crate) const QEMU: Tool = Tool { program: "qemu-system-x86_64", package: "qemu-system-x86" };
 
+/// The interpreter of the test scripts.
+pub(crate) const PYTHON: Tool = Tool { program: "python3", package: "python3" };
+
+/// The program that configures network namespaces.
+pub(crate) const IP: Tool = Tool { program: "ip", package: "iproute2" };
+
 /// The program that unmounts FUSE file systems.
 pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fuse3" };
 

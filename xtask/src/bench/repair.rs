@@ -1,9 +1,8 @@
 //! The `repair` benchmark: runs `tests/scripts/repair.py`, which describes it.
 
-use crate::tools::{Failure, Tool, Tools, build_program, root, succeed};
+use crate::tools::{Failure, PYTHON, Tool, Tools, build_program, root, succeed};
 use std::process::Command;
 
-const PYTHON: Tool = Tool { program: "python3", package: "python3" };
 const E2FSCK: Tool = Tool { program: "e2fsck", package: "e2fsprogs" };
 const TIME: Tool = Tool { program: "time", package: "time" };
 

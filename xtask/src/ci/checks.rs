@@ -5,7 +5,9 @@ use crate::ci::timetable::Timetable;
 use crate::image::{self, PACKAGE};
 use crate::package;
 use crate::stress::fuzz;
-use crate::tools::{Failure, Tools, build_test_program, cargo, output, root, succeed, target};
+use crate::tools::{
+    Failure, Tool, Tools, build_test_program, cargo, output, root, succeed, target,
+};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -16,6 +18,9 @@ const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 /// Scenarios and their numbers of seeds. Each seed runs twice. `cargo xtask nightly` runs hundreds.
 const SMOKE: [(&str, &str); 5] =
     [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40"), ("coherence", "4")];
+
+const FLAKE8: Tool = Tool { program: "flake8", package: "flake8" };
+const MYPY: Tool = Tool { program: "mypy", package: "mypy" };
 
 /// Fuzzing time for each decoder.
 const FUZZ_SECONDS: u64 = 3;
@@ -36,6 +41,7 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
 pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
     times.time("lints", lint)?;
+    times.time("Python lints", || lint_python(tools))?;
     times.time("documents", document)?;
     for package in BARE {
         check_features(package)?;
@@ -44,7 +50,7 @@ pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
         check_no_std(&root().join(dir).join("src"))?;
     }
     times.time("audit of the image", image::run)?;
-    times.time("the package", || package::check(tools))?;
+    times.time("the package", || package::uncompressed(tools, true).map(drop))?;
     // The dev build that came with the tests is fast enough; a release build would take longer.
     let sim = build_test_program("sim")?;
     for (scenario, seeds) in SMOKE {
@@ -74,6 +80,18 @@ fn lint() -> Result<(), Failure> {
     let mut image = lint_cargo();
     bare(&mut image).args(clippy).args(own).args(["--lib", "--bins"]).args(deny);
     succeed("cargo clippy of the image", &mut image)
+}
+
+/// Lints all Python files, and checks the types of those that control the Linux guests.
+fn lint_python(tools: &Tools) -> Result<(), Failure> {
+    [FLAKE8, MYPY].iter().try_for_each(|tool| tools.need(tool))?;
+    let mut flake8 = Command::new(FLAKE8.program);
+    // E203 rejects the usual spacing in slices.
+    flake8.args(["--max-line-length=100", "--extend-ignore=E203", "tests"]);
+    succeed("flake8", flake8.current_dir(root()))?;
+    let mut mypy = Command::new(MYPY.program);
+    mypy.args(["--strict", "--no-error-summary", "--cache-dir=/dev/null", "tests/guests"]);
+    succeed("mypy", mypy.current_dir(root()))
 }
 
 fn document() -> Result<(), Failure> {

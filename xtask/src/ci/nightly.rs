@@ -58,5 +58,8 @@ fn tasks(minutes: u32, seed: u64) -> Vec<String> {
         format!("upgrade --seed {seed}"),
         format!("soak --minutes {minutes} --seed {seed}"),
         format!("scripts --minutes {minutes} --seed {seed}"),
+        "guests all".to_owned(),
+        "guests all --disk iscsi --multipath".to_owned(),
+        "guests all --disk nvme --multipath --kernel backports".to_owned(),
     ]
 }

@@ -1,13 +1,11 @@
 //! The stress scripts in `tests/scripts` that are too slow for the gate or need more tools.
 
 use crate::cluster::{self, Kind};
-use crate::tools::{Failure, Tool, Tools, build_program, root, succeed};
+use crate::tools::{Failure, IP, PYTHON, Tool, Tools, build_program, root, succeed};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::Command;
 
-const PYTHON: Tool = Tool { program: "python3", package: "python3" };
-const IP: Tool = Tool { program: "ip", package: "iproute2" };
 const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
 const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
 const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };

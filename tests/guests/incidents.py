@@ -1,0 +1,306 @@
+"""Failures of whole hosts, each on a new volume with default settings.
+
+An incident fails on an error that must not occur, on a lost acknowledged write, or on a hang. Times
+are printed beside their goals and never fail it, because they depend on this machine's load.
+"""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from cluster import MOUNT, PACKAGE, Cluster, Stopwatch, each
+from guest import Failure, Guest, Job, until
+
+OUTAGE_S = 45
+WORK = f"{MOUNT}/work"
+# Nothing here needs the ranges that the writer can still overwrite.
+UNAFFECTED = {
+    "ls -l": f"ls -l {WORK}",
+    "read of the overwritten file": f"cat {WORK}/database {WORK}/log {WORK}/file1",
+    "create and rename": f"echo x > {WORK}/new; mv {WORK}/new {WORK}/renamed; sync {WORK}",
+    "flock": f"flock {WORK}/lock true",
+    "write of an unused file": f"dd if=/dev/zero of={MOUNT}/old/file count=1 conv=notrunc,fsync",
+}
+# It writes the blocks back as they are, so that the file can be verified afterwards.
+OVERWRITE = f"dd if={WORK}/database of={WORK}/database bs=1M conv=notrunc,fsync"
+
+
+def require(holds: object, otherwise: str) -> None:
+    """Fails the incident unless the condition holds."""
+    if not holds:
+        raise Failure(otherwise)
+
+
+def report(what: str, seconds: float, goal_s: float = 0) -> None:
+    """Prints a time, and how it compares with its goal."""
+    goal = f" (goal {goal_s:g} s{': MISSED' if seconds > goal_s else ''})" if goal_s else ""
+    print(f"  {what}: {seconds:.1f} s{goal}", flush=True)
+
+
+class Workload:
+    """A writer and a reader on one host. The writer holds a flock."""
+
+    def __init__(self, host: Guest, directory: str = WORK) -> None:
+        """Starts both, and waits until they work."""
+        self.host, self.directory = host, directory
+        host.sh(f"mkdir -p {directory}; cd {directory}; echo same > constant; sync constant")
+        self.reader = Job(host, f"load watch {directory}")
+        self.writer = Job(host, f"load write {directory}")
+        self.require_progress()
+
+    def require_progress(self, writer: bool = True) -> None:
+        """Requires that the reader, and the writer unless excluded, go on without an error."""
+        for job, word in [(self.reader, "read"), (self.writer, "synced")][: 1 + writer]:
+            goal = len(job.said(word)) + 5
+            until(f"the load has {word}", lambda: job.ended or len(job.said(word)) >= goal)
+            require(not job.ended, f"the load has ended: {job.output[-3:]}")
+
+    def require_writer_failed(self) -> None:
+        """Requires EIO for the writer, which has lost its lock."""
+        until("the writer has failed", lambda: self.writer.ended)
+        require(self.writer.said("failed") == ["EIO"], f"the writer: {self.writer.output[-3:]}")
+
+    def stop(self) -> None:
+        """Ends both programs."""
+        self.writer.stop()
+        self.reader.stop()
+
+    def verify(self, host: Guest) -> None:
+        """Requires that the host reads every write that was acknowledged."""
+        rounds = len(self.writer.said("synced"))
+        host.sh(f"load verify {self.directory} {rounds}")
+        print(f"  {host.name} read all {3 * rounds} acknowledged writes")
+
+
+def require_degraded(cluster: Cluster, host: Guest) -> None:
+    """Requires that `status` admits a problem, and prints its first reason."""
+    status = cluster.status(host)
+    require(status["state"] != "healthy", f"{host.name} says healthy: {status['reasons']}")
+    print(f"  status on {host.name}: {status['state']}: {status['reasons'][0]}")
+
+
+def outage(
+    cluster: Cluster, begin: Callable[[Guest], None], leader: bool, conflict: bool = False
+) -> None:
+    """A host is unreachable or paused for 45 s, and another may need its locks."""
+    cluster.create_volume()
+    victim, other = cluster.choose(leader)
+    load = Workload(victim)
+    watch = Stopwatch()
+    begin(victim)
+    if conflict:
+        other.sh(UNAFFECTED["ls -l"] + "; " + UNAFFECTED["create and rename"])
+        report("the other host goes on after", watch(), 32)
+    watch.sleep_until(OUTAGE_S - 8)
+    require_degraded(cluster, other)
+    watch.sleep_until(OUTAGE_S)
+    victim.reconnect()
+    victim.resume()
+    if conflict:
+        watch = Stopwatch()
+        load.require_writer_failed()
+        victim.sh(f"echo back > {WORK}/back; sync {WORK}/back")
+        report("the evicted mount works again after", watch(), 5)
+        require_degraded(cluster, other)
+    load.require_progress(writer=not conflict)
+    load.stop()
+    load.verify(other)
+
+
+def power_cut(cluster: Cluster, leader: bool, reserve: bool = False, recovery_s: int = 30) -> None:
+    """A host loses its power, and another uses its files."""
+    cluster.create_volume(f"--recovery-ms {recovery_s * 1000}", reserve)
+    victim, other = cluster.choose(leader)
+    victim.sh(f"mkdir {MOUNT}/old; seq 9999 > {MOUNT}/old/file; sync {MOUNT}/old/file")
+    load = Workload(victim)
+    watch = Stopwatch()
+    victim.power_off()
+
+    def timed(script: str) -> float:
+        other.sh(f"{{ {script}; }} > /dev/null")
+        return watch()
+
+    goal_s = {30: 35, 11: 15}[recovery_s] if reserve else 33
+    for what, seconds in zip(UNAFFECTED, each(timed, UNAFFECTED.values())):
+        report(what, seconds, goal_s)
+    # Without reservations, iSCSI and NVMe hold a write for many minutes.
+    if reserve or not cluster.storage.has_target:
+        report("overwrite of its open file", timed(OVERWRITE), goal_s if reserve else 0)
+    if reserve:
+        until("no space is quarantined", lambda: not quarantined(cluster, other))
+        report("no space is quarantined after", watch())
+    load.verify(other)
+    cluster.reboot(victim)
+    until("the reboot has ended the quarantine", lambda: not quarantined(cluster, other))
+
+
+def quarantined(cluster: Cluster, host: Guest) -> bool:
+    """Whether a client or blocks are quarantined, or the leader does not answer."""
+    leader = cluster.status(host)["leader"] or {}
+    return bool(leader.get("clients_quarantined", 1) or leader.get("blocks_quarantined", 1))
+
+
+def queued_writes(cluster: Cluster, reserve: bool) -> None:
+    """A host is paused with writes in its queues, and resumes after another has overwritten them.
+
+    With reservations none may land. Without, a false manual fence shows that they would.
+    """
+    cluster.create_volume("--recovery-ms 11000", reserve)
+    victim, other = cluster.choose(leader=False)
+    fill = f"head -c 1M /dev/zero | dd of={WORK}/database bs=1M conv=notrunc,fsync iflag=fullblock"
+    victim.sh(f"mkdir {WORK}; {fill}")
+    writer = Job(victim, f"load overwrite {WORK}")
+    until("the file was overwritten", lambda: writer.said("overwrote"))
+    victim.cut("storage")
+    time.sleep(0.5)
+    counts = victim.sh("cat /sys/block/[sn]*/inflight").split()
+    victim.pause()
+    in_flight = sum(map(int, counts[1::2]))
+    require(in_flight > 1, "the victim has no writes in flight")
+    if not reserve:
+
+        def fence() -> bool:
+            mounts = cluster.status(other)["leader"]["mounts"]
+            client = next(mount for mount in mounts if mount["host_name"] == victim.name)["client"]
+            return other.attempt(f"outrider fenced {MOUNT} {client}")[0] == 0
+
+        until("the victim is declared fenced", fence)
+    other.sh(fill)
+    victim.reconnect("storage")
+    victim.resume()
+    until("the writer has failed", lambda: writer.ended)
+    victim.sh(f"echo back > {WORK}/back; sync {WORK}/back")
+    other.sh(f"umount {MOUNT}")
+    cluster.start(other)
+    landed = int(other.sh(f"tr -d '\\0' < {WORK}/database | wc -c")) // 4096
+    print(f"  {in_flight} writes were in flight; {landed} landed on the other host's data")
+    require((landed == 0) == reserve, "a write has landed" if reserve else "no write has landed")
+
+
+def crash(cluster: Cluster) -> None:
+    """The mount's process is killed under a bind mount in another namespace."""
+    cluster.create_volume()
+    victim, other = cluster.choose(leader=False)
+    load = Workload(victim)
+    bound = f"mount --bind {WORK} /mnt && exec load watch /mnt"
+    container = Job(victim, f"unshare --mount sh -c '{bound}'")
+    until("the container reads", lambda: container.said("read"))
+    pid = mount_pid(victim)
+    adjustment = victim.sh(f"cat /proc/{pid}/oom_score_adj")
+    require(adjustment == "-1000", f"the mount's oom_score_adj is {adjustment}")
+    # A request that the dying process has read may fail, so the readers are idle at that instant.
+    readers = f"{container.pid} {load.reader.pid}"
+    watch = Stopwatch()
+    victim.sh(f"kill -STOP {readers}; sleep 0.5; kill -KILL {pid}; sleep 0.5; kill -CONT {readers}")
+    until("the writer has failed", lambda: load.writer.ended)
+    load.require_progress(writer=False)
+    reads = len(container.said("read"))
+    until("the container reads", lambda: container.ended or len(container.said("read")) > reads)
+    require(not container.ended, f"the container's reader has ended: {container.output[-3:]}")
+    victim.sh(f"echo back > {WORK}/back; sync {WORK}/back")
+    report("the mount works again after", watch())
+    container.stop()
+    load.stop()
+    load.verify(other)
+
+
+def mount_pid(host: Guest) -> int:
+    """The process that serves the host's mount: the one with the most threads."""
+    listing = f"ps -o nlwp=,pid= -p $(cat /sys/fs/cgroup/system.slice/{MOUNT[1:]}.mount/*.procs)"
+    return int(host.sh(f"{listing} | sort -n | tail -1").split()[1])
+
+
+POSTGRES = f"""cd {MOUNT}; install -d -o postgres pg; PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
+runuser -u postgres -- initdb --no-sync -k -D pg
+runuser -u postgres -- pg_ctl -w -t 250 -D pg -l pg/log start
+runuser -u postgres -- pgbench -i -I dtGp"""
+BUILD = f"""mkdir {MOUNT}/build; cd {MOUNT}/build
+for n in a b c; do echo "int $n(void) {{ return 1; }}" > $n.c; done
+echo 'int a(void), b(void), c(void); int main(void) {{ return a() + b() + c() - 3; }}' > main.c
+printf 'main: main.o a.o b.o c.o\\n' > Makefile"""
+
+
+def upgrade(cluster: Cluster) -> None:
+    """The package is upgraded, and the mount reloaded, under PostgreSQL and a build."""
+    cluster.create_volume()
+    host, other = cluster.choose(leader=False)
+    host.sh(POSTGRES)
+    host.sh(BUILD)
+    load = Workload(host)
+    loop = f"cd {MOUNT}/build; while make -Bs && ./main; do echo built it; done"
+    build = Job(host, f"sh -c '{loop}'")
+    bench = Job(host, "setpriv --reuid postgres pgbench -U postgres -c 2 -R 10 -T 3600 -P 1")
+    until("both run", lambda: build.said("built") and bench.said("progress:"))
+    report("the longest wait of a reader before", float(load.reader.said("waited")[-1]))
+    for command in f"dpkg -i {PACKAGE}", f"outrider reload {MOUNT}", f"outrider reload {MOUNT}":
+        host.sh(command)
+        builds, lines = len(build.said("built")), len(bench.said("progress:"))
+        until("the build goes on", lambda: build.ended or len(build.said("built")) > builds + 1)
+        until("pgbench goes on", lambda: bench.ended or len(bench.said("progress:")) > lines + 1)
+        require(not build.ended, f"the build has failed: {build.output[-3:]}")
+        require(not bench.ended, f"pgbench has failed: {bench.output[-3:]}")
+        program = host.sh(f"readlink /proc/{mount_pid(host)}/exe")
+        require(program == "/usr/bin/outrider", f"the mount still runs {program}")
+    report("the longest wait of a reader in 3 reloads", float(load.reader.said("waited")[-1]), 2)
+    load.require_progress()
+    bench.stop()
+    build.stop()
+    load.stop()
+    errors = host.attempt(f"grep -E 'ERROR|PANIC|could not (read|write|fsync|open)' {MOUNT}/pg/log")
+    require(errors[0] == 1, f"PostgreSQL has logged: {errors[1]}")
+    stop = f"runuser -u postgres -- /usr/lib/postgresql/*/bin/pg_ctl -t 250 -D {MOUNT}/pg stop"
+    host.sh(f"cd /; {stop}; timeout 60 sh -c 'while pgrep -x make; do sleep 1; done'")
+    host.sh(f"/usr/lib/postgresql/*/bin/pg_checksums -D {MOUNT}/pg")
+    load.verify(other)
+
+
+def overload(cluster: Cluster, minutes: int = 5) -> None:
+    """200 busy processes run on the leader's host."""
+    cluster.create_volume()
+    victim, other = cluster.choose(leader=True)
+    load = Workload(other)
+    before = cluster.leadership()
+    spin = "for n in $(seq 200); do while :; do :; done & done; wait"
+    victim.sh(f"systemd-run -q --unit=busy -p RuntimeMaxSec={minutes * 60} sh -c '{spin}'")
+    time.sleep(minutes * 60)
+    average = victim.sh("cut -d' ' -f1 /proc/loadavg")
+    require(float(average) > 100, f"the load average was only {average}")
+    terms = cluster.leadership()[1] - before[1]
+    print(f"  load average {average}; leader changes: {terms} (goal 0{': MISSED' * (terms > 0)})")
+    load.require_progress()
+    load.stop()
+    load.verify(victim)
+
+
+@dataclass(frozen=True)
+class Incident:
+    """A failure and its checks."""
+
+    run: Callable[[Cluster], None]
+    needs_reservations: bool = False
+
+
+INCIDENTS = {
+    "cut": Incident(partial(outage, begin=Guest.cut, leader=False)),
+    "cut-leader": Incident(partial(outage, begin=Guest.cut, leader=True)),
+    "unplug-leader": Incident(partial(outage, begin=Guest.unplug, leader=True)),
+    "pause": Incident(partial(outage, begin=Guest.pause, leader=False)),
+    "pause-leader": Incident(partial(outage, begin=Guest.pause, leader=True)),
+    "cut-conflict": Incident(partial(outage, begin=Guest.cut, leader=False, conflict=True)),
+    "unplug-leader-conflict": Incident(
+        partial(outage, begin=Guest.unplug, leader=True, conflict=True)
+    ),
+    "pause-conflict": Incident(partial(outage, begin=Guest.pause, leader=False, conflict=True)),
+    "power": Incident(partial(power_cut, leader=False)),
+    "power-leader": Incident(partial(power_cut, leader=True)),
+    "crash": Incident(crash),
+    "upgrade": Incident(upgrade),
+    "overload": Incident(overload),
+    "power-reserved": Incident(partial(power_cut, leader=False, reserve=True), True),
+    "power-leader-reserved": Incident(
+        partial(power_cut, leader=True, reserve=True, recovery_s=11), True
+    ),
+    "queued-writes": Incident(partial(queued_writes, reserve=True), True),
+    "queued-writes-unfenced": Incident(partial(queued_writes, reserve=False), True),
+}

@@ -1,0 +1,124 @@
+"""A cluster of Linux guests on a shared disk. `cargo xtask guests` runs this; it needs root.
+
+With incidents, it runs them and exits. Otherwise it mounts a volume at /data in each host, and runs
+a command or stays until Ctrl-C.
+"""
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import control
+from cluster import Cluster, Software, Stopwatch
+from guest import Failure, Hardware, create_networks
+from image import KERNELS, Image
+from incidents import INCIDENTS
+from storage import KINDS, Storage
+
+
+def parse() -> argparse.Namespace:
+    """Reads the options, and expands `all`."""
+    parser = argparse.ArgumentParser("cargo xtask guests", description=__doc__)
+    add = parser.add_argument
+    add("incidents", nargs="*", metavar="INCIDENT", help=f"all, or: {', '.join(INCIDENTS)}")
+    add("--disk", choices=KINDS, default="virtio", help="the shared disk")
+    add("--multipath", action="store_true", help="two paths to an iSCSI or NVMe disk")
+    add("--hosts", type=int, choices=[2, 3], default=2, help="each runs a server and a mount")
+    add("--cores", type=int, default=1, help="of each guest")
+    add("--kernel", choices=list(KERNELS), default="stable", help="the hosts' Debian kernel")
+    add("--accel", choices=["tcg", "kvm"], default="tcg", help="QEMU's accelerator")
+    add("--mkfs", default="", metavar="OPTIONS", help="further options for `outrider mkfs`")
+    add("--run", metavar="COMMAND", help="run this with sh; $GUEST acts on the guests")
+    add("--package", type=Path, help="install this Debian package, instead of building one")
+    add("--program", type=Path, help="replace the package's program with this one")
+    add("--directory", type=Path, required=True, help="for the image and the logs")
+    options = parser.parse_args()
+    virtio = options.disk == "virtio"
+    if options.incidents == ["all"]:
+        # Each incident runs on one kind of disk or the other.
+        options.incidents = [n for n, i in INCIDENTS.items() if i.needs_reservations != virtio]
+    for name in options.incidents:
+        if name not in INCIDENTS:
+            parser.error(f"{name} is not an incident: see --help")
+        if virtio and INCIDENTS[name].needs_reservations:
+            parser.error(f"{name} needs --disk iscsi or --disk nvme")
+    if virtio and options.multipath:
+        parser.error("--multipath needs --disk iscsi or --disk nvme")
+    if os.geteuid() != 0:
+        parser.error("the guests' image and networks need root")
+    return options
+
+
+def run_incidents(cluster: Cluster, names: list[str]) -> None:
+    """Runs the incidents, up to the first that fails."""
+    for name in names:
+        print(f"{name}, on {cluster.storage}", flush=True)
+        INCIDENTS[name].run(cluster)
+        cluster.stop_volume()
+        print("  check is clean", flush=True)
+
+
+def run_command(cluster: Cluster, command: str) -> int:
+    """Runs the command beside a mounted volume, or waits for a signal if there is none."""
+    cluster.create_volume()
+    path = cluster.directory / "control"
+    control.serve(cluster, path)
+    variables = {"GUESTS": str(path), "GUEST": f"python3 -B {control.__file__}"}
+    if command:
+        return subprocess.run(command, shell=True, env=os.environ | variables).returncode
+    print(f"The volume on {cluster.device} is mounted at /data. In another shell:")
+    print(f"  export GUESTS={path}\n  {variables['GUEST']} sh 1 outrider status /data", flush=True)
+    while True:
+        signal.pause()
+
+
+def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> int:
+    """Boots the cluster, uses it, saves its logs, and ends it."""
+    create_networks()
+    hardware = Hardware(image, directory, options.accel, options.cores)
+    software = Software(options.package, options.program, options.kernel, options.mkfs)
+    cluster = Cluster(hardware, software, Storage(options.disk, options.multipath), options.hosts)
+    logs = options.directory / f"logs-{options.disk}"
+    try:
+        watch = Stopwatch()
+        cluster.boot()
+        kernel = cluster.hosts[0].sh("uname -r")
+        print(f"{options.hosts} hosts with Linux {kernel} are up after {watch():.0f} s", flush=True)
+        if not options.incidents:
+            return run_command(cluster, options.run)
+        run_incidents(cluster, options.incidents)
+        return 0
+    except Failure as failure:
+        print(f"FAILED: {failure}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        return 130
+    finally:
+        try:
+            cluster.save_logs(logs)
+            print(f"the guests' logs are in {logs}")
+        finally:
+            cluster.power_off()
+
+
+def main() -> int:
+    """Builds the image, and continues as process 1 of new network and process namespaces.
+
+    The network then has no route out, and no guest can outlive this program.
+    """
+    options = parse()
+    image = Image(options.directory.resolve() / "image")
+    if os.getpid() != 1:
+        image.build()
+        unshare = ["unshare", "--net", "--pid", "--fork", "--kill-child=TERM"]
+        os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="outrider-guests") as directory:
+        return run_guests(options, image, Path(directory))
+
+
+sys.exit(main())

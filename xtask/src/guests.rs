@@ -1,0 +1,27 @@
+//! A cluster of Linux guests on a shared disk: runs `tests/guests/main.py`, which describes it.
+
+use crate::package;
+use crate::tools::{Failure, IP, PYTHON, QEMU, Tool, Tools, root, succeed, target};
+use std::process::Command;
+
+const BUILDERS: [Tool; 3] = [
+    Tool { program: "mmdebstrap", package: "mmdebstrap" },
+    Tool { program: "mke2fs", package: "e2fsprogs" },
+    IP,
+];
+
+/// Runs the script with `options`, and with a package of this tree unless they name one.
+pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
+    tools.need(&PYTHON)?;
+    let mut python = Command::new(PYTHON.program);
+    python.arg("-B").arg(root().join("tests/guests/main.py"));
+    python.arg("--directory").arg(target().join("guests")).args(options);
+    let has = |name: &str| options.iter().any(|option| option.split('=').next() == Some(name));
+    if !has("-h") && !has("--help") {
+        BUILDERS.iter().chain([&QEMU]).try_for_each(|tool| tools.need(tool))?;
+        if !has("--package") {
+            python.arg("--package").arg(package::uncompressed(tools, false)?);
+        }
+    }
+    succeed("the guests", &mut python)
+}
