@@ -18,6 +18,7 @@ pub mod block;
 pub mod btree;
 pub mod extent;
 pub mod extents;
+pub mod file_set;
 pub mod head;
 pub mod id;
 pub mod item;

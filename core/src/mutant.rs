@@ -40,6 +40,22 @@ mutants! {
     NoCommitReserve,
     /// The quarantine of an earlier leader's blocks ends after a timeout, without fencing.
     QuarantineEndsByTime,
+    /// A client writes to a file that it has not declared.
+    WriteUndeclared,
+    /// A transaction or a journal entry does not add its new files to the declaration.
+    CreatedNotDeclared,
+    /// A file leaves the declaration while a write to it is in flight.
+    DeclarationDroppedEarly,
+    /// A file is written although an evicted client may still write it.
+    RetainedFileWritten,
+    /// A file is deleted although an evicted client may still write it.
+    RetainedFileDeleted,
+    /// A write keeps its cluster lock while it waits for a fence.
+    FenceAwaitedUnderLock,
+    /// Cached blocks of a file are kept when the wait for an evicted client's writes ends.
+    RetainedCopiesKept,
+    /// A new leader does not load the declarations of clients that were evicted earlier.
+    RetainedFilesNotLoaded,
     /// A filter block that cannot be read excludes every key.
     BadFilterExcludes,
     /// A run's parity block omits one of its item blocks.

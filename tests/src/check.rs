@@ -12,6 +12,7 @@
 pub mod compaction;
 pub mod feed;
 pub mod image;
+pub mod late_writes;
 pub mod leaders;
 pub mod readers;
 pub mod volume;

@@ -103,6 +103,7 @@ impl<'m> Clients<'m> {
             ClientPart::Client => None,
             ClientPart::TransactionAnswer => Some(0),
             ClientPart::LoanAnswer => Some(1),
+            ClientPart::Declaration => return self.has(number),
         };
         if let Some(part) = part {
             let is_full = self.clients.is_full();

@@ -12,6 +12,7 @@ use super::map::Map;
 use super::runs::{Run, Runs};
 use crate::error::Corruption;
 use crate::format::extent::Extent;
+use crate::format::file_set::FileRanges;
 use crate::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, FreedKey, LIST_MAX, Length,
     LengthKey, LoanKey, ManifestEntry, ManifestKey, OpenSeq, OpenSeqKey, OwnerKind, Pool,
@@ -236,6 +237,7 @@ impl Records {
         let part = ClientPart::parse(key.part)?;
         let record = match part {
             ClientPart::TransactionAnswer | ClientPart::LoanAnswer => None,
+            ClientPart::Declaration => FileRanges::parse(value).map(|_| None)?,
             ClientPart::Client => Some(client_record(value)?),
         };
         let number = ClientId(key.client.get());

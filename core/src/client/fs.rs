@@ -47,6 +47,7 @@ mod atime;
 mod attrs;
 mod changes;
 mod data;
+mod declared;
 mod delete;
 mod last_reads;
 mod locking;
@@ -58,6 +59,7 @@ mod queries;
 mod read;
 mod recheck;
 mod rename;
+mod retained;
 mod space;
 mod sync;
 mod table;
@@ -79,9 +81,11 @@ use crate::format::item::Time;
 use crate::format::key::{Key, NameSecret};
 use crate::format::{Ino, Seq};
 use crate::lock::LockName;
+use crate::lock::client::epochs::Epoch;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::quota::LimitReached;
 use changes::Changes;
+use declared::Declared;
 use heapless::Vec;
 use last_reads::LastReads;
 use outrider_hal::Instant;
@@ -89,6 +93,7 @@ use pools::admission::Attempts;
 use pools::need::Since;
 use prealloc::Prealloc;
 use recheck::Evidence;
+use retained::Retained;
 use table::Table;
 
 /// The root directory.
@@ -172,6 +177,10 @@ pub enum Wait {
     Inos(Ino),
     /// Blocks for file data, or for the runs of a change.
     Blocks,
+    /// The leader's record of a declaration that has the file which the task writes.
+    Declared,
+    /// The end of the wait for an evicted client that may still write the file.
+    Fence,
     /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
     Space(u64),
 }
@@ -321,6 +330,10 @@ pub struct Task {
     file_state: Option<FileState>,
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
+    /// The period of the declaration in which it began to write file data.
+    period: Option<usize>,
+    /// A file that no evicted client could write, and the epoch in which that was checked.
+    not_retained: Option<(Ino, Epoch)>,
 }
 
 impl Task {
@@ -367,6 +380,8 @@ impl Task {
             opened: None,
             file_state: None,
             may_be_retry: true,
+            period: None,
+            not_retained: None,
         }
     }
 
@@ -459,6 +474,10 @@ pub struct Fs<'m> {
     last_reads: LastReads,
     prealloc: Prealloc<'m>,
     changes: Changes<'m>,
+    /// The files that this client writes.
+    pub(super) declared: Declared,
+    /// The files that evicted clients may still write.
+    pub(super) retained: Retained,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
 }
@@ -481,6 +500,8 @@ impl<'m> Fs<'m> {
             last_reads: LastReads::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
             changes,
+            declared: Declared::NEW,
+            retained: Retained::NONE,
             needed_for_data: 0,
         })
     }
@@ -541,6 +562,9 @@ impl<'m> Fs<'m> {
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
         task.waits = None;
+        if let Some(period) = task.period.take() {
+            self.declared.end_writer(period, cx.seq);
+        }
         self.cancel_pending_claim(task).into_iter().for_each(|ino| task.note_released(ino));
         if let Some((ino, exclusive)) = task.claim.take() {
             task.note_released(ino);

@@ -430,6 +430,7 @@ impl<'m> Node<'m> for Mount<'m> {
                 self.step_fills(now),
                 self.step_revokes(now),
                 self.step_operations(now),
+                self.step_declaration(now),
                 self.step_transaction(now),
                 self.step_syncs(now),
             ] {
@@ -484,6 +485,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.locking.file_locks.poll_timeout(),
             works.then(|| self.scan_timeout()).flatten(),
             self.transaction_timeout(),
+            self.declaration_timeout(),
             self.sync_timeout(),
             self.compaction_timeout(),
             self.report_timeout(),

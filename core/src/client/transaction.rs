@@ -431,6 +431,12 @@ impl<'m> Transactions<'m> {
         self.entries = entries;
     }
 
+    /// Whether a transaction is ready to be sent, or awaits its answer.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        matches!(self.phase, Phase::Ready { .. })
+    }
+
     /// Whether a transaction has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {

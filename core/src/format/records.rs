@@ -6,7 +6,7 @@
 //! | free by block | [`BlockKey`] | [`Length`] | a free extent |
 //! | free by length | [`LengthKey`] | none | the same extent |
 //! | manifest | [`ManifestKey`] | [`ManifestEntry`] | a run |
-//! | clients | [`ClientKey`] | [`ClientRecord`], or a reply | a client, or its last reply |
+//! | clients | [`ClientKey`] | [`ClientRecord`], a reply, or files | a [part](ClientPart) of a client |
 //! | loans | [`LoanKey`] | a list | extents of one pool lent to a client |
 //! | open sequence numbers | [`OpenSeqKey`] | [`OpenSeq`] | a client's open transaction |
 //! | freed | [`FreedKey`] | a list | extents freed by a commit |
@@ -192,6 +192,8 @@ pub enum ClientPart {
     TransactionAnswer = 1,
     /// Payload of the reply to the client's last loan request.
     LoanAnswer = 2,
+    /// The files that the client writes, as [`FileRanges`](super::file_set::FileRanges).
+    Declaration = 3,
 }
 
 /// The persistent lifecycle state of a client.
@@ -247,7 +249,7 @@ macro_rules! parse_number {
 }
 
 parse_number! {
-    ClientPart { Client, TransactionAnswer, LoanAnswer }
+    ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
     Pool { Data, Runs, Inodes, RunIds, Compaction, Journal }
     OwnerKind { Round, Client }

@@ -40,8 +40,12 @@ pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
 /// Incompatible feature: redundant metadata. Runs have a parity block, and tree nodes and roots
 /// have a second copy.
 pub const INCOMPAT_REDUNDANCY: u64 = 1 << 6;
+/// Incompatible feature: clients declare the files that they write, and only these wait when a
+/// client is evicted.
+pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
 /// The supported incompatible features. A volume with any other cannot be used.
-pub const INCOMPAT_KNOWN: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY;
+pub const INCOMPAT_KNOWN: u64 =
+    INCOMPAT_ACLS | INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY | INCOMPAT_DECLARATIONS;
 /// The supported read-only-compatible features. A volume with any other can only be read.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -511,6 +515,12 @@ impl Super {
     #[must_use]
     pub fn has_journals(&self) -> bool {
         self.0.incompat.get() & INCOMPAT_JOURNALS != 0
+    }
+
+    /// Whether the volume has [`INCOMPAT_DECLARATIONS`].
+    #[must_use]
+    pub fn has_declarations(&self) -> bool {
+        self.0.incompat.get() & INCOMPAT_DECLARATIONS != 0
     }
 
     /// Whether the volume may be written by this code.

@@ -7,6 +7,7 @@ mod evictions;
 pub(super) mod fence;
 pub(super) mod members;
 mod replays;
+mod retained_files;
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;

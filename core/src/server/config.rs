@@ -25,6 +25,9 @@ pub struct ServerTiming {
     /// The I/O lifetime: after this time, an evicted client's submitted writes have completed or
     /// never will, so its retained write locks are released.
     pub io_lifetime: Duration,
+    /// Whether the device's drivers keep to the I/O lifetime. If not, the files that an evicted
+    /// client has declared are retained until it is fenced.
+    pub is_io_bounded: bool,
     /// The lease of a pin on an older root.
     pub pin: Duration,
 }
@@ -38,6 +41,7 @@ impl ServerTiming {
         flush_retry: Duration::from_millis(200),
         recovery: Duration::from_secs(30),
         io_lifetime: Duration::from_secs(60),
+        is_io_bounded: true,
         pin: Duration::from_secs(15),
     };
 

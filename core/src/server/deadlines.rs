@@ -6,7 +6,7 @@
 //!   in a busy loop.
 
 use super::Server;
-use super::clients::members::MemberState;
+use super::clients::members::{Member, MemberState};
 use super::timers::Timer;
 use outrider_hal::Instant;
 
@@ -31,7 +31,10 @@ impl Server<'_> {
                 let mounted = members().filter(|member| member.state == MemberState::Mounted);
                 mounted.filter_map(|member| self.eviction_deadline(member)).min()
             }
-            Timer::LockRetention => members().filter_map(|member| member.retain_locks_until).min(),
+            Timer::LockRetention => {
+                let ends = members().filter_map(|member| member.retain_locks_until);
+                ends.filter(|at| *at != Member::UNTIL_FENCED).min()
+            }
             Timer::EvictionRetry => {
                 let waiting = members().filter(|member| member.is_evicting_or_evicted());
                 waiting.map(|member| member.retry_at).filter(|at| *at > Instant(0)).min()

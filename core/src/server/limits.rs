@@ -84,7 +84,7 @@ const _: () = assert!(PLAN_PINS >= CHANGE_MAX as u32 * (PINS_PER_UPDATE - 1) + 1
 const _: () = assert!(PLAN_PINS >= PINS_PER_MERGE && PLAN_PINS >= PINS_PER_PICK);
 
 /// The number of blocks that the largest plan may create. Each update creates a node on 6 levels
-/// and a root. A transaction has 29 updates. A compaction adds up to 29 runs, since it removes at
+/// and a root. A transaction has 30 updates. A compaction adds up to 29 runs, since it removes at
 /// least one, and a list of freed extents.
 pub const PLAN_CREATES: u32 = 30 * 7;
 const _: () = assert!(PLAN_CREATES >= CHANGE_MAX as u32 * CREATES_PER_UPDATE);
@@ -148,8 +148,8 @@ impl ServerLimits {
         // The store's own, the free space job or the loading of client records, the compaction
         // picker, and the local compaction.
         4
-            // For each client: a transaction, a loan, and a compaction result or the freeing of a
-            // job's space. A farewell or an eviction takes the place of these.
+            // For each client: a transaction or a declaration, a loan, and a compaction result or
+            // the freeing of a job's space. A farewell or an eviction takes the place of these.
             + 3 * clients_max as u32
             // A new record for each connection in the greeting, and as many again for connections
             // that have closed while their request is still in progress. The check of a bad block

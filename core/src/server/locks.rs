@@ -3,6 +3,7 @@
 pub(super) mod cluster_locks;
 mod file_locks;
 mod orphans;
+mod retained_files;
 
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
@@ -50,9 +51,8 @@ impl<'m> LockServices<'m> {
         &self.cluster.server
     }
 
-    /// Releases the locks of an evicted client, except those under which it may still write.
+    /// Releases the file locks of an evicted client.
     pub(super) fn on_evicted(&mut self, client: ClientId) {
-        self.cluster.server.evict(client);
         self.files.remove_client(client);
     }
 

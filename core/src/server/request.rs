@@ -12,6 +12,7 @@
 //! * `placement`: picks the free extent for a loan.
 //! * `recall_space`: recalls unused loans when space is short.
 //! * `transaction`: commits a client's changes.
+//! * `declaration`: records the files that a client writes.
 //! * `verify_runs`: checks that a client's runs are on this server's device.
 //! * `farewell`: removes a client that no longer writes.
 //! * `eviction`: quarantines the loans of a client that may still write.
@@ -34,6 +35,7 @@
 
 mod claims;
 mod compaction;
+mod declaration;
 pub(super) mod eviction;
 mod execute;
 mod farewell;
@@ -57,6 +59,7 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::btree::VALUE_BYTES_MAX;
 use crate::format::extent::Extent;
 use crate::format::extents::NotChanged;
+use crate::format::file_set::FileSet;
 use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LIST_MAX, LoanKey, OpenSeqKey, Pool, list,
 };
@@ -170,6 +173,8 @@ pub(super) struct Scratch {
     /// A client's loans, by pool.
     loans: [Loans; 4],
     freed: Vec<Extent, FREED_MAX>,
+    /// A client's declaration, if it changes.
+    declaration: Option<FileSet>,
     answer: Answer,
 }
 

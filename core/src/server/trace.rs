@@ -235,6 +235,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::Greet { .. } => "greeting",
         Work::Loan => "loan",
         Work::Transaction { .. } => "transaction",
+        Work::Declare => "declaration",
         Work::Farewell => "farewell",
         Work::Evict(_) => "eviction",
         Work::UpdateRecord(_) => "update-client",

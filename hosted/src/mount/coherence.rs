@@ -284,6 +284,12 @@ impl Coherence {
         pages.into_iter().chain([Work::InvalidateAllAttributes.into()]).collect()
     }
 
+    /// Drops the pages that cannot be dirty, because an evicted client's late write may have
+    /// changed their blocks.
+    pub fn drop_clean_pages(&self) -> Option<Action> {
+        locked(&self.pages).drop_clean()
+    }
+
     /// Runs a task to its end, and passes what follows from it to `perform`.
     pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
         match task.0 {

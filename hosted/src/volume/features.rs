@@ -1,10 +1,16 @@
 //! Names of a volume's incompatible features.
 
-use outrider_core::format::super_block::{INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY};
+use outrider_core::format::super_block::{
+    INCOMPAT_ACLS, INCOMPAT_DECLARATIONS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY,
+};
 
 /// Each name is also the `tune` option that enables the feature.
-const NAMES: [(u64, &str); 3] =
-    [(INCOMPAT_ACLS, "acls"), (INCOMPAT_JOURNALS, "journals"), (INCOMPAT_REDUNDANCY, "redundancy")];
+const NAMES: [(u64, &str); 4] = [
+    (INCOMPAT_ACLS, "acls"),
+    (INCOMPAT_JOURNALS, "journals"),
+    (INCOMPAT_REDUNDANCY, "redundancy"),
+    (INCOMPAT_DECLARATIONS, "declarations"),
+];
 
 /// The names of the features in `incompat`. A feature of a newer version is named `bitN`.
 pub(crate) fn names(incompat: u64) -> Vec<String> {
@@ -22,7 +28,7 @@ mod tests {
 
     #[test]
     fn supported_features_have_names_and_others_have_numbers() {
-        assert_eq!(names(INCOMPAT_KNOWN), ["acls", "journals", "redundancy"]);
+        assert_eq!(names(INCOMPAT_KNOWN), ["acls", "journals", "redundancy", "declarations"]);
         assert_eq!(names(1 | 1 << 63), ["acls", "bit63"]);
         assert!(names(0).is_empty());
     }

@@ -236,6 +236,7 @@ impl Visitor {
                     ServerRequest::Recover(_) => {
                         ClientAnswer::Recover(HeldLocks::new(&[]).expect("none are in order"))
                     }
+                    ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
                     ServerRequest::Recall => ClientAnswer::Recall(0),
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),

@@ -674,7 +674,7 @@ impl<'m> World<'m> {
             Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
             }
-            Wait::Lock(_) => false,
+            Wait::Lock(_) | Wait::Declared | Wait::Fence => false,
         }
     }
 
@@ -714,6 +714,7 @@ impl<'m> World<'m> {
                 }
                 6
             }
+            Wait::Declared | Wait::Fence => unreachable!("no leader reports retained files"),
             Wait::Space(_) => unreachable!("space waits are resolved in `run`"),
         };
         self.counts.waits[kind] += 1;

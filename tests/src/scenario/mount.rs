@@ -6,6 +6,7 @@
 
 use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, EVICTED, LOST};
 use crate::check::feed::{self, FeedChecker};
+use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
 use crate::fixtures::journals;
 use crate::model::walk::Executor;
@@ -142,6 +143,7 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     world.add_checker(MountChecker::new(log));
     world.add_checker(CompactionChecker::default());
     world.add_checker(FeedChecker::new(feed_log));
+    world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
@@ -295,13 +297,22 @@ pub struct ServerProgram {
     pub is_elsewhere: bool,
     /// The size of the server, and its compaction policy.
     pub limits: ServerLimits,
+    /// Whether its device keeps to the I/O lifetime.
+    pub is_io_bounded: bool,
 }
 
 impl ServerProgram {
     /// A server that recalls blocks only when it has none to lend.
     #[must_use]
     pub fn new(me: u16, volume: Super) -> ServerProgram {
-        ServerProgram { me, volume, recalls: false, is_elsewhere: false, limits: limits() }
+        ServerProgram {
+            me,
+            volume,
+            is_io_bounded: true,
+            recalls: false,
+            is_elsewhere: false,
+            limits: limits(),
+        }
     }
 
     fn config(&self, entropy: &mut Rng, boots: u32) -> ServerConfig {
@@ -323,7 +334,7 @@ impl ServerProgram {
             },
             quorum: Timing::NORMAL,
             net: NetTiming::DEFAULT,
-            timing: TIMING,
+            timing: ServerTiming { is_io_bounded: self.is_io_bounded, ..TIMING },
             secret,
         }
     }

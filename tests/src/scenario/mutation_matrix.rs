@@ -353,6 +353,16 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::OutageMakesBlocksBad => {
             (None, Detector::Core("outage_taken_for_bad_block_is_caught"))
         }
+        Mutant::WriteUndeclared
+        | Mutant::RetainedFileWritten
+        | Mutant::RetainedFileDeleted
+        | Mutant::FenceAwaitedUnderLock => (None, Detector::Script(scripted::retained::HOST_DIES)),
+        Mutant::RetainedCopiesKept => {
+            (None, Detector::Script(scripted::retained::READ_BEFORE_LATE_WRITE))
+        }
+        Mutant::CreatedNotDeclared => (None, Detector::Script(scripted::retained::NEW_FILES)),
+        Mutant::DeclarationDroppedEarly => (None, Detector::Script(scripted::retained::SLOW_WRITE)),
+        Mutant::RetainedFilesNotLoaded => (None, Detector::Script(scripted::retained::LEADERS_DIE)),
         Mutant::ReplayedTwice => (None, Detector::Script(journals::HANDED_OVER)),
         Mutant::EntryWithoutBase => (None, Detector::Script(journals::FLUSH_FAILS)),
         Mutant::DataSyncedWithoutSize => (None, Detector::Script(journals::POWER_LOST)),

@@ -15,6 +15,7 @@ mod feeds;
 pub mod journals;
 mod kernel_cache;
 mod pages;
+pub mod retained;
 
 use crate::check::Violation;
 use crate::scenario::{leader, readers, register, server};
@@ -88,6 +89,15 @@ pub const ALL: &[Script] = &[
     journals::syncfs::IN_OUTAGE,
     journals::syncfs::IDLE,
     journals::syncfs::UNMOUNT_IN_OUTAGE,
+    retained::HOST_DIES,
+    retained::LEADERS_DIE,
+    retained::NEW_FILES,
+    retained::SLOW_WRITE,
+    retained::READ_BEFORE_LATE_WRITE,
+    retained::TWO_HOSTS_DIE,
+    retained::NO_IO_TIMEOUT,
+    retained::WITHOUT_DECLARATIONS,
+    retained::FEW_DECLARATIONS,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,
     bad_blocks::TREES_HEALED,

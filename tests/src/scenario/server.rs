@@ -781,6 +781,12 @@ impl Mount {
                 let answer = Outcome::Done(ClientAnswer::Recall(blocks));
                 let _ = self.caller.session.answer(ticket, &answer);
             }
+            // It writes no files and declares none, so its locks are retained if it is evicted.
+            Some(Incoming::Request(ServerRequest::RetainedFiles(_))) => {
+                let ticket = self.caller.session.take(now).expect("it was there");
+                let answer = Outcome::Done(ClientAnswer::RetainedFiles);
+                let _ = self.caller.session.answer(ticket, &answer);
+            }
             Some(Incoming::Request(ServerRequest::InUse(inos))) => {
                 let answer = Outcome::Done(ClientAnswer::InUse(self.locking.in_use(&inos)));
                 let ticket = self.caller.session.take(now).expect("it was there");
@@ -873,6 +879,7 @@ impl Mount {
                 | ServerAnswer::ReportBadBlock(_)
                 | ServerAnswer::ListBadBlocks(_)
                 | ServerAnswer::ScrubFinished
+                | ServerAnswer::Declare
                 | ServerAnswer::Pin(_) => {}
             },
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {

@@ -23,6 +23,7 @@
 //! The disk never references node memory: data is copied at submission and at completion.
 //! (data is copied in at submission, and out at completion by the host).
 
+mod abandoned;
 pub mod recording;
 
 use self::recording::{Recording, Step};
@@ -108,6 +109,7 @@ struct Owner {
 #[derive(Debug)]
 struct InFlight {
     owner: Owner,
+    submitted_at: Time,
     command: Command,
     covers: Vec<RequestId>,
     landed: bool,
@@ -172,6 +174,7 @@ pub struct Disk {
     changes: Vec<u64>,
     completed: BTreeMap<RequestId, Completed>,
     requests: BTreeMap<RequestId, InFlight>,
+    abandoned: abandoned::Abandoned,
     agenda: EventQueue<DiskEvent>,
     incarnations: BTreeMap<HostId, u32>,
     /// Landing and completion time of each host's last request, for runs without reordering.
@@ -203,6 +206,7 @@ impl Disk {
             changes,
             completed: BTreeMap::new(),
             requests: BTreeMap::new(),
+            abandoned: abandoned::Abandoned::default(),
             agenda: EventQueue::new(),
             incarnations: BTreeMap::new(),
             last: BTreeMap::new(),
@@ -371,8 +375,12 @@ impl Disk {
             self.agenda.push(early, DiskEvent::LandPart { id, turn: 0, sectors });
         }
         self.agenda.push(land, DiskEvent::Land { id, turn: 0 });
+        if let Command::Write(blkno, _) = &command {
+            self.abandoned.on_write(now, host, *blkno);
+        }
         let flying = InFlight {
             owner,
+            submitted_at: now,
             command,
             covers,
             landed: false,
@@ -443,6 +451,9 @@ impl Disk {
                 continue;
             }
             flying.orphan = true;
+            if let Command::Write(blkno, _) = &flying.command {
+                self.abandoned.on_crash(owner, *blkno, flying.submitted_at.plus(lifetime));
+            }
             flying.generation += 1;
             let (turn, command) = (flying.generation, flying.command.clone());
             if lifetime > MILLI && injector.draw(Fault::DiskLateWrite) {
@@ -474,6 +485,7 @@ impl Disk {
     /// Handles a pause of the host's node: some queued requests land only after `until`.
     pub fn pause(&mut self, host: HostId, until: Time, injector: &mut FaultInjector) {
         let owner = self.owner(host);
+        self.abandoned.on_pause(owner);
         for (id, flying) in &mut self.requests {
             if flying.owner == owner && !flying.orphan && !flying.landed {
                 if !injector.draw(Fault::DiskHeldWrite) {
@@ -501,6 +513,7 @@ impl Disk {
     /// Fences the host: its submitted requests never land. With `former`, this affects only earlier
     /// incarnations. Otherwise all further requests of the current incarnation fail too.
     pub fn fence(&mut self, now: Time, host: HostId, former: bool, trace: &mut Trace) {
+        self.abandoned.on_fence(host);
         let pending = |(_, f): &(&RequestId, &InFlight)| {
             f.owner.host == host && !f.landed && (f.orphan || !former)
         };

@@ -111,6 +111,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.table.unclaim(ino, false);
         }
         locked?;
+        if stores {
+            self.await_fence(ino)?;
+        }
+        self.fs.retained.note_pages(ino);
         let is_first = self.task.transfer_state == TransferState::Idle;
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
@@ -169,6 +173,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         self.claim_past(ino, true, passed)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
+        // A dirty page was read under this grant, while the file was not retained.
+        if !matches!(at, WriteAt::Mapped(_))
+            || !self.cx.locks.may_have_dirty_pages(&LockName::inode(ino))
+        {
+            self.await_fence(ino)?;
+        }
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
         if at == WriteAt::End {
@@ -193,6 +203,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
         if len > 0 {
+            self.declare(ino)?;
             self.drop_capabilities(ino)?;
         }
         self.fs.table.note_written(ino);
@@ -451,6 +462,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn resize(&mut self, ino: Ino, size: u64, set: &SetAttr) -> Result<(), Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
+        self.await_fence(ino)?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
         if inode.offline_blocks > 0 && size != 0 && size != inode.size {
@@ -512,6 +524,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (place, _) = self.map_range(ino, at, end)?;
         match place {
             Place::Blocks(_) => {
+                self.declare(ino)?;
                 self.task.transfer_state = TransferState::InFlight(0);
                 Err(Stop::Zero(IoRange { at, len: (end - at) as u32, place }))
             }

@@ -16,6 +16,7 @@ use crate::format::Ino;
 use crate::format::item::{FileKind, Inode, symlink_parts};
 use crate::format::key::{FileBlock, IndexKind, Key};
 use crate::lock::{LockName, Mode};
+use crate::mutant::{Mutant, is_active};
 
 /// Number of xattr items deleted per change.
 const BATCH: usize = 64;
@@ -37,6 +38,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(false);
         }
         if inode.kind == FileKind::Regular {
+            if self.is_retained(ino)? && !is_active(Mutant::RetainedFileDeleted) {
+                // It stays an orphan. The scan starts again when the file is no longer retained.
+                return Ok(false);
+            }
             self.delete_data(ino, &inode)?;
         }
         while self.delete_xattrs(ino)? {}

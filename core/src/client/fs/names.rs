@@ -543,6 +543,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if self.task.opened.is_none() {
                 // Open first, so that the file cannot be deleted during a multi-step truncation.
                 self.file(ino)?;
+                self.await_fence(ino)?;
                 self.task.opened = Some(self.fs.table.open(ino, self.caller.uid)?);
             }
             self.resize(ino, 0, &set)?;

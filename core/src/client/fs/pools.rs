@@ -180,6 +180,11 @@ impl<'m> TxnInos<'m> {
         room > 0 || (follows(&self.open) && follows(&self.both))
     }
 
+    /// Whether the open transaction or the one in flight creates this inode.
+    pub(super) fn contains(&self, ino: Ino) -> bool {
+        self.both.extents().iter().any(|extent| extent.contains(BlockNo(ino.0)))
+    }
+
     /// Records a number. A duplicate means that the leader lent it twice; it is not reported again.
     fn note(&mut self, number: u64) {
         let one = Extent::new(BlockNo(number), 1);

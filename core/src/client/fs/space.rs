@@ -24,6 +24,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let end = end.ok_or(OpError::FileTooBig)?;
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
+        self.await_fence(ino)?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
         if len == 0 {
@@ -193,7 +194,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             // Truncation and deletion free everything anyway. An `O_TMPFILE` file may still be
             // linked.
             let is_deleted = inode.nlink == 0 && !self.fs.table.is_tmpfile(ino);
-            if inode.preallocated || inode.truncating || is_deleted {
+            if inode.preallocated || inode.truncating || is_deleted || self.is_retained(ino)? {
                 return Ok(());
             }
             let first = FileBlock(inode.size.div_ceil(BLOCK));

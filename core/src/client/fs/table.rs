@@ -476,6 +476,11 @@ impl<'m> Table<'m> {
         }
     }
 
+    /// Whether the inode is open, and has been written since it got its slot.
+    pub(super) fn is_open_and_written(&self, ino: Ino) -> bool {
+        self.get(ino).is_some_and(|slot| slot.opens > 0 && slot.errors_seen.is_some())
+    }
+
     /// Whether this handle has a write error to report. Marks the error as reported.
     pub(super) fn take_write_error(&mut self, handle: Handle) -> bool {
         let Some(id) = self.opened(handle) else { return false };

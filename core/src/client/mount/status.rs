@@ -1,6 +1,6 @@
 //! A mount's status: its state, its counters and its resource usage.
 
-use super::ops::slots::Stage;
+use super::ops::slots::{Park, Stage};
 use super::shutdown::Refusal;
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
@@ -51,6 +51,10 @@ pub struct Counters {
     pub transactions: u64,
     /// Loan requests sent.
     pub loans: u64,
+    /// Declarations of written files sent.
+    pub declarations: u64,
+    /// Requests that now wait because an evicted client may still write their file.
+    pub awaiting_fence: u64,
     /// Root requests sent, which include lease renewals.
     pub roots: u64,
     /// Statfs requests sent.
@@ -134,6 +138,7 @@ impl Mount<'_> {
         Counters {
             compaction: self.space.compactor.counters(),
             journal: self.journal.counters(),
+            awaiting_fence: self.ops.slots.waiting(|park| *park == Park::Fence) as u64,
             ..self.counters
         }
     }

@@ -271,6 +271,8 @@ fn park_name(park: &Park) -> &'static str {
         Park::Synced { .. } => "sync",
         Park::Snapshot => "transaction-snapshot",
         Park::Lock => "lock",
+        Park::Declared => "declaration",
+        Park::Fence => "fence",
         Park::Invalidation(_) => "kernel-invalidation",
         Park::Closing(_) => "file-lock-release",
         Park::Busy => "other-request",

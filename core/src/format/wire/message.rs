@@ -25,6 +25,7 @@ mod compact;
 mod content;
 mod fenced;
 mod file_lock;
+mod file_set;
 mod kind;
 mod lock;
 mod orphan;
@@ -61,6 +62,7 @@ pub use status::{
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
+use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
@@ -123,6 +125,9 @@ messages! {
         /// Reports that a scrub has read all metadata and reported all bad blocks. Requires
         /// `FEATURE_BAD_BLOCKS`.
         ScrubFinished = 22, SHARED.term_scoped().for_admin(), (scrub: ScrubRecord) -> ();
+        /// Replaces the client's declaration of the files that it writes. Answered when it is
+        /// durable. Sent only after a [`Kind::RetainedFiles`].
+        Declare = 24, ONE, (files: FileRanges<'p>) -> ();
     }
 
     /// A request from the server.
@@ -141,6 +146,9 @@ messages! {
         /// Delivers the results of file lock requests that had to wait, and recalls files. Sent
         /// only to clients that have requested file locks.
         FileLockNotify = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
+        /// Replaces the set of files that evicted clients may still write. Sent only on a volume
+        /// with `INCOMPAT_DECLARATIONS`, before the lock messages that depend on it.
+        RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();
         /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
     }

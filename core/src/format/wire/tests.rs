@@ -21,6 +21,7 @@ use super::{
     Part, Party, RECORD_MAGIC, RecordHeader,
 };
 use crate::format::extent::Extent;
+use crate::format::file_set::FileRanges;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::quorum::{BootId, HostId};
 use crate::format::records::ManifestEntry;
@@ -68,6 +69,11 @@ fn payload<'p>(payload: &impl Payload<'p>) -> Vec<u8> {
     let used = emitter.used();
     space.truncate(used);
     space
+}
+
+/// The inodes 0x400 to 0x7ff.
+fn files() -> FileRanges<'static> {
+    FileRanges::parse(&[0, 4, 0, 0, 0, 0, 0, 0, 0xff, 7, 0, 0, 0, 0, 0, 0]).unwrap()
 }
 
 fn key(first: u64) -> KeyBytes {
@@ -162,6 +168,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
         ("request locknotify grant", ServerRequest::LockNotify(grant)),
         ("request recover", ServerRequest::Recover(key(4))),
         ("request recall", ServerRequest::Recall),
+        ("request retainedfiles", ServerRequest::RetainedFiles(files())),
         ("request inuse", ServerRequest::InUse(inos)),
     ] {
         vectors.insert(name, payload(&request));
@@ -172,10 +179,13 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
         ("answer filelocknotify", ClientAnswer::FileLockNotify),
         ("answer recover", ClientAnswer::Recover(HeldLocks::new(&held).unwrap())),
         ("answer recall", ClientAnswer::Recall(4096)),
+        ("answer retainedfiles", ClientAnswer::RetainedFiles),
         ("answer inuse", ClientAnswer::InUse(InoSet(0b101))),
     ] {
         vectors.insert(name, payload(&answer));
     }
+    vectors.insert("request declare", payload(&ClientRequest::Declare(files())));
+    vectors.insert("answer declare", payload(&ServerAnswer::Declare));
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors

@@ -21,9 +21,10 @@
 //!   again.
 //! * Quarantined space is freed only after confirmation that the client no longer writes: its own
 //!   farewell, a later client from another boot of the same machine (a boot ends all earlier I/O),
-//!   or an external [fence](super::fence). Elapsed time is not a confirmation. Its write locks on
-//!   inode groups are retained until the same confirmation, or for the I/O lifetime. All other
-//!   locks are released when the eviction is durable.
+//!   or an external [fence](super::fence). Elapsed time is not a confirmation. The files that it
+//!   has declared, or without a declaration its write locks on inode groups, are retained until the
+//!   same confirmation, or for the I/O lifetime. All other locks are released when the eviction is
+//!   durable.
 //! * A reboot never removes a client that still responds or is not yet evicted. If two hosts [share
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
@@ -82,7 +83,8 @@ impl Server<'_> {
             }
             if member.retain_locks_until.is_some_and(|until| until <= now) {
                 self.leader.locks.release_retained(member.client);
-                self.leader.clients.members.all_mut()[at].retain_locks_until = None;
+                let member = &mut self.leader.clients.members.all_mut()[at];
+                (member.retain_locks_until, member.files_slot) = (None, None);
             }
             let member = self.leader.clients.members.all()[at];
             let is_fenced = || {
@@ -136,15 +138,12 @@ impl Server<'_> {
     /// Called when an eviction is durable. Releases the client's locks, except those under which it
     /// may still write. `blocks` is the amount of its quarantined space.
     pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
+        self.begin_retention(now, client);
         self.leader.locks.on_evicted(client);
         self.events.push(ServerEvent::Evicted(client));
-        let until = self.timers.after(now, Timer::LockRetention);
         if let Some(member) = self.leader.clients.members.find(client) {
             (member.state, member.evicted) = (MemberState::Evicted, true);
             (member.quarantined, member.owes_file_locks) = (blocks, false);
-            if !member.is_retention_over {
-                member.retain_locks_until = member.retain_locks_until.or(Some(until));
-            }
         }
     }
 

@@ -1,6 +1,8 @@
 //! The membership table: the clients that have a record, and the state of each.
 
+use super::retained_files::RetainedFiles;
 use crate::arena::{Arena, ArenaFull};
+use crate::format::file_set::FileSet;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
@@ -54,8 +56,13 @@ pub(in crate::server) struct Member {
     pub(in crate::server) discards_journal: bool,
     /// Its eviction is complete and durable.
     pub(in crate::server) evicted: bool,
-    /// After eviction: the locks under which it may overwrite data are retained until this time.
+    /// After eviction: its declared files, or else the locks under which it may overwrite data, are
+    /// retained until this time.
     pub(in crate::server) retain_locks_until: Option<Instant>,
+    /// The slot of its declared files in [`RetainedFiles`], while they are retained.
+    pub(in crate::server) files_slot: Option<u8>,
+    /// The version of the retained files that it was last sent; 0 if none.
+    pub(in crate::server) files_sent: u64,
     /// Its record shows that the retained locks have expired.
     pub(in crate::server) is_retention_over: bool,
     /// The time at which a failed eviction is retried.
@@ -105,6 +112,9 @@ impl RecallState {
 }
 
 impl Member {
+    /// In `retain_locks_until`: there is no time limit.
+    pub(in crate::server) const UNTIL_FENCED: Instant = Instant(u64::MAX);
+
     /// Whether it is evicted or being evicted.
     pub(in crate::server) fn is_evicting_or_evicted(&self) -> bool {
         matches!(self.state, MemberState::Evicting | MemberState::Evicted)
@@ -143,6 +153,8 @@ impl Member {
             discards_journal: false,
             evicted: false,
             retain_locks_until: None,
+            files_slot: None,
+            files_sent: 0,
             is_retention_over: false,
             retry_at: Instant(0),
             quarantined: 0,
@@ -162,6 +174,8 @@ impl Member {
 pub(in crate::server) struct Members<'m> {
     members: &'m mut [Member],
     len: usize,
+    /// The files that the evicted ones may still write.
+    pub(in crate::server) retained: RetainedFiles<'m>,
 }
 
 impl<'m> Members<'m> {
@@ -170,7 +184,8 @@ impl<'m> Members<'m> {
         clients: u32,
     ) -> Result<Members<'m>, ArenaFull> {
         let unused = Member::new(ClientId(0), [0; 16], Machine::default(), MemberState::Greeting);
-        Ok(Members { members: arena.slice(clients, |_| unused)?, len: 0 })
+        let retained = RetainedFiles::carve(arena)?;
+        Ok(Members { members: arena.slice(clients, |_| unused)?, len: 0, retained })
     }
 
     pub(in crate::server) fn all(&self) -> &[Member] {
@@ -211,6 +226,20 @@ impl<'m> Members<'m> {
         Seq(first.0.saturating_sub(1))
     }
 
+    /// Retains the declared files of an evicted client, unless the wait for it has ended.
+    pub(in crate::server) fn retain_files(&mut self, client: ClientId, files: &FileSet) {
+        let mut members = self.members[..self.len].iter_mut();
+        if let Some(member) = members.find(|it| it.client == client && !it.is_retention_over) {
+            member.files_slot = Some(self.retained.add(member.files_slot, files));
+        }
+    }
+
+    /// Brings the union of the retained files up to date.
+    pub(in crate::server) fn update_retained(&mut self) {
+        let members = self.members[..self.len].iter();
+        self.retained.update(members.filter_map(|member| member.files_slot));
+    }
+
     pub(in crate::server) fn is_full(&self) -> bool {
         self.len == self.members.len()
     }
@@ -232,5 +261,6 @@ impl<'m> Members<'m> {
 
     pub(in crate::server) fn clear(&mut self) {
         self.len = 0;
+        self.update_retained();
     }
 }

@@ -33,7 +33,6 @@ use crate::net::{SessionId, Ticket};
 use crate::node::More;
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
-use crate::server::timers::Timer;
 use crate::trace::TraceEvent;
 use heapless::Vec;
 use outrider_hal::{Instant, StreamId};
@@ -104,9 +103,7 @@ impl Server<'_> {
             let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
             if state == MemberState::Evicting && !is_retention_over && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
-                self.leader.locks.cluster.server.evict(client);
-                let until = self.timers.after(now, Timer::LockRetention);
-                self.leader.clients.members.all_mut()[at].retain_locks_until = Some(until);
+                self.begin_retention(now, client);
             }
         }
     }
@@ -171,10 +168,14 @@ impl Server<'_> {
     pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
         let more = self.leader.locks.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals();
+        self.leader.clients.members.update_retained();
         for at in 0..self.leader.clients.members.all().len() {
             let Member { client, is_recovery_requested, is_new, .. } =
                 self.leader.clients.members.all()[at];
             let Some(session) = self.sessions.find(client) else { continue };
+            if !self.send_retained_files(session, at) {
+                continue;
+            }
             if is_new && !is_recovery_requested {
                 let from = ServerRequest::Recover(KeyBytes::ZERO);
                 let asked = self.sessions.request(session, &from).is_ok();

@@ -167,6 +167,7 @@ impl Server<'_> {
         self.trace.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
         let answer = match request {
             ClientRequest::Transaction(_)
+            | ClientRequest::Declare(_)
             | ClientRequest::Loan(_)
             | ClientRequest::LockRequest(_)
             | ClientRequest::Orphans(_)
@@ -186,6 +187,10 @@ impl Server<'_> {
                 let number = request.number;
                 return self.begin_request(now, session, Work::Loan, number);
             }
+            ClientRequest::Declare(_) if self.config.volume.has_declarations() => {
+                return self.begin_request(now, session, Work::Declare, 0);
+            }
+            ClientRequest::Declare(_) => Outcome::Failed(ErrorCode::Invalid, None),
             ClientRequest::Compacted(_) => {
                 return self.begin_request(now, session, Work::Compacted { failed: None }, 0);
             }
@@ -354,6 +359,7 @@ impl Server<'_> {
         let result = match ticket.kind() {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
             Kind::LockNotify | Kind::FileLockNotify if error.is_some() => Err(ProtocolViolation),
+            Kind::RetainedFiles => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::InUse => {
                 self.leader.locks.on_in_use(session, name, used);
                 Ok(())

@@ -37,6 +37,7 @@
 
 use super::claims::Claims;
 use super::compaction::{compacted, free_unused_space};
+use super::declaration;
 use super::eviction::{RecordUpdate, evict, update_record};
 use super::farewell::farewell;
 use super::freed::free_quarantined;
@@ -179,6 +180,7 @@ impl Server<'_> {
             Work::CheckBlock => self.store.current_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
+            | Work::Declare
             | Work::Farewell
             | Work::UpdateRecord(_)
             | Work::PickCompaction
@@ -209,6 +211,7 @@ impl Server<'_> {
             | Work::Greet { .. }
             | Work::Loan
             | Work::Transaction { .. }
+            | Work::Declare
             | Work::Farewell
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
@@ -340,6 +343,7 @@ impl Server<'_> {
                 *seq_next = opened;
                 Ok(progress)
             }
+            Work::Declare => declaration::declare(&mut cx, client, payload),
             Work::Farewell => {
                 let progress = farewell(&mut cx, client, members.open_seq(client))?;
                 if progress == Progress::Done {
@@ -351,6 +355,11 @@ impl Server<'_> {
                 let progress = evict(&mut cx, client, members.open_seq(client), state)?;
                 if state.is_closed {
                     members.close(client);
+                }
+                if progress == Progress::Done
+                    && let Some(files) = declaration::read(&mut cx, client)?
+                {
+                    members.retain_files(client, &files);
                 }
                 Ok(progress)
             }
@@ -372,6 +381,7 @@ impl Server<'_> {
                 seq_stable: self.leader.progress.stable,
                 root: self.leader.progress.root,
             }),
+            Work::Declare => ServerAnswer::Declare,
             Work::Farewell => {
                 self.on_left(client);
                 ServerAnswer::Farewell
@@ -455,6 +465,7 @@ impl Server<'_> {
             | Work::CancelCompaction { .. } => {}
             Work::Loan
             | Work::Transaction { .. }
+            | Work::Declare
             | Work::Compacted { .. }
             | Work::CompactReady { .. } => {}
         }

@@ -35,9 +35,10 @@ pub(in crate::server) fn farewell(
 
 /// Deletes the records of a client that owns no space. An evicted client has no open transaction.
 fn forget(cx: &mut Context<'_, '_>, client: ClientId, seq: Seq) -> Result<(), Halt> {
+    use ClientPart::{Client, Declaration, LoanAnswer, TransactionAnswer};
     let mut edits = cx.store.edits();
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
-    for part in [ClientPart::Client, ClientPart::TransactionAnswer, ClientPart::LoanAnswer] {
+    for part in [Client, TransactionAnswer, LoanAnswer, Declaration] {
         let key = ClientKey::new(client, part);
         if trees.clients.lookup(key.as_bytes(), cache, cx.pins)?.is_some() {
             edits.delete(key);

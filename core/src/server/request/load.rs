@@ -1,7 +1,7 @@
 //! Loading of the client records at the start of a term: each record with the size of its loans,
 //! then the open transactions.
 
-use super::{Context, Halt, Progress, corrupt};
+use super::{Context, Halt, Progress, corrupt, declaration};
 use crate::error::Corruption;
 use crate::format::quorum::{BootId, HostId};
 use crate::format::records::{
@@ -9,6 +9,7 @@ use crate::format::records::{
 };
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
+use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::{Member, MemberState, Members};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -35,7 +36,16 @@ pub(in crate::server) fn load(
     *loading = match *loading {
         Loading::Clients(after) => match next_client(cx, after)? {
             Some(member) => {
+                // An earlier leader may have released its locks, so its files are retained at once.
+                let is_replayed = member.state == MemberState::Evicting && !member.has_journal;
+                let files = match is_replayed && !is_active(Mutant::RetainedFilesNotLoaded) {
+                    true => declaration::read(cx, member.client)?,
+                    false => None,
+                };
                 members.add(member).map_err(Halt::Refuse)?;
+                if let Some(files) = &files {
+                    members.retain_files(member.client, files);
+                }
                 Loading::Clients(member.client)
             }
             None => Loading::OpenSeqs(Seq(0)),

@@ -140,7 +140,7 @@ fn exchange(
     state: &mut LoanState,
 ) -> Result<(), Halt> {
     let commit = cx.commit();
-    let Scratch { loans, freed, answer } = &mut *cx.scratch;
+    let Scratch { loans, freed, answer, .. } = &mut *cx.scratch;
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     freed.clear();
     for (loans, pool) in loans.iter_mut().zip(POOLS) {

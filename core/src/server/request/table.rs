@@ -47,6 +47,8 @@ pub(in crate::server) enum Work {
     Loan,
     /// A transaction. Once it is executed, `seq_next` is the number of the next one.
     Transaction { seq_next: Seq },
+    /// A declaration.
+    Declare,
     /// A farewell.
     Farewell,
     /// An eviction.

@@ -37,6 +37,7 @@ impl Server<'_> {
             | Work::CompactReady { .. }
             | Work::CancelCompaction { .. }
             | Work::Greet { .. }
+            | Work::Declare
             | Work::Farewell
             | Work::Evict(_)
             | Work::UpdateRecord(_) => false,

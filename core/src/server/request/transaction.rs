@@ -8,6 +8,7 @@
 //! * The transaction is validated against the client's loans, never the other way round.
 //! * Its runs are on this device: see [`verify_runs`](super::verify_runs).
 
+use super::declaration;
 use super::verify_runs::are_on_device;
 use super::{
     Context, Halt, POOLS, Scratch, corrupt, emit, is_new, mounted_record, open_seq, store_answer,
@@ -107,13 +108,14 @@ pub(in crate::server) fn transaction(
     Ok(Opened::Now { seq_next, floor, has: cx.scratch.loans[Pool::Data as usize - 1].count() })
 }
 
-/// Validates a client's changes. Leaves its remaining loans and its freed extents in the scratch
-/// memory.
+/// Validates a client's changes. Leaves its remaining loans, its freed extents and its declaration
+/// in the scratch memory.
 pub(super) fn validate_changes(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     written: &Written<'_>,
 ) -> Result<(), Halt> {
+    cx.scratch.declaration = declaration::with_created(cx, client, written.used)?;
     let Scratch { loans, freed, .. } = &mut *cx.scratch;
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     check_freed(written, cx.volume_blocks, freed)?;
@@ -148,6 +150,9 @@ pub(super) fn add_edits<'a>(
     }
     for (loans, pool) in scratch.loans.iter().zip(written.pools()) {
         loans.write(client, pool, edits);
+    }
+    if let Some(files) = &scratch.declaration {
+        edits.put(declaration::key(client), files.ranges().bytes());
     }
     for list in scratch.freed.chunks(LIST_MAX) {
         edits.free(list);

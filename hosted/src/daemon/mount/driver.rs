@@ -33,6 +33,8 @@ pub(super) struct MountDriver {
     answers: VecDeque<(RequestId, Answer<PoolBuf>)>,
     /// Kernel caches to invalidate.
     invalidations: Vec<Invalidation>,
+    /// The kernel's clean pages must be dropped.
+    has_stale_pages: bool,
     watchdog: WatchdogFeed,
     /// Until when file data I/O may be issued.
     io_deadline: IoDeadline,
@@ -59,6 +61,7 @@ impl MountDriver {
             requests: Arc::default(),
             answers: VecDeque::new(),
             invalidations: Vec::new(),
+            has_stale_pages: false,
             watchdog,
             io_deadline: IoDeadline::Until(Instant(0)),
             no_server_timeout,
@@ -80,6 +83,7 @@ impl Owner<Node<'static>> for MountDriver {
     fn collect(&mut self, now: Instant, node: &mut Node<'static>) -> Next {
         self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
         self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
+        self.has_stale_pages |= node.poll_stale_pages();
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
@@ -113,6 +117,9 @@ impl Owner<Node<'static>> for MountDriver {
         let Some(requests) = self.requests.get() else { return };
         requests.set_io_deadline(self.io_deadline);
         requests.start_invalidations(self.invalidations.drain(..));
+        if std::mem::take(&mut self.has_stale_pages) {
+            requests.drop_clean_pages();
+        }
         requests.handle_answers(&mut self.answers);
         let now = BootClock.now();
         let outage = self.no_server_since.map(|since| now.since(since));

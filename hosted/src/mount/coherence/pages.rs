@@ -84,6 +84,8 @@ struct PageInvalidation {
     range: Range<u64>,
     /// The action that waits for it. Without one, pages can be read meanwhile.
     then: Option<Action>,
+    /// It waits for page reads that have their lock.
+    awaits_reads: bool,
     /// An attempt is about to begin.
     is_due: bool,
 }
@@ -270,9 +272,17 @@ impl Pages {
         (!files.is_empty()).then(|| self.begin(files, ALL, None))
     }
 
+    /// Drops the pages that cannot be dirty, including those that are being read.
+    pub(super) fn drop_clean(&mut self) -> Option<Action> {
+        let action = self.lose_lease(false)?;
+        self.invalidations.last_entry()?.get_mut().awaits_reads = true;
+        Some(action)
+    }
+
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
-        let PageInvalidation { files, range, then, is_due } = self.invalidations.get_mut(&id)?;
+        let PageInvalidation { files, range, awaits_reads, is_due, .. } =
+            self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
         let may_be_dirty = self.cached.may_be_dirty(ino);
@@ -281,7 +291,7 @@ impl Pages {
         let waits = |entry: &&Entry| match entry.act {
             Act::AwaitsLock { .. } => !is_active(Mutant::InvalidationAwaitsBlockedRead),
             // Without a lease no read completes.
-            Act::Reads => then.is_none(),
+            Act::Reads => !*awaits_reads,
             Act::Writes => false,
         };
         let blocked = file.queue.iter().filter(waits).map(|entry| entry.range.clone());
@@ -359,7 +369,9 @@ impl Pages {
     fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Action>) -> Action {
         self.invalidations_begun += 1;
         let id = InvalidationId(self.invalidations_begun);
-        self.invalidations.insert(id, PageInvalidation { files, range, then, is_due: true });
+        let awaits_reads = then.is_some();
+        self.invalidations
+            .insert(id, PageInvalidation { files, range, then, awaits_reads, is_due: true });
         Work::InvalidatePages(id).into()
     }
 

@@ -305,6 +305,8 @@ impl RequestStats {
             file_lock_messages,
             transactions,
             loans,
+            declarations,
+            awaiting_fence,
             roots,
             statfs,
             orphan_questions,
@@ -318,12 +320,14 @@ impl RequestStats {
             compaction,
             journal,
         } = *core;
+        line("retained", "waiting", awaiting_fence);
         for (name, value) in [
             ("greetings", greetings),
             ("lock_messages", lock_messages),
             ("file_lock_messages", file_lock_messages),
             ("transactions", transactions),
             ("loans", loans),
+            ("declarations", declarations),
             ("roots", roots),
             ("statfs", statfs),
             ("orphan_questions", orphan_questions),

@@ -17,6 +17,11 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
+    /// Starts to drop the kernel's clean pages. Does not block.
+    pub fn drop_clean_pages(&self) {
+        self.coherence.drop_clean_pages().into_iter().for_each(|action| self.defer(action));
+    }
+
     /// Sets the I/O deadline to the end of the core's lease. If that has passed, also invalidates
     /// the kernel's caches.
     pub fn set_io_deadline(&self, deadline: IoDeadline) {

@@ -186,6 +186,7 @@ impl Mount<'_> {
     /// Whether a transaction is ready, and the session can take it.
     fn can_send_transaction(&self) -> bool {
         self.transactions.is_unsent()
+            && self.fs.declared.request().is_none()
             && !self.link.lease.is_expired()
             && !self.shutdown.quiescing
             && self.link.is_up()
@@ -214,6 +215,8 @@ impl Mount<'_> {
         let Some(done) = done else { return Ok(()) };
         self.counters.transactions_durable += 1;
         self.trace_transaction_durable(now, &done);
+        let [used, _] = self.transactions.used_and_freed();
+        self.fs.declared.on_created(used.inodes());
         self.void_journal();
         self.note_transaction_done();
         self.note_root(&done.root)?;

@@ -9,6 +9,7 @@
 use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::client::transaction::Durable;
 use crate::format::Term;
+use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
@@ -52,6 +53,8 @@ enum Answer {
     Compact(Result<(), ErrorCode>),
     /// An acknowledgement.
     FileLockNotify,
+    /// An acknowledgement.
+    RetainedFiles,
     /// The held locks, from this key on.
     Recover(Key),
 }
@@ -150,6 +153,10 @@ impl<'m> Mount<'m> {
                         self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                         Received::Handled
                     }
+                    ServerAnswer::Declare => {
+                        self.on_declared();
+                        Received::Handled
+                    }
                     ServerAnswer::Root(now) => Received::Root(now),
                     ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
                     ServerAnswer::ReportBadBlock(verdict) => Received::Verdict(verdict),
@@ -164,6 +171,10 @@ impl<'m> Mount<'m> {
                 ServerRequest::FileLockNotify(list) => {
                     self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                     Received::Answer(Answer::FileLockNotify)
+                }
+                ServerRequest::RetainedFiles(files) => {
+                    self.on_retained_files(now, &FileSet::of(files));
+                    Received::Answer(Answer::RetainedFiles)
                 }
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
                 ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
@@ -212,6 +223,7 @@ impl<'m> Mount<'m> {
             Answer::InUse(used) => ClientAnswer::InUse(*used),
             Answer::Compact(Ok(())) => ClientAnswer::Compact,
             Answer::FileLockNotify => ClientAnswer::FileLockNotify,
+            Answer::RetainedFiles => ClientAnswer::RetainedFiles,
             Answer::Compact(Err(error)) => {
                 let _ = self.link.leader.session.answer(ticket, &Outcome::Failed(*error, None));
                 return Ok(());
@@ -286,6 +298,7 @@ impl<'m> Mount<'m> {
                 self.on_loan_refused(now, error);
             }
             Kind::Transaction => self.on_transaction_refused(now, error),
+            Kind::Declare => self.on_declaration_refused(later),
             Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {

@@ -35,6 +35,8 @@ impl Ops<'_> {
             Wait::Busy(ino) => return self.slots.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,
+            Wait::Declared => Park::Declared,
+            Wait::Fence => Park::Fence,
             Wait::Space(_) => unreachable!("handled by await_space"),
         };
         self.slots.set_stage(at, Stage::Parked(park));

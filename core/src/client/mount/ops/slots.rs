@@ -63,6 +63,10 @@ pub(in crate::client::mount) enum Park {
     Inos,
     /// Blocks for file data.
     Blocks,
+    /// The leader's record of a declaration that has its file.
+    Declared,
+    /// The end of the wait for an evicted client that may still write its file.
+    Fence,
     /// Fresh statfs figures.
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
@@ -80,7 +84,7 @@ pub(in crate::client::mount) enum Park {
 }
 
 /// The reasons to wait that have a queue of their own. All others share one, which is searched.
-const QUEUED: [Park; 9] = [
+const QUEUED: [Park; 11] = [
     Park::Lock,
     Park::Busy,
     Park::Durable,
@@ -89,6 +93,8 @@ const QUEUED: [Park; 9] = [
     Park::Snapshot,
     Park::Inos,
     Park::Blocks,
+    Park::Declared,
+    Park::Fence,
     Park::Statfs,
 ];
 const LOCK: Queue = Queue::Parked(0);

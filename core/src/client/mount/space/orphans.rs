@@ -189,6 +189,15 @@ impl Mount<'_> {
         }
     }
 
+    /// Scans at once, and from the start unless a search is in progress.
+    pub(in crate::client::mount) fn restart_orphan_scan(&mut self, now: Instant) {
+        let scan = &mut self.space.scan;
+        scan.at = scan.at.min(now);
+        if !scan.searching {
+            scan.from = Ino(0);
+        }
+    }
+
     /// The time at which the scan continues.
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
         let searches = self.lifecycle == Lifecycle::Mounted && !self.config.read_only;

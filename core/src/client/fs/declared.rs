@@ -1,0 +1,204 @@
+//! The client's declaration: the files to which it may have writes in flight.
+//!
+//! The leader records the declaration. If it evicts the client, only these files wait for a fence.
+//!
+//! ```text
+//!            a write waits, or a period has ended        begin_request       on_recorded
+//!   recorded ------------------------------------> due ---------------> sent ------------> recorded
+//! ```
+//!
+//! # Invariants
+//!
+//! * From its submission until it is flushed, a write of file data goes to a file that is in the
+//!   durable declaration, or whose creation is not durable. The leader adds such a file in the plan
+//!   that makes it durable, from a transaction or from the journal. So new files need no request.
+//! * `recorded` is a subset of the leader's record. While a request is unanswered the leader may
+//!   have either set, so only the files in both are written.
+//! * Every request lists the files that were written in the current and the previous period. A
+//!   period is forgotten only when its writers have ended and their changes are durable, which is
+//!   also when their locks could be released. Files that are still open carry over.
+//! * Locks play no part: a file that hosts write in turn stays declared by all of them.
+//! * The more requests writes have waited for recently, the more neighbours of a file are declared
+//!   with it. So a pass over any number of files waits for a bounded number of commits per period.
+
+use super::{Fs, OpAttempt, Stop, Wait};
+use crate::format::file_set::{FileRange, FileRanges, FileSet};
+use crate::format::{Ino, Seq};
+use crate::lock::GROUP_KEYS;
+use crate::mutant::{Mutant, is_active};
+
+/// Recent requests up to which a write declares only its own file.
+const MISSES_EXACT: u32 = 8;
+/// Recent requests up to which it declares its lock group. Each further one declares 16 times more.
+const MISSES_GROUP: u32 = 12;
+
+/// The files written in one period.
+#[derive(Debug, Clone, Copy)]
+struct Period {
+    files: FileSet,
+    /// Tasks that began to write in it, and have not ended.
+    writers: u32,
+    /// The transaction that follows the writes of the others.
+    seq: Seq,
+}
+
+impl Period {
+    const NEW: Period = Period { files: FileSet::EMPTY, writers: 0, seq: Seq(0) };
+}
+
+/// The state of the declaration. See the module.
+#[derive(Debug)]
+pub(in crate::client) struct Declared {
+    /// `None` until the first request. The leader then retains this client's locks instead.
+    recorded: Option<FileSet>,
+    /// The unanswered request.
+    sent: Option<FileSet>,
+    periods: [Period; 2],
+    /// The index of the current period.
+    current: usize,
+    /// Files that were declared in this period because writes to them are likely.
+    ahead: FileSet,
+    /// Requests that writes have waited for. Halved after each period.
+    misses: u32,
+    is_awaited: bool,
+    /// The record may have files that are no longer written.
+    has_surplus: bool,
+    /// The leader has added new files to the record since the last request.
+    has_created: bool,
+}
+
+impl Declared {
+    pub(super) const NEW: Declared = Declared {
+        recorded: None,
+        sent: None,
+        periods: [Period::NEW; 2],
+        current: 0,
+        ahead: FileSet::EMPTY,
+        misses: 0,
+        is_awaited: false,
+        has_surplus: false,
+        has_created: false,
+    };
+
+    /// Whether a request should begin.
+    pub(in crate::client) fn is_due(&self) -> bool {
+        self.sent.is_none() && (self.recorded.is_none() || self.is_awaited || self.has_surplus)
+    }
+
+    /// Begins a request. No transaction may be sent until it is answered, and none may be
+    /// unanswered: the request would replace the files that the transaction adds.
+    pub(in crate::client) fn begin_request(&mut self) {
+        let files = self.wanted();
+        // Until the leader has the first one it relies on locks, which cover every write.
+        self.recorded.get_or_insert(files);
+        self.sent = Some(files);
+        self.misses += u32::from(self.is_awaited);
+        (self.is_awaited, self.has_surplus, self.has_created) = (false, false, false);
+    }
+
+    /// The unanswered request. It does not change until it has succeeded.
+    pub(in crate::client) fn request(&self) -> Option<FileRanges<'_>> {
+        self.sent.as_ref().map(FileSet::ranges)
+    }
+
+    /// Records that the request is durable.
+    pub(in crate::client) fn on_recorded(&mut self) {
+        self.recorded = self.sent.take().or(self.recorded);
+    }
+
+    /// Records that a transaction which created these files is durable.
+    pub(in crate::client) fn on_created(&mut self, created: impl Iterator<Item = FileRange>) {
+        let Some(recorded) = &mut self.recorded else { return };
+        for range in created {
+            recorded.add_if_exact(range);
+            self.has_created = true;
+        }
+    }
+
+    /// Whether the leader's record may have files, so that periods need to end.
+    pub(in crate::client) fn has_files(&self) -> bool {
+        self.recorded.as_ref().is_some_and(|recorded| !recorded.is_empty())
+    }
+
+    fn wanted(&self) -> FileSet {
+        let mut files = self.ahead;
+        self.periods.iter().for_each(|period| files.add_all(&period.files));
+        files
+    }
+
+    fn covers(&self, ino: Ino) -> bool {
+        let sets = [&self.recorded, &self.sent];
+        sets.into_iter().flatten().all(|set| set.contains(ino))
+    }
+
+    /// Makes a request due that has this file, unless the unanswered one has it.
+    fn want(&mut self, ino: Ino) {
+        if self.sent.as_ref().is_some_and(|sent| sent.contains(ino)) {
+            return;
+        }
+        let bits = match self.misses {
+            ..MISSES_EXACT => 0,
+            MISSES_EXACT..MISSES_GROUP => GROUP_KEYS.ilog2(),
+            misses => GROUP_KEYS.ilog2() + 4 * (misses - MISSES_GROUP + 1).min(13),
+        };
+        let mask = (1 << bits) - 1;
+        self.ahead.add(FileRange::new(Ino(ino.0 & !mask), Ino(ino.0 | mask)));
+        self.is_awaited = true;
+    }
+
+    /// Records the end of a task that began to write in this period.
+    pub(super) fn end_writer(&mut self, period: usize, seq: Seq) {
+        let period = &mut self.periods[period];
+        (period.writers, period.seq) = (period.writers - 1, seq);
+    }
+}
+
+impl Fs<'_> {
+    /// Begins a period and forgets the one before the last, unless its writes may be unflushed.
+    /// Changes up to `durable` are durable; `None` means that all are.
+    pub fn end_period(&mut self, durable: Option<Seq>) {
+        let declared = &mut self.declared;
+        let next = 1 - declared.current;
+        let Period { files, writers, seq } = declared.periods[next];
+        let is_flushed = writers == 0 && durable.is_none_or(|durable| seq <= durable);
+        if !is_flushed && !is_active(Mutant::DeclarationDroppedEarly) {
+            return;
+        }
+        let mut open = FileSet::EMPTY;
+        for range in files.ranges().records() {
+            let inos = (range.first.get()..=range.last.get()).take(GROUP_KEYS as usize).map(Ino);
+            let kept = inos.filter(|ino| self.table.is_open_and_written(*ino));
+            kept.for_each(|ino| open.add(FileRange::one(ino)));
+        }
+        declared.periods[next].files = open;
+        (declared.current, declared.misses) = (next, declared.misses / 2);
+        if !declared.is_awaited {
+            declared.ahead = FileSet::EMPTY;
+        }
+        let wanted = declared.wanted();
+        declared.has_surplus = declared.has_created
+            || declared.recorded.as_ref().is_some_and(|recorded| !wanted.covers(recorded));
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Waits until this file is declared, and keeps it so until the task's writes are flushed.
+    pub(super) fn declare(&mut self, ino: Ino) -> Result<(), Stop> {
+        if self.task.period.is_some() {
+            return Ok(());
+        }
+        let declared = &mut self.fs.declared;
+        let may_write = declared.covers(ino) || self.cx.inos.used.contains(ino);
+        if !may_write && !is_active(Mutant::WriteUndeclared) {
+            declared.want(ino);
+            return Err(Wait::Declared.into());
+        }
+        let period = &mut declared.periods[declared.current];
+        if !period.files.contains(ino) {
+            period.files.add(FileRange::one(ino));
+        }
+        period.writers += 1;
+        self.task.period = Some(declared.current);
+        Ok(())
+    }
+}

@@ -1,0 +1,60 @@
+//! Declarations: the files to which a client may have writes in flight, as the clients tree has them.
+//!
+//! # Invariants
+//!
+//! * A client's request replaces its declaration, and is refused after the eviction mark.
+//! * The plan that records a transaction or a journal entry adds the files that it creates. Their
+//!   blocks leave the client's loan in that plan, and writes to them may be in flight.
+//! * A client without a declaration has promised nothing. Its locks are retained instead.
+
+use super::{Context, Halt, Progress, corrupt, mounted_record};
+use crate::format::ClientId;
+use crate::format::file_set::{FileRanges, FileSet};
+use crate::format::records::{ClientKey, ClientPart};
+use crate::format::wire::ErrorCode;
+use crate::format::wire::message::PoolParts;
+use crate::mutant::{Mutant, is_active};
+use zerocopy::IntoBytes;
+
+/// The key of a client's declaration.
+pub(super) fn key(client: ClientId) -> ClientKey {
+    ClientKey::new(client, ClientPart::Declaration)
+}
+
+/// Replaces a client's declaration with the ranges in `payload`.
+pub(super) fn declare(
+    cx: &mut Context<'_, '_>,
+    client: ClientId,
+    payload: &[u8],
+) -> Result<Progress, Halt> {
+    let files = FileRanges::parse(payload).map_err(|_| Halt::Refuse(ErrorCode::Invalid))?;
+    mounted_record(cx, client)?;
+    let mut edits = cx.store.edits();
+    edits.put(key(client), files.bytes());
+    cx.store.apply(&edits, cx.pins)?;
+    Ok(Progress::Done)
+}
+
+/// A client's declaration, if it has one.
+pub(super) fn read(cx: &mut Context<'_, '_>, client: ClientId) -> Result<Option<FileSet>, Halt> {
+    let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
+    let Some(value) = trees.clients.lookup(key(client).as_bytes(), cache, cx.pins)? else {
+        return Ok(None);
+    };
+    let files = FileRanges::parse(value).map_err(|what| corrupt(trees, what))?;
+    Ok(Some(FileSet::of(files)))
+}
+
+/// A client's declaration with the inodes among `used`; `None` if there is nothing to update.
+pub(super) fn with_created(
+    cx: &mut Context<'_, '_>,
+    client: ClientId,
+    used: PoolParts<'_>,
+) -> Result<Option<FileSet>, Halt> {
+    if used.inodes().next().is_none() || is_active(Mutant::CreatedNotDeclared) {
+        return Ok(None);
+    }
+    let Some(mut files) = read(cx, client)? else { return Ok(None) };
+    used.inodes().for_each(|range| files.add(range));
+    Ok(Some(files))
+}
