@@ -92,6 +92,11 @@ impl FreeSpace {
         self.volume_blocks
     }
 
+    /// Changes the size against which extents are checked.
+    pub fn set_volume_blocks(&mut self, blocks: u64) {
+        self.volume_blocks = blocks;
+    }
+
     /// The shortest free extent of at least `blocks`, or the longest if none is large enough.
     /// `None` if no space is free.
     pub fn find(

@@ -18,6 +18,7 @@ pub mod block;
 pub mod btree;
 pub mod extent;
 pub mod extents;
+pub mod features;
 pub mod file_set;
 pub mod head;
 pub mod id;
@@ -32,6 +33,7 @@ pub mod records;
 pub mod root;
 pub mod run;
 pub mod run_faults;
+pub mod settings;
 pub mod super_block;
 pub mod wire;
 

@@ -22,6 +22,20 @@ mutants! {
     SharedRoots,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
+    /// A root gets settings although the super block lacks the feature.
+    FieldsBeforeBit,
+    /// A root with an unknown feature is taken for torn.
+    UnknownRootIsTorn,
+    /// A volume grows although a node's device is too small.
+    GrowBeforeAllSee,
+    /// A mount raises its bounds only when the new size is confirmed.
+    BoundRaisedLate,
+    /// The new spare super block is written before the new size is confirmed.
+    SpareBeforeCommit,
+    /// The former spare super block becomes free space.
+    OldSpareFreed,
+    /// A voter leads although its device is smaller than the volume.
+    SmallVoterLeads,
     /// A node's mirror is allocated but not written.
     MirrorNotWritten,
     /// A node's mirror is not freed with the node.

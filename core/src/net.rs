@@ -82,7 +82,7 @@ use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
     FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_HOLDERS,
-    FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
+    FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE, FEATURE_SETTINGS,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -137,6 +137,7 @@ impl Cluster {
                 | FEATURE_HOLDERS
                 | FEATURE_LARGE_LOCK_TABLES
                 | FEATURE_LOAN_PURPOSE
+                | FEATURE_SETTINGS
                 | FEATURE_BAD_BLOCKS,
             features_required: 0,
             server: Incarnation([0; 16]),

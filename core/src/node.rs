@@ -107,6 +107,15 @@ pub trait Node<'m> {
 
     /// Returns the next bytes to send on this connection, which may be empty.
     fn send_bytes(&self, stream: StreamId) -> &[u8];
+
+    /// Returns true if the driver must measure the device and call
+    /// [`set_device_size`](Self::set_device_size). Any step may change this.
+    fn wants_device_size(&self) -> bool {
+        false
+    }
+
+    /// Records the size of the device in blocks, as measured just now. A step must follow.
+    fn set_device_size(&mut self, _now: Instant, _blocks: u64) {}
 }
 
 /// A node that uses only a block device, and neither the network nor a clock.

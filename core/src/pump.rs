@@ -330,7 +330,11 @@ where
     /// Executes actions. Returns true if there may be more, or if one immediately produced an
     /// event.
     fn act(&mut self) -> bool {
-        let mut answered = false;
+        let mut answered = self.node.wants_device_size();
+        if answered {
+            let blocks = self.device.measure();
+            self.node.set_device_size(self.clock.now(), blocks);
+        }
         for _ in 0..self.limits.actions {
             let Some(action) = self.deferred.take().or_else(|| self.node.poll_action()) else {
                 return answered;

@@ -48,6 +48,7 @@ mod limits;
 mod locks;
 mod net;
 mod request;
+mod settings;
 mod status;
 mod term;
 mod timers;
@@ -111,6 +112,8 @@ pub struct Server<'m> {
     actions: Deque<Action<'m>, ACTIONS>,
     /// [`stop`](Self::stop) was called.
     is_stopping: bool,
+    /// The device was last reported to be smaller than the volume.
+    has_small_device: bool,
     events: Events,
     trace: ServerTrace<'m>,
     counters: Counters,
@@ -124,6 +127,8 @@ impl<'m> Server<'m> {
         config: &ServerConfig,
     ) -> Result<Server<'m>, StartError> {
         limits.validate().map_err(StartError::Limits)?;
+        // The settings of a root count only once a leader has confirmed it.
+        let config = &ServerConfig { volume: config.volume.with_settings(None), ..*config };
         let volume = &config.volume;
         if !volume.is_writable() {
             return Err(StartError::ReadOnly);
@@ -152,9 +157,12 @@ impl<'m> Server<'m> {
         };
         let job = RequestId { index: 0, generation: 0 };
 
+        let mut voter = Voter::new(voter, config.identity, blocks).map_err(StartError::Voter)?;
+        voter.learn_settings(volume.settings());
+
         Ok(Server {
             config: *config,
-            voter: Voter::new(voter, config.identity, blocks).map_err(StartError::Voter)?,
+            voter,
             store: Store::carve(arena, &limits.cache, volume, job)?,
             sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
             phase: Phase::Following,
@@ -166,6 +174,7 @@ impl<'m> Server<'m> {
             actions: Deque::new(),
             net: Network::carve(arena, limits, config, endpoint)?,
             is_stopping: false,
+            has_small_device: false,
 
             events: Events::default(),
             trace: ServerTrace::default(),
@@ -254,6 +263,9 @@ impl<'m> Server<'m> {
         }
         let mut more = [self.step_store(now), self.step_requests(now), self.step_store(now)];
         if self.serving().is_some() {
+            if self.step_settings(now) == More::Yes {
+                more[0] = More::Yes;
+            }
             if self.step_locks(now) == More::Yes {
                 more[0] = More::Yes;
             }
@@ -283,6 +295,7 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
+        self.follow_voter();
         self.trace_election(now);
         self.step_notices(now);
         self.step_ending(now);
@@ -307,7 +320,7 @@ impl<'m> Node<'m> for Server<'m> {
         let (voter, sessions) = (self.voter.poll_timeout(), self.sessions.poll_timeout());
         let (compaction, bad_blocks) = (self.compaction_timeout(), self.bad_block_timeout());
         let due = [voter, sessions, compaction, bad_blocks, self.next_timer()];
-        due.into_iter().flatten().min()
+        due.into_iter().chain([self.leader.settings.poll_timeout()]).flatten().min()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
@@ -316,6 +329,14 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
         self.sessions.send_bytes(stream)
+    }
+
+    fn wants_device_size(&self) -> bool {
+        self.voter.wants_device_size()
+    }
+
+    fn set_device_size(&mut self, _: Instant, blocks: u64) {
+        self.voter.set_device_size(blocks);
     }
 }
 

@@ -6,6 +6,7 @@
 //! * [`deferred_frees`]: freed space that is withheld for readers of older roots.
 //! * [`loans`]: a client's loans from one pool.
 //! * [`reserves`]: the space that must stay free.
+//! * `settings`: a change of the settings, such as the size.
 //! * [`takeover`]: the first commit of a term, which quarantines what earlier leaders may write.
 //! * [`heal`]: the replacement of a node or root that has a bad copy.
 //! * [`fenced`]: the leaders of earlier rounds that can no longer write.
@@ -49,6 +50,7 @@ pub mod heal;
 pub mod loans;
 pub mod reserves;
 mod ring;
+mod settings;
 pub mod takeover;
 pub mod trees;
 
@@ -455,6 +457,7 @@ impl<'m> Store<'m> {
         self.cache.release(&mut self.pins);
         self.pins.begin(self.job);
         self.cache.reset(self.volume.volume());
+        self.volume = self.volume.with_settings(None);
         self.trees = Trees::empty(self.volume.blocks());
         (self.front, self.tail) = (Front::Closed, Tail::Idle);
         (self.root, self.sealed, self.wanted, self.event) = (None, None, None, None);
@@ -743,6 +746,7 @@ impl<'m> Store<'m> {
             return self.fail(corrupt(Corruption::Mismatch));
         };
         self.bad_root = self.scan.bad_copy(&self.volume, root);
+        self.volume = self.volume.with_settings(root.settings().as_ref());
         match Trees::open(root.fields(), self.volume.blocks()) {
             Ok(trees) => {
                 self.trees = trees;

@@ -100,6 +100,12 @@ pub trait BlockDevice<'m> {
     /// Returns the size of the device in whole blocks.
     fn blocks(&self) -> u64;
 
+    /// Measures the device again, and returns its size in whole blocks. Later requests are checked
+    /// against that size.
+    fn measure(&mut self) -> u64 {
+        self.blocks()
+    }
+
     /// Submits the request, or returns it if the device's queue is full. An accepted request
     /// completes through [`poll`](Self::poll).
     fn submit(&mut self, request: BlockRequest<'m>) -> Result<(), BlockRequest<'m>>;

@@ -301,6 +301,7 @@ impl Fixed {
             endpoint: None,
             leaving: false,
             vacant: false,
+            published: None,
         })
     }
 }

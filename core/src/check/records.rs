@@ -301,6 +301,8 @@ impl Records {
             OwnerKind::Round => {
                 self.check_next(leaf, owner, self.counters.round, context.log);
             }
+            OwnerKind::Spare if *list(value)? == [Extent::new(BlockNo(owner), 1)] => {}
+            OwnerKind::Spare => return Err(Corruption::Mismatch),
             OwnerKind::Client => {
                 if !context.clients.has(ClientId(owner)) {
                     context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);

@@ -257,6 +257,11 @@ impl<'m> Compactor<'m> {
         })
     }
 
+    /// Changes the size against which compactions are checked.
+    pub fn set_volume_blocks(&mut self, blocks: u64) {
+        self.volume_blocks = blocks;
+    }
+
     /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {

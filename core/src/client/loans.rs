@@ -248,6 +248,8 @@ pub struct Loans<'m> {
     journal: Option<JournalLoan>,
     limits: LoanLimits,
     volume_blocks: u64,
+    /// The limit on data blocks that applies on a large volume.
+    data_blocks_max: u32,
     /// Blocks that the largest transaction needs.
     runs_low: u32,
     /// Target number of data blocks after a request. A recall resets it to 0; each request doubles
@@ -286,6 +288,11 @@ pub struct Loans<'m> {
     counters: Counters,
 }
 
+/// The most data blocks that a mount borrows on a volume of this size.
+fn data_part(volume_blocks: u64) -> u32 {
+    u32::try_from(volume_blocks / DATA_PART).unwrap_or(u32::MAX).max(DATA_MIN)
+}
+
 impl<'m> Loans<'m> {
     /// Allocates empty pools. The limits must be valid.
     pub fn carve(
@@ -295,7 +302,7 @@ impl<'m> Loans<'m> {
     ) -> Result<Loans<'m>, ArenaFull> {
         assert!(limits.validate().is_ok());
         let runs_low = limits.dirty.run_blocks().expect("just validated");
-        let part = u32::try_from(volume.blocks() / DATA_PART).unwrap_or(u32::MAX).max(DATA_MIN);
+        let (data_blocks_max, part) = (limits.data_blocks, data_part(volume.blocks()));
         let limits = &LoanLimits { data_blocks: limits.data_blocks.min(part), ..*limits };
         Ok(Loans {
             blocks: BlockPool::carve(arena, DATA_EXTENTS as u32, FREED_MAX as u32)?,
@@ -306,6 +313,7 @@ impl<'m> Loans<'m> {
             journal: None,
             limits: *limits,
             volume_blocks: volume.blocks(),
+            data_blocks_max,
             fitting: (DirtyBudget::default(), 0),
             runs_low: runs_low as u32,
             data_target: limits.data_blocks,
@@ -684,6 +692,12 @@ impl<'m> Loans<'m> {
         self.blocks.close();
         self.inos.close();
         self.wake = true;
+    }
+
+    /// Changes the size against which extents are checked.
+    pub fn set_volume_blocks(&mut self, blocks: u64) {
+        self.volume_blocks = blocks;
+        self.limits.data_blocks = self.data_blocks_max.min(data_part(blocks));
     }
 
     /// Statistics since the start.

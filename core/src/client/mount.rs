@@ -58,9 +58,11 @@ use super::transaction::Transactions;
 use crate::arena::Arena;
 use crate::format::CommitNo;
 use crate::format::key::NameSecret;
+use crate::format::settings::Settings;
 use crate::format::wire::Kind;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
+use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
 use crate::quota::LimitReached;
 use commit::Commit;
@@ -83,6 +85,7 @@ mod limits;
 mod link;
 mod locks;
 mod ops;
+mod settings;
 mod shutdown;
 mod snapshot;
 mod space;
@@ -164,6 +167,8 @@ pub struct Mount<'m> {
     commit: Commit,
     space: Space<'m>,
     shutdown: Shutdown,
+    /// An unanswered notice of the settings, with its proposal.
+    notice: Option<(Ticket, Option<Settings>)>,
     /// The substitute for a server, in a snapshot mount.
     snapshot: Option<LocalServer>,
 
@@ -217,6 +222,7 @@ impl<'m> Mount<'m> {
             commit: Commit::default(),
             space: Space::carve(arena, &limits.compact(config.read_only), volume)?,
             shutdown: Shutdown::default(),
+            notice: None,
             snapshot: None,
             actions: Deque::new(),
             flushes: Flushes::default(),
@@ -504,6 +510,14 @@ impl<'m> Node<'m> for Mount<'m> {
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
         self.link.leader.send_bytes(stream)
+    }
+
+    fn wants_device_size(&self) -> bool {
+        self.notice.is_some()
+    }
+
+    fn set_device_size(&mut self, now: Instant, blocks: u64) {
+        self.answer_notice(now, blocks);
     }
 }
 

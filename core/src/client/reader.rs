@@ -285,6 +285,11 @@ impl<'m> Reader<'m> {
         self.counters
     }
 
+    /// Changes the size against which later roots are checked.
+    pub fn set_volume_blocks(&mut self, blocks: u64) {
+        self.volume_blocks = blocks;
+    }
+
     /// Records a durable root, unless a newer one is known. Fails if the root is invalid.
     ///
     /// Call it with each root given to the item cache, before the next

@@ -15,6 +15,7 @@
 //! [`QuorumBlock`] is the raw record; [`SlotRecord`] is its verified contents.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
+use super::settings::{Settings, SettingsRecord};
 use super::{Block, BlockNo, CommitNo, Term};
 use crate::error::Corruption;
 use crate::record;
@@ -82,8 +83,15 @@ record! {
         reserved: [u8; 3],
         /// The term of the leader that confirmed `confirmed`.
         confirmed_term: U64,
+        /// The newest confirmed settings that the writer knows. Zero, like all later fields, on a
+        /// volume without the feature `settings`.
+        settings: SettingsRecord,
+        /// Size of the writer's device in blocks; 0 if unknown.
+        device_blocks: U64,
+        /// The incompatible features that the writer supports.
+        features_known: U64,
         /// Zero.
-        reserved_end: [u8; 352],
+        reserved_end: [u8; 296],
     }
 }
 
@@ -219,6 +227,19 @@ pub struct SlotRecord {
     /// When the term `held` ended, every client admitted in that term or earlier had been removed
     /// from the records by a confirmed commit. Set only in [`State::Stopped`].
     pub vacant: bool,
+    /// The fields that only a volume with the feature `settings` has.
+    pub published: Option<Published>,
+}
+
+/// What a voter publishes on a volume with the feature `settings`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Published {
+    /// The newest confirmed settings that the voter knows.
+    pub settings: Settings,
+    /// Size of the voter's device in blocks, measured shortly before this write.
+    pub device_blocks: Option<u64>,
+    /// The incompatible features that the voter supports.
+    pub features_known: u64,
 }
 
 /// The sequence number of the next write to a slot. After a forged [`SEQ_MAX`] it wraps to 1,
@@ -251,6 +272,11 @@ impl SlotRecord {
         record.slot = self.slot.0;
         record.flags = if self.leaving { LEAVING } else { 0 };
         record.flags |= if self.vacant { VACANT } else { 0 };
+        if let Some(published) = &self.published {
+            record.settings = SettingsRecord::new(Some(&published.settings));
+            record.device_blocks = published.device_blocks.unwrap_or(0).into();
+            record.features_known = published.features_known.into();
+        }
         seal(&record, block, volume, self.slot.blkno(base), self.seq);
     }
 }
@@ -307,6 +333,7 @@ pub fn parse(
         endpoint: parse_endpoint(record),
         leaving: record.flags & LEAVING != 0,
         vacant: record.flags & VACANT != 0,
+        published: parse_published(record)?,
     };
     if record.flags & !(LEAVING | VACANT) != 0 {
         return Err(Corruption::Value);
@@ -318,6 +345,16 @@ pub fn parse(
 fn parse_blank(record: &QuorumBlock) -> Result<Option<SlotRecord>, Corruption> {
     let blank = QuorumBlock { header: record.header, slot: record.slot, ..FromZeros::new_zeroed() };
     if *record == blank { Ok(None) } else { Err(Corruption::Value) }
+}
+
+fn parse_published(record: &QuorumBlock) -> Result<Option<Published>, Corruption> {
+    let device_blocks = Some(record.device_blocks.get()).filter(|blocks| *blocks != 0);
+    let features_known = record.features_known.get();
+    match record.settings.parse()? {
+        Some(settings) => Ok(Some(Published { settings, device_blocks, features_known })),
+        None if device_blocks.is_none() && features_known == 0 => Ok(None),
+        None => Err(Corruption::Reserved),
+    }
 }
 
 fn parse_endpoint(record: &QuorumBlock) -> Option<Endpoint> {

@@ -172,7 +172,7 @@ record! {
     pub struct QuarantineKey [11] {
         /// The kind of owner that must be fenced first: an [`OwnerKind`].
         kind: u8,
-        /// The round or the client ID.
+        /// The round, the client ID, or the address of the former spare.
         owner: BigU64,
         /// Index of the list for this owner.
         part: BigU16,
@@ -234,6 +234,8 @@ pub enum OwnerKind {
     Round = 1,
     /// A client.
     Client = 2,
+    /// Any server: the block is a former spare super block, and is never released.
+    Spare = 3,
 }
 
 macro_rules! parse_number {
@@ -252,7 +254,7 @@ parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
     Pool { Data, Runs, Inodes, RunIds, Compaction, Journal }
-    OwnerKind { Round, Client }
+    OwnerKind { Round, Client, Spare }
 }
 
 /// Returns the extent of `count` blocks that ends at `last`, if it lies within a volume of `blocks`

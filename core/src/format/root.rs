@@ -12,14 +12,19 @@
 //!   rounds.
 //! * `free_blocks` is the total length of the extents in the free tree, and changes only together
 //!   with that tree.
+//! * A root with [settings](super::settings) is verified against its own size. One with unknown
+//!   features is valid, so that no reader takes it for torn and continues from an older one.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::btree::{HEIGHT_MAX, TreeRoot};
 use super::extent::Extent;
+use super::features::INCOMPAT_KNOWN;
 use super::layout::root_blkno;
+use super::settings::{Settings, SettingsRecord};
 use super::super_block::Super;
 use super::{Block, BlockNo, ClientId, CommitNo, Term};
 use crate::error::Corruption;
+use crate::mutant::{Mutant, is_active};
 use crate::record;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
@@ -83,8 +88,10 @@ record! {
         takeover: [U64; TAKEOVER_ROUNDS],
         /// The commit reserve: ascending extents, then zeroes.
         reserve: [Extent; RESERVE_EXTENTS],
+        /// The settings; zero until they are first changed.
+        settings: SettingsRecord,
         /// Zero.
-        reserved_end: [u8; 2456],
+        reserved_end: [u8; 2416],
     }
 }
 
@@ -165,6 +172,12 @@ impl Root {
         &self.fields
     }
 
+    /// The settings, if they were ever changed. The caller must check their features.
+    #[must_use]
+    pub fn settings(&self) -> Option<Settings> {
+        self.fields.settings.parse().expect("verified")
+    }
+
     /// Whether it is the root of a volume with redundancy.
     #[must_use]
     pub fn is_mirrored(&self) -> bool {
@@ -226,7 +239,12 @@ impl RootBlock {
     }
 
     fn check(&self, volume: &Volume, blocks: u64) -> Result<(), Corruption> {
-        if self.reserved_end.iter().any(|byte| *byte != 0) {
+        let settings = self.settings.parse()?;
+        let blocks = blocks.max(settings.map_or(0, |settings| settings.blocks));
+        // An unknown feature may have taken reserved bytes.
+        let is_newer = settings.is_some_and(|settings| settings.features & !INCOMPAT_KNOWN != 0)
+            && !is_active(Mutant::UnknownRootIsTorn);
+        if !is_newer && self.reserved_end.iter().any(|byte| *byte != 0) {
             return Err(Corruption::Reserved);
         }
         let bounded = [self.free_blocks, self.cursor];

@@ -8,17 +8,21 @@
 //! * It is the only block whose checksum is not seeded, because it stores the seed.
 //! * All fields are in the first 512 bytes and the rest is zero, so a write torn at a sector
 //!   boundary leaves either the old or the new version.
-//! * It holds nothing that changes while the volume is in use; such state is in the root.
+//! * What changes while the volume is in use is in the root's [settings](super::settings). The only
+//!   exception is the feature that allows them: see [`Super::with_settings_enabled`].
+//! * The spare of a volume that has grown is a copy like any other: it has the former size.
 //! * [`Unverified`] bytes become a [`Super`] only through [`verify`](Unverified::verify), which
 //!   checks every field.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
+use super::features::{INCOMPAT_DEFAULT, INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
     spare_blkno,
 };
 use super::quorum::LEASE_MS_MAX;
+use super::settings::Settings;
 use super::{Block, BlockNo};
 use crate::error::Corruption;
 use crate::record;
@@ -28,24 +32,17 @@ use outrider_hal::Endpoint;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
+pub use super::features::{
+    INCOMPAT_ACLS, INCOMPAT_DECLARATIONS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_REDUNDANCY,
+};
+
 /// The signature that follows the header of every Outrider super block, for tools that identify
 /// volumes. It is 64 KiB + 32 bytes into the device.
 pub const SIGNATURE: [u8; 16] = *b"Outrider volume\n";
 
-/// Incompatible feature: access control lists, which every mount enforces, and extended attributes
-/// of 64 KiB.
-pub const INCOMPAT_ACLS: u64 = 1;
-/// Incompatible feature: client journals, which hold changes that are not yet in any root.
-pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
-/// Incompatible feature: redundant metadata. Runs have a parity block, and tree nodes and roots
-/// have a second copy.
-pub const INCOMPAT_REDUNDANCY: u64 = 1 << 6;
-/// Incompatible feature: clients declare the files that they write, and only these wait when a
-/// client is evicted.
-pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
-/// The supported incompatible features. A volume with any other cannot be used.
-pub const INCOMPAT_KNOWN: u64 =
-    INCOMPAT_ACLS | INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY | INCOMPAT_DECLARATIONS;
+/// The number of generations that enabling the settings in use adds. An offline change adds one, so
+/// a running voter can tell the two apart.
+pub const ONLINE_GENERATIONS: u64 = 1_000_000;
 /// The supported read-only-compatible features. A volume with any other can only be read.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -298,10 +295,12 @@ impl<'a> Unverified<'a> {
         if blocks > device_blocks {
             return Err(SuperError::Truncated { volume: blocks, device: device_blocks });
         }
-        if blkno != SUPER_BLKNO && blkno != spare_blkno(blocks) {
+        let may_grow = fields.incompat.get() & INCOMPAT_SETTINGS != 0;
+        let is_spare = blkno == spare_blkno(blocks) || may_grow && blkno.0 >= blocks;
+        if blkno != SUPER_BLKNO && !is_spare {
             return Err(SuperError::Corrupt(Corruption::Misdirected));
         }
-        Ok(Super(*fields))
+        Ok(Super::of(fields))
     }
 }
 
@@ -342,10 +341,8 @@ pub struct Changes {
     /// The time for which an evicted client keeps its write locks unless it is fenced, in
     /// milliseconds.
     pub io_lifetime_ms: Option<u32>,
-    /// Enables access control lists.
-    pub acls: bool,
-    /// Enables client journals.
-    pub journals: bool,
+    /// The features to enable. Redundancy needs more than a new super block.
+    pub features: u64,
 }
 
 /// Whether the block read from the super block's address belongs to volume `fsid`, even if it is
@@ -355,12 +352,26 @@ pub fn is_super_of(block: &Block, fsid: u64) -> bool {
     block::header(block).fsid.get() == fsid
 }
 
-/// A verified super block.
+/// A verified super block, and the [settings](Self::settings) in effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Super(SuperBlock);
+pub struct Super(SuperBlock, Settings);
 
 impl Super {
-    /// Builds the super block of a new volume with all features. Fails if `identity` is invalid.
+    fn of(fields: &SuperBlock) -> Super {
+        let bit = |(slot, voter): (usize, &VoterSlot)| u8::from(voter.endpoint().is_some()) << slot;
+        let settings = Settings {
+            sequence: 0,
+            generation: fields.header.seq.get(),
+            blocks: fields.blocks.get(),
+            features: fields.incompat.get(),
+            switches: 0,
+            voters: fields.voters.iter().enumerate().map(bit).sum(),
+        };
+        Super(*fields, settings)
+    }
+
+    /// Builds the super block of a new volume with the default features.
+    /// Fails if `identity` is invalid.
     pub fn new(identity: &Identity) -> Result<Super, Corruption> {
         let fields = SuperBlock {
             header: BlockHeader {
@@ -375,7 +386,7 @@ impl Super {
             label: identity.label,
             compat: 0.into(),
             ro_compat: 0.into(),
-            incompat: INCOMPAT_KNOWN.into(),
+            incompat: INCOMPAT_DEFAULT.into(),
             blocks: identity.blocks.into(),
             crc_seed: identity.crc_seed.into(),
             reserved: 0.into(),
@@ -387,11 +398,11 @@ impl Super {
             reserved_end: [0; 3672],
         };
         fields.check()?;
-        Ok(Super(fields))
+        Ok(Super::of(&fields))
     }
 
-    /// Builds the next generation of this super block, with `changes` and a new cluster key. Fails
-    /// if the result is invalid.
+    /// Builds the next generation of this super block, with `changes` and a new cluster key. It
+    /// includes the size and the features in effect. Fails if the result is invalid.
     pub fn changed(&self, changes: &Changes, cluster_key: [u8; 32]) -> Result<Super, Corruption> {
         let mut fields = SuperBlock { cluster_key, ..self.0 };
         let next = self.generation().checked_add(1).ok_or(Corruption::Value)?;
@@ -400,19 +411,15 @@ impl Super {
             fields.voters = voters.map(|voter| voter.map_or(VoterSlot::EMPTY, VoterSlot::at));
         }
         fields.label = changes.label.unwrap_or(fields.label);
-        if changes.acls {
-            fields.incompat = (fields.incompat.get() | INCOMPAT_ACLS).into();
-        }
-        if changes.journals {
-            fields.incompat = (fields.incompat.get() | INCOMPAT_JOURNALS).into();
-        }
+        fields.blocks = self.blocks().into();
+        fields.incompat = (self.1.features | changes.features).into();
         let limits = &mut fields.limits;
         let set = |field: &mut U32, value: Option<u32>| *field = value.map_or(*field, U32::new);
         set(&mut limits.lease_ms, changes.lease_ms);
         set(&mut limits.recovery_ms, changes.recovery_ms);
         set(&mut limits.io_lifetime_ms, changes.io_lifetime_ms);
         fields.check()?;
-        Ok(Super(fields))
+        Ok(Super::of(&fields))
     }
 
     /// This super block, in the same generation, with redundancy and the mirror ring at `ring`.
@@ -421,14 +428,89 @@ impl Super {
         let incompat = (self.0.incompat.get() | INCOMPAT_REDUNDANCY).into();
         let fields = SuperBlock { incompat, mirror_ring: ring.0.into(), ..self.0 };
         fields.check()?;
-        Ok(Super(fields))
+        Ok(Super::of(&fields).with_settings(Some(&self.1)))
     }
 
     /// This super block, in the same generation, without redundancy.
     #[must_use]
     pub fn without_redundancy(&self) -> Super {
         let incompat = (self.0.incompat.get() & !INCOMPAT_REDUNDANCY).into();
-        Super(SuperBlock { incompat, mirror_ring: 0.into(), ..self.0 })
+        let fields = SuperBlock { incompat, mirror_ring: 0.into(), ..self.0 };
+        Super::of(&fields).with_settings(Some(&self.1))
+    }
+
+    /// This super block, in the same generation, with exactly these features besides redundancy,
+    /// which stays as it is. For a new volume.
+    #[must_use]
+    pub fn with_features(&self, features: u64) -> Super {
+        let kept = self.0.incompat.get() & INCOMPAT_REDUNDANCY;
+        let incompat = (kept | features & !INCOMPAT_REDUNDANCY).into();
+        Super::of(&SuperBlock { incompat, ..self.0 })
+    }
+
+    /// The successor of this super block that is written while the volume is in use: it has the
+    /// feature `settings`, a later generation and the same cluster key.
+    #[must_use]
+    pub fn with_settings_enabled(&self) -> Super {
+        let mut fields = self.0;
+        fields.incompat = (fields.incompat.get() | INCOMPAT_SETTINGS).into();
+        fields.header.seq = self.generation().saturating_add(ONLINE_GENERATIONS).into();
+        Super::of(&fields)
+    }
+
+    /// This super block with the settings of a root or a quorum block, instead of any that it had.
+    /// Unknown features are ignored: see [`check_settings`](Self::check_settings).
+    #[must_use]
+    pub fn with_settings(&self, stored: Option<&Settings>) -> Super {
+        let Super(fields, own) = Super::of(&self.0);
+        let Some(stored) = stored else { return Super(fields, own) };
+        let settings = Settings {
+            generation: own.generation,
+            blocks: own.blocks.max(stored.blocks),
+            features: own.features | stored.features & INCOMPAT_ONLINE & !INCOMPAT_SETTINGS,
+            voters: if stored.generation < own.generation { own.voters } else { stored.voters },
+            ..*stored
+        };
+        Super(fields, settings)
+    }
+
+    /// Like [`with_settings`](Self::with_settings), but fails if this program, on a device of
+    /// `device_blocks` blocks, cannot follow them.
+    pub fn check_settings(
+        &self,
+        stored: Option<&Settings>,
+        device_blocks: u64,
+    ) -> Result<Super, SuperError> {
+        let amended = self.with_settings(stored);
+        match stored.map_or(0, |stored| stored.features & !INCOMPAT_KNOWN) {
+            0 if amended.blocks() <= device_blocks => Ok(amended),
+            0 => Err(SuperError::Truncated { volume: amended.blocks(), device: device_blocks }),
+            unknown => Err(SuperError::UnknownFeatures(unknown)),
+        }
+    }
+
+    /// The settings in effect: the stored fields, amended by those of a root or a quorum block.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.1
+    }
+
+    /// Whether the settings in effect have this incompatible feature.
+    #[must_use]
+    pub fn has_feature(&self, bit: u64) -> bool {
+        self.1.features & bit != 0
+    }
+
+    /// Whether the volume has [`INCOMPAT_SETTINGS`].
+    #[must_use]
+    pub fn has_settings(&self) -> bool {
+        self.has_feature(INCOMPAT_SETTINGS)
+    }
+
+    /// Whether the volume is larger than the stored fields say.
+    #[must_use]
+    pub fn has_grown(&self) -> bool {
+        self.blocks() > self.0.blocks.get()
     }
 
     /// Fills a block with this super block, to be written at `blkno`.
@@ -438,7 +520,7 @@ impl Super {
         block::seal(block, &volume, Magic::Super, blkno, self.generation());
     }
 
-    /// The raw on-disk fields.
+    /// The raw on-disk fields, without the changes that the settings make.
     #[must_use]
     pub fn fields(&self) -> &SuperBlock {
         &self.0
@@ -493,10 +575,10 @@ impl Super {
         from.contains(blkno).then(|| to.start().plus(blkno.0 - from.start().0))
     }
 
-    /// Size in blocks.
+    /// Size in blocks, according to the settings in effect.
     #[must_use]
     pub fn blocks(&self) -> u64 {
-        self.0.blocks.get()
+        self.1.blocks
     }
 
     /// The endpoint of this slot's voter, if the slot is configured.
@@ -508,19 +590,19 @@ impl Super {
     /// Whether files have access control lists.
     #[must_use]
     pub fn has_acls(&self) -> bool {
-        self.0.incompat.get() & INCOMPAT_ACLS != 0
+        self.has_feature(INCOMPAT_ACLS)
     }
 
     /// Whether mounts have journals.
     #[must_use]
     pub fn has_journals(&self) -> bool {
-        self.0.incompat.get() & INCOMPAT_JOURNALS != 0
+        self.has_feature(INCOMPAT_JOURNALS)
     }
 
     /// Whether the volume has [`INCOMPAT_DECLARATIONS`].
     #[must_use]
     pub fn has_declarations(&self) -> bool {
-        self.0.incompat.get() & INCOMPAT_DECLARATIONS != 0
+        self.has_feature(INCOMPAT_DECLARATIONS)
     }
 
     /// Whether the volume may be written by this code.

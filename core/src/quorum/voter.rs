@@ -44,6 +44,7 @@
 
 mod device_check;
 mod judge;
+mod settings;
 mod super_copies;
 mod write;
 
@@ -205,6 +206,8 @@ pub enum Refusal {
     },
     /// The device no longer holds the volume.
     VolumeGone,
+    /// The volume's settings have these features, which this program does not support.
+    UnknownFeatures(u64),
 }
 
 impl Refusal {
@@ -212,7 +215,9 @@ impl Refusal {
     /// more.
     fn still_owns_slot(self) -> bool {
         match self {
-            Refusal::RoundsExhausted | Refusal::RootLost { .. } => true,
+            Refusal::RoundsExhausted | Refusal::RootLost { .. } | Refusal::UnknownFeatures(_) => {
+                true
+            }
             Refusal::SlotInUse
             | Refusal::Unfenced { .. }
             | Refusal::Corrupt
@@ -422,6 +427,7 @@ pub struct Voter<'m> {
     /// The value of `confirmed` when the last claim was verified: the newest commit confirmed
     /// before that claim.
     floor: (Term, CommitNo),
+    known: settings::Known,
     claims_failed: u32,
     reads_failed: u32,
     writes_failed: u32,
@@ -474,6 +480,7 @@ impl<'m> Voter<'m> {
             leaving_scan: None,
             confirmed: (Term::NONE, CommitNo(0)),
             floor: (Term::NONE, CommitNo(0)),
+            known: settings::Known::default(),
             claims_failed: 0,
             reads_failed: 0,
             writes_failed: 0,
@@ -547,7 +554,8 @@ impl<'m> Voter<'m> {
     /// and so could take over from this one.
     #[must_use]
     pub fn has_successor(&self) -> bool {
-        self.others().any(|record| self.is_live(record) && !record.leaving)
+        self.others()
+            .any(|record| self.is_live(record) && !record.leaving && self.may_succeed(record))
     }
 
     /// Sets or clears the flag that announces that this voter is about to release its slot. See
@@ -754,6 +762,7 @@ impl<'m> Voter<'m> {
         }
         if self.scan.is_idle() && self.scan_due().is_some_and(|due| due <= now) {
             self.scan.begin(now);
+            self.known.wants_scan = false;
             self.fast_scans = self.fast_scans.saturating_add(1);
         }
         self.scan.poll_request()

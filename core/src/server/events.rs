@@ -6,6 +6,7 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
+use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
@@ -71,6 +72,19 @@ pub enum ServerEvent {
     ClientsNotLoaded(ErrorCode),
     /// The server has stopped and released its slot, because this block ended three of its terms.
     GaveUp(BadBlock),
+    /// A change to these settings is confirmed.
+    Configured(Settings),
+    /// The spare super block of a volume that has grown cannot be written.
+    SpareNotWritten(BlockNo),
+    /// The server stands by, because its device is smaller than the volume.
+    SmallDevice {
+        /// Blocks of the volume.
+        volume: u64,
+        /// Blocks of the device.
+        device: u64,
+    },
+    /// The server's device is large enough again.
+    DeviceGrown,
     /// The server lost its term.
     Deposed(Term, Loss),
     /// The end of the server's term is durable.
@@ -106,11 +120,15 @@ impl ServerEvent {
             | ServerEvent::BlockHealed(_)
             | ServerEvent::BlockCleared(_)
             | ServerEvent::Resigned(_)
+            | ServerEvent::Configured(_)
+            | ServerEvent::DeviceGrown
             | ServerEvent::Stopped(Ok(())) => Level::Notice,
             ServerEvent::Evicted(_)
             | ServerEvent::DuplicateMachineId(..)
             | ServerEvent::FileLocksOverflow(_)
             | ServerEvent::RunUnreadable(..)
+            | ServerEvent::SpareNotWritten(_)
+            | ServerEvent::SmallDevice { .. }
             | ServerEvent::BadBlock(BadBlock { is_recovered: true, .. })
             | ServerEvent::Deposed(..) => Level::Warning,
             ServerEvent::JournalUnreadable(..)
@@ -195,6 +213,22 @@ impl fmt::Display for ServerEvent {
                 write!(f, "resigning: the client records cannot be loaded: {error}")
             }
             ServerEvent::GaveUp(bad) => write!(f, "cannot serve the volume: {bad}; {REPAIR}"),
+            ServerEvent::Configured(Settings { sequence, blocks, features, voters, .. }) => write!(
+                f,
+                "committed settings {sequence}: {blocks} blocks, features {features:#x}, slots \
+                 {voters:#09b}"
+            ),
+            ServerEvent::SpareNotWritten(blkno) => write!(
+                f,
+                "cannot write the spare super block to block {blkno}; check the device, then \
+                 repeat outrider resize"
+            ),
+            ServerEvent::SmallDevice { volume, device } => write!(
+                f,
+                "standing by: the volume has {volume} blocks, but the device has only {device} \
+                 here; rescan the device on this host"
+            ),
+            ServerEvent::DeviceGrown => f.write_str("the device is large enough for the volume"),
             ServerEvent::Deposed(term, loss) => {
                 write!(f, "deposed from term {term}: ")?;
                 write_loss(f, loss)
@@ -280,6 +314,11 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
             "the volume is corrupt: commit {confirmed} was confirmed in term {term}, but the \
              newest readable root is that of commit {newest} in term {older}; outrider check \
              shows what is left, and outrider tune --forget-commits continues from there"
+        ),
+        Refusal::UnknownFeatures(bits) => write!(
+            f,
+            "the volume has features that this version does not support ({bits:#x}); upgrade this \
+             server"
         ),
         Refusal::VolumeGone => {
             f.write_str("the device no longer holds this volume; nothing was written to it")

@@ -15,6 +15,7 @@ use super::events::ServerEvent;
 use super::limits::ServerLimits;
 use super::locks::LockServices;
 use super::request::Requests;
+use super::settings::SettingsState;
 use super::status::AdminState;
 use super::timers::Timer;
 use super::transfers::RETRIES_MAX;
@@ -35,6 +36,7 @@ pub(super) struct LeaderState<'m> {
     pub(super) locks: LockServices<'m>,
     pub(super) admin: AdminState<'m>,
     pub(super) compactions: Compactions<'m>,
+    pub(super) settings: SettingsState<'m>,
     pub(super) progress: TermProgress,
 }
 
@@ -66,18 +68,20 @@ impl<'m> LeaderState<'m> {
             locks: LockServices::carve(arena, limits)?,
             admin: AdminState::carve(arena, limits)?,
             compactions: Compactions::carve(arena, limits, &config.volume)?,
+            settings: SettingsState::carve(arena)?,
             progress: TermProgress::default(),
         })
     }
 
     /// Resets all per-term state.
     fn reset(&mut self, cache: &mut Cache<'_>) {
-        let LeaderState { requests, clients, locks, admin, compactions, progress } = self;
+        let LeaderState { requests, clients, locks, admin, compactions, settings, progress } = self;
         requests.reset(cache);
         compactions.reset();
         clients.reset();
         locks.reset();
         admin.reset();
+        settings.reset();
         *progress = TermProgress::default();
     }
 }
@@ -133,7 +137,7 @@ impl<'m> Server<'m> {
             self.voter.outranked(now, newest);
             return self.end_term();
         }
-        if self.voter.check_root_lost(now, root.rank()) {
+        if self.voter.check_root_lost(now, root.rank()) || !self.can_follow_root(now) {
             return self.end_term();
         }
         match self.store.take_over(term, &self.fenced_leaders()) {

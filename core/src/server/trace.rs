@@ -226,6 +226,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::Load(_) => "load-clients",
         Work::DrainFreed => "free-extents",
         Work::FreeQuarantined { .. } => "free-quarantined",
+        Work::Configure => "configure",
         Work::CheckBlock => "check-block",
         Work::PickCompaction => "pick-compaction",
         Work::LocalCompaction => "local-compaction",

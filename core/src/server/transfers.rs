@@ -27,8 +27,9 @@ const READ_RETRIES_MAX: u32 = 8;
 const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
 const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
 const TAG_PROBE: Tag = Tag(TAG_EPOCH.0 + 1);
+const TAG_SUPER: Tag = Tag(TAG_PROBE.0 + 1);
 /// The first tag of the local compaction's writes.
-const TAG_COMPACTION: Tag = Tag(TAG_PROBE.0 + 1);
+const TAG_COMPACTION: Tag = Tag(TAG_SUPER.0 + 1);
 const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
@@ -108,6 +109,8 @@ impl<'m> Server<'m> {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
         let request = self.poll_epoch_write(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
+        let request =
+            request.or_else(|| self.poll_super_io().map(|op| BlockRequest { tag: TAG_SUPER, op }));
         let request = request.or_else(|| self.store.poll_request());
         let request =
             request.or_else(|| self.leader.compactions.local.poll_request(TAG_COMPACTION))?;
@@ -124,6 +127,9 @@ impl<'m> Server<'m> {
         } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
             self.on_epoch_written(now, done);
+        } else if done.tag == TAG_SUPER {
+            self.transfers.in_flight -= 1;
+            self.on_super_io(done);
         } else if done.tag == TAG_PROBE {
             self.transfers.in_flight -= 1;
             self.on_probe_read(done);

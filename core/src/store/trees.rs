@@ -9,6 +9,7 @@ use crate::alloc::FreeSpace;
 use crate::btree::{Tree, TreeKind};
 use crate::error::Corruption;
 use crate::format::root::{LEVELS, RootBlock};
+use crate::format::settings::{Settings, SettingsRecord};
 use crate::format::{BlockNo, ClientId, Ino, RunId, Seq};
 
 /// Node kind of the manifest.
@@ -55,6 +56,8 @@ pub struct Trees {
     pub cursor: BlockNo,
     /// Runs in each level.
     pub level_runs: [u64; LEVELS],
+    /// The settings, if they were ever changed.
+    pub settings: Option<Settings>,
 }
 
 impl Trees {
@@ -76,12 +79,16 @@ impl Trees {
             next_job: 1,
             cursor: BlockNo(0),
             level_runs: [0; LEVELS],
+            settings: None,
         }
     }
 
     /// Opens the trees that a verified root references.
     pub fn open(root: &RootBlock, volume_blocks: u64) -> Result<Trees, Corruption> {
+        let settings = root.settings.parse()?;
+        let volume_blocks = volume_blocks.max(settings.map_or(0, |settings| settings.blocks));
         Ok(Trees {
+            settings,
             free: FreeSpace::open(root, volume_blocks)?,
             manifest: Tree::open(MANIFEST, &root.manifest)?,
             clients: Tree::open(CLIENTS, &root.clients)?,
@@ -102,6 +109,7 @@ impl Trees {
     /// Stores the tree roots and counters in `root`.
     pub fn store(&self, root: &mut RootBlock) {
         self.free.store(root);
+        root.settings = SettingsRecord::new(self.settings.as_ref());
         root.manifest = self.manifest.root();
         root.clients = self.clients.root();
         root.loans = self.loans.root();

@@ -44,6 +44,7 @@ fn slot_record(slot: Slot, state: State, host: HostId) -> SlotRecord {
         endpoint: (state == State::Listening).then_some(at),
         leaving: false,
         vacant: false,
+        published: None,
     }
 }
 

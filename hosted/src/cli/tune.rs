@@ -9,6 +9,7 @@ use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
 use clap::Args;
+use outrider_core::format::features::{INCOMPAT_ACLS, INCOMPAT_JOURNALS};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
@@ -104,7 +105,9 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     };
     let Options { lease_ms, recovery_ms, io_lifetime_ms, acls, journals, .. } = *options;
     let label = options.label.map(|label| label.0);
-    let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, acls, journals };
+    let bit = |is_set, bit| if is_set { bit } else { 0 };
+    let features = bit(acls, INCOMPAT_ACLS) | bit(journals, INCOMPAT_JOURNALS);
+    let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, features };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits && !options.redundancy {
         return wrong("no change was requested; see outrider tune --help");

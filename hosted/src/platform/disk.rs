@@ -61,6 +61,7 @@ pub enum Access {
 /// An open file or block device. Submitted requests are queued, so that adjacent ones can be
 /// merged, until they are [started](Self::start).
 pub struct FileDevice {
+    file: Arc<File>,
     blocks: u64,
     waker: Waker,
     /// File data that the mount's I/O workers have yet to write.
@@ -107,10 +108,11 @@ impl FileDevice {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
         let ring = Ring::new(Arc::clone(&file), blocks);
-        let threads = Threads::new(file, waker.clone(), Arc::clone(&write_behind))?;
+        let threads = Threads::new(Arc::clone(&file), waker.clone(), Arc::clone(&write_behind))?;
         let (queued, ready) = (Requests::new(), VecDeque::new());
         let (outstanding, overlay) = (0, None);
         Ok(FileDevice {
+            file,
             blocks,
             waker,
             write_behind,
@@ -172,6 +174,12 @@ impl FileDevice {
 
 impl BlockDevice<'static> for FileDevice {
     fn blocks(&self) -> u64 {
+        self.blocks
+    }
+
+    fn measure(&mut self) -> u64 {
+        // A device that cannot be measured fails its transfers too, which report the error.
+        self.blocks = count_blocks(&self.file).unwrap_or(self.blocks);
         self.blocks
     }
 

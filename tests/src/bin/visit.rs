@@ -18,7 +18,8 @@ use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
-    ClientAnswer, ClientRequest, HeldLocks, InoSet, Outcome, ServerAnswer, ServerRequest, Statfs,
+    ClientAnswer, ClientRequest, HeldLocks, InoSet, Outcome, Readiness, ServerAnswer,
+    ServerRequest, Statfs,
 };
 use outrider_core::format::{BLOCK_BYTES, Block, ClientId, Term};
 use outrider_core::net::{
@@ -237,6 +238,12 @@ impl Visitor {
                         ClientAnswer::Recover(HeldLocks::new(&[]).expect("none are in order"))
                     }
                     ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
+                    // It never accesses the device.
+                    ServerRequest::SettingsNotify(_) => ClientAnswer::SettingsNotify(Readiness {
+                        device_blocks: u64::MAX,
+                        features_known: u64::MAX,
+                        objection: None,
+                    }),
                     ServerRequest::Recall => ClientAnswer::Recall(0),
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),

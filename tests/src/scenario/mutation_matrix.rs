@@ -59,6 +59,9 @@
 //!   [`Mutant::PermissionsOutliveAcl`]: no volume is repaired there.
 //! * [`Mutant::RepairRootBeforeFlush`], [`Mutant::RepairAdoptsDeadRun`],
 //!   [`Mutant::RepairReplaysCommittedEntry`]: no repair runs there.
+//! * [`Mutant::FieldsBeforeBit`], [`Mutant::UnknownRootIsTorn`], [`Mutant::GrowBeforeAllSee`],
+//!   [`Mutant::BoundRaisedLate`], [`Mutant::SpareBeforeCommit`], [`Mutant::OldSpareFreed`],
+//!   [`Mutant::SmallVoterLeads`]: each takes a change of the settings.
 //! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
 //! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
 //!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
@@ -133,6 +136,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
         | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::NO_FAULTS)),
+        Mutant::FieldsBeforeBit => (None, Detector::Test("fields_before_bit_caught")),
+        Mutant::UnknownRootIsTorn => (None, Detector::Test("unknown_root_is_torn_caught")),
+        Mutant::GrowBeforeAllSee => (None, Detector::Test("grow_before_all_see_caught")),
+        Mutant::BoundRaisedLate => (None, Detector::Test("bound_raised_late_caught")),
+        Mutant::SpareBeforeCommit => (None, Detector::Test("spare_before_commit_caught")),
+        Mutant::OldSpareFreed => (None, Detector::Test("old_spare_freed_caught")),
+        Mutant::SmallVoterLeads => (None, Detector::Test("small_voter_leads_caught")),
         Mutant::MergeSpaceUnowned => (server(20), Detector::Script(scripted::LOCAL_COMPACTION)),
         Mutant::PinIgnored => {
             (Some((&readers::SCENARIO, 20)), Detector::Script(scripted::READ_WHILE_WRITTEN))

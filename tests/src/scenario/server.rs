@@ -878,6 +878,8 @@ impl Mount {
                 | ServerAnswer::Holders(_)
                 | ServerAnswer::ReportBadBlock(_)
                 | ServerAnswer::ListBadBlocks(_)
+                | ServerAnswer::Configure(_)
+                | ServerAnswer::GetSettings(_)
                 | ServerAnswer::ScrubFinished
                 | ServerAnswer::Declare
                 | ServerAnswer::Pin(_) => {}

@@ -169,6 +169,8 @@ pub struct Machine {
     pub boots: u32,
     /// First block of its device on the disk. Machines share one device unless attached to a copy.
     pub device: BlockNo,
+    /// The size that it sees of the device, if that is not the whole disk.
+    pub visible_blocks: Option<u64>,
     region: Region,
 }
 
@@ -184,6 +186,7 @@ impl Machine {
             incarnation: None,
             boots: 0,
             device: BlockNo(0),
+            visible_blocks: None,
             region,
         }
     }

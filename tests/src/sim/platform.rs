@@ -627,4 +627,12 @@ impl Node<'static> for Platform {
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
         self.mount.send_bytes(stream)
     }
+
+    fn wants_device_size(&self) -> bool {
+        self.mount.wants_device_size()
+    }
+
+    fn set_device_size(&mut self, now: Instant, blocks: u64) {
+        self.mount.set_device_size(now, blocks);
+    }
 }

@@ -468,6 +468,11 @@ impl World {
         self.agenda.push(self.now.plus(how_long), WorldEvent::Boot { host, boots });
     }
 
+    /// Sets the size that a machine sees of the device. Its requests beyond that fail.
+    pub fn show_blocks(&mut self, host: HostId, blocks: u64) {
+        self.machines[usize::from(host.0)].visible_blocks = Some(blocks);
+    }
+
     /// Copies the first `blocks` blocks of the device and returns the copy's first block.
     /// [`Fault::DiskCopied`] refreshes the copy.
     pub fn copy_device(&mut self, blocks: u64) -> BlockNo {
@@ -686,7 +691,12 @@ impl World {
                 event.transfer(|event, _| incarnation.node.value_mut().handle(now, event));
             }
         }
-        let more = incarnation.node.value_mut().step(now);
+        let node = incarnation.node.value_mut();
+        let mut more = node.step(now);
+        if node.wants_device_size() {
+            node.set_device_size(now, machine.visible_blocks.unwrap_or(self.disk.blocks()));
+            more = More::Yes;
+        }
         self.execute_actions(host, false)?;
         let moved = self.move_bytes(host)?;
         self.plan_next(host, moved || more == More::Yes);
@@ -753,12 +763,16 @@ impl World {
         let World { now, disk, net, injector, trace, machines, .. } = self;
         let machine = &mut machines[usize::from(host.0)];
         let (incarnation, device) = (machine.incarnation.as_mut()?, machine.device);
+        let address = |blkno: &BlockNo| match machine.visible_blocks {
+            Some(blocks) if blkno.0 >= blocks => BlockNo(u64::MAX),
+            Some(_) | None => device.plus(blkno.0),
+        };
         match action.value() {
             Action::Block(request) => {
                 let command = match &request.op {
-                    BlockOp::Read(blkno, _) => Command::Read(device.plus(blkno.0)),
+                    BlockOp::Read(blkno, _) => Command::Read(address(blkno)),
                     BlockOp::Write(blkno, from) => {
-                        Command::Write(device.plus(blkno.0), Rc::new(Block::clone(from)))
+                        Command::Write(address(blkno), Rc::new(Block::clone(from)))
                     }
                     BlockOp::Flush => Command::Flush,
                     BlockOp::Discard(blkno, count) => {

@@ -51,6 +51,15 @@ pub enum Refusal {
     VolumeGone,
     /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
     InUse(Slot),
+    /// The volume has grown beyond the size that this host sees.
+    SmallDevice {
+        /// Blocks of the volume.
+        volume: u64,
+        /// Blocks of the device.
+        device: u64,
+    },
+    /// The volume's settings have these features, which this program does not support.
+    UnknownFeatures(u64),
 }
 
 /// Consecutive refusals of one kind of request after which the mount fails.

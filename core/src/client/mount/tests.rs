@@ -748,6 +748,7 @@ fn stopped(held: Term, vacant: bool) -> SlotRecord {
         endpoint: None,
         leaving: false,
         vacant,
+        published: None,
     }
 }
 

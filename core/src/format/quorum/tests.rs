@@ -35,6 +35,7 @@ fn golden_record(name: &str) -> Option<SlotRecord> {
         endpoint: Some(at("192.0.2.7:12345")),
         leaving: false,
         vacant: false,
+        published: None,
     };
     Some(match name {
         "blank" => return None,
@@ -209,6 +210,7 @@ fn slot_records() -> impl Strategy<Value = SlotRecord> {
                     .then_some(Endpoint { addr: ids.3.into(), port }),
                 leaving,
                 vacant: vacant && state == State::Stopped && held > 0,
+                published: None,
             }
         },
     )

@@ -151,6 +151,8 @@ pub const FEATURE_LOAN_PURPOSE: u64 = 16;
 pub const FEATURE_LARGE_LOCK_TABLES: u64 = 32;
 /// In [`Hello::features`]: the leader takes reports of bad blocks, and lists them.
 pub const FEATURE_BAD_BLOCKS: u64 = 64;
+/// In [`Hello::features`]: the leader changes the volume's settings, and mounts follow them.
+pub const FEATURE_SETTINGS: u64 = 1 << 7;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

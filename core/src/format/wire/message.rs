@@ -30,6 +30,7 @@ mod kind;
 mod lock;
 mod orphan;
 mod pin;
+mod settings;
 mod space;
 mod status;
 
@@ -48,6 +49,12 @@ pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
+#[cfg(test)]
+pub(super) use settings::samples as settings_samples;
+pub use settings::{
+    NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Readiness, ReadinessRecord,
+    Reason, SettingsNotice, SettingsNoticeRecord,
+};
 pub use space::{
     FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRecord, LoanRequest, LoanRequestRecord,
     ManifestRoot, Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow,
@@ -64,6 +71,7 @@ use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
+use crate::format::settings::Settings;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
 
@@ -116,6 +124,10 @@ messages! {
         /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks. Requires
         /// `FEATURE_HOLDERS`.
         Holders = 18, ONE.for_admin(), (query: HoldersRecord) -> (holders: FileLockList<'p>);
+        /// Changes the settings whose sequence number it names. Answered when that is durable, or
+        /// with the nodes that prevent it. Requires `FEATURE_SETTINGS`.
+        Configure = 19, ONE.term_scoped().for_admin(),
+            (wanted: Settings) -> (obstacles: ObstacleList<'p>);
         /// Reports a block that is corrupt or unreadable. Answered when the leader has checked it.
         /// Requires `FEATURE_BAD_BLOCKS`.
         ReportBadBlock = 20, ONE.term_scoped().for_admin(), (bad: BadBlock) -> (verdict: Verdict);
@@ -125,6 +137,8 @@ messages! {
         /// Reports that a scrub has read all metadata and reported all bad blocks. Requires
         /// `FEATURE_BAD_BLOCKS`.
         ScrubFinished = 22, SHARED.term_scoped().for_admin(), (scrub: ScrubRecord) -> ();
+        /// Requests the confirmed settings. Requires `FEATURE_SETTINGS`.
+        GetSettings = 23, SHARED.for_admin(), () -> (settings: Settings);
         /// Replaces the client's declaration of the files that it writes. Answered when it is
         /// durable. Sent only after a [`Kind::RetainedFiles`].
         Declare = 24, ONE, (files: FileRanges<'p>) -> ();
@@ -146,6 +160,10 @@ messages! {
         /// Delivers the results of file lock requests that had to wait, and recalls files. Sent
         /// only to clients that have requested file locks.
         FileLockNotify = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
+        /// Announces the confirmed settings, and any that are proposed. Requires
+        /// `FEATURE_SETTINGS`.
+        SettingsNotify = 134, ONE.term_scoped(),
+            (notice: SettingsNotice) -> (readiness: Readiness);
         /// Replaces the set of files that evicted clients may still write. Sent only on a volume
         /// with `INCOMPAT_DECLARATIONS`, before the lock messages that depend on it.
         RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();

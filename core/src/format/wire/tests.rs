@@ -186,6 +186,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     }
     vectors.insert("request declare", payload(&ClientRequest::Declare(files())));
     vectors.insert("answer declare", payload(&ServerAnswer::Declare));
+    vectors.extend(settings_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
@@ -266,6 +267,20 @@ fn server_answers(lent: PoolParts<'_>) -> [(&'static str, ServerAnswer<'_>); 21]
         ("answer reportbadblock", ServerAnswer::ReportBadBlock(Verdict::Recoverable)),
         ("answer listbadblocks", ServerAnswer::ListBadBlocks(BadBlockEntry::SAMPLE)),
         ("answer scrubfinished", ServerAnswer::ScrubFinished),
+    ]
+}
+
+fn settings_messages() -> [(&'static str, Vec<u8>); 6] {
+    use super::message::ObstacleList;
+    use super::message::settings_samples::{NOTICE, OBSTACLES, READINESS, SETTINGS};
+    let obstacles = ObstacleList::new(OBSTACLES).unwrap();
+    [
+        ("request configure", payload(&ClientRequest::Configure(SETTINGS))),
+        ("answer configure", payload(&ServerAnswer::Configure(obstacles))),
+        ("request getsettings", payload(&ClientRequest::GetSettings)),
+        ("answer getsettings", payload(&ServerAnswer::GetSettings(SETTINGS))),
+        ("request settingsnotify", payload(&ServerRequest::SettingsNotify(NOTICE))),
+        ("answer settingsnotify", payload(&ClientAnswer::SettingsNotify(READINESS))),
     ]
 }
 

@@ -71,6 +71,7 @@ fn slot_record(slot: usize, state: State, round: u64) -> SlotRecord {
         endpoint: (state == State::Listening).then_some(endpoint(slot)),
         leaving: false,
         vacant: false,
+        published: None,
     }
 }
 

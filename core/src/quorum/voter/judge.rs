@@ -37,6 +37,7 @@ impl Voter<'_> {
             Phase::Following { .. } | Phase::Leading(_) if self.is_leaving_scan_due() => {
                 Some(began)
             }
+            Phase::Leading(_) if self.known.wants_scan => Some(began),
             Phase::Following { claim_at } => {
                 let quiet = self.others().filter_map(|record| {
                     let active = record.state.is_active();
@@ -97,7 +98,8 @@ impl Voter<'_> {
 
     pub(super) fn on_scan(&mut self, now: Instant) {
         self.record_scan();
-        if let Some(refusal) = self.refusal() {
+        self.record_settings();
+        if let Some(refusal) = self.refusal().or_else(|| self.settings_refusal()) {
             self.refuse(now, refusal);
             return;
         }
@@ -256,6 +258,7 @@ impl Voter<'_> {
     fn better_reached(&self) -> Option<Slot> {
         let better = |record: &&SlotRecord| {
             record.mounts > self.mounts
+                && self.may_succeed(record)
                 && record.state != State::Stopped
                 && !self.scan.is_quiet(record.slot, &self.config.timing)
         };
@@ -266,7 +269,8 @@ impl Voter<'_> {
         if self.has_live_leader() {
             self.claims_failed = 0;
         }
-        if self.has_live_leader() || self.unknown_slot().is_some() || self.writes_failed > 0 {
+        let is_unfit = self.writes_failed > 0 || !self.may_claim();
+        if self.has_live_leader() || self.unknown_slot().is_some() || is_unfit {
             self.phase = Phase::Following { claim_at: None };
             return;
         }

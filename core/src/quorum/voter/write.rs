@@ -122,6 +122,7 @@ impl<'m> Voter<'m> {
         let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
         if !is_checked && !is_active(Mutant::WriteWithoutDeviceCheck) {
             self.writing = Writing::DeviceCheck(now);
+            self.known.wants_size = self.has_settings();
             self.device_check.begin(self.check_context());
             return self.poll_device_check();
         }
@@ -184,6 +185,7 @@ impl<'m> Voter<'m> {
             endpoint: self.leader_state().and_then(|leader| leader.endpoint),
             leaving: self.leaving,
             vacant: desired.state == State::Stopped && held != Term::NONE && held == self.vacated,
+            published: self.published(),
         }
     }
 

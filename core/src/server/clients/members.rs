@@ -5,6 +5,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::file_set::FileSet;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
+use crate::format::wire::message::Readiness;
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
@@ -85,6 +86,26 @@ pub(in crate::server) struct Member {
     pub(in crate::server) lent: u64,
     /// The state of the recall of its unused blocks.
     pub(in crate::server) recall: RecallState,
+    /// What it has been told about the settings.
+    pub(in crate::server) notices: Notices,
+}
+
+/// What a client has been told about the settings in this term, and its answer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::server) struct Notices {
+    /// It has greeted without support for notices.
+    pub(in crate::server) is_too_old: bool,
+    /// The version of the last notice since its last greeting; 0 if none.
+    pub(in crate::server) sent: u64,
+    /// Its answer to that notice.
+    pub(in crate::server) answer: Option<Readiness>,
+}
+
+impl Notices {
+    /// The client's answer to this version of the notice.
+    pub(in crate::server) fn answer_to(&self, version: u64) -> Option<Readiness> {
+        self.answer.filter(|_| self.sent == version)
+    }
 }
 
 /// The state of the recall of a client's unused blocks.
@@ -166,6 +187,7 @@ impl Member {
             compactions: RemoteCompactions::default(),
             lent: 0,
             recall: RecallState::Unknown,
+            notices: Notices::default(),
         }
     }
 }

@@ -32,7 +32,8 @@ impl Server<'_> {
         let members = is_due.then_some(&mut self.leader.clients.members)?;
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;
-        let mut cx = Context { store, pins, scratch, volume_blocks: self.config.volume.blocks() };
+        let volume_blocks = store.volume().blocks();
+        let mut cx = Context { store, pins, scratch, volume_blocks };
         let stepped = replay.step(&mut cx, member, payload);
         let client = *client;
         let unreadable = match stepped {

@@ -110,12 +110,20 @@ impl Server<'_> {
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(in crate::server) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
+        self.note_settings_support(stream, client);
+        if self.lacks_settings(stream) {
+            return self.sessions.refuse(now, stream, ErrorCode::BadFeature);
+        }
         if !self.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
         }
         let greeted = self.leader.locks.cluster.server.handle_greeting(client);
         match greeted {
-            Ok(()) => drop(self.sessions.admit(now, stream, client)),
+            Ok(()) => {
+                // If admission fails, the connection has been refused with a reason.
+                let _ = self.sessions.admit(now, stream, client);
+                self.send_notices();
+            }
             // The locks of departed clients are still being released.
             Err(GreetingError::Full) => self.sessions.refuse(now, stream, ErrorCode::Busy),
             Err(GreetingError::Departed) => self.sessions.refuse(now, stream, ErrorCode::Evicted),

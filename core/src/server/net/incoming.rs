@@ -117,6 +117,7 @@ impl Server<'_> {
                     Ok(())
                 }
                 Some(_) => Err(ErrorCode::Evicted),
+                None if self.lacks_settings(stream) => Err(ErrorCode::BadFeature),
                 None => self.begin_greeting(stream, greeting),
             };
         };
@@ -232,6 +233,10 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_fence_request(session, ticket, &request);
             }
+            ClientRequest::Configure(wanted) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_configure(now, (session, ticket), &wanted);
+            }
             ClientRequest::ReportBadBlock(bad) => {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_bad_block_report(now, session, ticket, bad);
@@ -263,6 +268,9 @@ impl Server<'_> {
             ClientRequest::ScrubFinished(scrub) => {
                 self.on_scrub_finished(now, scrub);
                 Outcome::Done(ServerAnswer::ScrubFinished)
+            }
+            ClientRequest::GetSettings => {
+                Outcome::Done(ServerAnswer::GetSettings(*self.config.volume.settings()))
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
@@ -350,8 +358,10 @@ impl Server<'_> {
         let Some(Incoming::Answer(name, outcome)) = self.sessions.head(session) else { return };
         let (error, held) = (outcome.error(), parse_held(&outcome));
         let (mut used, mut returned) = (None, 0);
+        let mut readiness = None;
         match outcome {
             Outcome::Done(ClientAnswer::InUse(inos)) => used = Some(inos),
+            Outcome::Done(ClientAnswer::SettingsNotify(answer)) => readiness = Some(answer),
             Outcome::Done(ClientAnswer::Recall(blocks)) => returned = blocks,
             Outcome::Done(_) | Outcome::Failed(..) => {}
         }
@@ -367,6 +377,9 @@ impl Server<'_> {
             Kind::Compact => {
                 self.on_compact_answer(now, client, name, error);
                 Ok(())
+            }
+            Kind::SettingsNotify => {
+                readiness.map(|answer| self.on_readiness(client, answer)).ok_or(ProtocolViolation)
             }
             Kind::Recall => {
                 self.on_recalled(now, client, returned);

@@ -183,6 +183,7 @@ impl Server<'_> {
             | Work::Declare
             | Work::Farewell
             | Work::UpdateRecord(_)
+            | Work::Configure
             | Work::PickCompaction
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
@@ -208,6 +209,7 @@ impl Server<'_> {
                 self.on_corrupt_block(now, index);
             }
             Work::CheckBlock
+            | Work::Configure
             | Work::Greet { .. }
             | Work::Loan
             | Work::Transaction { .. }
@@ -246,6 +248,8 @@ impl Server<'_> {
             Work::FreeQuarantined { .. } => self.fenced_leaders(),
             _ => FencedLeaders::NONE,
         };
+        let is_change = matches!(self.leader.requests.table.slots[index].work, Work::Configure);
+        let proposal = is_change.then(|| self.accepted_proposal()).flatten();
         let error_if_full =
             if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
         let Server { leader, store, config, counters, bad_blocks, .. } = self;
@@ -257,7 +261,8 @@ impl Server<'_> {
             &mut table.slots[index];
         let client = *client;
         let scratch = scratch.as_deref_mut().expect("carved");
-        let mut cx = Context { store, pins, scratch, volume_blocks: config.volume.blocks() };
+        let volume_blocks = store.volume().blocks();
+        let mut cx = Context { store, pins, scratch, volume_blocks };
         let payload = &payload[..*payload_len];
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
@@ -265,6 +270,10 @@ impl Server<'_> {
             Work::DrainFreed => drain.step(&mut cx, counters),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
             Work::CheckBlock => bad_blocks.step(&mut cx),
+            Work::Configure => {
+                cx.store.configure(&proposal.ok_or(Halt::Refuse(ErrorCode::Busy))?, cx.pins)?;
+                Ok(Progress::Done)
+            }
             Work::PickCompaction => planner.run(&mut cx, members, local.inputs()),
             Work::LocalCompaction => {
                 let progress = local.run(&mut cx)?;
@@ -407,6 +416,7 @@ impl Server<'_> {
                 return self.on_machine_id_cleared(client);
             }
             Work::CheckBlock => return self.on_block_checked(now),
+            Work::Configure => return self.on_configured(Ok(())),
             Work::LocalCompaction => return self.on_merged(now, index),
             Work::PickCompaction => return self.on_planned(now),
             Work::Compacted { failed } => {
@@ -456,6 +466,7 @@ impl Server<'_> {
                 self.events.push(ServerEvent::ClientsNotLoaded(error));
                 self.end_term();
             }
+            Work::Configure => self.on_configured(Err(error)),
             Work::CheckBlock => unreachable!("a check ends with a finding"),
             Work::DrainFreed => self.leader.requests.drain.on_refused(),
             // These are retried, or end by themselves.
@@ -575,6 +586,7 @@ impl Server<'_> {
         self.emit(now, TraceEvent::CommitConfirmed { commit });
         self.store.confirm(commit);
         self.voter.commit_confirmed(commit);
+        self.confirm_settings(now, matches!(self.phase, Phase::TakingOver(_)));
         self.transfers.retries_left = RETRIES_MAX;
         self.counters.commits += 1;
         let root = self.manifest_root();

@@ -31,6 +31,8 @@ pub(in crate::server) enum Work {
     FreeQuarantined { from: QuarantineKey },
     /// Checks a block that may be bad.
     CheckBlock,
+    /// Commits a change of the settings.
+    Configure,
     /// Picks the next compaction.
     PickCompaction,
     /// Runs the local compaction.

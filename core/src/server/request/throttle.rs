@@ -31,6 +31,7 @@ impl Server<'_> {
             | Work::DrainFreed
             | Work::FreeQuarantined { .. }
             | Work::CheckBlock
+            | Work::Configure
             | Work::LocalCompaction
             | Work::PickCompaction
             | Work::Compacted { .. }

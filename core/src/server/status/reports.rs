@@ -24,7 +24,7 @@ fn ms(time: Duration) -> u32 {
 
 impl Server<'_> {
     pub(in crate::server) fn statfs(&self) -> ServerAnswer<'static> {
-        let (trees, blocks) = (&self.store.trees, self.config.volume.blocks());
+        let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.state == MemberState::Mounted;
         let lent: u64 = self

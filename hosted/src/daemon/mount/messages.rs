@@ -41,6 +41,14 @@ fn refusal(refusal: Refusal) -> String {
              own: outrider tune -Q 0,ADDR,PORT --fenced any",
             SocketAddr::from(at)
         ),
+        Refusal::SmallDevice { volume, device } => format!(
+            "the volume has {volume} blocks, but the device has only {device} here; rescan the \
+             device on this host, and mount again"
+        ),
+        Refusal::UnknownFeatures(bits) => format!(
+            "the volume has features that this version does not support ({}); upgrade this host",
+            crate::volume::features::names(bits).join(", ")
+        ),
         Refusal::InUse(slot) => format!(
             "the device is in use by the server of slot {slot}, and -o snapshot needs a device \
              that does not change; mount without that option, or mount another copy"

@@ -13,7 +13,7 @@ use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
-    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, Statfs, Verdict,
+    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, SettingsNotice, Statfs, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::client::Reply;
@@ -43,6 +43,7 @@ enum Received {
     Answer(Answer),
     /// A lock grant, revoke or refusal.
     Lock(LockNotify),
+    Settings(SettingsNotice),
 }
 
 /// The answer to a request from the server.
@@ -177,6 +178,7 @@ impl<'m> Mount<'m> {
                     Received::Answer(Answer::RetainedFiles)
                 }
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
+                ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
                 ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
                 ServerRequest::InUse(inos) => {
                     let mut used = InoSet::default();
@@ -200,6 +202,10 @@ impl<'m> Mount<'m> {
                 self.on_lock_message(now, &notify)?;
                 let done = Outcome::Done(ClientAnswer::LockNotify);
                 let _ = self.link.leader.session.answer(ticket, &done);
+                return Ok(true);
+            }
+            Received::Settings(notice) => {
+                self.on_notice(now, ticket, &notice);
                 return Ok(true);
             }
             Received::Handled => {}

@@ -1,0 +1,64 @@
+//! The incompatible features of a volume: their bits, their names, and how each is enabled.
+//!
+//! # Invariants
+//!
+//! * A feature is never disabled.
+//! * A program that does not know a feature of a volume neither reads nor writes that volume.
+
+/// Incompatible feature: access control lists, which every mount enforces, and extended attributes
+/// of 64 KiB.
+pub const INCOMPAT_ACLS: u64 = 1;
+/// Incompatible feature: client journals, which hold changes that are not yet in any root.
+pub const INCOMPAT_JOURNALS: u64 = 1 << 4;
+/// Incompatible feature: roots and quorum blocks hold the [settings](super::settings) that change
+/// while the volume is in use.
+pub const INCOMPAT_SETTINGS: u64 = 1 << 5;
+/// Incompatible feature: redundant metadata. Runs have a parity block, and tree nodes and roots
+/// have a second copy.
+pub const INCOMPAT_REDUNDANCY: u64 = 1 << 6;
+/// Incompatible feature: clients declare the files that they write, and only these wait when a
+/// client is evicted.
+pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
+
+/// An incompatible feature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Feature {
+    /// Its mask in `incompat`.
+    pub bit: u64,
+    /// Its name in commands and reports.
+    pub name: &'static str,
+    /// It can be enabled while the volume is in use.
+    pub is_online: bool,
+    /// New volumes have it.
+    pub is_default: bool,
+}
+
+/// The supported features, by ascending bit.
+pub const FEATURES: &[Feature] = &[
+    // The kernel learns of access control lists only when it mounts.
+    Feature { bit: INCOMPAT_ACLS, name: "acls", is_online: false, is_default: true },
+    Feature { bit: INCOMPAT_JOURNALS, name: "journals", is_online: true, is_default: true },
+    Feature { bit: INCOMPAT_SETTINGS, name: "settings", is_online: true, is_default: true },
+    // Every tree node must be rewritten.
+    Feature { bit: INCOMPAT_REDUNDANCY, name: "redundancy", is_online: false, is_default: true },
+    Feature { bit: INCOMPAT_DECLARATIONS, name: "declarations", is_online: true, is_default: true },
+];
+
+/// The supported features. A volume with any other cannot be used.
+pub const INCOMPAT_KNOWN: u64 = mask(false, false);
+/// The features that can be enabled while a volume is in use.
+pub const INCOMPAT_ONLINE: u64 = mask(true, false);
+/// The features of a new volume.
+pub const INCOMPAT_DEFAULT: u64 = mask(false, true);
+
+const fn mask(only_online: bool, only_default: bool) -> u64 {
+    let (mut mask, mut index) = (0, 0);
+    while index < FEATURES.len() {
+        let feature = &FEATURES[index];
+        if (feature.is_online || !only_online) && (feature.is_default || !only_default) {
+            mask |= feature.bit;
+        }
+        index += 1;
+    }
+    mask
+}

@@ -1,0 +1,81 @@
+//! The rules of each setting: which changes are valid, which nodes prevent one, and what the leader
+//! does after one.
+
+use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
+use crate::format::quorum::Slot;
+use crate::format::settings::Settings;
+use crate::format::wire::ErrorCode;
+use crate::format::wire::message::{NodeId, Obstacle, Reason};
+use crate::mutant::{Mutant, is_active};
+use crate::server::Server;
+use crate::server::clients::members::{Member, MemberState};
+use outrider_hal::Instant;
+
+/// Checks that `new` may follow `old`, whatever the nodes are.
+pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), ErrorCode> {
+    if new.features & !old.features & !INCOMPAT_ONLINE != 0 {
+        return Err(ErrorCode::BadFeature);
+    }
+    let is_valid = new.features & INCOMPAT_SETTINGS != 0
+        && old.features & !new.features == 0
+        && new.blocks >= old.blocks
+        && new.voters == old.voters;
+    if is_valid { Ok(()) } else { Err(ErrorCode::Invalid) }
+}
+
+/// The reason and the detail of an obstacle, if a node with this device and program is one.
+fn shortfall(proposed: &Settings, blocks: u64, features_known: u64) -> Option<(Reason, u64)> {
+    match proposed.features & !features_known {
+        0 if blocks >= proposed.blocks || is_active(Mutant::GrowBeforeAllSee) => None,
+        0 => Some((Reason::SMALL_DEVICE, blocks)),
+        unknown => Some((Reason::TOO_OLD, unknown)),
+    }
+}
+
+impl Server<'_> {
+    /// The reason why this client prevents the change, if it does.
+    pub(super) fn mount_obstacle(&self, member: &Member, proposed: &Settings) -> Option<Obstacle> {
+        match member.state {
+            MemberState::Greeting | MemberState::Mounted => {}
+            // It gets no further root, lock or loan.
+            MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => return None,
+        }
+        let (reason, detail) = match member.notices.answer_to(self.leader.settings.notice) {
+            _ if member.notices.is_too_old => (Reason::TOO_OLD, INCOMPAT_SETTINGS),
+            None => (Reason::NO_ANSWER, 0),
+            Some(answer) => shortfall(proposed, answer.device_blocks, answer.features_known)
+                .or(answer.objection.map(|reason| (reason, 0)))?,
+        };
+        Some(Obstacle { node: NodeId::Client(member.client), reason, detail })
+    }
+
+    /// The reason why the voter in this slot prevents the change, if it does. A voter that is not
+    /// running learns of the change when it starts.
+    pub(super) fn voter_obstacle(&self, slot: Slot, proposed: &Settings) -> Option<Obstacle> {
+        // Without the feature, the quorum blocks say nothing about their writers.
+        if !self.config.volume.has_settings() {
+            return None;
+        }
+        let is_own = slot == self.config.slot;
+        let record = if is_own { self.voter.view(slot).record() } else { self.voter.running(slot) };
+        let (reason, detail) = match record?.published {
+            None => (Reason::NO_ANSWER, 0),
+            Some(published) => {
+                // Only a larger size depends on the device: a voter with a small one stands by.
+                let grows = proposed.blocks > self.config.volume.blocks();
+                let blocks = published.device_blocks.filter(|_| grows).unwrap_or(u64::MAX);
+                shortfall(proposed, blocks, published.features_known)?
+            }
+        };
+        Some(Obstacle { node: NodeId::Voter(slot), reason, detail })
+    }
+
+    /// Called when `config.volume` has got the settings of a confirmed commit: after each change,
+    /// and after the first commit of each term, before the client records are loaded.
+    pub(super) fn on_settings_confirmed(&mut self, _now: Instant, old: &Settings) {
+        if self.config.volume.blocks() > old.blocks {
+            // A compaction that lacked space may now have it.
+            self.leader.compactions.planner.on_changed();
+        }
+    }
+}

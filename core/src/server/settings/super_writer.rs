@@ -1,0 +1,113 @@
+//! The leader's I/O on the super block and its spare.
+//!
+//! # Invariants
+//!
+//! * All leaders write the same bytes to a given block, and no such block is ever freed. So a late
+//!   or repeated write is harmless.
+//! * The spare is durable before the super block is written, so it is never the older.
+//! * A failed flush ends the term: it may have reported the loss of a commit's write.
+
+use crate::arena::{Arena, ArenaFull};
+use crate::error::Error;
+use crate::format::layout::SUPER_BLKNO;
+use crate::server::Server;
+use outrider_hal::{Block, BlockNo, BlockOp, Completion};
+
+/// A job, with the address of the spare super block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Job {
+    /// Reads the block.
+    Probe(BlockNo),
+    /// Writes the spare.
+    Spare(BlockNo),
+    /// Writes the spare and the super block, with the feature `settings`.
+    Enable(BlockNo),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Read(BlockNo),
+    Write(BlockNo),
+    Flush,
+}
+
+impl Job {
+    fn step(self, number: u8) -> Option<Step> {
+        match (self, number) {
+            (Job::Probe(blkno), 0) => Some(Step::Read(blkno)),
+            (Job::Spare(blkno) | Job::Enable(blkno), 0) => Some(Step::Write(blkno)),
+            (Job::Spare(_), 1) | (Job::Enable(_), 1 | 3) => Some(Step::Flush),
+            (Job::Enable(_), 2) => Some(Step::Write(SUPER_BLKNO)),
+            _ => None,
+        }
+    }
+}
+
+/// Runs one job at a time, with one request in flight.
+pub(super) struct SuperWriter<'m> {
+    block: Option<&'m mut Block>,
+    /// The job, and the number of its next step.
+    job: Option<(Job, u8)>,
+    is_in_flight: bool,
+}
+
+impl<'m> SuperWriter<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<SuperWriter<'m>, ArenaFull> {
+        Ok(SuperWriter { block: arena.one(Block::ZERO)?, job: None, is_in_flight: false })
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.job.is_none()
+    }
+
+    pub(super) fn begin(&mut self, job: Job) {
+        self.job = Some((job, 0));
+    }
+
+    /// Drops the job at the end of a term. The next term begins after its request has completed.
+    pub(super) fn cancel(&mut self) {
+        self.job = None;
+    }
+}
+
+impl<'m> Server<'m> {
+    /// Returns the writer's next request.
+    pub(in crate::server) fn poll_super_io(&mut self) -> Option<BlockOp<'m>> {
+        let writer = &mut self.leader.settings.writer;
+        let (job, number) = writer.job.filter(|_| !writer.is_in_flight)?;
+        let op = match job.step(number)? {
+            Step::Flush => BlockOp::Flush,
+            Step::Read(blkno) => BlockOp::Read(blkno, writer.block.take()?),
+            Step::Write(blkno) => {
+                let block = writer.block.take()?;
+                match job {
+                    Job::Enable(_) => self.config.volume.with_settings_enabled().seal(block, blkno),
+                    Job::Probe(_) | Job::Spare(_) => self.config.volume.seal(block, blkno),
+                }
+                BlockOp::Write(blkno, block)
+            }
+        };
+        writer.is_in_flight = true;
+        Some(op)
+    }
+
+    /// Handles the completion of that request.
+    pub(in crate::server) fn on_super_io(&mut self, done: Completion<'m>) {
+        let writer = &mut self.leader.settings.writer;
+        writer.is_in_flight = false;
+        let blkno = match done.op {
+            BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) => {
+                writer.block = Some(block);
+                Some(blkno)
+            }
+            _ => None,
+        };
+        let Some((job, number)) = writer.job.take() else { return };
+        match (done.result, blkno) {
+            (Ok(()), _) if job.step(number + 1).is_some() => writer.job = Some((job, number + 1)),
+            (Ok(()), _) => self.on_super_job(job, Ok(())),
+            (Err(_), Some(blkno)) => self.on_super_job(job, Err(blkno)),
+            (Err(error), None) => self.resign(Error::Io { blkno: BlockNo(0), error }),
+        }
+    }
+}
