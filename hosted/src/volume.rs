@@ -1,5 +1,6 @@
 //! Direct access to a volume's device, without a server: finding, opening and reading it.
 
+pub(crate) mod declarations;
 pub(crate) mod device;
 pub(crate) mod direct_device;
 pub(crate) mod exclusive;

@@ -127,7 +127,7 @@ class Volume:
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 6: parity blocks, and mirrors of nodes and roots.
-        demand(incompat & ~0x51 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x151 == 0, f"unknown features {incompat:#x}")
         crc_seed, reserved = struct.unpack_from("<II", data, 160)
         demand(reserved == 0 and not any(data[424:]), "super: reserved bytes")
         (ring,) = struct.unpack_from("<Q", data, 416)
@@ -307,6 +307,13 @@ class Volume:
         demand(sum(blocks for blocks, _ in free) == root["free_blocks"], "free_blocks")
         for kind, name in ((4, "clients"), (6, "open_seqs")):
             counts[name] = sum(1 for _ in self.items(trees[name], kind))
+        for key, value in self.items(trees["clients"], 4):
+            if key[8] == 3:
+                demand(len(value) % 16 == 0 and len(value) <= 512, "a declaration's length")
+                after = -1
+                for first, last in struct.iter_unpack("<QQ", value):
+                    demand(after < first <= last, "a declaration's order")
+                    after = last + 1
         for kind, name in ((5, "loans"), (7, "freed"), (8, "quarantine")):
             counts[name] = 0
             for key, value in self.items(trees[name], kind):

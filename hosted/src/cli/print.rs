@@ -12,6 +12,7 @@ use super::output;
 use crate::admin::pin::RootPin;
 use crate::failure::{Failure, USAGE};
 use crate::size;
+use crate::volume::declarations;
 use crate::volume::device::{DeviceReader, corruption_name, uuid};
 use crate::volume::journals;
 use crate::volume::reader::{RingBlock, Run, Volume, whole};
@@ -298,10 +299,13 @@ impl Volume {
         let root = self.newest_root()?;
         let fields = root.fields();
         let mut clients = Vec::new();
+        let declared = declarations::read(self, &root)?;
         self.each(&fields.clients, 4, &mut |key, value| {
             let key = whole::<ClientKey>(key)?;
             if key.part == ClientPart::Client as u8 {
-                clients.push(show_client(key, whole::<ClientRecord>(value)?));
+                let mut client = show_client(key, whole::<ClientRecord>(value)?);
+                client["declared"] = json!(declared.get(&key.client.get()));
+                clients.push(client);
             }
             Ok(())
         })?;

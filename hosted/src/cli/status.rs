@@ -7,6 +7,7 @@
 
 mod bad_blocks;
 pub(super) mod names;
+mod retained;
 mod show;
 mod verdict;
 mod version;
@@ -30,6 +31,7 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use outrider_hosted::sys::host::{self, show_id};
+use retained::Retained;
 use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -112,7 +114,11 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let slowest_read = reader.slowest_read();
     let volume = Volume { device: reader, super_block };
     let unservable = answer.is_err().then(|| bad_blocks::unservable(&device, &volume)).flatten();
+    // Unreadable records are reported as a bad block; the clients are still shown as evicted.
+    let retained = answer.as_ref().ok().map(|answer| Retained::read(&volume, &answer.clients));
+    let retained = retained.and_then(Result::ok).unwrap_or_default();
     let observations = Observations {
+        retained: &retained,
         unservable: unservable.as_deref(),
         device: &device,
         leader: answer.as_ref().map_err(|_| &why[..]),
@@ -166,6 +172,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&target.device, &super_block)?,
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
+        "retained": retained.iter().map(Retained::value).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });

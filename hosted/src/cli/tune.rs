@@ -35,7 +35,7 @@ pub(crate) struct Options {
     /// The recovery window in milliseconds: at least two leases plus 9000. See mkfs.
     #[arg(long, value_name = "MS")]
     recovery_ms: Option<u32>,
-    /// How long an evicted but unfenced client keeps its write locks, in milliseconds.
+    /// How long others wait to change the files of an evicted but unfenced client, in milliseconds.
     /// Must exceed the longest time that a write can be in flight. Servers use their device's
     /// timeout if that is longer.
     #[arg(long, value_name = "MS")]

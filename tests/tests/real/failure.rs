@@ -11,4 +11,5 @@ pub(crate) mod host_locks;
 pub(crate) mod journals;
 pub(crate) mod mount_process;
 pub(crate) mod no_server;
+mod retained;
 pub(crate) mod shutdown;

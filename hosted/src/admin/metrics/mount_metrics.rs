@@ -115,6 +115,10 @@ impl MountMetrics {
             };
             page.gauge(family, help, &[(&[], *value)]);
         }
+        for (.., value) in groups.iter().filter(|(of, ..)| *of == "retained") {
+            let help = "Requests that wait because an evicted client may still write their file";
+            page.gauge("outrider_mount_awaiting_fence", help, &[(&[], *value)]);
+        }
         let took = self.latencies.lines().filter_map(|line| {
             let mut words = line.split(' ');
             let operation = words.next()?;

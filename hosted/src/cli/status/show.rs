@@ -2,6 +2,7 @@
 
 use super::bad_blocks;
 use super::names::{Names, duration, plain};
+use super::retained;
 use super::verdict::{Observations, State, Verdict};
 use super::version::Version;
 use crate::admin::leader_status::LeaderStatus;
@@ -81,6 +82,7 @@ pub(super) fn page(
         mounts(&mut text, answer, &observations.names);
         waits(&mut text, answer);
     }
+    retained::show(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
     file_locks(&mut text, observations.mounts_here);
     if let Some(answer) = answer {

@@ -13,6 +13,7 @@
 
 use super::bad_blocks;
 use super::names::{Names, duration};
+use super::retained::Retained;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::size;
@@ -68,6 +69,8 @@ pub(super) struct Observations<'a> {
     /// The corruption that keeps any server from serving, if there is no leader.
     pub(super) unservable: Option<&'a str>,
     pub(super) voters: &'a [ServerSlot],
+    /// The files that evicted clients may still write.
+    pub(super) retained: &'a [Retained],
     /// This host's mounts.
     pub(super) mounts_here: &'a [LocalMount],
     /// The latency of the slowest block read.
@@ -293,8 +296,12 @@ fn unresponsive(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<S
 
 /// Evicted clients that are not fenced.
 fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let is_awaited =
-        |client: &&ClientStatusRecord| client.is_evicted() && client.blocks_quarantined.get() > 0;
+    let retained = |client: &ClientStatusRecord| {
+        observations.retained.iter().find(|files| files.client == client.client.get())
+    };
+    let is_awaited = |client: &&ClientStatusRecord| {
+        client.is_evicted() && (client.blocks_quarantined.get() > 0 || retained(client).is_some())
+    };
     let describe = |client: &ClientStatusRecord| {
         let name = observations.names.client(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
@@ -304,9 +311,10 @@ fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String
             1 => ". The fencing program has failed once".to_owned(),
             times => format!(". The fencing program has failed {times} times"),
         };
+        let writes = retained(client).map_or(String::new(), |it| format!(". {}", it.consequence()));
         format!(
             "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
-             off and run `outrider fenced {device} {number}`{failed}"
+             off and run `outrider fenced {device} {number}`{writes}{failed}"
         )
     };
     answer.clients.iter().filter(is_awaited).map(describe).collect()

@@ -88,7 +88,11 @@ pub(super) fn node_config(
         identity,
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),
         net: net::Timing::DEFAULT,
-        timing: ServerTiming { io_lifetime: lifetime.longest(), ..ServerTiming::of(volume) },
+        timing: ServerTiming {
+            io_lifetime: lifetime.longest(),
+            is_io_bounded: !lifetime.awaits_fence,
+            ..ServerTiming::of(volume)
+        },
         secret,
     })
 }

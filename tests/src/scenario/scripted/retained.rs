@@ -13,7 +13,7 @@ use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
-use crate::sim::world::World;
+use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{Mount, MountLimits, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr, WriteAt};
@@ -44,6 +44,25 @@ fn injector(root: &Rng) -> FaultInjector {
     FaultInjector::fixed(root, promise, survives, 1_000_000)
 }
 
+/// Kernels that complete every invalidation.
+struct Kernels;
+
+impl Workload for Kernels {
+    fn tick(&mut self, world: &mut World) -> Option<Duration> {
+        let is_due = |at: &Platform| !at.invalidations.is_empty();
+        for host in [WRITER, OTHER, THIRD] {
+            if world.guest(host).is_some_and(is_due) {
+                world.with(host, |at: &mut Platform, now| {
+                    while let Some(invalidation) = at.invalidations.pop_front() {
+                        at.mount.invalidated(now, &invalidation);
+                    }
+                });
+            }
+        }
+        Some(MILLI * 50)
+    }
+}
+
 /// Starts two servers and three mounts.
 fn start_on(
     (image, volume): (DiskImage, Super),
@@ -60,6 +79,7 @@ fn start_on(
         world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
     }
     world.add_checker(LateWriteChecker);
+    world.set_workload(Kernels);
     let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
     stage.boot()?;
     stage.await_state(THIRD, MountState::Mounted)?;

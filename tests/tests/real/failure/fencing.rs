@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// A volume in the file `v`, with the shortest recovery window.
-struct Volume(TempDir);
+pub(super) struct Volume(TempDir);
 
 /// A mount, killed and unmounted on drop.
-struct Mount(Process, PathBuf);
+pub(super) struct Mount(pub(super) Process, pub(super) PathBuf);
 
 impl Mount {
     /// Unmounts it.
-    fn stop(mut self) {
+    pub(super) fn stop(mut self) {
         assert!(Command::new("umount").arg(&self.1).status().unwrap().success());
         assert!(self.0.wait().success());
     }
@@ -34,7 +34,7 @@ impl Drop for Mount {
 }
 
 impl Volume {
-    fn make() -> Option<Volume> {
+    pub(super) fn make() -> Option<Volume> {
         Volume::make_with("11000")
     }
 
@@ -57,11 +57,11 @@ impl Volume {
         command
     }
 
-    fn outrider(&self, args: &[&str]) -> Output {
+    pub(super) fn outrider(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
     }
 
-    fn serve(&self, more: &[&str]) -> Process {
+    pub(super) fn serve(&self, more: &[&str]) -> Process {
         let mut server =
             Process::start(&mut self.command(&[&["server", "--slot", "0"], more, &["v"]].concat()));
         server.expect_line("listens at");
@@ -70,11 +70,11 @@ impl Volume {
 
     /// A mount that has written a file and has no watchdog, so that killing it simulates a host
     /// crash.
-    fn mount(&self) -> Mount {
+    pub(super) fn mount(&self) -> Mount {
         self.mount_with("at", &["-o", "nowatchdog"])
     }
 
-    fn mount_with(&self, name: &str, more: &[&str]) -> Mount {
+    pub(super) fn mount_with(&self, name: &str, more: &[&str]) -> Mount {
         let at = self.0.path().join(name);
         fs::create_dir_all(&at).unwrap();
         let args = [&["mount", "-f"], more, &["v", name]].concat();
@@ -93,7 +93,7 @@ impl Volume {
     }
 
     /// The ID of the only client.
-    fn client(&self) -> String {
+    pub(super) fn client(&self) -> String {
         let output = self.outrider(&["print", "--json", "v", "clients"]);
         let shown: Value = serde_json::from_slice(&output.stdout).unwrap();
         shown["clients"]["mounted"][0]["client"].to_string()
@@ -112,7 +112,7 @@ impl Volume {
         shown["super"]["generation"].take()
     }
 
-    fn assert_clean(&self) {
+    pub(super) fn assert_clean(&self) {
         let output = self.outrider(&["check", "v"]);
         assert!(output.status.success(), "{output:?}");
     }

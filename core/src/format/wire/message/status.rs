@@ -57,8 +57,8 @@ record! {
         blocks_quarantined: U64,
         /// For a mounted but disconnected client, milliseconds until its eviction; otherwise 0.
         awaited_ms: U32,
-        /// For an evicted client, milliseconds for which it keeps its write locks unless it is
-        /// fenced earlier; otherwise 0.
+        /// For an evicted client, milliseconds for which its declared files or its write locks are
+        /// retained unless it is fenced earlier, and the maximum for no limit; otherwise 0.
         locked_ms: U32,
         /// Number of failed attempts to fence the client in this term.
         fences_failed: U16,

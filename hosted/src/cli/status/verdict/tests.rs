@@ -81,6 +81,7 @@ fn verdict(
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
     let observations = Observations {
+        retained: &[],
         unservable: None,
         device,
         leader,
@@ -159,6 +160,7 @@ fn broken_local_mounts_are_reported() {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
         let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
         let verdict = evaluate(&Observations {
+            retained: &[],
             unservable: None,
             device: "/dev/sdb",
             leader: Ok(&answer),
