@@ -20,6 +20,22 @@ macro_rules! mutants {
 mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
+    /// A mount is exported with changes that are not committed.
+    ReloadBeforeCommit,
+    /// A reloaded mount numbers its loan requests from 1 again.
+    ReloadForgetsLoanNumber,
+    /// A reloaded mount numbers its journal entries from 1 again.
+    ReloadRenumbersEntries,
+    /// A reloaded mount keeps its handles, but does not count their inodes as in use.
+    ReloadForgetsOpenInodes,
+    /// A reloaded mount forgets the file locks that its programs hold.
+    ReloadForgetsFileLocks,
+    /// A reloaded mount forgets the calls that wait for a file lock.
+    ReloadForgetsWaiters,
+    /// A reloaded mount forgets what the kernel caches under its locks.
+    ReloadForgetsKernelCache,
+    /// A reloaded mount forgets the revocations in progress.
+    ReloadForgetsRevokes,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
     /// A root gets settings although the super block lacks the feature.

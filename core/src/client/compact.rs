@@ -200,6 +200,8 @@ pub struct Compactor<'m> {
     reported: Option<usize>,
     /// No further compaction is accepted.
     closed: bool,
+    /// None is accepted for now.
+    is_paused: bool,
     records: &'m mut [RunRecord],
     counters: Counters,
 }
@@ -251,6 +253,7 @@ impl<'m> Compactor<'m> {
             readiness: Readiness::Due,
             reported: None,
             closed: false,
+            is_paused: false,
             records: arena
                 .slice(OUTPUTS_MAX as u32, |_| RunRecord::new(&ManifestEntry::new_zeroed()))?,
             counters: Counters::default(),
@@ -292,6 +295,26 @@ impl<'m> Compactor<'m> {
         self.closed = true;
     }
 
+    /// Refuses new jobs and fails those that are merging, or accepts jobs again.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+        for job in self.jobs.iter_mut().filter(|job| is_paused && job.stage == Stage::Merging) {
+            job.fail(ErrorCode::Busy, &mut self.cache);
+        }
+    }
+
+    /// Whether the leader has acknowledged `CompactReady`.
+    #[must_use]
+    pub fn is_announced(&self) -> bool {
+        self.readiness == Readiness::Acknowledged
+    }
+
+    /// Takes over a predecessor's `CompactReady`. A second one could cross a request: the leader
+    /// would free that job's space while the job writes to it.
+    pub fn assume_announced(&mut self) {
+        self.readiness = Readiness::Acknowledged;
+    }
+
     fn cancel_all(&mut self) {
         for job in self.jobs.iter_mut().filter(|job| job.stage != Stage::Idle) {
             if job.stage != Stage::Cancelling {
@@ -320,6 +343,9 @@ impl<'m> Compactor<'m> {
     fn begin(&mut self, compact: &Compact<'_>) -> Result<(), ErrorCode> {
         if self.closed {
             return Err(ErrorCode::Stopping);
+        }
+        if self.is_paused {
+            return Err(ErrorCode::Busy);
         }
         if self.readiness == Readiness::Due || self.jobs.iter().any(|job| job.id == compact.id) {
             return Err(ErrorCode::Busy);

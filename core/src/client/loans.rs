@@ -75,6 +75,7 @@ use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
 use heapless::Vec;
 
+mod handover;
 mod named;
 mod runs;
 

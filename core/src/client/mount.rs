@@ -68,6 +68,7 @@ use crate::quota::LimitReached;
 use commit::Commit;
 use core::time::Duration;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
+use handover::Handover;
 use heapless::Deque;
 use link::Link;
 use locks::Locking;
@@ -81,6 +82,7 @@ use space::Space;
 mod commit;
 mod config;
 mod device;
+mod handover;
 mod limits;
 mod link;
 mod locks;
@@ -93,6 +95,7 @@ mod status;
 mod trace;
 
 pub use config::{MountConfig, MountTiming, StartError};
+pub use handover::Obstacle;
 pub use limits::{LimitsError, MountLimits};
 pub use shutdown::Refusal;
 pub use snapshot::SnapshotVolume;
@@ -167,6 +170,7 @@ pub struct Mount<'m> {
     commit: Commit,
     space: Space<'m>,
     shutdown: Shutdown,
+    handover: Handover,
     /// An unanswered notice of the settings, with its proposal.
     notice: Option<(Ticket, Option<Settings>)>,
     /// The substitute for a server, in a snapshot mount.
@@ -222,6 +226,7 @@ impl<'m> Mount<'m> {
             commit: Commit::default(),
             space: Space::carve(arena, &limits.compact(config.read_only), volume)?,
             shutdown: Shutdown::default(),
+            handover: Handover::default(),
             notice: None,
             snapshot: None,
             actions: Deque::new(),
@@ -426,6 +431,7 @@ impl<'m> Node<'m> for Mount<'m> {
         self.step_file_locks(now);
         if !self.has_ended() {
             self.step_signals(now);
+            self.step_handover(now);
             self.step_statfs(now);
             self.step_space(now);
         }
@@ -497,7 +503,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.report_timeout(),
             self.shutdown_timeout(),
             self.device_check_timeout(),
-            works
+            (works || self.has_inherited_lease())
                 .then_some(self.link.lease.until())
                 .filter(|_| !is_active(Mutant::AnswerAfterLease)),
         ];

@@ -273,6 +273,17 @@ impl<'m> Transactions<'m> {
         self.open.map(|open| if self.is_idle() { open } else { open.next() })
     }
 
+    /// The number of the last committed transaction.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Numbers transactions from `number + 1` on, as the successor of another process.
+    pub fn continue_from(&mut self, number: u64) {
+        self.number = number;
+    }
+
     /// All changes up to this local sequence number are durable.
     #[must_use]
     pub fn durable(&self) -> Seq {

@@ -113,6 +113,21 @@ impl<'m, const N: usize> Table<'m, N> {
         self.0.iter().map(|held| &held.lock)
     }
 
+    /// All locks, each with its user and whether it is still to be reported.
+    pub(super) fn records(&self) -> impl Iterator<Item = (&FileLock, u32, bool)> {
+        self.0.iter().map(|held| (&held.lock, held.user, held.is_unreported))
+    }
+
+    /// Adds one of another table's [`records`](Self::records).
+    pub(super) fn restore(
+        &mut self,
+        lock: &FileLock,
+        user: u32,
+        is_unreported: bool,
+    ) -> Result<(), Full> {
+        self.0.insert(Held { lock: *lock, user, is_unreported }).map(drop).ok_or(Full)
+    }
+
     fn conflicts_of_kind(&self, wanted: FileLock, kind: Kind) -> impl Iterator<Item = &FileLock> {
         let FileLock { file, owner, span, .. } = wanted;
         let keys = Key::Span(file, kind, 0)..=Key::Span(file, kind, span.last);

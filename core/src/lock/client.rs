@@ -56,6 +56,7 @@ use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod epochs;
+mod handover;
 pub mod kernel_cache;
 mod limits;
 mod messages;

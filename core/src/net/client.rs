@@ -36,6 +36,8 @@ use crate::format::{ClientId, Term};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{Instant, StreamId};
 
+mod handover;
+
 /// Sizes of a client's session and its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientSessionLimits {

@@ -53,6 +53,11 @@ impl<'m> ResendQueue<'m> {
         self.last = 0;
     }
 
+    /// Discards all messages. The next message gets the sequence number after `last`.
+    pub(super) fn continue_from(&mut self, last: u64) {
+        (self.len, self.last) = (0, last);
+    }
+
     /// Appends a message with the next sequence number.
     pub(super) fn append<'p, P: Payload<'p>>(
         &mut self,

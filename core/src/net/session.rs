@@ -207,6 +207,25 @@ impl<'m, S: Side> Session<'m, S> {
         self.peer_request_last = 0;
     }
 
+    /// The last message sent and received, and the last request made and received. `None` unless
+    /// these are the whole state: every message is answered and acknowledged.
+    pub(super) fn numbers(&self) -> Option<[u64; 4]> {
+        let last = self.queue.last();
+        (self.resend_queue_len() == 0 && self.taken_len == 0 && self.acked == last).then_some([
+            last,
+            self.received,
+            self.request_last,
+            self.peer_request_last,
+        ])
+    }
+
+    /// Makes an unused session continue from another's [`numbers`](Self::numbers).
+    pub(super) fn continue_from(&mut self, [last, received, request, peer_request]: [u64; 4]) {
+        self.queue.continue_from(last);
+        (self.acked, self.sent, self.sent_max, self.received) = (last, last, last, received);
+        (self.request_last, self.peer_request_last) = (request, peer_request);
+    }
+
     /// Lets `edit` change the unanswered requests of this kind before they are sent again.
     pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
         self.queue.edit_requests(kind, edit);

@@ -40,6 +40,7 @@ use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Endpoint, Instant};
 use readers::Readers;
+use reloads::{RELOADS, Reloads};
 use std::cell::RefCell;
 use std::mem::MaybeUninit;
 use std::net::Ipv6Addr;
@@ -50,6 +51,7 @@ use vanishing::CompactionCrashes;
 
 pub mod applications;
 pub mod readers;
+pub mod reloads;
 pub mod users;
 mod vanishing;
 
@@ -74,7 +76,7 @@ const TIMING: ServerTiming = ServerTiming {
 pub const SCENARIO: Scenario = Scenario {
     name: "mount",
     required_faults,
-    required_work: &[BEGUN, COMPLETED, LOST, EVICTED, ABANDONED],
+    required_work: &[BEGUN, COMPLETED, LOST, EVICTED, ABANDONED, RELOADS],
     goals: &[
         ("operations compared", 10_000_000),
         ("rounds linearizable", 10_000),
@@ -148,9 +150,14 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
     let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
+    let reloaded = reloads::Count::default();
+    world.add_checker(reloaded.clone());
+    let reloading = if Rng::new(seed).fork("reloads").below(2) == 0 { &mounts[..] } else { &[] };
+    let reloads = Reloads::new(reloading, limits, Rng::new(seed).fork("reload times"), reloaded);
     let applications = Applications::new(mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
-    let workloads = Workloads::new(vec![Box::new(users), Box::new(applications)]);
+    let workloads =
+        Workloads::new(vec![Box::new(users), Box::new(applications), Box::new(reloads)]);
     match strict {
         true => world.set_workload(workloads),
         false => {

@@ -352,6 +352,21 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::LoggedFreesLock => {
             (Some((&mount::SCENARIO, 20)), Detector::Script(journals::HANDED_OVER))
         }
+        Mutant::ReloadBeforeCommit => {
+            (Some((&mount::SCENARIO, 20)), Detector::Script(scripted::reloads::KEEPS_CHANGES))
+        }
+        Mutant::ReloadForgetsLoanNumber | Mutant::ReloadRenumbersEntries => {
+            (None, Detector::Script(scripted::reloads::KEEPS_CHANGES))
+        }
+        Mutant::ReloadForgetsOpenInodes => {
+            (None, Detector::Script(scripted::reloads::KEEPS_ORPHANS))
+        }
+        Mutant::ReloadForgetsFileLocks | Mutant::ReloadForgetsWaiters => {
+            (None, Detector::Script(scripted::reloads::KEEPS_FILE_LOCKS))
+        }
+        Mutant::ReloadForgetsKernelCache | Mutant::ReloadForgetsRevokes => {
+            (None, Detector::Script(scripted::reloads::KEEPS_KERNEL_CACHE))
+        }
         Mutant::ReplayUnverified => (None, Detector::Script(bad_blocks::JOURNAL_CORRUPT)),
         Mutant::BadBlockNotReportedAgain => {
             (None, Detector::Script(bad_blocks::WITHOUT_REDUNDANCY))

@@ -15,6 +15,7 @@ mod feeds;
 pub mod journals;
 mod kernel_cache;
 mod pages;
+pub mod reloads;
 pub mod retained;
 
 use crate::check::Violation;
@@ -98,6 +99,10 @@ pub const ALL: &[Script] = &[
     retained::NO_IO_TIMEOUT,
     retained::WITHOUT_DECLARATIONS,
     retained::FEW_DECLARATIONS,
+    reloads::KEEPS_CHANGES,
+    reloads::KEEPS_ORPHANS,
+    reloads::KEEPS_FILE_LOCKS,
+    reloads::KEEPS_KERNEL_CACHE,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,
     bad_blocks::TREES_HEALED,

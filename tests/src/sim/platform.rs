@@ -34,6 +34,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+pub mod reload;
+
 /// Size of a request buffer.
 pub const REQUEST_BUFFER_BYTES: usize = 1 << 17;
 /// Number of request buffers.
@@ -132,6 +134,8 @@ pub struct Platform {
     /// Cached blocks: read, and not written by this machine since.
     block_cache: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
     ids: u64,
+    /// New calls are held back, as during a reload.
+    pub holds_calls: bool,
     /// Number of upcoming flushes that fail.
     pub flushes_to_fail: u32,
     /// The calling thread of each kernel-checked call.
@@ -176,6 +180,7 @@ impl Platform {
             blocked: VecDeque::new(),
             block_cache: BTreeMap::new(),
             ids: 0,
+            holds_calls: false,
             flushes_to_fail: 0,
             threads: BTreeMap::new(),
             visibility: Visibility::Full,
@@ -279,7 +284,7 @@ impl Platform {
 
     fn submit_waiting(&mut self, now: Instant) {
         while let Some((id, call)) = self.waiting.pop_front() {
-            if self.request_buffers.is_empty() {
+            if self.request_buffers.is_empty() || self.holds_calls {
                 return self.waiting.push_front((id, call));
             }
             let forget = matches!(call.op, Op::Forget { .. });

@@ -15,6 +15,7 @@
 //! * Once [`settle`](World::settle) has begun, no fault is injected and every machine runs.
 
 pub mod checker;
+mod process;
 
 use self::checker::{Checker, Violation};
 use crate::sim::disk::{Command, Disk, DiskCompletion};

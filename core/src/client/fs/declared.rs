@@ -23,6 +23,7 @@
 
 use super::{Fs, OpAttempt, Stop, Wait};
 use crate::format::file_set::{FileRange, FileRanges, FileSet};
+use crate::format::handover::{ImportError, Sink, Tag, file_range, known};
 use crate::format::{Ino, Seq};
 use crate::lock::GROUP_KEYS;
 use crate::mutant::{Mutant, is_active};
@@ -118,6 +119,30 @@ impl Declared {
     /// Whether the leader's record may have files, so that periods need to end.
     pub(in crate::client) fn has_files(&self) -> bool {
         self.recorded.as_ref().is_some_and(|recorded| !recorded.is_empty())
+    }
+
+    /// Exports the declaration. No request is unanswered, and every write is flushed.
+    pub(in crate::client) fn export(&self, sink: &mut Sink<'_>) {
+        sink(Tag::Declarations, &[self.recorded.is_some().into()]);
+        for range in self.recorded.iter().flat_map(|files| files.ranges().records()) {
+            sink(Tag::Declared, &[range.first.get(), range.last.get()]);
+        }
+    }
+
+    /// Imports a [`Tag::Declarations`] record.
+    pub(in crate::client) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
+        let [is_recorded] = known(fields)?;
+        self.recorded = (is_recorded != 0).then_some(FileSet::EMPTY);
+        self.has_created = true;
+        Ok(())
+    }
+
+    /// Imports a [`Tag::Declared`] record. Its files count as written in the current period.
+    pub(in crate::client) fn import_range(&mut self, fields: &[u64]) -> Result<(), ImportError> {
+        let range = file_range(known(fields)?)?;
+        self.recorded.as_mut().ok_or(ImportError::Invalid)?.add_if_exact(range);
+        self.periods[self.current].files.add(range);
+        Ok(())
     }
 
     fn wanted(&self) -> FileSet {

@@ -22,6 +22,7 @@ use crate::format::wire::message::{FREED_MAX, USED_MAX};
 use crate::format::{BlockNo, Ino};
 use crate::mutant::{Mutant, is_active};
 use admission::Admission;
+use core::ops::Range;
 use need::{Need, Since};
 
 pub mod admission;
@@ -275,6 +276,21 @@ impl<'m> InoPool<'m> {
         true
     }
 
+    /// The free numbers of each lock group, and the directory that allocates from them.
+    pub(in crate::client) fn groups(&self) -> impl Iterator<Item = (Ino, Range<u64>)> {
+        self.groups.iter().filter(|it| !it.is_empty()).map(|it| (it.dir, it.next..it.end))
+    }
+
+    /// Adds one of another pool's groups. Returns whether there was room.
+    pub(in crate::client) fn restore_group(&mut self, dir: Ino, numbers: Range<u64>) -> bool {
+        let Some(group) = self.groups.iter_mut().find(|group| group.is_empty()) else {
+            return false;
+        };
+        *group = Group { dir, next: numbers.start, end: numbers.end, used: 0 };
+        self.spare += usize::from(dir == Ino(0));
+        true
+    }
+
     /// Number of lock groups that are not assigned to a directory.
     #[must_use]
     pub fn spare(&self) -> usize {
@@ -401,6 +417,11 @@ impl<'m> BlockPool<'m> {
     pub fn close(&mut self) {
         self.is_closed = true;
         self.runs.close();
+    }
+
+    /// The free blocks in the pool.
+    pub(in crate::client) fn free_extents(&self) -> &[Extent] {
+        self.free.extents()
     }
 
     /// Number of free blocks in the pool.

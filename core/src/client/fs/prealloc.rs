@@ -45,6 +45,10 @@ impl<'m> Prealloc<'m> {
         Ok(Prealloc { files, len: 0, to_trim: 0, to_scan: 0..0, found: None, is_running: false })
     }
 
+    pub(super) fn files(&self) -> &[Ino] {
+        &self.files[..self.len]
+    }
+
     fn position(&self, ino: Ino) -> Option<usize> {
         self.files[..self.len].iter().position(|file| *file == ino)
     }

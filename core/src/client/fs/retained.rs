@@ -18,6 +18,7 @@
 use super::{OpAttempt, Stop, Wait};
 use crate::format::Ino;
 use crate::format::file_set::FileSet;
+use crate::format::handover::{ImportError, Sink, Tag, file_range, known};
 use crate::format::key::FileBlock;
 use crate::lock::LockName;
 use crate::lock::client::LockClient;
@@ -89,6 +90,42 @@ impl Retained {
     /// Whether the kernel's clean pages must be dropped. Clears the flag.
     pub(in crate::client) fn poll_stale_pages(&mut self) -> bool {
         core::mem::take(&mut self.has_stale_pages)
+    }
+
+    /// Exports the set and its exemptions.
+    pub(in crate::client) fn export(&self, sink: &mut Sink<'_>) {
+        sink(Tag::Retention, &[self.since.0, self.older_since.0, self.has_pages.into()]);
+        for (is_older, files) in (0..).zip([&self.files, &self.older]) {
+            for range in files.ranges().records() {
+                sink(Tag::Retained, &[range.first.get(), range.last.get(), is_older]);
+            }
+        }
+        for empty in &self.empty {
+            sink(Tag::RetainedEmpty, &[empty.first.0, empty.last.0, empty.epoch.0]);
+        }
+    }
+
+    /// Imports one of those records.
+    pub(in crate::client) fn import(
+        &mut self,
+        tag: Tag,
+        fields: &[u64],
+    ) -> Result<(), ImportError> {
+        let [first, second, third] = known(fields)?;
+        match tag {
+            Tag::Retention => {
+                (self.since, self.older_since) = (Epoch(first), Epoch(second));
+                self.has_pages = third != 0;
+            }
+            Tag::Retained if third == 0 => self.files.add(file_range([first, second])?),
+            Tag::Retained => self.older.add(file_range([first, second])?),
+            Tag::RetainedEmpty => {
+                let empty = Empty { first: Ino(first), last: Ino(second), epoch: Epoch(third) };
+                self.empty.push_back(empty).map_err(|_| ImportError::Full)?;
+            }
+            _ => return Err(ImportError::Unknown),
+        }
+        Ok(())
     }
 
     /// Records that the kernel is given pages of this file.

@@ -32,6 +32,8 @@ use crate::list::{Link, List};
 use crate::mutant::{Mutant, is_active};
 use crate::quota::{Limit, LimitLog, LimitReached, Quota, Usage};
 
+mod handover;
+
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy)]

@@ -106,6 +106,16 @@ impl<'m> Writer<'m> {
         })
     }
 
+    pub(super) fn eviction_epoch(&self) -> Option<EvictionEpoch> {
+        self.eviction_epoch
+    }
+
+    /// Takes the eviction epoch block from a predecessor, instead of the first read.
+    pub(super) fn continue_with(&mut self, eviction_epoch: Option<EvictionEpoch>) {
+        self.eviction_epoch = eviction_epoch;
+        self.enter(Phase::Idle);
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         self.phase != Phase::Starting
     }

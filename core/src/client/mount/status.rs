@@ -116,10 +116,10 @@ impl Mount<'_> {
     }
 
     /// The expiry time of the lease; `None` unless the mount may submit I/O and return read
-    /// results.
+    /// results, or has just inherited the lease in a handover.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
-        self.may_submit().then_some(self.link.lease.until())
+        (self.may_submit() || self.has_inherited_lease()).then_some(self.link.lease.until())
     }
 
     /// Whether neither the mount nor the platform has a transfer in flight.

@@ -205,6 +205,32 @@ impl<'m> Requests<'m> {
         self.table.insert(request).expect("admission leaves room");
     }
 
+    /// All requests.
+    pub(super) fn all(&self) -> impl Iterator<Item = &Request> {
+        self.table.iter()
+    }
+
+    /// The number of requests for which a call waits.
+    pub(super) fn calls(&self) -> usize {
+        self.table.count(Key::Call(0)..=Key::Call(u64::MAX)) as usize
+    }
+
+    /// Whether any request has ended.
+    pub(super) fn has_answers(&self) -> bool {
+        let ended = Key::Next(Next::Answer, 0)..=Key::Next(Next::AnswerUnderLease, u64::MAX);
+        self.table.first(ended).is_some()
+    }
+
+    /// Numbers new requests from `number + 1` on.
+    pub(super) fn continue_from(&mut self, number: u64) {
+        self.number = number;
+    }
+
+    /// Adds a request of a predecessor, if there is room.
+    pub(super) fn restore(&mut self, request: Request) -> Option<()> {
+        self.table.insert(request).map(drop)
+    }
+
     pub(super) fn remove(&mut self, slot: u32) -> Request {
         self.table.remove(slot)
     }

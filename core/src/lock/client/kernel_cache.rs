@@ -113,6 +113,17 @@ impl CachedState {
         CachedState { since, lasting: Ttl::NOTHING, brief: Ttl::NOTHING, has_acls: false }
     }
 
+    /// The state as the fields of a handover record, without invalidations in progress.
+    pub(super) fn fields(&self) -> [u64; 4] {
+        [self.since.0, self.lasting.until.0, self.brief.until.0, self.has_acls.into()]
+    }
+
+    /// The inverse of [`fields`](Self::fields).
+    pub(super) fn of_fields([since, lasting, brief, has_acls]: [u64; 4]) -> CachedState {
+        let [lasting, brief] = [lasting, brief].map(|until| Ttl::until(Instant(until)));
+        CachedState { since: Instant(since), lasting, brief, has_acls: has_acls != 0 }
+    }
+
     fn clear(&mut self) {
         *self = CachedState::since(self.since);
     }

@@ -28,6 +28,10 @@ pub(super) struct Pages {
 impl Pages {
     pub(super) const NONE: Pages = Pages { mode: Mode::Null, readers: 0, is_invalidating: false };
 
+    pub(super) fn mode(&self) -> Mode {
+        self.mode
+    }
+
     pub(super) fn begin_read(&mut self, mode: Mode) {
         self.readers += 1;
         if !self.mode.covers(mode) {

@@ -18,7 +18,7 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{NameBuf, Op};
 use outrider_hal::Instant;
 
-const CACHING: HostId = HostId(1);
+pub(super) const CACHING: HostId = HostId(1);
 const CHANGER: HostId = HostId(2);
 
 /// The mount is partitioned from its server, which evicts it.
@@ -35,11 +35,16 @@ pub(super) fn caching_mount_leaves() -> Result<(), Violation> {
     changes_unseen(&mut world, file, until)
 }
 
-/// Returns a world with a file, and the time until which a kernel caches its entry and attributes.
-fn world_with_cached_entry(seed: u64) -> Result<(World, File, Instant), Violation> {
+/// The limits of a mount whose kernel caches entries.
+pub(super) fn caching_limits() -> MountLimits {
     let mut limits = MountLimits::small();
     limits.locks.ttl = platform::TIMING.lease / 10;
-    let mut world = mount::fault_free(seed, 2, limits);
+    limits
+}
+
+/// Returns a world with a file, and the time until which a kernel caches its entry and attributes.
+pub(super) fn world_with_cached_entry(seed: u64) -> Result<(World, File, Instant), Violation> {
+    let mut world = mount::fault_free(seed, 2, caching_limits());
     let is_mounted = |world: &World, host| {
         let platform = world.guest::<Platform>(host);
         platform.is_some_and(|at| at.mount.state() == MountState::Mounted)
@@ -66,7 +71,11 @@ fn lookup(world: &mut World) -> Result<Instant, Violation> {
 }
 
 /// Changes the file. The kernel's cache must have expired when the change completes.
-fn changes_unseen(world: &mut World, file: File, until: Instant) -> Result<(), Violation> {
+pub(super) fn changes_unseen(
+    world: &mut World,
+    file: File,
+    until: Instant,
+) -> Result<(), Violation> {
     change(world, file, 2)?;
     let now = world.clock(CACHING);
     if until <= now {

@@ -12,6 +12,7 @@
 use crate::client::mount::Mount;
 use crate::client::mount::ops::slots::Park;
 use crate::format::file_set::FileSet;
+use crate::format::handover::{ImportError, Sink, Tag};
 use crate::format::wire::message::ClientRequest;
 use crate::node::More;
 use core::time::Duration;
@@ -88,6 +89,28 @@ impl Mount<'_> {
         if self.fs.retained.replace(files, &mut self.locks) {
             self.ops.slots.wake(|park| *park == Park::Fence);
             self.restart_orphan_scan(now);
+        }
+    }
+
+    /// Exports the declaration and the retained files.
+    pub(in crate::client::mount) fn export_declarations(&self, sink: &mut Sink<'_>) {
+        if self.commit.declaration.is_enabled {
+            self.fs.declared.export(sink);
+            self.fs.retained.export(sink);
+        }
+    }
+
+    /// Imports one of those records.
+    pub(in crate::client::mount) fn import_declarations(
+        &mut self,
+        tag: Tag,
+        fields: &[u64],
+    ) -> Result<(), ImportError> {
+        self.commit.declaration.is_enabled = true;
+        match tag {
+            Tag::Declarations => self.fs.declared.import(fields),
+            Tag::Declared => self.fs.declared.import_range(fields),
+            _ => self.fs.retained.import(tag, fields),
         }
     }
 

@@ -100,6 +100,7 @@ impl Mount<'_> {
 
     fn is_transaction_awaited(&self) -> bool {
         self.commit.schedule.for_lock
+            || (self.is_handing_over() && self.has_uncommitted())
             || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
             || self.syncs_need_server()
     }

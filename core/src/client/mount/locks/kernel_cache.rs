@@ -27,6 +27,7 @@ use crate::client::mount::ops::slots::{Body, Park, Stage};
 use crate::client::mount::{Mount, context};
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, Request, WriteAt};
 use crate::format::Ino;
+use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
 use crate::lock::LockName;
 use crate::lock::client::kernel_cache::{BRIEF, Invalidation};
 use crate::lock::client::{Class, LockClient, OpId};
@@ -74,6 +75,21 @@ impl Locking<'_> {
     pub(in crate::client::mount) fn expect_retry(&mut self, now: Instant, pid: u32) {
         // While the list is full, every request counts as a possible retry.
         let _ = self.retries.0.push_back(StaleRetry { pid, at: now, from: None });
+    }
+
+    /// Exports the threads that have used their retry.
+    pub(in crate::client::mount) fn export_retries(&self, sink: &mut Sink<'_>) {
+        self.retries.0.iter().for_each(|it| sink(Tag::StaleRetry, &[it.pid.into(), it.at.0]));
+    }
+
+    /// Imports one of them.
+    pub(in crate::client::mount) fn import_retry(
+        &mut self,
+        fields: &[u64],
+    ) -> Result<(), ImportError> {
+        let [pid, at] = known(fields)?;
+        self.expect_retry(Instant(at), narrow(pid)?);
+        Ok(())
     }
 
     /// Handles a finished request. If it was a retry, its thread may get ESTALE again.
@@ -170,6 +186,9 @@ impl Mount<'_> {
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
     /// [`poll_answer`](Self::poll_answer).
     pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
+        if self.is_handing_over() {
+            return None;
+        }
         self.locks
             .poll_invalidation()
             .inspect(|invalidation| self.trace_invalidation_started(invalidation))

@@ -102,7 +102,7 @@ impl Mount<'_> {
     /// Releasing an inode wakes only the oldest waiter, which passes a baton to the next when it
     /// has run. The baton stops at a waiter that is blocked by a claim, whose release starts a new
     /// one. So a release costs no more attempts than there are operations that can proceed.
-    pub(super) fn wake_busy(&mut self, at: usize, blocked_on: Option<Ino>) {
+    pub(in crate::client::mount) fn wake_busy(&mut self, at: usize, blocked_on: Option<Ino>) {
         while let Some(ino) = self.ops.slots.body(at).task.poll_released() {
             self.ops.slots.wake_busy(ino, 0);
         }

@@ -378,6 +378,14 @@ impl<'m> Slots<'m> {
         self.deletions < self.deletions_max
     }
 
+    /// A deletion or other background task whose stage matches `sort`.
+    pub(in crate::client::mount) fn find_background(
+        &self,
+        sort: impl Fn(Stage) -> bool,
+    ) -> Option<usize> {
+        self.slots(DELETIONS).find(|at| sort(self.state(*at).stage))
+    }
+
     /// Inodes that are being deleted.
     pub(in crate::client::mount) fn deleting(&self) -> impl Iterator<Item = Ino> + '_ {
         self.states.range(DELETIONS).filter_map(|slot| self.bodies[slot as usize].deletes)

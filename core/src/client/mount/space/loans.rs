@@ -111,6 +111,7 @@ impl Mount<'_> {
             }
         }
         if self.lifecycle == Lifecycle::Mounted
+            && !self.handover.is_preparing
             && (self.fs.is_trimming() || self.fs.is_scanning())
             && self.ops.slots.has_room_for_deletion()
             && let Some((ino, task)) = self.fs.poll_reclaim()

@@ -166,7 +166,7 @@ pub(in crate::client::mount) type Found = Result<Option<items::Key>, Error>;
 impl Mount<'_> {
     /// Collects orphans, begins to delete the unused ones, and continues the scan.
     pub(in crate::client::mount) fn step_orphans(&mut self, now: Instant) {
-        if !self.is_operating() || self.config.read_only {
+        if !self.is_operating() || self.config.read_only || self.handover.is_preparing {
             return;
         }
         while !self.space.orphans.is_full()
@@ -202,7 +202,7 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn scan_timeout(&self) -> Option<Instant> {
         let searches = self.lifecycle == Lifecycle::Mounted && !self.config.read_only;
         let scans = searches && !self.space.scan.searching && !self.space.orphans.is_full();
-        scans.then_some(self.space.scan.at)
+        (scans && !self.handover.is_preparing).then_some(self.space.scan.at)
     }
 
     /// Handles a search result: one orphan, or the end of the round.

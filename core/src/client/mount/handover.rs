@@ -1,0 +1,213 @@
+//! Handover: a mount passes its state to a new mount, which continues as the same client.
+//!
+//! ```text
+//!   old:  Mounted --prepare_handover--> commits, starts nothing --no obstacle--> export
+//!                <--cancel_handover---                                             |
+//!   new:  carve --> import --> Joining --greeted, root known--> Mounted  <---------+
+//! ```
+//!
+//! To the leader a handover is a lost connection. The client keeps its session, cluster locks,
+//! loans, journal and file locks. Only caches are lost.
+//!
+//! # Invariants
+//!
+//! * At an export, every change is committed, no write is in flight, and every message is answered
+//!   and acknowledged. The only requests in progress are those for file locks.
+//! * An export changes nothing. The old mount may go on, as long as the new one has not been
+//!   stepped. Once it has, the old one must never be stepped again.
+//! * The new mount inherits the lease, and so knows when the kernel's caches lose their cover. It
+//!   executes nothing until a leader has admitted it.
+
+use super::ops::slots::{Park, Stage};
+use super::{Context, Lifecycle, Mount, context};
+use crate::format::handover::{ImportError, Sink, Tag, byte_fields, joined, known};
+use crate::lock::client::{Class, OpId};
+use crate::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+
+/// The reason why a mount cannot be exported now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It is a snapshot mount.
+    Snapshot,
+    /// It is unmounting, or has failed.
+    Ended,
+    /// It has no leader, or that is still recovering its locks.
+    NoLeader,
+    /// Requests are in progress.
+    Requests,
+    /// Changes are not committed yet.
+    Commit,
+    /// A message or a background task is in progress.
+    Background,
+}
+
+/// State of a handover.
+#[derive(Debug, Default)]
+pub(super) struct Handover {
+    /// An export is wanted.
+    pub(super) is_preparing: bool,
+    /// The mount was imported.
+    is_successor: bool,
+}
+
+impl Mount<'_> {
+    /// Starts to remove the [obstacles](Self::handover_obstacle) to an export. Requests are still
+    /// executed, so the platform must hold back new ones for a while.
+    pub fn prepare_handover(&mut self) {
+        self.handover.is_preparing = true;
+        self.space.compactor.set_paused(true);
+    }
+
+    /// Undoes [`prepare_handover`](Self::prepare_handover).
+    pub fn cancel_handover(&mut self) {
+        self.handover.is_preparing = false;
+        self.space.compactor.set_paused(false);
+    }
+
+    /// What prevents an export now, if anything.
+    #[must_use]
+    pub fn handover_obstacle(&self) -> Option<Obstacle> {
+        let is_served = self.link.reaches_leader() && self.locks.is_live();
+        let is_idle = self.is_drained()
+            && self.actions.is_empty()
+            && self.journal.is_ready()
+            && !self.loans.is_requesting()
+            && self.fs.declared.request().is_none()
+            && self.notice.is_none()
+            && self.locking.file_locks.is_at_rest()
+            && self.link.leader.session.is_at_rest();
+        match self.lifecycle {
+            _ if self.snapshot.is_some() => Some(Obstacle::Snapshot),
+            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
+                Some(Obstacle::Ended)
+            }
+            Lifecycle::Joining => Some(Obstacle::NoLeader),
+            Lifecycle::Mounted if !is_served => Some(Obstacle::NoLeader),
+            Lifecycle::Mounted if self.ops.slots.used() > 0 => Some(Obstacle::Requests),
+            Lifecycle::Mounted if self.has_uncommitted() || !self.transactions.is_idle() => {
+                Some(Obstacle::Commit)
+            }
+            Lifecycle::Mounted => (!is_idle).then_some(Obstacle::Background),
+        }
+    }
+
+    /// The number of file lock requests that await their answer. An export includes them.
+    #[must_use]
+    pub fn file_lock_calls(&self) -> usize {
+        self.locking.file_locks.calls()
+    }
+
+    /// Passes the state to `sink`, or nothing if there is an obstacle.
+    pub fn export(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
+        self.handover_obstacle().map_or(Ok(()), Err)?;
+        let client = joined::<7>(&[
+            &self.identity(),
+            &[self.link.lease.until().0, self.transactions.number()],
+            &[self.counters.flushes_failed, self.space.compactor.is_announced().into()],
+        ]);
+        sink(Tag::Client, &client);
+        self.link.leader.session.export(sink);
+        self.locks.export(sink);
+        self.loans.export(sink);
+        self.journal.export(sink);
+        self.fs.export(sink);
+        self.export_declarations(sink);
+        self.locking.file_locks.export(sink);
+        self.locking.export_retries(sink);
+        Ok(())
+    }
+
+    /// Imports the next record of an export. The mount has the exporter's nonce, and has never been
+    /// stepped. After an error it must be discarded.
+    pub fn import(&mut self, now: Instant, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
+        match tag {
+            Tag::Client => self.import_client(now, known(fields)?),
+            _ if !self.handover.is_successor => Err(ImportError::Invalid),
+            Tag::Session => self.link.leader.session.import(fields),
+            Tag::Locks => self.locks.import_term(fields),
+            Tag::Lock => self.locks.import_lock(now, fields),
+            Tag::Loans | Tag::Lent | Tag::Returned | Tag::InodeGroup | Tag::JournalLoan => {
+                self.loans.import(tag, fields)
+            }
+            Tag::Journal => self.journal.import(fields).map(|()| self.lend_journal()),
+            Tag::WriteErrors | Tag::Handle | Tag::Inode | Tag::Preallocated => {
+                self.fs.import(tag, fields)
+            }
+            Tag::FileLocks | Tag::FileLock | Tag::Delegation | Tag::FileLockRequest => {
+                self.locking.file_locks.import(tag, fields)
+            }
+            Tag::Declarations
+            | Tag::Declared
+            | Tag::Retention
+            | Tag::Retained
+            | Tag::RetainedEmpty => self.import_declarations(tag, fields),
+            Tag::StaleRetry => self.locking.import_retry(fields),
+            // These are the platform's.
+            _ => Err(ImportError::Unknown),
+        }
+    }
+
+    fn import_client(&mut self, now: Instant, fields: [u64; 7]) -> Result<(), ImportError> {
+        let [identity @ .., lease_end, transaction, flushes_failed, is_announced] = fields;
+        if identity != self.identity() || self.handover.is_successor {
+            return Err(ImportError::Invalid);
+        }
+        self.handover.is_successor = true;
+        self.link.lease.grant_locally(Instant(lease_end));
+        self.locks.handle_lease(now, Instant(lease_end));
+        self.link.lease.set_expired(self.locks.is_suspended(now));
+        self.transactions.continue_from(transaction);
+        self.counters.flushes_failed = flushes_failed;
+        if is_announced != 0 {
+            self.space.compactor.assume_announced();
+        }
+        Ok(())
+    }
+
+    /// The volume's id and the client's nonce.
+    fn identity(&self) -> [u64; 3] {
+        let mut nonce = byte_fields(&self.config.nonce);
+        [Some(self.config.volume.fsid()), nonce.next(), nonce.next()].map(|it| it.unwrap_or(0))
+    }
+
+    /// Whether the mount waits for a leader under its predecessor's lease.
+    pub(super) fn has_inherited_lease(&self) -> bool {
+        self.handover.is_successor
+            && self.lifecycle == Lifecycle::Joining
+            && !self.link.lease.is_expired()
+    }
+
+    /// Whether an export is wanted and no operation is left. Then the mount commits, and starts no
+    /// invalidation: that could wait for a request which the platform holds back.
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.handover.is_preparing && self.ops.slots.used() == 0
+    }
+
+    /// Whether the open transaction has anything to commit.
+    pub(super) fn has_uncommitted(&self) -> bool {
+        !is_active(Mutant::ReloadBeforeCommit)
+            && (self.items.usage().dirty_items > 0
+                || self.loans.has_uncommitted()
+                || !self.journal.is_void())
+    }
+
+    /// Abandons deletions and trims, which can take long, while an export is wanted. Each of their
+    /// changes is complete in itself, and a later scan finds what is left.
+    pub(super) fn step_handover(&mut self, now: Instant) {
+        if !self.handover.is_preparing {
+            return;
+        }
+        let rests = |stage: Stage| match stage {
+            Stage::Ready => true,
+            Stage::Parked(park) => park != Park::Zeroing,
+            Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
+        };
+        while let Some(at) = self.ops.slots.find_background(rests) {
+            let mut cx = context!(self, now, at as u32);
+            self.fs.end_task(&mut cx, &mut self.ops.slots.body(at).task);
+            self.wake_busy(at, None);
+            self.ops.slots.end(at);
+        }
+    }
+}

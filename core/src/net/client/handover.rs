@@ -1,0 +1,34 @@
+//! Handover of a session. The successor resumes it as after a lost connection.
+
+use super::ClientSession;
+use crate::format::handover::{ImportError, Sink, Tag, joined, known};
+use crate::format::{ClientId, Term};
+use zerocopy::little_endian::U64;
+
+impl ClientSession<'_> {
+    /// Whether the session is up, and every message so far is answered and acknowledged.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        self.is_up() && self.up.is_none() && self.session.numbers().is_some()
+    }
+
+    /// Exports a session that is [at rest](Self::is_at_rest).
+    pub fn export(&self, sink: &mut Sink<'_>) {
+        let (Some(client), Some(numbers)) = (self.client, self.session.numbers()) else { return };
+        let identity = [client.0, U64::from(self.term).get(), self.attempt, self.features];
+        sink(Tag::Session, &joined::<8>(&[&identity, &numbers]));
+    }
+
+    /// Imports it into a session that has never connected.
+    pub fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
+        let [client, term, attempt, features, numbers @ ..] = known::<8>(fields)?;
+        let term = Term::from(U64::new(term));
+        if client == 0 || term == Term::NONE || self.client.is_some() {
+            return Err(ImportError::Invalid);
+        }
+        (self.client, self.attempt, self.features) = (Some(ClientId(client)), attempt, features);
+        (self.term, self.session_term) = (term, term);
+        self.session.continue_from(numbers);
+        Ok(())
+    }
+}

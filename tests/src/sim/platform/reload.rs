@@ -1,0 +1,111 @@
+//! Reloads of a simulated mount, and the file lock calls that outlast them.
+//!
+//! # Invariants
+//!
+//! * The new mount gets nothing from the old one but the exported records. Calls, results and
+//!   invalidations stay, because they stand for the kernel.
+
+use super::{Call, Platform, Running, Visibility};
+use crate::model::{OpOutput, User};
+use crate::sim::node::{Boot, Guest, Program};
+use outrider_core::arena::Arena;
+use outrider_core::client::mount::{MountConfig, MountLimits};
+use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
+use outrider_core::file_locks::FileLock;
+use outrider_core::file_locks::client::LockCommand;
+use outrider_core::format::handover::Tag;
+use outrider_core::format::item::Time;
+use outrider_core::lock::client::kernel_cache::Invalidation;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::take;
+
+/// What the kernel keeps while the mount's process is replaced.
+struct Kept {
+    waiting: VecDeque<(u64, Call)>,
+    running: BTreeMap<u64, Running>,
+    done: BTreeMap<u64, Result<OpOutput, OpError>>,
+    reply_ttl: BTreeMap<u64, ReplyTtl>,
+    invalidations: VecDeque<Invalidation>,
+    threads: BTreeMap<u64, u32>,
+    ids: u64,
+    visibility: Visibility,
+    protected_regular: u8,
+}
+
+/// The program that takes over from an exported mount.
+pub struct Successor {
+    config: MountConfig,
+    limits: MountLimits,
+    records: Vec<(Tag, Vec<u64>)>,
+    kept: RefCell<Option<Kept>>,
+}
+
+impl Platform {
+    /// Starts a file lock call and returns its id.
+    ///
+    /// # Panics
+    ///
+    /// If the mount has no room for it.
+    pub fn lock_file(&mut self, want: LockCommand, lock: &FileLock) -> u64 {
+        self.ids += 1;
+        let op = Op::Getattr { ino: lock.file.ino };
+        let running = Running {
+            call: Call { user: User::ROOT, now: Time::default(), op, data: Vec::new() },
+            moved: 0,
+            read: Vec::new(),
+            block_ios: VecDeque::new(),
+            transfer_result: None,
+            io_in_flight: false,
+        };
+        self.running.insert(self.ids, running);
+        self.mount.submit_file_lock(RequestId(self.ids), want, lock).expect("there is room");
+        self.ids
+    }
+
+    /// Exports the mount, if nothing prevents that. The node must then be
+    /// [replaced](crate::sim::world::World::replace_process) at once.
+    pub fn hand_over(&mut self, limits: MountLimits) -> Option<Successor> {
+        let mut records = Vec::new();
+        if self.is_lost || self.running.len() != self.mount.file_lock_calls() {
+            return None;
+        }
+        self.mount.export(&mut |tag, fields| records.push((tag, fields.to_vec()))).ok()?;
+        let kept = Kept {
+            waiting: take(&mut self.waiting),
+            running: take(&mut self.running),
+            done: take(&mut self.done),
+            reply_ttl: take(&mut self.reply_ttl),
+            invalidations: take(&mut self.invalidations),
+            threads: take(&mut self.threads),
+            ids: self.ids,
+            visibility: self.visibility,
+            protected_regular: self.protected_regular,
+        };
+        Some(Successor { config: *self.mount.config(), limits, records, kept: Some(kept).into() })
+    }
+}
+
+impl Program for Successor {
+    fn region_bytes(&self) -> usize {
+        // It uses its predecessor's memory.
+        0
+    }
+
+    fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
+        let mut config = self.config;
+        boot.entropy.fill(&mut config.secret);
+        let mut arena = Arena::new(boot.region).expect("regions are aligned");
+        let mut new = Platform::carve(&mut arena, &self.limits, &config).expect("the same limits");
+        for (tag, fields) in &self.records {
+            let imported = new.mount.import(boot.now, *tag, fields);
+            imported.unwrap_or_else(|error| panic!("{tag:?} {fields:?} {error}"));
+        }
+        let kept = self.kept.take().expect("it starts once");
+        (new.waiting, new.running, new.done) = (kept.waiting, kept.running, kept.done);
+        (new.reply_ttl, new.invalidations) = (kept.reply_ttl, kept.invalidations);
+        (new.threads, new.ids) = (kept.threads, kept.ids);
+        (new.visibility, new.protected_regular) = (kept.visibility, kept.protected_regular);
+        Box::new(new)
+    }
+}
