@@ -35,6 +35,7 @@ pub mod node;
 pub mod pump;
 pub mod quorum;
 pub mod quota;
+pub mod reservation;
 pub mod server;
 pub mod store;
 #[cfg(test)]

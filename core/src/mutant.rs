@@ -86,6 +86,20 @@ mutants! {
     RetainedCopiesKept,
     /// A new leader does not load the declarations of clients that were evicted earlier.
     RetainedFilesNotLoaded,
+    /// A preempt leaves the host's commands in the device's queue.
+    PreemptWithoutAbort,
+    /// A mount preempts without making sure that the device is reserved.
+    PreemptWithoutReserve,
+    /// A key that is not registered proves its host fenced.
+    ConflictIsProof,
+    /// A mount answers with an earlier preempt of the same host, for a later client.
+    OldProofReused,
+    /// A process registers its host while another has writes in flight.
+    RegisterBeforeDrain,
+    /// After a registration, a mount writes as soon as its lease is valid.
+    ResumeOnRenewal,
+    /// After a registration, a leader's writes pass without a claim check.
+    DeposedLeaderResumes,
     /// A filter block that cannot be read excludes every key.
     BadFilterExcludes,
     /// A run's parity block omits one of its item blocks.

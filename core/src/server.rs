@@ -47,6 +47,7 @@ mod events;
 mod limits;
 mod locks;
 mod net;
+mod registration;
 mod request;
 mod settings;
 mod status;
@@ -75,6 +76,7 @@ use events::Events;
 use heapless::Deque;
 use net::Network;
 use outrider_hal::{Instant, StreamId};
+use registration::RegistrationCheck;
 use term::LeaderState;
 use timers::Timers;
 use trace::ServerTrace;
@@ -109,6 +111,7 @@ pub struct Server<'m> {
     bad_blocks: BadBlocks<'m>,
     timers: Timers,
     transfers: Transfers<'m>,
+    registration: RegistrationCheck,
     actions: Deque<Action<'m>, ACTIONS>,
     /// [`stop`](Self::stop) was called.
     is_stopping: bool,
@@ -170,6 +173,7 @@ impl<'m> Server<'m> {
             bad_blocks: BadBlocks::carve(arena, config)?,
             timers: Timers::new(config),
             transfers: Transfers::default(),
+            registration: RegistrationCheck::default(),
 
             actions: Deque::new(),
             net: Network::carve(arena, limits, config, endpoint)?,
@@ -266,6 +270,7 @@ impl<'m> Server<'m> {
             if self.step_settings(now) == More::Yes {
                 more[0] = More::Yes;
             }
+            self.step_preempts(now);
             if self.step_locks(now) == More::Yes {
                 more[0] = More::Yes;
             }

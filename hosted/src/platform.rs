@@ -8,5 +8,7 @@ pub mod net;
 pub mod node;
 pub mod overlay;
 pub mod pause;
+pub mod reservation;
 pub mod wait;
 pub mod write_behind;
+pub mod write_gate;

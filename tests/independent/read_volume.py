@@ -128,8 +128,9 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 6: parity blocks, and mirrors of nodes and roots.
         demand(incompat & ~0x151 == 0, f"unknown features {incompat:#x}")
-        crc_seed, reserved = struct.unpack_from("<II", data, 160)
-        demand(reserved == 0 and not any(data[424:]), "super: reserved bytes")
+        crc_seed, switches = struct.unpack_from("<II", data, 160)
+        demand(not any(data[424:]), "super: reserved bytes")
+        demand(switches == 0 or incompat & 0x20, "super: switches without settings")
         (ring,) = struct.unpack_from("<Q", data, 416)
         demand(bool(ring) == bool(incompat & 0x40), "super: the mirror ring")
         demand(16384 <= blocks <= 1 << 52 and blocks <= self.device_blocks, "super: blocks")

@@ -19,6 +19,7 @@ pub mod outage;
 pub mod permissions;
 pub mod readers;
 pub mod register;
+pub mod reservations;
 pub mod scale;
 pub mod scripted;
 pub mod scrub;

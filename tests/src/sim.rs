@@ -8,6 +8,7 @@ pub mod net;
 pub mod node;
 pub mod platform;
 pub mod region;
+pub mod reservations;
 pub mod rng;
 pub mod time;
 pub mod trace;

@@ -348,5 +348,5 @@ fn client_record(value: &[u8]) -> Result<&ClientRecord, Corruption> {
     if record.reserved != [0; 4] {
         return Err(Corruption::Reserved);
     }
-    if record.flags & !7 != 0 { Err(Corruption::Value) } else { Ok(record) }
+    if record.flags & !15 != 0 { Err(Corruption::Value) } else { Ok(record) }
 }

@@ -124,7 +124,7 @@ record! {
         /// A [`ClientState`].
         state: u8,
         /// Bit 0: mounted read-only. Bit 1: a voter. Bit 2: evicted, and the wait for its in-place
-        /// writes has ended.
+        /// writes has ended. Bit 3: a preempt of its host's key fences it.
         flags: u8,
         /// Size in blocks of the client's journal, which is its [`Pool::Journal`] loan; 0 if it has
         /// no journal or the journal was replayed.
@@ -332,6 +332,8 @@ impl ClientKey {
 impl ClientRecord {
     /// In `flags`: the wait for an evicted client's in-place writes has ended.
     pub const RETENTION_OVER: u8 = 4;
+    /// In `flags`: a preempt of its host's key fences the client.
+    pub const PREEMPTIBLE: u8 = 8;
 
     /// Whether the client has a journal, which must be replayed before its locks or loans are
     /// reclaimed.

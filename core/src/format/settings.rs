@@ -10,7 +10,8 @@
 //!   is not zero. Its roots have one from the first change on.
 //! * Each change increases `sequence` by one. `blocks` never decreases, and no bit of `features` is
 //!   cleared.
-//! * A super block of a later generation overrides `voters`. It includes `blocks` and `features`.
+//! * A super block of a later generation overrides `voters` and `switches`. It includes `blocks` and
+//!   `features`.
 
 use super::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
 use crate::error::Corruption;
@@ -18,8 +19,10 @@ use crate::record;
 use zerocopy::FromZeros;
 use zerocopy::little_endian::{U32, U64};
 
-/// In [`Settings::switches`]: hosts are fenced with persistent reservations.
+/// In [`Settings::switches`]: hosts register for persistent reservations.
 pub const SWITCH_RESERVATIONS: u32 = 1;
+/// In [`Settings::switches`]: the device is reserved for the registered hosts.
+pub const SWITCH_RESERVED: u32 = 2;
 
 record! {
     /// The settings of a volume; all zero for none.
@@ -32,7 +35,7 @@ record! {
         blocks: U64,
         /// The incompatible features.
         features: U64,
-        /// Options that are turned on and off: [`SWITCH_RESERVATIONS`].
+        /// Options that are turned on and off: [`SWITCH_RESERVATIONS`], [`SWITCH_RESERVED`].
         switches: U32,
         /// One bit for each slot that has a voter.
         voters: u8,
@@ -52,7 +55,7 @@ pub struct Settings {
     pub blocks: u64,
     /// The incompatible features.
     pub features: u64,
-    /// Options that are turned on and off: [`SWITCH_RESERVATIONS`].
+    /// Options that are turned on and off: [`SWITCH_RESERVATIONS`], [`SWITCH_RESERVED`].
     pub switches: u32,
     /// One bit for each slot that has a voter.
     pub voters: u8,

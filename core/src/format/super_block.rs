@@ -85,8 +85,8 @@ record! {
         blocks: U64,
         /// Seed of every other checksum: a secret, never 0.
         crc_seed: U32,
-        /// Zero.
-        reserved: U32,
+        /// The switches of the settings, as of the last offline change.
+        switches: U32,
         /// Secret key for name hashing.
         name_key: [u8; 16],
         /// Authenticates nodes. Any host that can read the device knows it.
@@ -341,6 +341,8 @@ pub struct Changes {
     /// The time for which an evicted client keeps its write locks unless it is fenced, in
     /// milliseconds.
     pub io_lifetime_ms: Option<u32>,
+    /// The switches of the settings.
+    pub switches: Option<u32>,
     /// The features to enable. Redundancy needs more than a new super block.
     pub features: u64,
 }
@@ -364,7 +366,7 @@ impl Super {
             generation: fields.header.seq.get(),
             blocks: fields.blocks.get(),
             features: fields.incompat.get(),
-            switches: 0,
+            switches: fields.switches.get(),
             voters: fields.voters.iter().enumerate().map(bit).sum(),
         };
         Super(*fields, settings)
@@ -389,7 +391,7 @@ impl Super {
             incompat: INCOMPAT_DEFAULT.into(),
             blocks: identity.blocks.into(),
             crc_seed: identity.crc_seed.into(),
-            reserved: 0.into(),
+            switches: 0.into(),
             name_key: identity.name_key,
             cluster_key: identity.cluster_key,
             limits: identity.limits,
@@ -412,6 +414,7 @@ impl Super {
         }
         fields.label = changes.label.unwrap_or(fields.label);
         fields.blocks = self.blocks().into();
+        fields.switches = changes.switches.unwrap_or(self.1.switches).into();
         fields.incompat = (self.1.features | changes.features).into();
         let limits = &mut fields.limits;
         let set = |field: &mut U32, value: Option<u32>| *field = value.map_or(*field, U32::new);
@@ -469,6 +472,11 @@ impl Super {
             blocks: own.blocks.max(stored.blocks),
             features: own.features | stored.features & INCOMPAT_ONLINE & !INCOMPAT_SETTINGS,
             voters: if stored.generation < own.generation { own.voters } else { stored.voters },
+            switches: if stored.generation < own.generation {
+                own.switches
+            } else {
+                stored.switches
+            },
             ..*stored
         };
         Super(fields, settings)
@@ -623,7 +631,8 @@ impl Super {
 impl SuperBlock {
     fn check(&self) -> Result<(), Corruption> {
         let zeroes = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-        if self.reserved.get() != 0 || !zeroes(&self.reserved_end) {
+        let has_switches = self.incompat.get() & INCOMPAT_SETTINGS != 0;
+        if (self.switches.get() != 0 && !has_switches) || !zeroes(&self.reserved_end) {
             return Err(Corruption::Reserved);
         }
         let blocks = self.blocks.get();

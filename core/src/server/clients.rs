@@ -6,6 +6,7 @@ mod eviction_epoch;
 mod evictions;
 pub(super) mod fence;
 pub(super) mod members;
+mod preempts;
 mod replays;
 mod retained_files;
 
@@ -14,6 +15,7 @@ use crate::format::ClientId;
 use client_info::ClientInfoTable;
 use eviction_epoch::EpochWriter;
 use members::Members;
+use preempts::Preempts;
 
 /// The leader's state about its clients.
 pub(super) struct Clients<'m> {
@@ -23,6 +25,7 @@ pub(super) struct Clients<'m> {
     epoch_writer: EpochWriter<'m>,
     /// The client that the platform is fencing, until the platform reports the result.
     fencing: Option<ClientId>,
+    pub(super) preempts: Preempts,
 }
 
 impl<'m> Clients<'m> {
@@ -32,6 +35,7 @@ impl<'m> Clients<'m> {
             info: ClientInfoTable::carve(arena, clients)?,
             epoch_writer: EpochWriter::carve(arena)?,
             fencing: None,
+            preempts: Preempts::default(),
         })
     }
 
@@ -40,5 +44,6 @@ impl<'m> Clients<'m> {
     pub(super) fn reset(&mut self) {
         self.members.clear();
         self.info.reset();
+        self.preempts = Preempts::default();
     }
 }

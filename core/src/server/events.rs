@@ -8,6 +8,7 @@ use crate::error::Error;
 use crate::format::bad_block::BadBlock;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
+use crate::format::wire::message::Preempt;
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
@@ -40,6 +41,8 @@ pub enum ServerEvent {
     Left(ClientId),
     /// A client was evicted because it was unresponsive or violated the protocol.
     Evicted(ClientId),
+    /// This client has preempted a host, which fences the nodes there.
+    Preempted(ClientId, Preempt),
     /// This many entries of a client's journal were replayed.
     Replayed(ClientId, u64),
     /// Journal replay cannot read this block. The read is retried, and the client's locks stay
@@ -114,6 +117,7 @@ impl ServerEvent {
             | ServerEvent::Listening(..)
             | ServerEvent::Down(..)
             | ServerEvent::Left(_)
+            | ServerEvent::Preempted(..)
             | ServerEvent::Replayed(..)
             | ServerEvent::CompactionFailed(..)
             | ServerEvent::TakeoverRefused(_)
@@ -150,6 +154,9 @@ impl fmt::Display for ServerEvent {
             ServerEvent::Elected(term) => write!(f, "elected in term {term}"),
             ServerEvent::Serving(term) => write!(f, "serves in term {term}"),
             ServerEvent::Listening(term, at) => write!(f, "listens at {at} in term {term}"),
+            ServerEvent::Preempted(client, Preempt { key, .. }) => {
+                write!(f, "client {client} has preempted the host with key {key}")
+            }
             ServerEvent::Up(client) => write!(f, "client {client} is connected"),
             ServerEvent::Down(client, end) => {
                 write!(f, "client {client} disconnected: ")?;

@@ -224,7 +224,9 @@ impl<'m> Server<'m> {
             return FencedLeaders::NONE;
         }
         let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());
-        let acting = records.filter(|record| record.state.is_active());
+        let preempts = &self.leader.clients.preempts;
+        let acting =
+            records.filter(|record| record.state.is_active() && !preempts.has_fenced(record));
         FencedLeaders::all_but(acting.map(|record| record.term.round()))
     }
 }

@@ -107,7 +107,8 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
     let label = options.label.map(|label| label.0);
     let bit = |is_set, bit| if is_set { bit } else { 0 };
     let features = bit(acls, INCOMPAT_ACLS) | bit(journals, INCOMPAT_JOURNALS);
-    let changes = Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, features };
+    let changes =
+        Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, features, switches: None };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits && !options.redundancy {
         return wrong("no change was requested; see outrider tune --help");

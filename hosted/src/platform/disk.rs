@@ -26,6 +26,7 @@
 use crate::platform::overlay::Overlay;
 use crate::platform::wait::Waker;
 use crate::platform::write_behind::WriteBehind;
+use crate::platform::write_gate::WriteGate;
 use neighbours::{Requests, take_adjacent};
 use outrider_hal::{BLOCK_BYTES, BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use ring::Ring;
@@ -137,6 +138,12 @@ impl FileDevice {
     /// wakes no other thread.
     pub fn set_completion_hook(&self, hook: impl Fn() + Send + Sync + 'static) {
         self.threads.set_completion_hook(Box::new(hook));
+    }
+
+    /// The gate that its writes, discards and flushes pass.
+    #[must_use]
+    pub fn gate(&self) -> Arc<WriteGate> {
+        self.threads.gate()
     }
 
     /// A descriptor to poll in addition to the waker, if reads use io_uring.

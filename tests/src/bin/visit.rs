@@ -248,6 +248,7 @@ impl Visitor {
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
+                    ServerRequest::Preempt(_) => return Err("unexpected preempt request".into()),
                 });
             }
             Some(Incoming::Answer(_, Outcome::Done(ServerAnswer::Statfs(statfs)))) => {

@@ -12,6 +12,7 @@ use crate::fixtures::journals;
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, OpOutput};
 use crate::scenario::Scenario;
+use crate::scenario::reservations::{Keepers, host_id, reserved};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{FaultBudget, FaultSet};
 use crate::sim::net::Net;
@@ -37,6 +38,7 @@ use outrider_core::mkfs::{Mkfs, MkfsParams};
 use outrider_core::net::Timing as NetTiming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
+use outrider_core::reservation::Mode;
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Endpoint, Instant};
 use readers::Readers;
@@ -101,7 +103,8 @@ fn world(seed: u64) -> World {
         blocks_corrupt_max: 0,
         corruptible: 0..0,
     };
-    let (image, volume) = formatted_for(seed, SERVERS, BLOCKS);
+    let plain = formatted_for(seed, SERVERS, BLOCKS);
+    let (image, volume) = if seed % 5 == 4 { reserved(plain) } else { plain };
     populate(World::new(seed, promise, image), seed, volume, false)
 }
 
@@ -130,10 +133,12 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     // No journal, one that is always full, or one of the usual size.
     limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
     let evicts_at_random = !strict && Rng::new(seed).fork("memory").below(2) == 0;
-    let mounts = (0..MOUNTS).map(|_| {
+    let is_reserved = Mode::of(volume.settings()) == Mode::Enforce;
+    let mounts = (0..MOUNTS).map(|number| {
+        let host = is_reserved.then(|| host_id(number));
         world.add_host(
             "mount",
-            MountProgram { evicts_at_random, ..MountProgram::new(volume, limits) },
+            MountProgram { host, evicts_at_random, ..MountProgram::new(volume, limits) },
         )
     });
     let mounts: Vec<HostId> = mounts.collect();
@@ -156,8 +161,13 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
     let reloads = Reloads::new(reloading, limits, Rng::new(seed).fork("reload times"), reloaded);
     let applications = Applications::new(mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
-    let workloads =
+    let mut workloads =
         Workloads::new(vec![Box::new(users), Box::new(applications), Box::new(reloads)]);
+    if is_reserved {
+        let faults = Some(Rng::new(seed).fork("reservations"));
+        let keepers = Keepers::new(&mut world, SERVERS, MOUNTS, faults);
+        workloads.members.push((Box::new(keepers), Time(0)));
+    }
     match strict {
         true => world.set_workload(workloads),
         false => {
@@ -383,6 +393,8 @@ pub struct MountProgram {
     pub sends_boot_id: bool,
     /// Whether its host is a clone, with the same machine id as all other clones.
     pub is_copy: bool,
+    /// The id of its host, which it sends without a boot id.
+    pub host: Option<QuorumHost>,
     /// Whether the mount is read-only.
     pub read_only: bool,
     /// The state for a snapshot mount, which needs no server.
@@ -402,6 +414,7 @@ impl MountProgram {
             sends_boot_id: with_boot_id,
             is_copy,
             read_only,
+            host: None,
             snapshot: None,
             evicts_at_random,
         }
@@ -427,6 +440,7 @@ impl Program for MountProgram {
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let mut config = Platform::config(self.volume, &mut boot.entropy);
         config.read_only = self.read_only || self.snapshot.is_some();
+        config.machine.host = self.host.unwrap_or_default();
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();
             let host = QuorumHost(if self.is_copy { [1; 16] } else { own });

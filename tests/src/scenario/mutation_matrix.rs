@@ -83,6 +83,8 @@
 //!   [`Mutant::BadBlockNotReportedAgain`], [`Mutant::RewriteDropsTombstones`],
 //!   [`Mutant::RewriteChangesOrder`], [`Mutant::StaleReportListed`],
 //!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
+//! * The reservation mutants: no seeds are assigned, although a fifth of the seeds of `mount` use
+//!   reservations.
 //! * [`Mutant::FragmentsUnused`]: sixty seeds of the full volume miss it.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
@@ -388,6 +390,18 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::CreatedNotDeclared => (None, Detector::Script(scripted::retained::NEW_FILES)),
         Mutant::DeclarationDroppedEarly => (None, Detector::Script(scripted::retained::SLOW_WRITE)),
         Mutant::RetainedFilesNotLoaded => (None, Detector::Script(scripted::retained::LEADERS_DIE)),
+        Mutant::PreemptWithoutAbort => {
+            (None, Detector::Script(scripted::reservations::QUEUED_IN_DEVICE))
+        }
+        Mutant::PreemptWithoutReserve => (None, Detector::Script(scripted::reservations::RELEASED)),
+        Mutant::ConflictIsProof => (None, Detector::Script(scripted::reservations::KEY_REMOVED)),
+        Mutant::OldProofReused => (None, Detector::Script(scripted::reservations::PREEMPTED_TWICE)),
+        Mutant::RegisterBeforeDrain => {
+            (None, Detector::Script(scripted::reservations::SERVER_RESTARTS))
+        }
+        Mutant::ResumeOnRenewal | Mutant::DeposedLeaderResumes => {
+            (None, Detector::Script(scripted::reservations::LEADER_PAUSED))
+        }
         Mutant::ReplayedTwice => (None, Detector::Script(journals::HANDED_OVER)),
         Mutant::EntryWithoutBase => (None, Detector::Script(journals::FLUSH_FAILS)),
         Mutant::DataSyncedWithoutSize => (None, Detector::Script(journals::POWER_LOST)),

@@ -16,6 +16,7 @@ pub mod journals;
 mod kernel_cache;
 mod pages;
 pub mod reloads;
+pub mod reservations;
 pub mod retained;
 
 use crate::check::Violation;
@@ -111,6 +112,15 @@ pub const ALL: &[Script] = &[
     bad_blocks::NODE_LOST,
     bad_blocks::JOURNAL_CORRUPT,
     bad_blocks::UNDER_LOAD,
+    reservations::POWER_LOST,
+    reservations::LONE_LEADER,
+    reservations::QUEUED_IN_DEVICE,
+    reservations::SERVER_RESTARTS,
+    reservations::LEADER_PAUSED,
+    reservations::RELEASED,
+    reservations::KEY_REMOVED,
+    reservations::PREEMPTED_TWICE,
+    reservations::REGISTRATION_LOST,
 ];
 
 /// No faults.

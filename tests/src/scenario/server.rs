@@ -880,6 +880,8 @@ impl Mount {
                 | ServerAnswer::ListBadBlocks(_)
                 | ServerAnswer::Configure(_)
                 | ServerAnswer::GetSettings(_)
+                | ServerAnswer::Registered
+                | ServerAnswer::TestPreempt
                 | ServerAnswer::ScrubFinished
                 | ServerAnswer::Declare
                 | ServerAnswer::Pin(_) => {}

@@ -29,10 +29,13 @@ pub mod recording;
 use self::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultInjector};
+use crate::sim::reservations::{Fate, Reservations};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{EventQueue, MICRO, MILLI, SECOND, Time};
 use crate::sim::trace::{Digest, HostId, Trace};
+use outrider_core::format::layout::{QUORUM_BLKNO, SLOTS};
 use outrider_hal::{Block, BlockNo, BlockResult, IoError};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -190,6 +193,7 @@ pub struct Disk {
     requests_ever: u64,
     stats: DiskStats,
     recording: Option<Recording>,
+    reservations: Rc<RefCell<Reservations>>,
 }
 
 impl Disk {
@@ -219,6 +223,7 @@ impl Disk {
             requests_ever: 0,
             stats: DiskStats::default(),
             recording: None,
+            reservations: Rc::default(),
         }
     }
 
@@ -226,6 +231,12 @@ impl Disk {
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.medium.blocks()
+    }
+
+    /// The persistent reservations, which apply only to the machines that have joined them.
+    #[must_use]
+    pub fn reservations(&self) -> Rc<RefCell<Reservations>> {
+        Rc::clone(&self.reservations)
     }
 
     /// Returns the statistics.
@@ -324,11 +335,17 @@ impl Disk {
         })
     }
 
+    /// The requests that can still take effect.
+    fn pending(&self) -> impl Iterator<Item = &InFlight> {
+        let may_land = |id: &RequestId| self.reservations.borrow().may_land(id.0);
+        let pending = self.requests.iter().filter(|(_, flying)| !flying.landed && !flying.is_void);
+        pending.filter(move |(id, _)| may_land(id)).map(|(_, flying)| flying)
+    }
+
     /// The host and block of every write that can still land, including those of crashed or paused
     /// nodes.
     pub fn writes(&self) -> impl Iterator<Item = (HostId, BlockNo)> + '_ {
-        let may_land = |flying: &&InFlight| !flying.landed && !flying.is_void;
-        self.requests.values().filter(may_land).filter_map(|flying| match flying.command {
+        self.pending().filter_map(|flying| match flying.command {
             Command::Write(blkno, _) => Some((flying.owner.host, blkno)),
             Command::Read(_) | Command::Discard(..) | Command::Flush => None,
         })
@@ -337,8 +354,7 @@ impl Disk {
     /// The host and blocks of every discard that can still land, including those of crashed or
     /// paused nodes.
     pub fn discards(&self) -> impl Iterator<Item = (HostId, Range<u64>)> + '_ {
-        let may_land = |flying: &&InFlight| !flying.landed && !flying.is_void;
-        self.requests.values().filter(may_land).filter_map(|flying| match flying.command {
+        self.pending().filter_map(|flying| match flying.command {
             Command::Discard(first, count) => Some((flying.owner.host, first.0..first.0 + count)),
             Command::Read(_) | Command::Write(..) | Command::Flush => None,
         })
@@ -366,6 +382,11 @@ impl Disk {
         }
         let id = RequestId(self.requests_ever);
         self.requests_ever += 1;
+        if !matches!(command, Command::Read(_)) {
+            let quorum = QUORUM_BLKNO..QUORUM_BLKNO.plus(SLOTS as u64);
+            let is_quorum = matches!(command, Command::Write(blkno, _) if quorum.contains(&blkno));
+            self.reservations.borrow_mut().submit(id.0, host, is_quorum || !command.writes());
+        }
         let covers = self.covers(owner, &command, injector);
         self.note_submission(now, id, host, &command, covers.len(), trace);
         let (land, completion_delay) = self.landing_time(now, host, &command, injector);
@@ -414,6 +435,7 @@ impl Disk {
             DiskEvent::LandPart { id, turn, sectors } => {
                 let lands = |f: &&InFlight| f.generation == turn && !f.landed && !f.is_void;
                 let flying = self.requests.get(&id).filter(lands)?;
+                self.reservations.borrow().may_land(id.0).then_some(())?;
                 if let Command::Write(blkno, data) = &flying.command {
                     let (blkno, data) = (blkno.0, data.clone());
                     trace.note(now, Some(flying.owner.host), &Note::LandedPart(id, sectors));
@@ -425,7 +447,10 @@ impl Disk {
                 self.land(now, id, turn, injector, trace);
                 None
             }
-            DiskEvent::Finish { id } => self.finish(now, id, injector, trace),
+            DiskEvent::Finish { id } => {
+                self.reservations.borrow_mut().finish(id.0);
+                self.finish(now, id, injector, trace)
+            }
         }
     }
 
@@ -445,7 +470,7 @@ impl Disk {
         let mine: Vec<(RequestId, bool)> = mine.map(|(id, f)| (*id, f.landed)).collect();
         for (id, landed) in mine {
             let Some(flying) = self.requests.get_mut(&id) else { continue };
-            let over = landed || flying.is_void;
+            let over = landed || flying.is_void || !self.reservations.borrow().may_land(id.0);
             if over || !flying.command.writes() {
                 self.requests.remove(&id);
                 continue;
@@ -477,6 +502,7 @@ impl Disk {
             }
             self.requests.remove(&id);
         }
+        self.reservations.borrow_mut().crash(host);
         *self.incarnations.entry(host).or_default() += 1;
         self.dead_paths.remove(&host);
         self.fenced.remove(&host);
@@ -551,7 +577,7 @@ impl Disk {
             let Some(flying) = self.requests.get_mut(&id) else { continue };
             let pending = match &flying.command {
                 Command::Write(blkno, data) if !flying.landed && !flying.is_void => {
-                    Some((blkno.0, data.clone()))
+                    self.reservations.borrow().may_land(id.0).then(|| (blkno.0, data.clone()))
                 }
                 Command::Read(_) | Command::Write(..) | Command::Discard(..) | Command::Flush => {
                     None
@@ -728,7 +754,12 @@ impl Disk {
         let (host, orphan, held) = (flying.owner.host, flying.orphan, flying.held);
         let (completion_delay, tracked_resume) = (flying.completion_delay, flying.tracked_resume);
         let command = flying.command.clone();
-        let (result, data) = if !orphan && self.dead_paths.contains(&host) {
+        let is_dead = !orphan && self.dead_paths.contains(&host);
+        let fate = if is_dead { Fate::Fails } else { self.reservations.borrow_mut().land(id.0) };
+        if let Fate::Waits(delay) = fate {
+            return self.agenda.push(now.plus(delay), DiskEvent::Land { id, turn });
+        }
+        let (result, data) = if fate == Fate::Fails {
             (Err(IoError::Device), None)
         } else {
             self.perform(now, id, &command, injector, trace)

@@ -8,6 +8,7 @@ mod leader;
 mod lease;
 mod messages;
 mod reach_probe;
+mod reservation;
 
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
@@ -21,6 +22,7 @@ use device_check::DeviceCheck;
 use leader::LeaderLink;
 use lease::Lease;
 use outrider_hal::Instant;
+use reservation::ReservationState;
 
 /// State of the client's relation to the leader.
 pub(super) struct Link<'m> {
@@ -29,6 +31,7 @@ pub(super) struct Link<'m> {
     device_check: DeviceCheck<'m>,
     client_info: ClientInfoState,
     bad_blocks: BadBlocks,
+    reservation: ReservationState,
 }
 
 impl<'m> Link<'m> {
@@ -50,6 +53,7 @@ impl<'m> Link<'m> {
             device_check: DeviceCheck::carve(arena, volume, config.timing.lease, check_tag)?,
             client_info: ClientInfoState::default(),
             bad_blocks: BadBlocks::default(),
+            reservation: ReservationState::default(),
         })
     }
 

@@ -30,6 +30,7 @@ mod kind;
 mod lock;
 mod orphan;
 mod pin;
+mod reservation;
 mod settings;
 mod space;
 mod status;
@@ -49,6 +50,7 @@ pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
+pub use reservation::{Preempt, PreemptRecord, Registered, RegisteredRecord, ReservationKey};
 #[cfg(test)]
 pub(super) use settings::samples as settings_samples;
 pub use settings::{
@@ -142,6 +144,11 @@ messages! {
         /// Replaces the client's declaration of the files that it writes. Answered when it is
         /// durable. Sent only after a [`Kind::RetainedFiles`].
         Declare = 24, ONE, (files: FileRanges<'p>) -> ();
+        /// Reports that the client's host has registered. Answered when a commit has confirmed that
+        /// the client is not evicted. Sent only once reservations were turned on.
+        Registered = 27, ONE, (registered: Registered) -> ();
+        /// Asks for a preempt of the command's own host, as a test. Answered immediately.
+        TestPreempt = 28, ONE.term_scoped().for_admin(), (key: ReservationKey) -> ();
     }
 
     /// A request from the server.
@@ -164,6 +171,8 @@ messages! {
         /// `FEATURE_SETTINGS`.
         SettingsNotify = 134, ONE.term_scoped(),
             (notice: SettingsNotice) -> (readiness: Readiness);
+        /// Asks the client to preempt a host. Answered with the request if that proves it fenced.
+        Preempt = 135, ONE.term_scoped(), (preempt: Preempt) -> (proof: Preempt);
         /// Replaces the set of files that evicted clients may still write. Sent only on a volume
         /// with `INCOMPAT_DECLARATIONS`, before the lock messages that depend on it.
         RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();

@@ -187,6 +187,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("request declare", payload(&ClientRequest::Declare(files())));
     vectors.insert("answer declare", payload(&ServerAnswer::Declare));
     vectors.extend(settings_messages());
+    vectors.extend(reservation_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
@@ -281,6 +282,19 @@ fn settings_messages() -> [(&'static str, Vec<u8>); 6] {
         ("answer getsettings", payload(&ServerAnswer::GetSettings(SETTINGS))),
         ("request settingsnotify", payload(&ServerRequest::SettingsNotify(NOTICE))),
         ("answer settingsnotify", payload(&ClientAnswer::SettingsNotify(READINESS))),
+    ]
+}
+
+fn reservation_messages() -> [(&'static str, Vec<u8>); 6] {
+    use super::message::{Preempt, Registered};
+    let (preempt, registered) = (Preempt::sample(), Registered { is_preemptible: true });
+    [
+        ("request registered", payload(&ClientRequest::Registered(registered))),
+        ("answer registered", payload(&ServerAnswer::Registered)),
+        ("request testpreempt", payload(&ClientRequest::TestPreempt(preempt.key))),
+        ("answer testpreempt", payload(&ServerAnswer::TestPreempt)),
+        ("request preempt", payload(&ServerRequest::Preempt(preempt))),
+        ("answer preempt", payload(&ClientAnswer::Preempt(preempt))),
     ]
 }
 

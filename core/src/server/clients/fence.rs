@@ -59,7 +59,8 @@ impl Clients<'_> {
                 && !member.is_fenced
                 && member.fence_at > Instant(0)
         };
-        let waiting = self.members.all().iter().filter(|_| self.fencing.is_none()).filter(waits);
+        let is_idle = self.fencing.is_none() && !self.preempts.is_awaited();
+        let waiting = self.members.all().iter().filter(|_| is_idle).filter(waits);
         waiting.map(|member| member.fence_at).min()
     }
 }
@@ -70,7 +71,8 @@ impl Server<'_> {
     /// platform that cannot fence never calls it.
     pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
         self.serving()?;
-        if self.leader.clients.fencing.is_some() || !self.voter.may_act(now) {
+        let Clients { fencing, preempts, .. } = &self.leader.clients;
+        if fencing.is_some() || preempts.is_awaited() || !self.voter.may_act(now) {
             return None;
         }
         let wants = |member: &&mut Member| {

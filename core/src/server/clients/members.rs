@@ -74,6 +74,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) rebooted_at: Option<Instant>,
     /// It is confirmed as fenced, including the I/O that it had submitted.
     pub(in crate::server) is_fenced: bool,
+    /// Its record says that a preempt of its host's key fences it.
+    pub(in crate::server) is_preemptible: bool,
     /// The earliest time of the next fence attempt; 0 means at once.
     pub(in crate::server) fence_at: Instant,
     /// Failed fence attempts in this term.
@@ -181,6 +183,7 @@ impl Member {
             quarantined: 0,
             rebooted_at: None,
             is_fenced: false,
+            is_preemptible: false,
             fence_at: Instant(0),
             fence_failures: 0,
             fence_waiter: None,

@@ -21,6 +21,7 @@ use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::events::ServerEvent;
 use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
+use crate::server::request::eviction::RecordUpdate;
 use crate::server::request::table::{Stage, Work};
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
@@ -169,6 +170,7 @@ impl Server<'_> {
         let answer = match request {
             ClientRequest::Transaction(_)
             | ClientRequest::Declare(_)
+            | ClientRequest::Registered(_)
             | ClientRequest::Loan(_)
             | ClientRequest::LockRequest(_)
             | ClientRequest::Orphans(_)
@@ -198,6 +200,10 @@ impl Server<'_> {
             ClientRequest::CompactReady(ready) => {
                 let work = Work::CompactReady { at_once: ready.at_once };
                 return self.begin_request(now, session, work, 0);
+            }
+            ClientRequest::Registered(registered) => {
+                let update = RecordUpdate::Preemptible(registered.is_preemptible);
+                return self.begin_request(now, session, Work::UpdateRecord(update), 0);
             }
             ClientRequest::Farewell if known.is_some() => {
                 return self.begin_request(now, session, Work::Farewell, 0);
@@ -272,6 +278,10 @@ impl Server<'_> {
             ClientRequest::GetSettings => {
                 Outcome::Done(ServerAnswer::GetSettings(*self.config.volume.settings()))
             }
+            ClientRequest::TestPreempt(key) => match self.on_preempt_test(key) {
+                Ok(()) => Outcome::Done(ServerAnswer::TestPreempt),
+                Err(error) => Outcome::Failed(error, None),
+            },
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
             ClientRequest::Statfs => Outcome::Done(self.statfs()),
@@ -359,9 +369,11 @@ impl Server<'_> {
         let (error, held) = (outcome.error(), parse_held(&outcome));
         let (mut used, mut returned) = (None, 0);
         let mut readiness = None;
+        let mut proof = None;
         match outcome {
             Outcome::Done(ClientAnswer::InUse(inos)) => used = Some(inos),
             Outcome::Done(ClientAnswer::SettingsNotify(answer)) => readiness = Some(answer),
+            Outcome::Done(ClientAnswer::Preempt(preempt)) => proof = Some(preempt),
             Outcome::Done(ClientAnswer::Recall(blocks)) => returned = blocks,
             Outcome::Done(_) | Outcome::Failed(..) => {}
         }
@@ -380,6 +392,10 @@ impl Server<'_> {
             }
             Kind::SettingsNotify => {
                 readiness.map(|answer| self.on_readiness(client, answer)).ok_or(ProtocolViolation)
+            }
+            Kind::Preempt => {
+                self.on_preempted(now, client, proof);
+                Ok(())
             }
             Kind::Recall => {
                 self.on_recalled(now, client, returned);

@@ -91,6 +91,8 @@ pub(in crate::server) enum RecordUpdate {
     RetentionOver,
     /// Another host has the same machine-id.
     DuplicateMachineId,
+    /// Whether a preempt of its host's key fences the client. Its commit confirms a registration.
+    Preemptible(bool),
 }
 
 /// Applies the update to the client's record.
@@ -102,6 +104,8 @@ pub(in crate::server) fn update_record(
     let mut record = client_record(cx, client)?;
     match what {
         RecordUpdate::RetentionOver => record.flags |= ClientRecord::RETENTION_OVER,
+        RecordUpdate::Preemptible(true) => record.flags |= ClientRecord::PREEMPTIBLE,
+        RecordUpdate::Preemptible(false) => record.flags &= !ClientRecord::PREEMPTIBLE,
         RecordUpdate::DuplicateMachineId => (record.host_id, record.boot_id) = ([0; 16], [0; 16]),
     }
     let mut edits = cx.store.edits();

@@ -415,6 +415,12 @@ impl Server<'_> {
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
                 return self.on_machine_id_cleared(client);
             }
+            Work::UpdateRecord(RecordUpdate::Preemptible(is_preemptible)) => {
+                if let Some(member) = self.leader.clients.members.find(client) {
+                    member.is_preemptible = *is_preemptible;
+                }
+                ServerAnswer::Registered
+            }
             Work::CheckBlock => return self.on_block_checked(now),
             Work::Configure => return self.on_configured(Ok(())),
             Work::LocalCompaction => return self.on_merged(now, index),
@@ -536,9 +542,16 @@ impl Server<'_> {
         self.timers.stop(Timer::BackgroundCommit);
     }
 
-    fn begin_claim_check(&mut self, now: Instant) {
+    pub(in crate::server) fn begin_claim_check(&mut self, now: Instant) -> CheckToken {
         self.leader.requests.claims.begun += 1;
-        self.voter.check_claims(now, CheckToken(self.leader.requests.claims.begun));
+        let check = CheckToken(self.leader.requests.claims.begun);
+        self.voter.check_claims(now, check);
+        check
+    }
+
+    /// Whether this claim check of the current term, or a later one, has found no later leader.
+    pub(in crate::server) fn is_claim_check_clear(&self, CheckToken(check): CheckToken) -> bool {
+        self.leader.requests.claims.clear >= check
     }
 
     /// Called when a request has read a corrupt block. It ends after a claim check.

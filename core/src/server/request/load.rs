@@ -83,6 +83,7 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let member = Member::new(client, record.nonce, machine, member_state);
     Ok(Some(Member {
         is_retention_over,
+        is_preemptible: record.flags & ClientRecord::PREEMPTIBLE != 0,
         has_journal: record.has_journal(),
         lent: lent.count(),
         ..member

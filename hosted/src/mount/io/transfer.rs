@@ -11,6 +11,7 @@ use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::overlay::Overlay;
 use crate::platform::write_behind::WriteBehind;
+use crate::platform::write_gate::WriteGate;
 use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
@@ -34,6 +35,7 @@ pub struct DataDevice {
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
     overlay: Option<Arc<Overlay>>,
+    gate: Arc<WriteGate>,
 }
 
 /// One thread's aligned buffer, for data that cannot be transferred in place.
@@ -58,13 +60,26 @@ impl DataDevice {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?;
         let cache = ReadaheadCache::new()?;
-        Ok(DataDevice { file, blocks, cache, write_behind: None, overlay: None })
+        Ok(DataDevice {
+            file,
+            blocks,
+            cache,
+            write_behind: None,
+            overlay: None,
+            gate: Arc::default(),
+        })
     }
 
     /// Reads the overlay's blocks from it. Only for a read-only mount.
     #[must_use]
     pub fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> DataDevice {
         DataDevice { overlay, ..self }
+    }
+
+    /// Sends its writes through the gate of the mount's other handle on the device.
+    #[must_use]
+    pub fn with_gate(self, gate: Arc<WriteGate>) -> DataDevice {
+        DataDevice { gate, ..self }
     }
 
     /// Whether any of these blocks must not be read from the device.
@@ -98,15 +113,15 @@ impl DataDevice {
     pub(in crate::mount) fn write_parts(&self, block: BlockNo, parts: &[IoSlice<'_>]) -> bool {
         let bytes = parts.iter().map(|part| part.len()).sum();
         let Ok(at) = self.offset(block, bytes) else { return false };
-        let written = pwritev(&self.file, parts, at);
+        let written = self.gate.pass(|| Ok(pwritev(&self.file, parts, at)?));
         self.cache.invalidate(block, bytes);
-        written == Ok(bytes)
+        written.is_ok_and(|written| written == bytes)
     }
 
     /// Writes whole blocks from aligned memory.
     fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
-        let written = self.file.write_all_at(bytes, at);
+        let written = self.gate.pass(|| self.file.write_all_at(bytes, at));
         self.cache.invalidate(block, bytes.len());
         written.map_err(|error| transfer_error(&error))
     }

@@ -7,14 +7,16 @@
 //! * If a merged transfer fails, each block is retried alone, so that the error is attributed to
 //!   its block. Merging then stays off, so that a block that is slow to fail does not repeatedly
 //!   delay its neighbours.
+//! * A request that the gate holds takes no thread, because the reads that open the gate need one.
 
 use super::discard::discard;
 use super::neighbours::{Requests, blocks, take_adjacent, target};
 use super::transfer_error;
 use crate::platform::wait::Waker;
 use crate::platform::write_behind::WriteBehind;
+use crate::platform::write_gate::{Held, WriteGate};
 use crate::sync::{locked, unpoisoned};
-use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, BlockResult, Completion};
+use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, BlockResult, Completion, IoError};
 use rustix::io::{Errno, preadv, pwritev};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -45,11 +47,14 @@ struct Shared {
     /// A merged transfer has failed.
     merge_failed: AtomicBool,
     write_behind: Arc<WriteBehind>,
+    gate: Arc<WriteGate>,
 }
 
 #[derive(Default)]
 struct Queues {
     submitted: Requests,
+    /// Requests that wait for the gate.
+    held: Requests,
     completed: VecDeque<Completion<'static>>,
     /// A thread is about to check `submitted`.
     is_notified: bool,
@@ -62,9 +67,11 @@ impl Threads {
         waker: Waker,
         write_behind: Arc<WriteBehind>,
     ) -> io::Result<Threads> {
-        let (queues, work, hook, merge_failed) = Default::default();
+        let (queues, work, hook, merge_failed, gate) = Default::default();
         let shared =
-            Arc::new(Shared { file, queues, work, waker, hook, merge_failed, write_behind });
+            Arc::new(Shared { file, queues, work, waker, hook, merge_failed, write_behind, gate });
+        let weak = Arc::downgrade(&shared);
+        shared.gate.set_release_hook(move || weak.upgrade().iter().for_each(|it| it.release()));
         let mut all = Threads { shared, threads: Vec::with_capacity(THREADS) };
         for index in 0..THREADS {
             let shared = Arc::clone(&all.shared);
@@ -76,6 +83,10 @@ impl Threads {
 
     pub(super) fn set_completion_hook(&self, hook: CompletionHook) {
         assert!(self.shared.hook.set(hook).is_ok(), "the completion hook is already set");
+    }
+
+    pub(super) fn gate(&self) -> Arc<WriteGate> {
+        Arc::clone(&self.shared.gate)
     }
 
     /// Whether adjacent requests are merged.
@@ -143,6 +154,23 @@ impl Shared {
         Some(requests)
     }
 
+    /// Sets a request aside until the gate releases it, which it may have done already.
+    fn hold(&self, request: BlockRequest<'static>) {
+        self.lock().held.push_back(request);
+        if !self.gate.is_holding() {
+            self.release();
+        }
+    }
+
+    /// Queues the held requests again.
+    fn release(&self) {
+        let mut queues = self.lock();
+        let Queues { submitted, held, .. } = &mut *queues;
+        submitted.append(held);
+        drop(queues);
+        self.work.notify_all();
+    }
+
     fn complete(&self, done: Vec<Completion<'static>>) {
         let mut queues = self.lock();
         let is_first = queues.completed.is_empty();
@@ -164,11 +192,16 @@ fn run_worker(shared: &Shared) {
             shared.write_behind.wait_for_block(BlockNo(blkno));
         }
         let is_merged = requests.len() > 1 && transfer_merged(shared, &mut requests);
-        let done = requests.into_iter().map(|BlockRequest { tag, mut op }| {
-            let result = if is_merged { Ok(()) } else { transfer(shared, &mut op) };
-            Completion { tag, op, result }
-        });
-        shared.complete(done.collect());
+        let mut done = Vec::with_capacity(requests.len());
+        for BlockRequest { tag, mut op } in requests {
+            match if is_merged { Ok(Ok(())) } else { transfer(shared, &mut op) } {
+                Ok(result) => done.push(Completion { tag, op, result }),
+                Err(Held) => shared.hold(BlockRequest { tag, op }),
+            }
+        }
+        if !done.is_empty() {
+            shared.complete(done);
+        }
     }
 }
 
@@ -180,28 +213,43 @@ fn transfer_merged(shared: &Shared, requests: &mut Requests) -> bool {
     let blocks = blocks(requests);
     let transferred = if writes {
         let parts: Vec<IoSlice<'_>> = blocks.map(|block| IoSlice::new(block)).collect();
-        pwritev(&shared.file, &parts, at)
+        match shared.gate.try_pass(|| Ok(pwritev(&shared.file, &parts, at)?)) {
+            Ok(written) => {
+                written.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+            }
+            Err(Held) => return false,
+        }
     } else {
         let mut parts: Vec<IoSliceMut<'_>> = blocks.map(IoSliceMut::new).collect();
         preadv(&shared.file, &mut parts, at)
     };
-    if transferred.is_err_and(|error| error != Errno::INTR) {
+    if transferred.is_err_and(|error| error != Errno::INTR && error != Errno::CANCELED) {
         shared.merge_failed.store(true, Ordering::Relaxed);
     }
     transferred == Ok(bytes)
 }
 
-fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> BlockResult {
-    let file = &shared.file;
+fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> Result<BlockResult, Held> {
+    let (file, gate) = (&shared.file, &shared.gate);
     let at = |blkno: &BlockNo| blkno.0 * BLOCK_BYTES as u64;
     let done = match op {
         BlockOp::Read(blkno, block) => file.read_exact_at(&mut block.0, at(blkno)),
-        BlockOp::Write(blkno, block) => file.write_all_at(&block.0, at(blkno)),
-        BlockOp::Discard(blkno, count) => return discard(file, *blkno, *count),
+        BlockOp::Write(blkno, block) => gate.try_pass(|| file.write_all_at(&block.0, at(blkno)))?,
+        BlockOp::Discard(blkno, count) => match gate.try_pass(|| discard(file, *blkno, *count))? {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                return Ok(Err(IoError::Unsupported));
+            }
+            done => done,
+        },
+        BlockOp::Flush if gate.is_holding() => return Err(Held),
         BlockOp::Flush => {
             let settled = shared.write_behind.drain();
-            return settled.and(file.sync_data().map_err(|error| transfer_error(&error)));
+            // The loss of a write is reported once, so this flush cannot be repeated.
+            if settled.is_err() {
+                return Ok(settled);
+            }
+            gate.try_pass(|| file.sync_data())?
         }
     };
-    done.map_err(|error| transfer_error(&error))
+    Ok(done.map_err(|error| transfer_error(&error)))
 }

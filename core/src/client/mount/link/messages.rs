@@ -13,7 +13,8 @@ use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
-    ManifestRoot, Outcome, RootNow, ServerAnswer, ServerRequest, SettingsNotice, Statfs, Verdict,
+    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice, Statfs,
+    Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::client::Reply;
@@ -44,6 +45,7 @@ enum Received {
     /// A lock grant, revoke or refusal.
     Lock(LockNotify),
     Settings(SettingsNotice),
+    Preempt(Preempt),
 }
 
 /// The answer to a request from the server.
@@ -158,6 +160,10 @@ impl<'m> Mount<'m> {
                         self.on_declared();
                         Received::Handled
                     }
+                    ServerAnswer::Registered => {
+                        self.on_registered(now, true);
+                        Received::Handled
+                    }
                     ServerAnswer::Root(now) => Received::Root(now),
                     ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
                     ServerAnswer::ReportBadBlock(verdict) => Received::Verdict(verdict),
@@ -177,6 +183,7 @@ impl<'m> Mount<'m> {
                     self.on_retained_files(now, &FileSet::of(files));
                     Received::Answer(Answer::RetainedFiles)
                 }
+                ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
                 ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
                 ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
@@ -206,6 +213,10 @@ impl<'m> Mount<'m> {
             }
             Received::Settings(notice) => {
                 self.on_notice(now, ticket, &notice);
+                return Ok(true);
+            }
+            Received::Preempt(preempt) => {
+                self.on_preempt_request(ticket, preempt);
                 return Ok(true);
             }
             Received::Handled => {}
@@ -299,6 +310,7 @@ impl<'m> Mount<'m> {
                 }
             }
             Kind::Statfs => self.space.statfs.on_failed(later),
+            Kind::Registered => self.on_registered(now, false),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
                 self.on_loan_refused(now, error);
@@ -329,6 +341,7 @@ impl<'m> Mount<'m> {
         if self.lifecycle == Lifecycle::Mounted {
             self.link.send_client_info(now);
         }
+        self.send_registration(now);
         self.request_root(now);
         self.request_statfs(now);
         self.send_orphan_query(now);

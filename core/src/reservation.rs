@@ -1,0 +1,34 @@
+//! A host's part in fencing by SCSI-3 and NVMe persistent reservations.
+//!
+//! Each host registers its paths to the device with one key. The reservation has the type Write
+//! Exclusive, All Registrants: only registered paths can write. A mount fences another host by
+//! [preempting](preempt) its key.
+//!
+//! A registration belongs to a path, so all processes of a host share it. Each of them sends its
+//! writes through a [`Gate`], and runs a [`Registrar`].
+//!
+//! ```text
+//!   write --> Gate --open--> device --conflict--> Gate closes, and holds the write
+//!              ^                                    |
+//!              |                                    v
+//!   the node confirms that it was not    <--   Registrar: all gates of the host drain,
+//!   fenced; otherwise the write fails          then one process registers
+//! ```
+//!
+//! # Invariants
+//!
+//! * A host registers only while none of its processes has a write in flight. Otherwise a process
+//!   that restarts would let in the queued writes of one that was fenced.
+//! * After a registration, a gate opens only when its node has confirmed that it was not evicted or
+//!   deposed. A preempt that counts as a fence comes after that eviction, and so after the
+//!   registration: it removes it.
+//! * A preempt is a proof only if the device was reserved, the key was registered, and the host's
+//!   commands in the device's queue were aborted.
+
+mod gate;
+mod mode;
+mod registrar;
+
+pub use gate::{Gate, Passage, Registration};
+pub use mode::Mode;
+pub use registrar::{Duty, Host, Lock, Registrar, preempt};

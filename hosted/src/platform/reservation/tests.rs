@@ -1,0 +1,317 @@
+//! Tests of the commands' bytes, of the search for paths, and of daemons on a fake target.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use super::command::{Command, Error, Port, Reservation};
+use super::device::Device;
+use super::host::LinuxHost;
+use super::ioctl::ScsiResult;
+use super::keeper::Keeper;
+use super::locks::Locks;
+use super::paths::{self, Protocol};
+use super::{nvme, scsi};
+use crate::platform::wait::Waker;
+use crate::platform::write_gate::WriteGate;
+use crate::sync::locked;
+use outrider_core::format::wire::message::ReservationKey;
+use outrider_core::reservation::{Duty, Host, Lock, Mode, Passage, preempt};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+use tempfile::TempDir;
+
+#[test]
+fn scsi_commands_have_the_bytes_of_the_standard() {
+    let (key, victim) = (0x0102_0304_0506_0708, 0x1112_1314_1516_1718);
+    let bytes = |command, persists| {
+        let (cdb, parameters) = scsi::encode(command, persists);
+        format!("{} {}", hex::encode(cdb), hex::encode(parameters))
+    };
+    assert_eq!(
+        bytes(Command::Register { key }, true),
+        "5f060000000000001800 000000000000000001020304050607080000000001000000"
+    );
+    assert_eq!(
+        bytes(Command::Preempt { key, victim, aborts: true }, false),
+        "5f050700000000001800 010203040506070811121314151617180000000000000000"
+    );
+}
+
+#[test]
+fn only_good_scsi_status_is_success() {
+    let judge = |status, host_status, start: &[u8]| {
+        let mut sense = [0; 32];
+        sense[..start.len()].copy_from_slice(start);
+        scsi::judge(&ScsiResult { status, host_status, sense })
+    };
+    assert_eq!(judge(0, 0, &[]), Some(Ok(())));
+    assert_eq!(judge(0x18, 0x11, &[]), Some(Err(Error::Conflict)));
+    assert!(matches!(judge(0, 0x0f, &[]), Some(Err(Error::Failed(_)))), "the transport failed");
+    assert!(matches!(judge(0x40, 0, &[]), Some(Err(Error::Failed(_)))), "the task was aborted");
+    assert!(matches!(judge(2, 0, &[0x70, 0, 5]), Some(Err(Error::Unsupported(_)))));
+    for unit_attention in [&[0x70, 0, 6][..], &[0x72, 6, 0x2a, 5]] {
+        assert_eq!(judge(2, 0, unit_attention), None);
+    }
+}
+
+#[test]
+fn reports_are_parsed_and_a_truncated_one_is_an_error() {
+    let mut keys = hex::decode("000000090000001000000000000000070100000000000000").unwrap();
+    assert_eq!(scsi::parse_keys(&keys), Ok(vec![7, 1 << 56]));
+    keys[7] = 0x18;
+    assert!(scsi::parse_keys(&keys).is_err());
+    let mut held = [0; 24];
+    assert_eq!(scsi::parse_reservation(&held), Reservation::None);
+    (held[7], held[21]) = (16, 7);
+    assert_eq!(scsi::parse_reservation(&held), Reservation::AllRegistrants);
+
+    let mut report = [0; 128];
+    (report[4], report[5], report[64 + 8], report[24 + 16]) = (5, 1, 7, 9);
+    assert_eq!(nvme::parse_report(&report, true), Ok((Reservation::AllRegistrants, vec![7])));
+    assert_eq!(nvme::parse_report(&report, false), Ok((Reservation::AllRegistrants, vec![9])));
+    report[5] = 2;
+    assert!(nvme::parse_report(&report, true).is_err());
+}
+
+/// A directory that stands in for /sys and /run.
+struct Tree(TempDir);
+
+impl Tree {
+    fn new() -> Tree {
+        Tree(tempfile::tempdir().unwrap())
+    }
+
+    fn at(&self, path: &str) -> PathBuf {
+        self.0.path().join(path)
+    }
+
+    fn put(&self, path: &str, text: &str) {
+        fs::create_dir_all(self.at(path).parent().unwrap()).unwrap();
+        fs::write(self.at(path), format!("{text}\n")).unwrap();
+    }
+
+    /// Adds a SCSI disk as a path of a multipath map.
+    fn add_path(&self, map: &str, disk: &str) {
+        self.put(&format!("{map}/dm/uuid"), "mpath-36001405");
+        self.put(&format!("{disk}/device/scsi_disk/0:0:0:0"), "");
+        self.put(&format!("{disk}/device/state"), "running");
+        fs::create_dir_all(self.at(map).join("slaves")).unwrap();
+        symlink(self.at(disk), self.at(map).join("slaves").join(disk)).unwrap();
+    }
+
+    fn paths(&self, device: &str) -> Result<Vec<(String, Protocol, bool)>, Error> {
+        let found = paths::find(&self.at(device))?;
+        Ok(found.iter().map(|path| (path.name().to_owned(), path.protocol, path.is_up)).collect())
+    }
+}
+
+#[test]
+fn only_whole_scsi_and_nvme_devices_have_paths() {
+    let tree = Tree::new();
+    ["sda", "sdb"].iter().for_each(|disk| tree.add_path("dm-0", disk));
+    tree.put("sdb/device/state", "transport-offline");
+    let both = [("sda", true), ("sdb", false)];
+    let both = both.map(|(name, is_up)| (name.to_owned(), Protocol::Scsi, is_up));
+    assert_eq!(tree.paths("dm-0"), Ok(both.to_vec()));
+    assert_eq!(tree.paths("sda"), Ok(both[..1].to_vec()));
+
+    for (controller, state) in [("nvme0", "connecting"), ("nvme1", "live")] {
+        for (file, text) in [("cntlid", "1"), ("hostid", "a"), ("state", state)] {
+            tree.put(&format!("nvme0n1/device/{controller}/{file}"), text);
+        }
+    }
+    assert_eq!(tree.paths("nvme0n1"), Ok(vec![("nvme0n1".to_owned(), Protocol::Nvme, true)]));
+    tree.put("nvme0n1/device/nvme1/hostid", "b");
+
+    tree.put("sda/sda1/partition", "1");
+    tree.put("dm-1/dm/uuid", "LVM-x");
+    tree.put("dm-2/dm/uuid", "part1-mpath-36001405");
+    tree.put("vda/device/status", "");
+    for device in ["nvme0n1", "sda/sda1", "dm-1", "dm-2", "vda", "missing"] {
+        assert!(matches!(tree.paths(device), Err(Error::Unsupported(_))), "{device}");
+    }
+    assert!(matches!(Device::find(&tree.at("dm-1/dm/uuid")), Err(Error::Unsupported(_))));
+}
+
+/// The state of a fake target: the key of each path, by the path's name.
+#[derive(Default)]
+struct Target {
+    keys: BTreeMap<String, u64>,
+    is_reserved: bool,
+}
+
+struct FakePort(Arc<Mutex<Target>>, String);
+
+impl Port for FakePort {
+    fn execute(&self, command: Command) -> Result<(), Error> {
+        let mut target = locked(&self.0);
+        match (command, target.keys.get(&self.1).copied()) {
+            (Command::Register { key }, _) => drop(target.keys.insert(self.1.clone(), key)),
+            (Command::Verify { key }, Some(own)) if key == own => {}
+            (Command::Reserve { key }, Some(own)) if key == own => target.is_reserved = true,
+            (Command::Preempt { key, victim, aborts: true }, Some(own)) if key == own => {
+                target.keys.retain(|_, key| *key != victim);
+            }
+            _ => return Err(Error::Conflict),
+        }
+        Ok(())
+    }
+
+    fn keys(&self) -> Result<Vec<u64>, Error> {
+        Ok(locked(&self.0).keys.values().copied().collect())
+    }
+
+    fn reservation(&self) -> Result<Reservation, Error> {
+        Ok([Reservation::None, Reservation::AllRegistrants]
+            [usize::from(locked(&self.0).is_reserved)])
+    }
+}
+
+/// Host 1 has the map `dm-1` of `sda` and `sdb`, and host 2 the map `dm-2` of `sdc`.
+struct Rig {
+    tree: Tree,
+    target: Arc<Mutex<Target>>,
+}
+
+fn key(number: u64) -> ReservationKey {
+    ReservationKey::new(number).unwrap()
+}
+
+fn open_lock_file(path: &Path) -> File {
+    File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
+}
+
+impl Rig {
+    fn new() -> Rig {
+        let tree = Tree::new();
+        for (map, disk) in [("dm-1", "sda"), ("dm-1", "sdb"), ("dm-2", "sdc")] {
+            tree.add_path(map, disk);
+        }
+        Rig { tree, target: Arc::default() }
+    }
+
+    /// A new process on this host.
+    fn process(&self, host: u64) -> LinuxHost {
+        let target = Arc::clone(&self.target);
+        let open = move |path: &paths::DevicePath| -> Result<Box<dyn Port>, Error> {
+            Ok(Box::new(FakePort(Arc::clone(&target), path.name().to_owned())))
+        };
+        let device = Device::at(self.tree.at(&format!("dm-{host}")), Box::new(open)).unwrap();
+        let locks = Locks(vec![open_lock_file(&self.tree.at(&format!("lock-{host}")))]);
+        LinuxHost { device, key: key(host), locks, gate: Arc::default() }
+    }
+
+    fn daemon(&self, host: u64) -> (Keeper, Arc<WriteGate>) {
+        let (gate, waker) = (Arc::<WriteGate>::default(), Waker::new().unwrap());
+        let (host, name) = (self.process(host), "disk".to_owned());
+        (Keeper::start(host, Duty::Mount, Arc::clone(&gate), waker, name).unwrap(), gate)
+    }
+
+    fn registered(&self) -> Vec<String> {
+        locked(&self.target).keys.keys().cloned().collect()
+    }
+
+    fn write(&self, path: &str) -> io::Result<()> {
+        let target = locked(&self.target);
+        let is_allowed = !target.is_reserved || target.keys.contains_key(path);
+        if is_allowed { Ok(()) } else { Err(Errno::BADE.into()) }
+    }
+}
+
+fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
+    let pause = |_: &u32| thread::sleep(Duration::from_millis(1));
+    assert!((0..60_000).inspect(pause).any(|_| is_done()), "timed out: {what}");
+}
+
+/// Plays the node: gives the verdict. Returns the serial of the registration, if there is one.
+fn judge(keeper: &mut Keeper, passage: Passage) -> Option<u64> {
+    let mut serial = None;
+    keeper.update(Mode::Enforce, |registration| {
+        serial = registration.filter(|it| it.is_preemptible).map(|it| it.serial);
+        if serial.is_some() { passage } else { Passage::Hold }
+    });
+    serial
+}
+
+#[test]
+fn every_path_is_registered_and_a_preempt_needs_the_key() {
+    let rig = Rig::new();
+    rig.tree.put("sdb/device/state", "blocked");
+    let (mut one, mut two) = (rig.process(1), rig.process(2));
+    assert_eq!((one.register_once(), two.register_once()), (Ok(()), Ok(())));
+    assert_eq!(rig.registered(), ["sda", "sdc"]);
+    assert_eq!(one.is_registered(false), Ok(true));
+    rig.tree.put("sdb/device/state", "running");
+    assert_eq!(one.is_registered(false), Ok(false), "a path has come up");
+    assert_eq!(one.register_once(), Ok(()));
+    assert_eq!(rig.registered(), ["sda", "sdb", "sdc"]);
+
+    assert_eq!(preempt(&mut two, key(1)), Ok(true));
+    assert!(rig.write("sda").is_err() && rig.write("sdb").is_err() && rig.write("sdc").is_ok());
+    assert_eq!(preempt(&mut two, key(1)), Ok(false));
+    assert_eq!(preempt(&mut one, key(2)), Err(Error::Conflict), "the loser has no proof");
+}
+
+#[test]
+fn refused_write_waits_for_the_verdict_of_its_node() {
+    for verdict in [Passage::Open, Passage::Fail] {
+        let rig = Rig::new();
+        let ((mut keeper, gate), mut other) = (rig.daemon(1), rig.process(2));
+        let mut first = None;
+        eventually("the gate opens", || {
+            first = judge(&mut keeper, Passage::Open);
+            first.is_some()
+        });
+        other.register_once().unwrap();
+        assert_eq!(preempt(&mut other, key(1)), Ok(true));
+        let mut attempts = 0;
+        let result = thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                gate.pass(|| {
+                    attempts += 1;
+                    rig.write("sda")
+                })
+            });
+            let serial = || gate.with(|gate| gate.registration()).map(|it| it.serial);
+            eventually("it registers again", || serial() > first);
+            assert!(!writer.is_finished());
+            judge(&mut keeper, verdict);
+            writer.join().unwrap()
+        });
+        assert_eq!(result.is_ok(), verdict == Passage::Open);
+        assert!(attempts <= 1 + u32::from(verdict == Passage::Open));
+    }
+}
+
+#[test]
+fn host_registers_only_after_the_writes_of_its_other_processes() {
+    let rig = Rig::new();
+    let ((mut keeper, gate), mut other) = (rig.daemon(1), rig.process(2));
+    eventually("the gate opens", || judge(&mut keeper, Passage::Open).is_some());
+    other.register_once().unwrap();
+    let ((began, has_begun), (end, may_end)) = (channel(), channel());
+    let (rig, gate, mut observer) = (&rig, &gate, rig.process(1));
+    thread::scope(|scope| {
+        let stalled_write = move || {
+            began.send(()).unwrap();
+            may_end.recv().unwrap();
+            rig.write("sda")
+        };
+        let writer = scope.spawn(move || gate.try_pass(stalled_write));
+        has_begun.recv().unwrap();
+        assert_eq!(preempt(&mut other, key(1)), Ok(true));
+        let restarted = scope.spawn(|| rig.process(1).register_once());
+        eventually("the gate closes", || observer.is_locked(Lock::Yield) && gate.is_holding());
+        assert_eq!(rig.registered(), ["sdc"]);
+        end.send(()).unwrap();
+        assert!(writer.join().unwrap().is_err(), "the write is refused, and held");
+        assert_eq!(restarted.join().unwrap(), Ok(()));
+    });
+    assert_eq!(rig.registered(), ["sda", "sdb", "sdc"]);
+}

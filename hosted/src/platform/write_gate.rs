@@ -1,0 +1,99 @@
+//! The process's [write gate](Gate), for threads that block in their writes.
+//!
+//! # Invariants
+//!
+//! * Every write, discard and flush of a daemon passes through it.
+//! * A gate that no [keeper](super::reservation::Keeper) manages is always open, and takes no lock.
+//! * Its lock is never held during a write, or while another lock is taken.
+
+use crate::sync::{locked, unpoisoned};
+use outrider_core::reservation::{Gate, Passage};
+use rustix::io::Errno;
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
+use std::{fmt, io};
+
+type Hook = Box<dyn Fn() + Send + Sync>;
+
+/// A write that has had no effect, and must be tried again when the gate no longer holds writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Held;
+
+/// The gate that all of a process's handles on the device share.
+#[derive(Default)]
+pub struct WriteGate {
+    gate: Mutex<Gate>,
+    released: Condvar,
+    /// Called when the device has refused a write. Set if the gate is managed.
+    conflict_hook: OnceLock<Hook>,
+    /// Called when writes are no longer held.
+    release_hook: OnceLock<Hook>,
+}
+
+impl fmt::Debug for WriteGate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.gate.fmt(f)
+    }
+}
+
+impl WriteGate {
+    /// Closes the gate, before the first write, and leaves it to the caller to open it.
+    pub(crate) fn manage(&self, conflict_hook: impl Fn() + Send + Sync + 'static) {
+        assert!(self.conflict_hook.set(Box::new(conflict_hook)).is_ok(), "it is already managed");
+    }
+
+    /// Sets the hook that restarts the writes that were [`Held`].
+    pub(crate) fn set_release_hook(&self, hook: impl Fn() + Send + Sync + 'static) {
+        assert!(self.release_hook.set(Box::new(hook)).is_ok(), "the release hook is already set");
+    }
+
+    /// Calls `act` with the gate's state, and restarts held writes if that releases them.
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Gate) -> R) -> R {
+        let mut gate = locked(&self.gate);
+        let was_holding = gate.passage() == Passage::Hold;
+        let result = act(&mut gate);
+        let is_released = was_holding && gate.passage() != Passage::Hold;
+        drop(gate);
+        if is_released {
+            self.released.notify_all();
+            self.release_hook.get().into_iter().for_each(|hook| hook());
+        }
+        result
+    }
+
+    /// Whether a write would be held now.
+    pub(crate) fn is_holding(&self) -> bool {
+        self.conflict_hook.get().is_some() && locked(&self.gate).passage() == Passage::Hold
+    }
+
+    /// Runs a write, unless the gate holds it.
+    pub(crate) fn try_pass<T>(
+        &self,
+        write: impl FnOnce() -> io::Result<T>,
+    ) -> Result<io::Result<T>, Held> {
+        let Some(conflict_hook) = self.conflict_hook.get() else { return Ok(write()) };
+        let passage = locked(&self.gate).begin();
+        let result = match passage {
+            Passage::Open => write(),
+            Passage::Hold => return Err(Held),
+            Passage::Fail => return Ok(Err(Errno::CANCELED.into())),
+        };
+        let error = result.as_ref().err().and_then(Errno::from_io_error);
+        if !locked(&self.gate).end(error == Some(Errno::BADE)) {
+            return Ok(result);
+        }
+        conflict_hook();
+        Err(Held)
+    }
+
+    /// Runs a write, and waits while the gate holds it.
+    pub(crate) fn pass<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            if let Ok(result) = self.try_pass(&mut write) {
+                return result;
+            }
+            let holds = |gate: &mut Gate| gate.passage() == Passage::Hold;
+            let gate: MutexGuard<'_, Gate> = locked(&self.gate);
+            drop(unpoisoned(self.released.wait_while(gate, holds)));
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Reservation scripts: a preempt frees all that a dead host held, no write of a preempted node
+//! lands, and a host that loses its registration without an eviction loses nothing.
+//!
+//! Host 0 runs server 0 and the writer, and host 1 runs server 1 and the other mount.
+
+use super::calls::{File, begin_with, call, fsync, open, write};
+use super::journals::stage::{Fixture, OTHER, WRITER, counted, writer};
+use super::{Script, run};
+use crate::check::Violation;
+use crate::scenario::leader;
+use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::scenario::reservations::{Keepers, host_id, key, reserved};
+use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
+use crate::sim::platform::Platform;
+use crate::sim::reservations::Reservations;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::server::Server;
+use std::collections::BTreeMap;
+
+const SERVER: HostId = HostId(0);
+const OTHER_SERVER: HostId = HostId(1);
+
+/// Starts both hosts, with this leader. A paused machine's clock stops, and its writes wait.
+fn start(leads: HostId, releases: bool) -> Result<Fixture, Violation> {
+    let (image, volume) = reserved(formatted(2));
+    let survives = FaultSet::of(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite]);
+    let budget = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
+    let root = Rng::new(5);
+    let injector = FaultInjector::fixed(&root, budget, survives, 1_000_000);
+    let mut world = World::with_injector(&root, injector, image);
+    for me in 0..2 {
+        world.add_host("server", ServerProgram::new(me, volume));
+    }
+    for number in 0..2 {
+        let program = MountProgram::new(volume, MountLimits::small());
+        world.add_host("mount", MountProgram { host: Some(host_id(number)), ..program });
+    }
+    let mut keepers = Keepers::new(&mut world, 2, 2, None);
+    keepers.releases = releases;
+    world.set_workload(keepers);
+    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+    stage.boot()?;
+    let first = stage.leader();
+    if first != leads {
+        stage.world.crash(first);
+        stage.until("the other server leads", |world| leader(world) == Some(leads))?;
+        stage.boot()?;
+    }
+    stage.until("the device is reserved", |world| device(world, |it| it.is_reserved))?;
+    Ok(stage)
+}
+
+fn device<R>(world: &World, act: impl FnOnce(&mut Reservations) -> R) -> R {
+    act(&mut world.disk().reservations().borrow_mut())
+}
+
+fn proofs(world: &World) -> usize {
+    device(world, |device| device.proofs.len())
+}
+
+/// Whether the leader's newest root has no quarantined space.
+fn has_no_quarantine(world: &World) -> bool {
+    let server = leader(world).and_then(|host| world.guest::<Server<'static>>(host));
+    let root = server.and_then(|server| server.store().root());
+    root.is_some_and(|root| root.fields().quarantine.height == 0)
+}
+
+fn begin_overwrite(world: &mut World, File { host, ino, handle }: File) {
+    let (at, len) = (WriteAt::Offset(0), 4096);
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    begin_with(world, host, op, &[b'!'; 4096]);
+}
+
+/// Pauses the writer with an overwrite in flight, in the device's queue or in its host's. It will
+/// not reach the other host's server again.
+fn pause_writing(stage: &mut Fixture, name: &str, in_device: bool) -> Result<File, Violation> {
+    let file = stage.sync(name)?;
+    run(&mut stage.world, 2 * SECOND)?;
+    device(&stage.world, |device| device.queues_in_device = Some(in_device));
+    begin_overwrite(&mut stage.world, file);
+    stage.until("it writes", |world| world.disk().is_writing(WRITER))?;
+    stage.world.pause(WRITER, 16 * SECOND);
+    Ok(file)
+}
+
+/// Overwrites the file on the other mount, and expects those contents.
+fn take_over(stage: &mut Fixture, name: &str, file: File) -> Result<(), Violation> {
+    let file = open(&mut stage.world, OTHER, file)?;
+    write(&mut stage.world, file, 0, &[b'o'; 4096])?;
+    call(&mut stage.world, OTHER, fsync(file))?;
+    stage.expect_file(name, &[b'o'; 4096]);
+    Ok(())
+}
+
+/// Lets the writer resume and all its writes end. Checks the files and the volume.
+fn resume_and_audit(stage: &mut Fixture) -> Result<(), Violation> {
+    stage.until("no write of the writer is left", |world| {
+        world.is_running(WRITER) && !world.disk().is_writing(WRITER)
+    })?;
+    run(&mut stage.world, 3 * SECOND)?;
+    stage.audit()
+}
+
+/// A host loses its power, with or without the leader.
+pub const POWER_LOST: Script = Script { name: "a reserved host loses power", run: power_lost };
+
+fn power_lost() -> Result<(), Violation> {
+    for leads in [SERVER, OTHER_SERVER] {
+        let mut stage = start(leads, false)?;
+        let file = stage.sync("file")?;
+        let began = stage.world.now();
+        [SERVER, WRITER].into_iter().for_each(|machine| stage.world.crash(machine));
+        take_over(&mut stage, "file", file)?;
+        stage.until("no space is quarantined", has_no_quarantine)?;
+        // The recovery window is 10 s, and the I/O lifetime 12 s more.
+        stage.require("it takes 14 s", stage.world.now().since(began) < 14 * SECOND)?;
+        stage.boot()?;
+        stage.sync("after the boot")?;
+        stage.audit()?;
+    }
+    Ok(())
+}
+
+/// A leader's host without a mount loses its power.
+pub const LONE_LEADER: Script =
+    Script { name: "a leader without a mount loses power", run: lone_leader };
+
+fn lone_leader() -> Result<(), Violation> {
+    let mut stage = start(SERVER, false)?;
+    stage.world.with(WRITER, |at: &mut Platform, now| at.mount.leave(now));
+    stage.await_state(WRITER, MountState::Left)?;
+    [SERVER, WRITER].into_iter().for_each(|machine| stage.world.crash(machine));
+    stage.until("the other server leads", |world| leader(world) == Some(OTHER_SERVER))?;
+    stage.require("the leader's reserve is quarantined", !has_no_quarantine(&stage.world))?;
+    stage.until("no space is quarantined", has_no_quarantine)?;
+    stage.audit()
+}
+
+/// A mount is paused with a write in the device's queue, and is preempted.
+pub const QUEUED_IN_DEVICE: Script =
+    Script { name: "a preempted write is in the device's queue", run: queued_in_device };
+
+fn queued_in_device() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, false)?;
+    let file = pause_writing(&mut stage, "file", true)?;
+    take_over(&mut stage, "file", file)?;
+    stage.require("it was preempted", proofs(&stage.world) == 1)?;
+    resume_and_audit(&mut stage)
+}
+
+/// A mount is paused with a write in its host's queue, and is preempted. Its host's server
+/// restarts, and registers again once the mount has resumed.
+pub const SERVER_RESTARTS: Script =
+    Script { name: "a server restarts beside a preempted mount", run: server_restarts };
+
+fn server_restarts() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, false)?;
+    let file = pause_writing(&mut stage, "file", false)?;
+    take_over(&mut stage, "file", file)?;
+    stage.world.restart_after(SERVER, MILLI);
+    resume_and_audit(&mut stage)?;
+    stage.until("it is registered again", |world| device(world, |it| it.paths(key(0)) == 2))?;
+    stage.world.crash(OTHER_SERVER);
+    stage.until("its server leads", |world| leader(world) == Some(SERVER))
+}
+
+/// The leader's whole host is paused while both its nodes write, and is preempted. They resume with
+/// valid leases, and still reach each other.
+pub const LEADER_PAUSED: Script =
+    Script { name: "the leader's host is paused and preempted", run: leader_paused };
+
+fn leader_paused() -> Result<(), Violation> {
+    let mut stage = start(SERVER, false)?;
+    let file = stage.sync("file")?;
+    device(&stage.world, |device| device.queues_in_device = Some(false));
+    stage.put("unsynced")?;
+    stage.until("the leader commits", |world| {
+        world.disk().writes().any(|(host, blkno)| host == SERVER && blkno.0 >= 256)
+    })?;
+    begin_overwrite(&mut stage.world, file);
+    [SERVER, WRITER].into_iter().for_each(|machine| stage.world.pause(machine, MINUTE));
+    stage.world.block(WRITER, OTHER_SERVER, 40 * SECOND);
+    take_over(&mut stage, "file", file)?;
+    stage.until("no space is quarantined", has_no_quarantine)?;
+    [SERVER, WRITER].into_iter().for_each(|machine| stage.world.resume(machine));
+    run(&mut stage.world, MINUTE)?;
+    resume_and_audit(&mut stage)
+}
+
+/// Another program releases the reservation just before the preempt. The mount resumes at once.
+pub const RELEASED: Script =
+    Script { name: "the reservation is released before a preempt", run: released };
+
+fn released() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, true)?;
+    let file = stage.sync("file")?;
+    begin_overwrite(&mut stage.world, file);
+    stage.world.pause(WRITER, MINUTE);
+    stage.partition(20 * SECOND);
+    stage.until("it is preempted", |world| proofs(world) == 1)?;
+    stage.world.resume(WRITER);
+    stage.await_state(WRITER, MountState::Evicted)?;
+    resume_and_audit(&mut stage)
+}
+
+/// Another program removes a paused mount's key without an abort, while its write is in the
+/// device's queue.
+pub const KEY_REMOVED: Script =
+    Script { name: "a key is removed without an abort", run: key_removed };
+
+fn key_removed() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, false)?;
+    pause_writing(&mut stage, "file", true)?;
+    device(&stage.world, |device| device.remove(key(0), false));
+    stage.until("the write has landed", |world| !world.disk().is_writing(WRITER))?;
+    stage.require("it was evicted", counted(&stage.world, |counters| counters.evictions) == 1)?;
+    stage.require("there was no proof", proofs(&stage.world) == 0)
+}
+
+/// The leader dies before it has the first proof, which the next leader gets from the same mount.
+/// The host returns, and is preempted a second time.
+pub const PREEMPTED_TWICE: Script =
+    Script { name: "a host is preempted twice", run: preempted_twice };
+
+fn preempted_twice() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, false)?;
+    stage.sync("first")?;
+    [SERVER, WRITER].into_iter().for_each(|machine| stage.world.crash(machine));
+    stage.until("it is preempted", |world| device(world, |it| it.paths(key(0)) == 0))?;
+    stage.world.restart_after(OTHER_SERVER, MILLI);
+    stage.require("the leader had no proof", proofs(&stage.world) == 0)?;
+    stage.until("the next one has it", |world| proofs(world) == 1 && has_no_quarantine(world))?;
+    stage.boot()?;
+    let file = pause_writing(&mut stage, "second", false)?;
+    take_over(&mut stage, "second", file)?;
+    resume_and_audit(&mut stage)
+}
+
+/// The leader's host is preempted without an eviction, gets a new path, and the device forgets all
+/// registrations.
+pub const REGISTRATION_LOST: Script =
+    Script { name: "a live host loses its registration", run: registration_lost };
+
+fn registration_lost() -> Result<(), Violation> {
+    let mut stage = start(SERVER, false)?;
+    let client = writer(&stage.world).client();
+    let losses: [fn(&mut Reservations); 3] =
+        [|it| assert!(it.remove(key(0), true)), |it| it.replace_path(key(0)), Reservations::clear];
+    for (number, lose) in losses.into_iter().enumerate() {
+        device(&stage.world, lose);
+        stage.sync(&format!("{number}"))?;
+        stage.until("all is restored", |world| {
+            device(world, |it| it.is_reserved && it.paths(key(0)) + it.paths(key(1)) == 4)
+        })?;
+    }
+    stage.require("writes were refused", device(&stage.world, |it| it.conflicts) > 0)?;
+    stage.require("the client is the same", writer(&stage.world).client() == client)?;
+    stage.require("no term was lost", counted(&stage.world, |it| it.terms_lost) == 0)?;
+    stage.crash_and_audit()
+}
