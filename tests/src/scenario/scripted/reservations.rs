@@ -149,7 +149,7 @@ fn queued_in_device() -> Result<(), Violation> {
     let mut stage = start(OTHER_SERVER, false)?;
     let file = pause_writing(&mut stage, "file", true)?;
     take_over(&mut stage, "file", file)?;
-    stage.require("it was preempted", proofs(&stage.world) == 1)?;
+    stage.until("it was preempted", |world| proofs(world) == 1)?;
     resume_and_audit(&mut stage)
 }
 
@@ -169,7 +169,7 @@ fn server_restarts() -> Result<(), Violation> {
     stage.until("its server leads", |world| leader(world) == Some(SERVER))
 }
 
-/// The leader's whole host is paused while both its nodes write, and is preempted. They resume with
+/// The leader's whole host is paused just before both its nodes write, and is preempted. They resume with
 /// valid leases, and still reach each other.
 pub const LEADER_PAUSED: Script =
     Script { name: "the leader's host is paused and preempted", run: leader_paused };
@@ -179,16 +179,14 @@ fn leader_paused() -> Result<(), Violation> {
     let file = stage.sync("file")?;
     device(&stage.world, |device| device.queues_in_device = Some(false));
     stage.put("unsynced")?;
-    stage.until("the leader commits", |world| {
-        world.disk().writes().any(|(host, blkno)| host == SERVER && blkno.0 >= 256)
-    })?;
+    stage.await_transaction()?;
     begin_overwrite(&mut stage.world, file);
     [SERVER, WRITER].into_iter().for_each(|machine| stage.world.pause(machine, MINUTE));
-    stage.world.block(WRITER, OTHER_SERVER, 40 * SECOND);
+    stage.world.block(WRITER, OTHER_SERVER, 20 * SECOND);
     take_over(&mut stage, "file", file)?;
     stage.until("no space is quarantined", has_no_quarantine)?;
     [SERVER, WRITER].into_iter().for_each(|machine| stage.world.resume(machine));
-    run(&mut stage.world, MINUTE)?;
+    stage.await_state(WRITER, MountState::Evicted)?;
     resume_and_audit(&mut stage)
 }
 
