@@ -100,6 +100,8 @@ pub const ALL: &[Script] = &[
     retained::NO_IO_TIMEOUT,
     retained::WITHOUT_DECLARATIONS,
     retained::FEW_DECLARATIONS,
+    retained::ENABLED_IN_USE,
+    retained::random::HOSTS_DIE,
     reloads::KEEPS_CHANGES,
     reloads::KEEPS_ORPHANS,
     reloads::KEEPS_FILE_LOCKS,

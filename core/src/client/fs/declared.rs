@@ -3,8 +3,8 @@
 //! The leader records the declaration. If it evicts the client, only these files wait for a fence.
 //!
 //! ```text
-//!            a write waits, or a period has ended        begin_request       on_recorded
-//!   recorded ------------------------------------> due ---------------> sent ------------> recorded
+//!            a write waits, or a period ends      begin_request       on_recorded
+//!   recorded -------------------------------> due --------------> sent ------------> recorded
 //! ```
 //!
 //! # Invariants

@@ -1,4 +1,4 @@
-//! Retained files: those that evicted clients have [declared](super::declared), and may still write.
+//! Retained files: those that evicted clients have declared, and may still write.
 //!
 //! The leader sends the set before it grants a lock that such a client has held.
 //!
@@ -9,9 +9,9 @@
 //!   is put off. Names, attributes and reads are not affected.
 //! * No page of a retained file becomes dirty: a page read that a store may follow waits too. So
 //!   write-back, which a revoke waits for, never waits for a fence.
-//! * A file in the set is not retained while its lock has been held since a time at which no evicted
-//!   client could write it: before it entered the set, or when it had no blocks. So a stale or
-//!   widened declaration stops neither what this host was writing, nor its new files.
+//! * A file in the set is not retained while its lock has been held since a time at which no
+//!   evicted client could write it: before it entered the set, or when it had no blocks. So a stale
+//!   or widened declaration stops neither what this host was writing, nor its new files.
 //! * When files leave the set, cached copies of their blocks are dropped: a late write may have
 //!   changed them.
 

@@ -1,4 +1,4 @@
-//! Declarations: the files to which a client may have writes in flight, as the clients tree has them.
+//! Declarations: the files to which a client may have writes in flight, in the clients tree.
 //!
 //! # Invariants
 //!

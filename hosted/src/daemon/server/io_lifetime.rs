@@ -51,7 +51,8 @@ impl IoLifetime {
         let source = match self.device {
             Some(_) if self.awaits_fence => format!(
                 "{name} can hold a write for longer, so with the feature declarations only a fence \
-                 ends the wait; configure a fencing program, or set `outrider tune --io-lifetime-ms`"
+                 ends the wait; configure a fencing program, or set `outrider tune \
+                 --io-lifetime-ms`"
             ),
             Some(_) if self.is_unbounded => {
                 format!("{name} can hold a write for longer; configure a fencing program")

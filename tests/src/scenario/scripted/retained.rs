@@ -1,5 +1,7 @@
-//! Scripts in which a mount dies unfenced: only changes to the data of the files that it could still
-//! write wait, and those do.
+//! Scripts in which a mount dies unfenced: only changes to the data of the files that it could
+//! still write wait, and those do.
+
+pub mod random;
 
 use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
 use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
@@ -7,6 +9,7 @@ use super::{Script, run};
 use crate::check::Violation;
 use crate::check::late_writes::LateWriteChecker;
 use crate::scenario::mount::{MountProgram, ServerProgram, formatted, volume};
+use crate::scenario::operator::AdminRequest;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
@@ -20,6 +23,7 @@ use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr,
 use outrider_core::format::block::{Magic, Volume, seal};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::{INCOMPAT_DECLARATIONS, Super};
+use outrider_core::format::wire::message::ClientRequest;
 use outrider_core::format::{BLOCK_BYTES, Block};
 use outrider_core::server::ServerLimits;
 use std::collections::BTreeMap;
@@ -130,6 +134,12 @@ fn submit_overwrite(stage: &mut Fixture, file: File) -> Result<u64, Violation> {
     let id = overwrite(stage, file, &LATE);
     stage.until("it writes", |world| world.disk().is_writing(file.host))?;
     Ok(id)
+}
+
+/// Makes the device hold the writer's requests in flight for a minute.
+fn hold_writes(stage: &mut Fixture) {
+    let until = stage.world.now().plus(MINUTE);
+    stage.world.disk_mut().pause(WRITER, until, &mut injector(&Rng::new(1)));
 }
 
 /// Crashes the file's host in an overwrite. Returns the time.
@@ -290,8 +300,7 @@ fn slow_write() -> Result<(), Violation> {
     while overwrite(&mut stage, shared, &OLD).is_multiple_of(2) {}
     run(&mut stage.world, SECOND * 2)?;
     let id = submit_overwrite(&mut stage, shared)?;
-    let until = stage.world.now().plus(MINUTE);
-    stage.world.disk_mut().pause(WRITER, until, &mut injector(&Rng::new(1)));
+    hold_writes(&mut stage);
     ends(&mut stage, WRITER, id, SECOND)?;
     close(&mut stage, shared)?;
     run(&mut stage.world, IDLE)?;
@@ -371,7 +380,7 @@ fn no_io_timeout() -> Result<(), Violation> {
 pub const WITHOUT_DECLARATIONS: Script =
     Script { name: "a mount dies without a declaration", run: without_declarations };
 
-fn without_declarations() -> Result<(), Violation> {
+fn formatted_without_declarations() -> (DiskImage, Super) {
     let (mut image, with) = formatted(WRITER.0);
     let mut fields = *with.fields();
     fields.incompat = (fields.incompat.get() & !INCOMPAT_DECLARATIONS).into();
@@ -383,7 +392,11 @@ fn without_declarations() -> Result<(), Violation> {
         image.write(blkno.0, Rc::new(block));
     }
     let without = volume(&image).expect("it was just sealed");
-    let mut stage = start_on((image, without), false)?;
+    (image, without)
+}
+
+fn without_declarations() -> Result<(), Violation> {
+    let mut stage = start_on(formatted_without_declarations(), false)?;
     let shared = share(&mut stage)?;
     die_writing(&mut stage, shared)?;
     let stat = begin(&mut stage.world, OTHER, Op::Getattr { ino: shared.ino });
@@ -391,6 +404,28 @@ fn without_declarations() -> Result<(), Violation> {
     ends(&mut stage, OTHER, stat, SECOND * 3)?;
     let declarations = mount(&stage.world, OTHER).counters().declarations;
     stage.require("nothing is declared", declarations == 0)
+}
+
+/// The feature is enabled while a mount has a write in flight. Then the mount dies.
+pub const ENABLED_IN_USE: Script =
+    Script { name: "declarations are enabled during a write", run: enabled_in_use };
+
+fn enabled_in_use() -> Result<(), Violation> {
+    let mut stage = start_on(formatted_without_declarations(), true)?;
+    let shared = share(&mut stage)?;
+    submit_overwrite(&mut stage, shared)?;
+    hold_writes(&mut stage);
+    let mut wanted = *stage.volume.settings();
+    wanted.features |= INCOMPAT_DECLARATIONS;
+    let request = ClientRequest::Configure(wanted);
+    stage.world.add_host("operator", AdminRequest { volume: stage.volume, request });
+    stage.until("it declares", |world| writer(world).counters().declarations > 0)?;
+    run(&mut stage.world, SECOND)?;
+    stage.world.crash(WRITER);
+    let (died_at, shared) = (stage.world.now(), open(&mut stage, OTHER, "shared")?);
+    within(&stage, died_at, RECOVERY + SECOND)?;
+    let written = overwrite(&mut stage, shared, &NEW);
+    waits(&mut stage, OTHER, written, SECOND * 2)
 }
 
 /// New files, a file that two mounts write in turn, and a pass over many files need few requests.

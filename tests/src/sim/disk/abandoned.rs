@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! * A write is watched until its host is fenced, or for the I/O lifetime from its submission, which
-//!   precedes its node's eviction.
+//! * A write is watched until its host is fenced, or for the I/O lifetime from its submission,
+//!   which precedes its node's eviction.
 //! * A node that was ever paused is not watched: with a frozen clock it writes after its eviction.
 
 use super::{Disk, Owner};

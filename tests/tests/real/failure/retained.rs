@@ -46,7 +46,8 @@ fn only_writes_to_the_open_file_of_a_dead_host_wait() {
     until("the write waits", || {
         let counters = volume.outrider(&["metrics", "other"]).stdout;
         let counters = String::from_utf8(counters).unwrap();
-        counters.lines().any(|line| line == "outrider_mount_awaiting_fence 1").then_some(())
+        let gauge = counters.lines().find(|line| line.starts_with("outrider_mount_awaiting_fence"));
+        gauge.unwrap().ends_with(" 1").then_some(())
     });
     let status = json(&["status", "--json", "v"]).unwrap();
     assert_eq!(status["retained"][0]["inodes"], json!([[ino, ino]]), "{status}");

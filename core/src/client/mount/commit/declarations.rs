@@ -5,8 +5,8 @@
 //!
 //! * The mount declares from the leader's first report on. A leader reports only if the volume has
 //!   the feature.
-//! * A declaration and a transaction are never unanswered at the same time, so every leader executes
-//!   them in the order in which they were sent.
+//! * A declaration and a transaction are never unanswered at the same time, so every leader
+//!   executes them in the order in which they were sent.
 //! * A refused declaration is repeated unchanged: an earlier leader may have recorded it.
 
 use crate::client::mount::Mount;

@@ -1,0 +1,127 @@
+//! Mounts write random files, and one after another dies with writes in flight, sometimes together
+//! with the leader. The survivors then write the same blocks, and free and allocate others.
+//!
+//! # Invariants
+//!
+//! * No survivor writes a block that the dead mount may still write: a checker verifies that.
+//! * Its files can be read a recovery window after its death, and written an I/O lifetime later.
+
+use super::super::calls::{File, begin, call, fsync, write};
+use super::super::journals::stage::{Fixture, OTHER, WRITER};
+use super::super::{Script, run};
+use super::{
+    LATE, LIFETIME, NEW, RECOVERY, THIRD, close, ends, open, overwrite, put, read, start, within,
+};
+use crate::check::Violation;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MICRO, MILLI, SECOND};
+use crate::sim::trace::HostId;
+use crate::trials::trials;
+use outrider_core::client::mount::MountState;
+use outrider_core::client::op::{Op, SetAttr};
+use outrider_core::format::BLOCK_BYTES;
+
+const HOSTS: [HostId; 3] = [WRITER, OTHER, THIRD];
+/// Only every second file is written, so there are more ranges than a declaration holds.
+const FILES: u64 = 80;
+const DEATHS: u32 = 3;
+
+/// See the module.
+pub const HOSTS_DIE: Script =
+    Script { name: "mounts die in random writes", run: || (0..trials(2)).try_for_each(hosts_die) };
+
+fn hosts_die(seed: u64) -> Result<(), Violation> {
+    let (mut stage, mut rng) = (start()?, Rng::new(seed));
+    let mut names = Vec::new();
+    for number in 0..FILES {
+        let file = put(&mut stage, HOSTS[(3 * number / FILES) as usize], &number.to_string())?;
+        close(&mut stage, file)?;
+        names.extend(number.is_multiple_of(2).then(|| number.to_string()));
+    }
+    for _ in 0..DEATHS {
+        for _ in 0..rng.below(60) {
+            work(&mut stage, &mut rng, &mut names)?;
+        }
+        die(&mut stage, &mut rng, &names).map_err(|violation| Violation {
+            what: format!("seed {seed}: {}", violation.what),
+            ..violation
+        })?;
+    }
+    stage.audit_volume()
+}
+
+fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
+    rng.pick(items).expect("there are some").clone()
+}
+
+/// A mount creates, overwrites, extends or rewrites a file, and may sync it and leave it open.
+fn work(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
+    let host = pick(rng, &HOSTS);
+    let file = if rng.below(5) == 0 {
+        names.push(format!("new {}", names.len()));
+        put(stage, host, &names[names.len() - 1])?
+    } else {
+        open(stage, host, &pick(rng, names))?
+    };
+    if rng.below(4) == 0 {
+        call(&mut stage.world, host, truncate(file))?;
+    }
+    write(&mut stage.world, file, rng.below(2) * BLOCK_BYTES as u64, &NEW)?;
+    if rng.below(3) == 0 {
+        call(&mut stage.world, host, fsync(file))?;
+    }
+    if rng.below(8) > 0 {
+        close(stage, file)?;
+    }
+    let idle = if rng.below(20) == 0 { SECOND * 3 } else { MILLI * 20 };
+    run(&mut stage.world, rng.span(MICRO, idle))
+}
+
+fn truncate(File { ino, .. }: File) -> Op {
+    Op::Setattr { ino, handle: None, set: SetAttr { size: Some(0), ..SetAttr::default() } }
+}
+
+/// A mount dies in its writes to some files, the newest among them, and another changes these.
+fn die(stage: &mut Fixture, rng: &mut Rng, names: &[String]) -> Result<(), Violation> {
+    let at = rng.below(3) as usize;
+    let (victim, survivor) = (HOSTS[at], HOSTS[(at + 1) % 3]);
+    let targets =
+        [&names[names.len() - 1], &pick(rng, names), &pick(rng, names)].map(String::clone);
+    let files: Result<Vec<_>, _> = targets.iter().map(|name| open(stage, victim, name)).collect();
+    for file in files? {
+        overwrite(stage, file, &LATE);
+    }
+    // The leader may die with a declaration unanswered.
+    let leader = (rng.below(3) == 0).then(|| stage.leader());
+    if let Some(leader) = leader {
+        run(&mut stage.world, rng.span(MICRO, MILLI * 10))?;
+        stage.world.crash(leader);
+    }
+    stage.world.run_until(SECOND * 6, |world| world.disk().is_writing(victim))?;
+    stage.world.crash(victim);
+    let died_at = stage.world.now();
+    let mut files = Vec::new();
+    for name in &targets {
+        let file = open(stage, survivor, name)?;
+        read(stage, file)?;
+        files.push(file);
+    }
+    within(stage, died_at, RECOVERY + SECOND * 5)?;
+    let mut calls = Vec::new();
+    for file in &files {
+        calls.extend(
+            (rng.below(3) == 0).then(|| begin(&mut stage.world, survivor, truncate(*file))),
+        );
+        calls.push(overwrite(stage, *file, &NEW));
+    }
+    // The victim may have held none of these locks. Then it is evicted only later.
+    let until = died_at.plus(RECOVERY + LIFETIME + SECOND * 5);
+    for id in calls {
+        ends(stage, survivor, id, until.since(stage.world.now()))?;
+    }
+    files.into_iter().try_for_each(|file| close(stage, file))?;
+    let left = until.since(stage.world.now());
+    run(&mut stage.world, left)?;
+    stage.boot()?;
+    stage.await_state(THIRD, MountState::Mounted)
+}
