@@ -81,8 +81,9 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_HOLDERS,
-    FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE, FEATURE_SETTINGS,
+    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH,
+    FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
+    FEATURE_SETTINGS,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -134,6 +135,8 @@ impl Cluster {
             features: FEATURE_ONE_DEVICE
                 | FEATURE_CLIENT_INFO
                 | FEATURE_FILE_LOCKS
+                | FEATURE_FREEZE
+                | FEATURE_HEALTH
                 | FEATURE_HOLDERS
                 | FEATURE_LARGE_LOCK_TABLES
                 | FEATURE_LOAN_PURPOSE

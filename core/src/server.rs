@@ -44,6 +44,7 @@ mod config;
 mod counters;
 mod deadlines;
 mod events;
+mod freeze;
 mod limits;
 mod locks;
 mod net;
@@ -264,8 +265,12 @@ impl<'m> Server<'m> {
             self.step_evictions(now);
             self.step_orphans();
             self.step_readers(now);
+            self.step_freeze(now);
         }
-        let mut more = [self.step_store(now), self.step_requests(now), self.step_store(now)];
+        let mut more = match self.leader.freeze.holds_requests() {
+            true => [self.step_held_store(now); 3],
+            false => [self.step_store(now), self.step_requests(now), self.step_store(now)],
+        };
         if self.serving().is_some() {
             if self.step_settings(now) == More::Yes {
                 more[0] = More::Yes;
@@ -306,6 +311,7 @@ impl<'m> Node<'m> for Server<'m> {
         self.step_ending(now);
         self.step_sessions(now);
         self.step_leaving(now);
+        self.step_link(now);
         let leads = self.is_in_term() && self.voter.may_act(now);
         let more = if leads { self.step_leader(now) } else { More::No };
         self.step_notices(now);
@@ -323,7 +329,10 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let (voter, sessions) = (self.voter.poll_timeout(), self.sessions.poll_timeout());
-        let (compaction, bad_blocks) = (self.compaction_timeout(), self.bad_block_timeout());
+        let (compaction, bad_blocks) = match self.leader.freeze.holds_requests() {
+            true => (None, None),
+            false => (self.compaction_timeout(), self.bad_block_timeout()),
+        };
         let due = [voter, sessions, compaction, bad_blocks, self.next_timer()];
         due.into_iter().chain([self.leader.settings.poll_timeout()]).flatten().min()
     }

@@ -59,6 +59,7 @@ mod queries;
 mod read;
 mod recheck;
 mod rename;
+mod restart;
 mod retained;
 mod space;
 mod sync;

@@ -68,6 +68,7 @@ use crate::quota::LimitReached;
 use commit::Commit;
 use core::time::Duration;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
+use freeze::Freeze;
 use handover::Handover;
 use heapless::Deque;
 use link::Link;
@@ -82,6 +83,7 @@ use space::Space;
 mod commit;
 mod config;
 mod device;
+mod freeze;
 mod handover;
 mod limits;
 mod link;
@@ -170,6 +172,7 @@ pub struct Mount<'m> {
     commit: Commit,
     space: Space<'m>,
     shutdown: Shutdown,
+    freeze: Freeze,
     handover: Handover,
     /// An unanswered notice of the settings, with its proposal.
     notice: Option<(Ticket, Option<Settings>)>,
@@ -226,6 +229,7 @@ impl<'m> Mount<'m> {
             commit: Commit::default(),
             space: Space::carve(arena, &limits.compact(config.read_only), volume)?,
             shutdown: Shutdown::default(),
+            freeze: Freeze::default(),
             handover: Handover::default(),
             notice: None,
             snapshot: None,
@@ -462,6 +466,9 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_snapshot(now) == More::Yes {
             more = More::Yes;
         }
+        if self.step_freeze(now) == More::Yes {
+            more = More::Yes;
+        }
         self.collect_bad_blocks();
         self.step_requests(now);
         self.step_shutdown(now);
@@ -502,6 +509,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.compaction_timeout(),
             self.report_timeout(),
             self.shutdown_timeout(),
+            self.freeze.deadline(),
             self.device_check_timeout(),
             (works || self.has_inherited_lease())
                 .then_some(self.link.lease.until())

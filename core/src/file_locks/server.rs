@@ -23,7 +23,7 @@ use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use heapless::Deque;
+use heapless::{Deque, Vec};
 
 /// The sizes of a leader's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +120,8 @@ pub struct FileLockServer<'m> {
     waiters: Waiters<'m>,
     /// Clients that have left, whose entries are being removed.
     departed: Deque<ClientId, 16>,
+    /// Clients that are about to leave, so that their locks are no reason to refuse a request.
+    departing: Vec<ClientId, 16>,
     backoff: [u8; BACKOFF_SLOTS],
     evaluations: u64,
 }
@@ -133,6 +135,7 @@ impl<'m> FileLockServer<'m> {
             delegations: Indexed::carve(arena, limits.files)?,
             waiters: Waiters::carve(arena, limits.waits)?,
             departed: Deque::new(),
+            departing: Vec::new(),
             backoff: [0; BACKOFF_SLOTS],
             evaluations: 0,
         })
@@ -145,6 +148,7 @@ impl<'m> FileLockServer<'m> {
         self.delegations.clear();
         self.waiters.clear();
         self.departed.clear();
+        self.departing.clear();
         self.backoff = [0; BACKOFF_SLOTS];
     }
 
@@ -166,6 +170,38 @@ impl<'m> FileLockServer<'m> {
             self.advance(WORK_PER_STEP);
         }
         self.advance(WORK_PER_STEP);
+    }
+
+    /// Announces that a client will be [removed](Self::remove_client). A request that would be
+    /// refused only for the locks of such clients waits for that instead.
+    pub fn expect_departure(&mut self, client: ClientId) {
+        // If too many leave at once, such a request is refused.
+        let _ = self.departing.push(client);
+    }
+
+    /// The clients whose known locks conflict with a request of `client` for this lock.
+    pub fn conflicting_clients(
+        &self,
+        client: ClientId,
+        lock: &FileLock,
+    ) -> impl Iterator<Item = ClientId> {
+        let wanted = FileLock { owner: Owner { client, id: lock.owner.id }, ..*lock };
+        self.held.conflicts(wanted).map(|held| held.owner.client)
+    }
+
+    /// Whether a client for which `counts` holds has a request without an answer.
+    pub fn has_waiter(&self, counts: impl Fn(ClientId) -> bool) -> bool {
+        self.waiters.unanswered().any(|waiter| counts(waiter.lock.owner.client))
+    }
+
+    /// Whether a client for which `counts` holds waits for a lock or a delegation of `client`.
+    pub fn is_blocking(&self, client: ClientId, counts: impl Fn(ClientId) -> bool) -> bool {
+        self.waiters.unanswered().any(|Waiter { lock, .. }| {
+            let delegate = self.delegation_of(lock.file).map(|slot| self.delegations[slot].client);
+            let mut holders = self.held.conflicts(*lock).map(|held| held.owner.client);
+            (delegate == Some(client) || holders.any(|holder| holder == client))
+                && counts(lock.owner.client)
+        })
     }
 
     /// Does a bounded part of the work that is left over from messages.
@@ -361,6 +397,7 @@ impl<'m> FileLockServer<'m> {
             (ClientOp::Wait, Some(_)) => {
                 self.waiters.is_deadlock(&lock, &self.held).then_some((LeaderOp::Deadlock, lock))
             }
+            (_, Some(_)) if self.conflicts_only_with_departing(lock) => None,
             (_, Some(held)) => Some((LeaderOp::Refused, held)),
             (ClientOp::Wait, None) if self.waiters.is_queued(waiter) => None,
             (_, None) => match self.acquire(&lock) {
@@ -368,6 +405,10 @@ impl<'m> FileLockServer<'m> {
                 Err(Full) => Some((LeaderOp::Full, lock)),
             },
         }
+    }
+
+    fn conflicts_only_with_departing(&self, lock: FileLock) -> bool {
+        self.held.conflicts(lock).all(|held| self.departing.contains(&held.owner.client))
     }
 
     fn acquire(&mut self, lock: &FileLock) -> Result<(), Full> {
@@ -387,6 +428,7 @@ impl<'m> FileLockServer<'m> {
             if let Some(&client) = self.departed.front() {
                 if !self.remove_one_of(client) {
                     self.departed.pop_front();
+                    self.departing.retain(|other| *other != client);
                 }
                 continue;
             }
@@ -407,7 +449,10 @@ impl<'m> FileLockServer<'m> {
         } else if let Some(slot) = delegation(true).or_else(|| delegation(false)) {
             self.end_delegation(slot);
         } else if let Some(lock) = self.held.pop_of_client(client) {
-            self.waiters.wake(lock.file, lock.span);
+            match self.departing.contains(&client) {
+                true => self.waiters.wake_file(lock.file),
+                false => self.waiters.wake(lock.file, lock.span),
+            }
         } else {
             return false;
         }

@@ -318,6 +318,11 @@ impl<'m> Waiters<'m> {
         }
     }
 
+    /// The waiters that have no answer yet.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = &Waiter> {
+        self.table.iter().filter(|waiter| waiter.verdict.is_none())
+    }
+
     /// Whether any waiter is due.
     pub(super) fn has_due(&self) -> bool {
         self.table.first(Key::Due(0)..=Key::Due(u64::MAX)).is_some()

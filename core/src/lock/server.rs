@@ -51,6 +51,8 @@
 //!
 //! The owner handles leases, fencing, the on-disk client records and client connectivity.
 
+mod blocking;
+
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
 use crate::arena::{Arena, ArenaFull};

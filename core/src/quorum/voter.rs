@@ -558,6 +558,12 @@ impl<'m> Voter<'m> {
             .any(|record| self.is_live(record) && !record.leaving && self.may_succeed(record))
     }
 
+    /// Returns true if there is a [successor](Self::has_successor) that a mount can reach.
+    #[must_use]
+    pub fn has_reached_successor(&self) -> bool {
+        self.others().any(|record| self.is_live(record) && !record.leaving && record.mounts > 0)
+    }
+
     /// Sets or clears the flag that announces that this voter is about to release its slot. See
     /// [`has_scanned_since_leaving`](Self::has_scanned_since_leaving).
     pub fn announce_leaving(&mut self, leaving: bool) {

@@ -1,6 +1,7 @@
 //! The leader's clients: membership, eviction, fencing, and replay of their journals.
 
 mod client_info;
+mod courtesy;
 mod duplicate_machine_id;
 mod eviction_epoch;
 mod evictions;
@@ -13,6 +14,7 @@ mod retained_files;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use client_info::ClientInfoTable;
+use courtesy::Courtesy;
 use eviction_epoch::EpochWriter;
 use members::Members;
 use preempts::Preempts;
@@ -21,6 +23,7 @@ use preempts::Preempts;
 pub(super) struct Clients<'m> {
     /// The clients with a record.
     pub(super) members: Members<'m>,
+    pub(super) courtesy: Courtesy,
     info: ClientInfoTable<'m>,
     epoch_writer: EpochWriter<'m>,
     /// The client that the platform is fencing, until the platform reports the result.
@@ -32,6 +35,7 @@ impl<'m> Clients<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Clients<'m>, ArenaFull> {
         Ok(Clients {
             members: Members::carve(arena, clients)?,
+            courtesy: Courtesy::default(),
             info: ClientInfoTable::carve(arena, clients)?,
             epoch_writer: EpochWriter::carve(arena)?,
             fencing: None,
@@ -44,6 +48,7 @@ impl<'m> Clients<'m> {
     pub(super) fn reset(&mut self) {
         self.members.clear();
         self.info.reset();
+        self.courtesy = Courtesy::default();
         self.preempts = Preempts::default();
     }
 }

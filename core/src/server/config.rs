@@ -20,8 +20,11 @@ pub struct ServerTiming {
     /// Retry interval for the last flush of a term.
     pub flush_retry: Duration,
     /// The recovery window: a client that is unresponsive for this long, while the leader listens,
-    /// is evicted.
+    /// is evicted as soon as that helps another client.
     pub recovery: Duration,
+    /// A client that is unresponsive for this long is evicted even without a conflict. A value
+    /// below `recovery` counts as `recovery`.
+    pub courtesy: Duration,
     /// The I/O lifetime: after this time, an evicted client's submitted writes have completed or
     /// never will, so its retained write locks are released.
     pub io_lifetime: Duration,
@@ -40,6 +43,7 @@ impl ServerTiming {
         listen_retry: Duration::from_secs(1),
         flush_retry: Duration::from_millis(200),
         recovery: Duration::from_secs(30),
+        courtesy: Duration::from_secs(600),
         io_lifetime: Duration::from_secs(60),
         is_io_bounded: true,
         pin: Duration::from_secs(15),

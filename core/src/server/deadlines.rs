@@ -13,7 +13,8 @@ use outrider_hal::Instant;
 impl Server<'_> {
     /// The earliest deadline of all timers.
     pub(super) fn next_timer(&self) -> Option<Instant> {
-        Timer::ALL.into_iter().filter_map(|timer| self.fires_at(timer)).min()
+        let timers = Timer::ALL.into_iter().filter_map(|timer| self.fires_at(timer));
+        timers.chain(self.leader.freeze.deadline()).min()
     }
 
     /// The next deadline of this timer, if its expiry has an effect.
@@ -21,6 +22,15 @@ impl Server<'_> {
         let set = self.timers.deadline(timer);
         let members = || self.leader.clients.members.all().iter();
         match timer {
+            Timer::GroupCommit
+            | Timer::BackgroundCommit
+            | Timer::Quarantine
+            | Timer::QuarantineRetry
+            | Timer::Recall
+                if self.leader.freeze.holds_requests() =>
+            {
+                None
+            }
             Timer::GroupCommit | Timer::BackgroundCommit => {
                 set.filter(|_| self.store.open_commit().is_some())
             }
@@ -29,7 +39,7 @@ impl Server<'_> {
             Timer::Leave => set.filter(|_| !self.is_stopping && self.serving().is_none()),
             Timer::RecoveryWindow => {
                 let mounted = members().filter(|member| member.state == MemberState::Mounted);
-                mounted.filter_map(|member| self.eviction_deadline(member)).min()
+                mounted.filter_map(|member| self.next_eviction_check(member)).min()
             }
             Timer::LockRetention => {
                 let ends = members().filter_map(|member| member.retain_locks_until);

@@ -9,6 +9,7 @@ use crate::format::bad_block::BadBlock;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::Preempt;
+use crate::format::wire::message::{EvictionCause, FreezeResult};
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
@@ -39,6 +40,20 @@ pub enum ServerEvent {
     Down(ClientId, End),
     /// A client's farewell is durable.
     Left(ClientId),
+    /// A client has been silent for the recovery window, and is kept until there is a conflict.
+    Courtesy(ClientId),
+    /// The eviction of a courtesy client begins.
+    Evicting(ClientId, EvictionCause),
+    /// The network link of the server's address is down.
+    LinkDown,
+    /// That link is up again.
+    LinkUp,
+    /// The server ends its term because its link is down.
+    HandingOver,
+    /// The volume is frozen.
+    Frozen,
+    /// The freeze has ended with this result.
+    Thawed(FreezeResult),
     /// A client was evicted because it was unresponsive or violated the protocol.
     Evicted(ClientId),
     /// This client has preempted a host, which fences the nodes there.
@@ -123,12 +138,20 @@ impl ServerEvent {
             | ServerEvent::TakeoverRefused(_)
             | ServerEvent::BlockHealed(_)
             | ServerEvent::BlockCleared(_)
+            | ServerEvent::LinkUp
+            | ServerEvent::Frozen
+            | ServerEvent::Thawed(FreezeResult::Done)
             | ServerEvent::Resigned(_)
             | ServerEvent::Configured(_)
             | ServerEvent::DeviceGrown
             | ServerEvent::Stopped(Ok(())) => Level::Notice,
             ServerEvent::Evicted(_)
             | ServerEvent::DuplicateMachineId(..)
+            | ServerEvent::Courtesy(_)
+            | ServerEvent::Evicting(..)
+            | ServerEvent::LinkDown
+            | ServerEvent::HandingOver
+            | ServerEvent::Thawed(_)
             | ServerEvent::FileLocksOverflow(_)
             | ServerEvent::RunUnreadable(..)
             | ServerEvent::SpareNotWritten(_)
@@ -163,6 +186,18 @@ impl fmt::Display for ServerEvent {
                 write_end(f, end)
             }
             ServerEvent::Left(client) => write!(f, "client {client} has left the volume"),
+            ServerEvent::Courtesy(client) => write!(
+                f,
+                "client {client} is silent; it keeps its locks until another client needs them"
+            ),
+            ServerEvent::Evicting(client, cause) => write!(f, "evicting client {client}: {cause}"),
+            ServerEvent::LinkDown => f.write_str("the network link is down"),
+            ServerEvent::LinkUp => f.write_str("the network link is up"),
+            ServerEvent::HandingOver => {
+                f.write_str("resigning: the network link is down, and another server can lead")
+            }
+            ServerEvent::Frozen => f.write_str("the volume is frozen"),
+            ServerEvent::Thawed(result) => write_thawed(f, result),
             ServerEvent::Evicted(client) => write!(f, "client {client} is evicted"),
             ServerEvent::Replayed(client, entries) => {
                 write!(f, "replayed the journal of client {client}: {entries} entries")
@@ -252,6 +287,15 @@ impl fmt::Display for ServerEvent {
             ),
         }
     }
+}
+
+fn write_thawed(f: &mut fmt::Formatter<'_>, result: FreezeResult) -> fmt::Result {
+    f.write_str(match result {
+        FreezeResult::Done => "the volume is thawed",
+        FreezeResult::Expired => "the volume is thawed, because the freeze has timed out",
+        FreezeResult::Evicted => "the volume is thawed, because a client is being evicted",
+        _ => "the volume is thawed, and a client may have written before",
+    })
 }
 
 fn write_error(f: &mut fmt::Formatter<'_>, error: Error) -> fmt::Result {

@@ -51,6 +51,11 @@ impl<'m> LockServices<'m> {
         &self.cluster.server
     }
 
+    /// The file lock table, for queries.
+    pub(super) fn files(&self) -> &FileLockServer<'m> {
+        &self.files
+    }
+
     /// Releases the file locks of an evicted client.
     pub(super) fn on_evicted(&mut self, client: ClientId) {
         self.files.remove_client(client);

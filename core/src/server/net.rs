@@ -3,6 +3,7 @@
 
 mod incoming;
 mod leaving;
+mod link;
 mod listener;
 mod reach_probes;
 
@@ -12,6 +13,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::greeting::RANDOM_BYTES;
 use blake2::{Blake2s256, Digest};
 use heapless::Deque;
+use link::Link;
 use outrider_hal::{Endpoint, StreamId};
 use reach_probes::ReachProbes;
 
@@ -29,6 +31,7 @@ pub(super) struct Network<'m> {
     challenges: u64,
     /// The server stops as soon as no client needs it.
     is_leaving: bool,
+    link: Link,
 }
 
 impl<'m> Network<'m> {
@@ -47,6 +50,7 @@ impl<'m> Network<'m> {
             probes: ReachProbes::carve(arena, clients, config.quorum.probe_ttl())?,
             challenges: 0,
             is_leaving: false,
+            link: Link::Up,
         })
     }
 

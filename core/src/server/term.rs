@@ -12,6 +12,7 @@ use super::clients::Clients;
 use super::compaction::Compactions;
 use super::config::ServerConfig;
 use super::events::ServerEvent;
+use super::freeze::Freeze;
 use super::limits::ServerLimits;
 use super::locks::LockServices;
 use super::request::Requests;
@@ -37,6 +38,7 @@ pub(super) struct LeaderState<'m> {
     pub(super) admin: AdminState<'m>,
     pub(super) compactions: Compactions<'m>,
     pub(super) settings: SettingsState<'m>,
+    pub(super) freeze: Freeze,
     pub(super) progress: TermProgress,
 }
 
@@ -69,19 +71,30 @@ impl<'m> LeaderState<'m> {
             admin: AdminState::carve(arena, limits)?,
             compactions: Compactions::carve(arena, limits, &config.volume)?,
             settings: SettingsState::carve(arena)?,
+            freeze: Freeze::new(),
             progress: TermProgress::default(),
         })
     }
 
     /// Resets all per-term state.
     fn reset(&mut self, cache: &mut Cache<'_>) {
-        let LeaderState { requests, clients, locks, admin, compactions, settings, progress } = self;
+        let LeaderState {
+            requests,
+            clients,
+            locks,
+            admin,
+            compactions,
+            settings,
+            freeze,
+            progress,
+        } = self;
         requests.reset(cache);
         compactions.reset();
         clients.reset();
         locks.reset();
         admin.reset();
         settings.reset();
+        *freeze = Freeze::new();
         *progress = TermProgress::default();
     }
 }

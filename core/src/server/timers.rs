@@ -44,7 +44,7 @@ pub(super) enum Timer {
     Flush,
     /// The server is leaving and has not become the leader: it stops.
     Leave,
-    /// A client is unresponsive: it is evicted.
+    /// A client is unresponsive: it becomes a courtesy client, or is evicted.
     RecoveryWindow,
     /// A client was evicted: its retained write locks are released.
     LockRetention,

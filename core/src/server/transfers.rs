@@ -102,7 +102,7 @@ impl<'m> Server<'m> {
             self.transfers.in_flight += 1;
             return Some(Action::Block(BlockRequest { tag: TAG_PROBE, op }));
         }
-        if !self.is_in_term() || !self.voter.may_act(now) {
+        if !self.is_in_term() || !self.voter.may_act(now) || self.leader.freeze.holds_io() {
             return None;
         }
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {

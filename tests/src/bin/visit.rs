@@ -247,6 +247,8 @@ impl Visitor {
                     ServerRequest::Recall => ClientAnswer::Recall(0),
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
+                    ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
+                    ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
                     ServerRequest::Preempt(_) => return Err("unexpected preempt request".into()),
                 });

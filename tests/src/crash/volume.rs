@@ -54,6 +54,7 @@ pub const LIVELOCK: &str = "livelock";
 /// Short timeouts, so that a crashed client is evicted quickly.
 const SERVER_TIMING: ServerTiming = ServerTiming {
     recovery: Duration::from_secs(2),
+    courtesy: Duration::ZERO,
     io_lifetime: Duration::from_secs(2),
     ..ServerTiming::NORMAL
 };

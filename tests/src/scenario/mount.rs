@@ -316,6 +316,8 @@ pub struct ServerProgram {
     pub limits: ServerLimits,
     /// Whether its device keeps to the I/O lifetime.
     pub is_io_bounded: bool,
+    /// The silence after which it evicts a client without a conflict.
+    pub courtesy: Duration,
 }
 
 impl ServerProgram {
@@ -326,6 +328,7 @@ impl ServerProgram {
             me,
             volume,
             is_io_bounded: true,
+            courtesy: Duration::ZERO,
             recalls: false,
             is_elsewhere: false,
             limits: limits(),
@@ -351,7 +354,11 @@ impl ServerProgram {
             },
             quorum: Timing::NORMAL,
             net: NetTiming::DEFAULT,
-            timing: ServerTiming { is_io_bounded: self.is_io_bounded, ..TIMING },
+            timing: ServerTiming {
+                is_io_bounded: self.is_io_bounded,
+                courtesy: self.courtesy,
+                ..TIMING
+            },
             secret,
         }
     }

@@ -221,7 +221,8 @@ impl Setting {
 pub(super) fn populate(mut world: World, setting: &Setting) -> (World, Rc<RefCell<Log>>) {
     let log = Rc::new(RefCell::new(Log::of_lease(setting.lease())));
     let Setting { recovery, io_lifetime, .. } = *setting;
-    let timing = ServerTiming { recovery, io_lifetime, ..ServerTiming::NORMAL };
+    let timing =
+        ServerTiming { recovery, io_lifetime, courtesy: Duration::ZERO, ..ServerTiming::NORMAL };
     for me in 0..SERVERS {
         let limits = limits(setting.clients);
         world.add_host("server", ServerProgram { me, volume: volume(), limits, timing });
@@ -882,6 +883,9 @@ impl Mount {
                 | ServerAnswer::GetSettings(_)
                 | ServerAnswer::Registered
                 | ServerAnswer::TestPreempt
+                | ServerAnswer::Health(_)
+                | ServerAnswer::Freeze(_)
+                | ServerAnswer::Thaw(_)
                 | ServerAnswer::ScrubFinished
                 | ServerAnswer::Declare
                 | ServerAnswer::Pin(_) => {}

@@ -43,7 +43,8 @@ impl<'m> Mount<'m> {
     pub(super) fn step_actions(&mut self, now: Instant) -> More {
         while !self.actions.is_full() {
             let may = self.may_submit();
-            let logs = may || !self.journal.is_ready();
+            let writes = may && self.freeze.allows_writes();
+            let logs = (may || !self.journal.is_ready()) && self.freeze.allows_writes();
             let action = if let Some(action) = self.link.leader.poll_action(now) {
                 action
             } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
@@ -54,16 +55,22 @@ impl<'m> Mount<'m> {
                 Action::Block(tagged(request, TAG_READER))
             } else if let Some(request) = logs.then(|| self.journal.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_JOURNAL))
-            } else if let Some(request) = may.then(|| self.transactions.poll_request()).flatten() {
+            } else if let Some(request) = writes.then(|| self.transactions.poll_request()).flatten()
+            {
                 Action::Block(tagged(request, TAG_TRANSACTION))
-            } else if let Some(request) = may.then(|| self.ops.zeroing.poll_request()).flatten() {
+            } else if let Some(request) = writes.then(|| self.ops.zeroing.poll_request()).flatten()
+            {
                 Action::Block(request)
-            } else if let Some(request) = may.then(|| self.space.compactor.poll_request()).flatten()
+            } else if let Some(request) =
+                writes.then(|| self.space.compactor.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_COMPACT))
             } else {
                 return More::No;
             };
+            if let Action::Block(request) = &action {
+                self.freeze.on_submitted(&request.op);
+            }
             if let Action::Block(BlockRequest { op: BlockOp::Flush, .. }) = action {
                 self.flushes.in_flight += 1;
             }
@@ -74,6 +81,7 @@ impl<'m> Mount<'m> {
     }
 
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
+        self.freeze.on_completed(&done.op);
         if !matches!(done.op, BlockOp::Flush) {
             return self.dispatch_completion(now, done);
         }

@@ -75,6 +75,7 @@ impl Mount<'_> {
             && !self.loans.is_requesting()
             && self.fs.declared.request().is_none()
             && self.notice.is_none()
+            && !self.is_freezing()
             && self.locking.file_locks.is_at_rest()
             && self.link.leader.session.is_at_rest();
         match self.lifecycle {

@@ -279,6 +279,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Inos => "inode-numbers",
         Park::Blocks | Park::Space { .. } => "space",
         Park::Statfs | Park::Feed { .. } => "server",
+        Park::Frozen => "thaw",
         Park::Zeroing => "zeroing",
         Park::Until(_) => "retry-timer",
     }

@@ -153,6 +153,10 @@ pub const FEATURE_LARGE_LOCK_TABLES: u64 = 32;
 pub const FEATURE_BAD_BLOCKS: u64 = 64;
 /// In [`Hello::features`]: the leader changes the volume's settings, and mounts follow them.
 pub const FEATURE_SETTINGS: u64 = 1 << 7;
+/// In [`Hello::features`]: the leader reports its health.
+pub const FEATURE_HEALTH: u64 = 1 << 10;
+/// In [`Hello::features`]: the leader freezes the volume on request, and mounts take part.
+pub const FEATURE_FREEZE: u64 = 1 << 11;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

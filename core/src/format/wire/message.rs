@@ -26,6 +26,8 @@ mod content;
 mod fenced;
 mod file_lock;
 mod file_set;
+mod freeze;
+mod health;
 mod kind;
 mod lock;
 mod orphan;
@@ -46,6 +48,8 @@ pub use compact::{
 pub use content::{Bytes, Emitter, Structure};
 pub use fenced::{FenceConfirmation, FenceRecord};
 pub use file_lock::{FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord};
+pub use freeze::{FreezeRecord, FreezeReport, FreezeReportRecord, FreezeRequest, FreezeResult};
+pub use health::{EvictionCause, Health, HealthRecord, RecentEviction};
 pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
@@ -149,6 +153,15 @@ messages! {
         Registered = 27, ONE, (registered: Registered) -> ();
         /// Asks for a preempt of the command's own host, as a test. Answered immediately.
         TestPreempt = 28, ONE.term_scoped().for_admin(), (key: ReservationKey) -> ();
+        /// Requests what the leader knows about evictions, its link and a freeze. Requires
+        /// `FEATURE_HEALTH`.
+        Health = 29, SHARED.for_admin(), () -> (health: Health);
+        /// Freezes the volume. Answered when no node writes. Requires `FEATURE_FREEZE`.
+        Freeze = 30, ONE.term_scoped().for_admin(),
+            (request: FreezeRequest) -> (report: FreezeReport);
+        /// Ends the freeze with this token, or any if it is 0. Answered when it is known whether
+        /// the freeze has held. Requires `FEATURE_FREEZE`.
+        Thaw = 31, ONE.term_scoped().for_admin(), (token: u64) -> (report: FreezeReport);
     }
 
     /// A request from the server.
@@ -176,6 +189,12 @@ messages! {
         /// Replaces the set of files that evicted clients may still write. Sent only on a volume
         /// with `INCOMPAT_DECLARATIONS`, before the lock messages that depend on it.
         RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();
+        /// Asks the client to commit everything and write nothing, for at most this many
+        /// milliseconds. Answered when it has. Requires `FEATURE_FREEZE`.
+        Quiesce = 138, ONE.term_scoped(), (ms: u64) -> ();
+        /// Lets the client write again. Fails unless it has written nothing since it answered
+        /// [`Kind::Quiesce`].
+        Unfreeze = 139, ONE.term_scoped(), () -> ();
         /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
     }

@@ -9,12 +9,12 @@ use super::message::{
     AT_ONCE_MAX, BadBlockEntry, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX,
     ClientAnswer, ClientInfo, ClientInfoList, ClientList, ClientRequest, ClientStatusRecord,
     Compact, CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX,
-    FenceConfirmation, FileLockList, FileLockRecord, HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord,
-    HeldRecord, HoldersRecord, INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest,
-    LockNotify, LockRecord, LockWaitRecord, OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool,
-    PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord,
-    ServerAnswer, ServerRequest, Statfs, Status, Transaction, TransactionDone, USED_MAX, Verdict,
-    WaitList,
+    FenceConfirmation, FileLockList, FileLockRecord, FreezeReport, FreezeRequest, FreezeResult,
+    HELD_LOCKS_MAX, Health, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord, INOS_MAX,
+    InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockNotify, LockRecord, LockWaitRecord,
+    OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord, PoolParts,
+    RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord, ServerAnswer, ServerRequest, Statfs,
+    Status, Transaction, TransactionDone, USED_MAX, Verdict, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -188,6 +188,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("answer declare", payload(&ServerAnswer::Declare));
     vectors.extend(settings_messages());
     vectors.extend(reservation_messages());
+    vectors.extend(health_and_freeze());
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
@@ -295,6 +296,23 @@ fn reservation_messages() -> [(&'static str, Vec<u8>); 6] {
         ("answer testpreempt", payload(&ServerAnswer::TestPreempt)),
         ("request preempt", payload(&ServerRequest::Preempt(preempt))),
         ("answer preempt", payload(&ClientAnswer::Preempt(preempt))),
+    ]
+}
+
+fn health_and_freeze() -> [(&'static str, Vec<u8>); 10] {
+    let freeze = FreezeRequest { token: 0x77, timeout_ms: 60_000 };
+    let refused = FreezeReport::new(FreezeResult::Silent, [ClientId(5), ClientId(9)]);
+    [
+        ("request health", payload(&ClientRequest::Health)),
+        ("answer health", payload(&ServerAnswer::Health(Health::SAMPLE))),
+        ("request freeze", payload(&ClientRequest::Freeze(freeze))),
+        ("answer freeze", payload(&ServerAnswer::Freeze(refused))),
+        ("request thaw", payload(&ClientRequest::Thaw(0x77))),
+        ("answer thaw", payload(&ServerAnswer::Thaw(FreezeResult::Done.into()))),
+        ("request quiesce", payload(&ServerRequest::Quiesce(59_000))),
+        ("answer quiesce", payload(&ClientAnswer::Quiesce)),
+        ("request unfreeze", payload(&ServerRequest::Unfreeze)),
+        ("answer unfreeze", payload(&ClientAnswer::Unfreeze)),
     ]
 }
 

@@ -78,6 +78,22 @@ impl LockClient<'_> {
         self.table.find(name).is_some_and(|slot| self.locks[slot as usize].pages.mode.writes())
     }
 
+    /// Starts to downgrade every lock under which pages may be dirty, which writes them back.
+    /// Returns whether there is such a lock.
+    pub fn write_back_pages(&mut self, now: Instant) -> bool {
+        let mut has_any = false;
+        for slot in 0..self.table.slots_end() {
+            let lock = &self.locks[slot as usize];
+            if self.table.name(slot).is_some() && lock.pages.mode.writes() {
+                has_any = true;
+                if lock.revoke.is_none() && lock.requested == Mode::Null {
+                    self.start_revoke(now, slot, Mode::Read, Phase::Grace { until: now });
+                }
+            }
+        }
+        has_any
+    }
+
     pub(super) fn pages_invalidated(&mut self, now: Instant, slot: u32, kept: Mode) {
         let pages = &mut self.locks[slot as usize].pages;
         if pages.is_invalidating {

@@ -1,7 +1,7 @@
 //! Eviction of unresponsive clients, and the release of their locks and space.
 //!
 //! ```text
-//!             unresponsive for a recovery window,        idle: Work::Evict
+//!             silent, see `courtesy`,                    idle: Work::Evict
 //!             or protocol violation                      marked, replayed, quarantined, durable
 //!   Mounted ------------------------------> Evicting -------------------------> Evicted
 //!                                            ^                                    |
@@ -29,10 +29,9 @@
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
 use super::Clients;
-use super::members::{Member, MemberState};
+use super::members::MemberState;
 use crate::format::ClientId;
 use crate::format::wire::message::{Outcome, ServerAnswer};
-use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::events::ServerEvent;
 use crate::server::request::eviction::{EvictState, RecordUpdate};
@@ -53,34 +52,19 @@ impl Server<'_> {
         {
             member.state = MemberState::Evicting;
             self.counters.evictions += 1;
+            member.is_courtesy = false;
+            self.leader.clients.courtesy.on_eviction(client);
         }
         let dropped = self.forget_compactions(client);
         self.leader.compactions.planner.on_evicted(dropped);
     }
 
-    /// The time at which the client is evicted, unless a message from it arrives first.
-    pub(in crate::server) fn eviction_deadline(&self, member: &Member) -> Option<Instant> {
-        let listening = self.leader.progress.listening_since?;
-        let session = self.sessions.find(member.client);
-        let seen_at = session.and_then(|session| self.sessions.last_seen(session));
-        // A newly recorded client may have lost its connection before it was welcomed.
-        let since = match is_active(Mutant::EvictionWithoutWindow) {
-            true => member.recorded_at,
-            false => listening.max(member.recorded_at),
-        };
-        let seen_at = seen_at.map_or(since, |seen_at| seen_at.max(since));
-        Some(self.timers.after(seen_at, Timer::RecoveryWindow))
-    }
-
     /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
     /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
+        self.step_courtesy(now);
         for at in 0..self.leader.clients.members.all().len() {
             let member = self.leader.clients.members.all()[at];
-            let lost = self.eviction_deadline(&member).is_some_and(|lost| lost <= now);
-            if member.state == MemberState::Mounted && lost {
-                self.begin_eviction(member.client);
-            }
             if member.retain_locks_until.is_some_and(|until| until <= now) {
                 self.leader.locks.release_retained(member.client);
                 let member = &mut self.leader.clients.members.all_mut()[at];

@@ -82,6 +82,12 @@ pub(in crate::server) struct Member {
     pub(in crate::server) fence_failures: u16,
     /// The fence request to answer when the client is removed.
     pub(in crate::server) fence_waiter: Option<(SessionId, Ticket)>,
+    /// It is mounted, and has been silent for a recovery window.
+    pub(in crate::server) is_courtesy: bool,
+    /// Its version takes part in a freeze.
+    pub(in crate::server) can_freeze: bool,
+    /// Its part in a freeze.
+    pub(in crate::server) quiescence: Quiescence,
     /// Its remote compactions.
     pub(in crate::server) compactions: RemoteCompactions,
     /// Unused data blocks in its loans, as of the open commit.
@@ -108,6 +114,22 @@ impl Notices {
     pub(in crate::server) fn answer_to(&self, version: u64) -> Option<Readiness> {
         self.answer.filter(|_| self.sent == version)
     }
+}
+
+/// A client's part in a freeze.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::server) enum Quiescence {
+    Running,
+    /// It was asked to stop writing.
+    Asked,
+    /// It has answered that its farewell is on the way.
+    Departing,
+    /// It has committed everything, and writes nothing.
+    Quiet,
+    /// It has yet to be told that the freeze has ended.
+    ReleaseDue,
+    /// It was told, and has not answered.
+    Releasing,
 }
 
 /// The state of the recall of a client's unused blocks.
@@ -187,6 +209,9 @@ impl Member {
             fence_at: Instant(0),
             fence_failures: 0,
             fence_waiter: None,
+            is_courtesy: false,
+            can_freeze: false,
+            quiescence: Quiescence::Running,
             compactions: RemoteCompactions::default(),
             lent: 0,
             recall: RecallState::Unknown,

@@ -20,7 +20,7 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
-use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
+use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_FREEZE};
 use crate::format::wire::message::{
     ClientAnswer, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome, ServerAnswer,
     ServerRequest,
@@ -116,6 +116,9 @@ impl Server<'_> {
         }
         if !self.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
+        }
+        if let Some(member) = self.leader.clients.members.find(client) {
+            member.can_freeze = self.sessions.has_features(stream, FEATURE_FREEZE);
         }
         let greeted = self.leader.locks.cluster.server.handle_greeting(client);
         match greeted {

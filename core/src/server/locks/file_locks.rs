@@ -12,8 +12,8 @@ use super::cluster_locks::ProtocolViolation;
 use crate::file_locks::server::Violation;
 use crate::file_locks::{ClientOp, Message};
 use crate::format::wire::message::{
-    FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome, ServerAnswer,
-    ServerRequest,
+    EvictionCause, FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome,
+    ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino};
@@ -46,6 +46,7 @@ impl Server<'_> {
         let mut outgoing = Records::new();
         for record in asked {
             let message = Message::parse(record).map_err(|_| ProtocolViolation)?;
+            self.evict_silent_holders(client, &message);
             let answer = self.leader.locks.files.handle(client, &message);
             if answer == Err(Violation::NoRoom) {
                 self.events.push(ServerEvent::FileLocksOverflow(client));
@@ -64,6 +65,29 @@ impl Server<'_> {
             &Outcome::Done(ServerAnswer::FileLocks(outgoing)),
         );
         Ok(())
+    }
+
+    /// Evicts the courtesy clients for whose locks alone a request would be refused. The request
+    /// then waits for their eviction.
+    fn evict_silent_holders(&mut self, client: ClientId, message: &Message<ClientOp>) {
+        let is_courtesy = |server: &Self, holder: ClientId| {
+            let mut members = server.leader.clients.members.all().iter();
+            members.any(|member| member.client == holder && member.is_courtesy)
+                && !server.is_connected(holder)
+        };
+        let holders = || self.leader.locks.files.conflicting_clients(client, &message.lock);
+        if !matches!(message.what, ClientOp::Try | ClientOp::Test)
+            || !holders().all(|holder| is_courtesy(self, holder))
+        {
+            return;
+        }
+        loop {
+            let mut holders = self.leader.locks.files.conflicting_clients(client, &message.lock);
+            let Some(holder) = holders.find(|holder| is_courtesy(self, *holder)) else { return };
+            drop(holders);
+            self.evict_for(holder, EvictionCause::FileLock);
+            self.leader.locks.files.expect_departure(holder);
+        }
     }
 
     /// Answers with the holders and waiters of a file's locks; `Busy` during recovery.

@@ -92,6 +92,10 @@ impl Server<'_> {
         let inos = Inos::new(inos).expect("it was parsed");
         let is_early =
             self.leader.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
+        // A silent client only delays deletions, which matters when space is short.
+        if is_early && self.store.trees.free.free_blocks() < self.config.volume.blocks() / 10 {
+            self.leader.clients.courtesy.on_space_needed();
+        }
         if self.leader.locks.orphans.query.is_some()
             || is_early && !is_active(Mutant::OrphansBeforeRecovery)
         {

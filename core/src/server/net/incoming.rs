@@ -59,7 +59,7 @@ impl Server<'_> {
             self.sessions.answer_probe(now, stream);
         }
         let mounts = self.connected() + self.probing_clients(now);
-        self.voter.mounts_reaching(u32::try_from(mounts).unwrap_or(u32::MAX));
+        self.voter.mounts_reaching(self.mounts_to_publish(mounts));
     }
 
     fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
@@ -148,8 +148,11 @@ impl Server<'_> {
             slot.stage != Stage::Free
                 && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
         });
-        if is_pending {
+        if is_pending || self.leader.freeze.is_active() {
             return Err(ErrorCode::Busy);
+        }
+        if self.leader.clients.members.is_full() {
+            self.leader.clients.courtesy.on_record_needed();
         }
         let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
         let work = Work::Greet { stream, nonce, machine, client };
@@ -235,6 +238,14 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_pin(now, session, ticket, &request);
             }
+            ClientRequest::Freeze(request) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_freeze(now, (session, ticket), &request);
+            }
+            ClientRequest::Thaw(token) => {
+                let Some(ticket) = self.take(now, session) else { return };
+                return self.on_thaw(now, (session, ticket), token);
+            }
             ClientRequest::Fence(request) => {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.on_fence_request(session, ticket, &request);
@@ -285,6 +296,7 @@ impl Server<'_> {
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
             ClientRequest::Statfs => Outcome::Done(self.statfs()),
+            ClientRequest::Health => Outcome::Done(self.health(now)),
             ClientRequest::Status => Outcome::Done(self.status(now)),
         };
         self.answer_head(now, session, &answer);
@@ -395,6 +407,14 @@ impl Server<'_> {
             }
             Kind::Preempt => {
                 self.on_preempted(now, client, proof);
+                Ok(())
+            }
+            Kind::Quiesce => {
+                self.on_quiesced(client, error);
+                Ok(())
+            }
+            Kind::Unfreeze => {
+                self.on_unfrozen(client, error);
                 Ok(())
             }
             Kind::Recall => {

@@ -79,6 +79,9 @@ impl Server<'_> {
         let slot = &self.leader.requests.table.slots[index];
         let (client, short) = (slot.client, slot.loan.space_wait);
         let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
+        if slot.loan.lacks.is_some() && slot.loan.purpose != LoanPurpose::Prefetch {
+            self.leader.clients.courtesy.on_space_needed();
+        }
         self.recall(now, client);
         self.revoke_pins(now);
         if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {

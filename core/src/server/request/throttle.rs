@@ -19,7 +19,9 @@ impl Server<'_> {
         let slot = &self.leader.requests.table.slots[index];
         match slot.work {
             Work::Transaction { .. } => {
+                // A freeze waits for transactions, and pauses the clients' compactions.
                 self.leader.compactions.throttles_writes(&self.store.trees)
+                    && !self.leader.freeze.is_active()
                     || self.is_drain_behind()
             }
             // A loan that has already changed the trees ends with what it has.

@@ -182,6 +182,10 @@ impl Server<'_> {
     }
 
     fn begin_reader(&mut self, now: Instant, asked: Asked) -> Result<(), ErrorCode> {
+        // A new pin needs a commit.
+        if self.leader.freeze.holds_requests() {
+            return Err(ErrorCode::Busy);
+        }
         if self.is_short_of_space() {
             return Err(ErrorCode::NoSpace);
         }

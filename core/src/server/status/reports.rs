@@ -7,8 +7,8 @@
 
 use crate::format::ClientId;
 use crate::format::wire::message::{
-    ClientLifecycle, ClientList, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Outcome,
-    ServerAnswer, Statfs, Status, WaitList,
+    ClientLifecycle, ClientList, ClientStatusRecord, Health, LIST_RECORDS_MAX, LockWaitRecord,
+    Outcome, ServerAnswer, Statfs, Status, WaitList,
 };
 use crate::lock::Mode;
 use crate::net::{SessionId, Ticket};
@@ -73,6 +73,17 @@ impl Server<'_> {
                 .iter()
                 .map(|member| member.quarantined)
                 .sum(),
+        })
+    }
+
+    pub(in crate::server) fn health(&self, now: Instant) -> ServerAnswer<'static> {
+        ServerAnswer::Health(Health {
+            evictions: self.counters.evictions,
+            last_eviction: self.leader.clients.courtesy.last_eviction(now),
+            recovery_ms: ms(self.config.timing.recovery),
+            limit_ms: ms(self.silence_limit()),
+            frozen_ms: self.leader.freeze.remaining_ms(now),
+            is_link_down: self.is_link_down(),
         })
     }
 

@@ -103,6 +103,7 @@ impl Mount<'_> {
             || (self.is_handing_over() && self.has_uncommitted())
             || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
             || self.syncs_need_server()
+            || self.freeze.is_draining() && self.items.usage().dirty_items > 0
     }
 
     /// The deadline for making the oldest change durable.

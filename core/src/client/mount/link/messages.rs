@@ -44,6 +44,9 @@ enum Received {
     Answer(Answer),
     /// A lock grant, revoke or refusal.
     Lock(LockNotify),
+    /// The start of a freeze that lasts at most this many milliseconds.
+    Quiesce(u64),
+    Unfreeze,
     Settings(SettingsNotice),
     Preempt(Preempt),
 }
@@ -77,6 +80,7 @@ impl<'m> Mount<'m> {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
                         self.space.compactor.handle_new_leader();
+                        self.forget_freeze();
                         self.link.bad_blocks.on_new_leader();
                         self.begin_file_locks();
                     }
@@ -187,6 +191,8 @@ impl<'m> Mount<'m> {
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
                 ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
                 ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
+                ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
+                ServerRequest::Unfreeze => Received::Unfreeze,
                 ServerRequest::InUse(inos) => {
                     let mut used = InoSet::default();
                     for (at, ino) in inos.iter().enumerate() {
@@ -217,6 +223,14 @@ impl<'m> Mount<'m> {
             }
             Received::Preempt(preempt) => {
                 self.on_preempt_request(ticket, preempt);
+                return Ok(true);
+            }
+            Received::Quiesce(ms) => {
+                self.on_quiesce(now, ticket, ms);
+                return Ok(true);
+            }
+            Received::Unfreeze => {
+                self.on_unfreeze(ticket);
                 return Ok(true);
             }
             Received::Handled => {}

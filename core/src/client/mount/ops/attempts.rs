@@ -68,6 +68,9 @@ impl Mount<'_> {
     /// Runs one attempt of an operation.
     fn run(&mut self, now: Instant, at: usize) {
         self.counters.runs += 1;
+        if self.hold_back(now, at) {
+            return;
+        }
         let mut cx = context!(self, now, at as u32);
         let body = self.ops.slots.body(at);
         if let (None, Op::Query(Query::Walk { .. })) = (body.deletes, &body.request.op) {

@@ -159,6 +159,7 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn empty_commit_time(&self) -> Option<Instant> {
         let waits = self.lifecycle == Lifecycle::Mounted
             && self.ops.feed.same_manifests < SAME_MANIFESTS_MAX
+            && !self.is_freezing()
             && self.snapshot.is_none();
         let pause = self.config.timing.empty_commit.saturating_mul(1 << self.ops.feed.doublings);
         (waits && self.items.usage().dirty_items == 0).then(|| self.ops.feed.last.plus(pause))

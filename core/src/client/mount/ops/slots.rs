@@ -67,6 +67,8 @@ pub(in crate::client::mount) enum Park {
     Declared,
     /// The end of the wait for an evicted client that may still write its file.
     Fence,
+    /// The end of a freeze.
+    Frozen,
     /// Fresh statfs figures.
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
@@ -84,7 +86,7 @@ pub(in crate::client::mount) enum Park {
 }
 
 /// The reasons to wait that have a queue of their own. All others share one, which is searched.
-const QUEUED: [Park; 11] = [
+const QUEUED: [Park; 12] = [
     Park::Lock,
     Park::Busy,
     Park::Durable,
@@ -95,6 +97,7 @@ const QUEUED: [Park; 11] = [
     Park::Blocks,
     Park::Declared,
     Park::Fence,
+    Park::Frozen,
     Park::Statfs,
 ];
 const LOCK: Queue = Queue::Parked(0);
@@ -291,6 +294,8 @@ pub(in crate::client::mount) struct Slots<'m> {
     deletions_max: u32,
     active_max: u32,
     deletions: u32,
+    /// No deletion may begin.
+    are_deletions_paused: bool,
     active: u32,
     /// Operations in [`Queue::Mixed`]. Each step queries them several times.
     mixed: u32,
@@ -311,6 +316,7 @@ impl<'m> Slots<'m> {
             deletions_max: limits.deletions,
             active_max: limits.active,
             deletions: 0,
+            are_deletions_paused: false,
             active: 0,
             mixed: 0,
             ages: 0,
@@ -375,7 +381,17 @@ impl<'m> Slots<'m> {
 
     /// Whether a deletion could begin.
     pub(in crate::client::mount) fn has_room_for_deletion(&self) -> bool {
-        self.deletions < self.deletions_max
+        self.deletions < self.deletions_max && !self.are_deletions_paused
+    }
+
+    /// Sets whether new deletions and other background tasks must wait.
+    pub(in crate::client::mount) fn pause_deletions(&mut self, are_paused: bool) {
+        self.are_deletions_paused = are_paused;
+    }
+
+    /// An upper bound on the slots in use.
+    pub(in crate::client::mount) fn high_water(&self) -> usize {
+        self.states.slots_end() as usize
     }
 
     /// A deletion or other background task whose stage matches `sort`.
