@@ -418,6 +418,14 @@ mutants! {
     RepairAdoptsDeadRun,
     /// Without a client's record, repair replays journal entries that are already committed.
     RepairReplaysCommittedEntry,
+    /// The leader lets a mount discard free extents without lending them.
+    DiscardWithoutLoan,
+    /// A mount returns its trim loan while a discard is in flight.
+    ReturnedWhileDiscarding,
+    /// An eviction frees a trim loan instead of quarantining it.
+    EvictionFreesTrim,
+    /// A returned trim loan counts as recently freed space.
+    TrimMarksRegions,
 }
 
 #[cfg(any(test, outrider_mutants))]

@@ -26,6 +26,7 @@ mod stat;
 mod status;
 #[cfg(test)]
 mod tests;
+mod trim;
 mod tune;
 mod umount;
 mod walk_inodes;
@@ -63,6 +64,7 @@ pub(crate) enum Command {
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
+    Trim(trim::Options),
     Server(server::Options),
     Mount(mount::Options),
     Umount(umount::Options),
@@ -105,6 +107,7 @@ impl Command {
             Command::LogLevel(options) => Some(&mut options.path),
             Command::Metrics(options) => Some(&mut options.path),
             Command::Umount(_)
+            | Command::Trim(_)
             | Command::Stat(_)
             | Command::Statfs(_)
             | Command::Counters(_)
@@ -137,6 +140,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Scrub(options) => scrub::run(&options),
         Command::Repair(options) => repair::run(&options),
         Command::Salvage(options) => salvage::run(&options),
+        Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => tune::run(&options).map(|()| 0),
         Command::Server(options) => server::run(&options),
         Command::Mount(options) => mount::run(&options),

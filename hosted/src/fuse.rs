@@ -74,11 +74,12 @@
 //! | has an asynchronous write fail | the kernel truncates the file to that size. The mount refuses; see `mount::coherence::failed_writes` |
 //! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/mount/file-size.md` |
 
-use outrider_core::client::op::{Request, RequestId};
+use outrider_core::client::op::{Caller, Request, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use outrider_core::format::wire::message::TrimRequest;
 
 mod abandoned;
 mod atime;
@@ -93,6 +94,7 @@ mod mounting;
 mod notify;
 mod reader_token;
 mod spinning;
+mod trim;
 mod wire;
 
 pub use abandoned::{Connection, SpareConnection};
@@ -116,6 +118,10 @@ pub trait Filesystem: Send + Sync + 'static {
     /// Handles a file lock request of process `pid`, which needs a reply like any other. Called
     /// only with [`Options::file_locks`].
     fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock);
+
+    /// Handles `FITRIM`. The reply is [`Offset`](outrider_core::client::op::Reply::Offset), with the
+    /// bytes trimmed. The kernel has not checked the caller.
+    fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest);
 
     /// Reports that the next request reads this inode. Called only with [`Options::relatime`].
     /// Needs no reply.

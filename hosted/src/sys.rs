@@ -2,6 +2,7 @@
 
 pub mod calls;
 pub mod escape;
+pub mod fitrim;
 pub mod host;
 pub mod log;
 pub mod mountinfo;

@@ -130,7 +130,9 @@ impl Holdings {
                 match Pool::parse(key.pool).ok()? {
                     Pool::Inodes => raise(&mut self.next.ino, last),
                     Pool::RunIds => raise(&mut self.next.run, last),
-                    Pool::Data | Pool::Runs | Pool::Compaction => self.take_list(list, blocks)?,
+                    Pool::Data | Pool::Runs | Pool::Compaction | Pool::Trim => {
+                        self.take_list(list, blocks)?;
+                    }
                     Pool::Journal => {
                         self.take_list(list, blocks)?;
                         self.journals.entry(ClientId(key.client.get())).or_insert(list[0]);

@@ -266,7 +266,7 @@ impl Records {
         let ordered = match pool {
             // The two lists are independent, and either may be absent.
             Pool::Compaction => key.part.get() < u16::from(AT_ONCE_MAX),
-            Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal => {
+            Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal | Pool::Trim => {
                 u32::from(key.part.get()) == part && extents[0].start().0 >= low
             }
         };
@@ -277,7 +277,7 @@ impl Records {
             context.log.put(Id::Client, at, Problem::MISMATCH);
         }
         let next = match pool {
-            Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal => {
+            Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                 return self.claim_list(extents, Holder::Lent, context);
             }
             Pool::Inodes => self.counters.ino,

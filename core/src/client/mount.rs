@@ -27,7 +27,7 @@
 //! | `ops` | operations in progress, and the reads that they wait for |
 //! | `locks` | revocation, the kernel's caches and file locks |
 //! | `commit` | when to commit a transaction and when to write the journal |
-//! | `space` | loans, statfs, orphans and remote compaction |
+//! | `space` | loans, statfs, orphans, trimming and remote compaction |
 //!
 //! A method that needs only one group's state belongs to that group's struct. A method that
 //! connects a group to the engine or to another group belongs to `Mount`, in that group's files.
@@ -287,7 +287,9 @@ impl<'m> Mount<'m> {
     /// The next answer for the platform. Drain these promptly after each [`step`](Node::step),
     /// because an answer is valid only under the lease.
     pub fn poll_answer(&mut self) -> Option<(op::RequestId, Answer<&'m mut [u8]>)> {
-        if let Some((id, result)) = self.poll_file_lock() {
+        if let Some((id, result)) =
+            self.poll_file_lock().or_else(|| self.space.trimmer.poll_answer())
+        {
             return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
         }
         let at = if self.link.lease.is_expired() && !self.has_ended() {
@@ -336,6 +338,7 @@ impl<'m> Mount<'m> {
         let Some(at) = self.ops.slots.find(id) else {
             if resume == Resume::Interrupted {
                 self.cancel_file_lock(id);
+                self.space.trimmer.interrupt(id);
             }
             return;
         };
@@ -469,6 +472,7 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_freeze(now) == More::Yes {
             more = More::Yes;
         }
+        self.step_trim(now);
         self.collect_bad_blocks();
         self.step_requests(now);
         self.step_shutdown(now);
@@ -507,6 +511,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.declaration_timeout(),
             self.sync_timeout(),
             self.compaction_timeout(),
+            self.trim_timeout(),
             self.report_timeout(),
             self.shutdown_timeout(),
             self.freeze.deadline(),

@@ -224,6 +224,8 @@ pub enum Pool {
     Compaction = 5,
     /// Blocks of a client's journal.
     Journal = 6,
+    /// Free blocks that the client discards.
+    Trim = 7,
 }
 
 /// The kind of node that must be fenced before quarantined space can be reused.
@@ -253,7 +255,7 @@ macro_rules! parse_number {
 parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
-    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal }
+    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim }
     OwnerKind { Round, Client, Spare }
 }
 

@@ -19,6 +19,8 @@
 //! * `replay`: replays the journal of a client in either case.
 //! * `compaction`: records the result of a remote compaction.
 //! * `freed`: returns freed extents to the free trees.
+//! * `trim`: lends free space to a client that discards it.
+//! * `freed_regions`: where space was freed recently.
 //!
 //! # Invariants
 //!
@@ -40,6 +42,7 @@ pub(super) mod eviction;
 mod execute;
 mod farewell;
 pub(super) mod freed;
+pub(super) mod freed_regions;
 pub(super) mod greeting;
 mod jobs;
 pub(super) mod load;
@@ -50,6 +53,7 @@ pub(super) mod replay;
 pub(super) mod table;
 mod throttle;
 pub(super) mod transaction;
+pub(super) mod trim;
 mod verify_runs;
 
 use super::limits::ServerLimits;
@@ -74,8 +78,9 @@ use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
 use claims::Claims;
 use freed::FreedDrain;
+use freed_regions::FreedRegions;
 use heapless::Vec;
-use table::{Slot, Table};
+use table::{Slot, Table, Work};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The pools that can be lent, in the order of the sets in [`Scratch`].
@@ -86,6 +91,7 @@ pub(super) struct Requests<'m> {
     pub(super) table: Table<'m>,
     /// The progress of draining the freed lists.
     pub(super) drain: FreedDrain,
+    regions: FreedRegions,
     /// The last commit in which blocks were freed. The next commit drains them into the free trees.
     last_freeing_commit: CommitNo,
     claims: Claims,
@@ -102,6 +108,7 @@ impl<'m> Requests<'m> {
         Ok(Requests {
             table: Table::carve(arena, limits)?,
             drain: FreedDrain::NEW,
+            regions: FreedRegions::NEW,
             last_freeing_commit: CommitNo(0),
             claims: Claims::default(),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
@@ -113,6 +120,7 @@ impl<'m> Requests<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
         self.claims.reset();
+        self.regions = FreedRegions::NEW;
         (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));
     }
 
@@ -123,6 +131,11 @@ impl<'m> Requests<'m> {
     /// The request at `index`, and the scratch memory for its handler.
     pub(super) fn slot_and_scratch(&mut self, index: usize) -> (&mut Slot<'m>, &mut Scratch) {
         (&mut self.table.slots[index], self.scratch.as_deref_mut().expect("carved"))
+    }
+
+    /// Whether a trim request of this client is in progress.
+    pub(super) fn is_trimming(&self, client: ClientId) -> bool {
+        self.table.active().any(|slot| slot.client == client && matches!(slot.work, Work::Trim(_)))
     }
 
     /// Whether the open commit has freed extents left to drain.
@@ -264,7 +277,7 @@ fn next_loan(
     let extents = copy_list(value, trees)?;
     let are_blocks = matches!(
         Pool::parse(key.pool),
-        Ok(Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal)
+        Ok(Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim)
     );
     Ok(Some((key, are_blocks.then_some(extents))))
 }

@@ -407,7 +407,7 @@ impl Rig {
                 Err(Halt::Refuse(error)) => panic!("{error}"),
             });
             match entered.unwrap() {
-                Drained::Free | Drained::Deferred => {}
+                Drained::Free(_) | Drained::Deferred => {}
                 Drained::Skipped => skipped += 1,
                 Drained::Unreadable => unreadable += 1,
                 Drained::Nothing => return (skipped, unreadable),

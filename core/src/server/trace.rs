@@ -235,6 +235,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::CancelCompaction { .. } => "cancel-compaction",
         Work::Greet { .. } => "greeting",
         Work::Loan => "loan",
+        Work::Trim(_) => "trim",
         Work::Transaction { .. } => "transaction",
         Work::Declare => "declaration",
         Work::Farewell => "farewell",

@@ -150,6 +150,12 @@ impl<'a> Edits<'a> {
         self.space = Space::Given(extent);
     }
 
+    /// Like [`give`](Self::give), for an extent that was on no freed list.
+    pub fn give_unlisted(&mut self, extent: Extent) {
+        self.give(extent);
+        self.freed_blocks += extent.len();
+    }
+
     /// Cancels the change to the free space.
     pub fn cancel_give(&mut self) {
         self.space = Space::Unchanged;

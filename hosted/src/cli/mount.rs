@@ -39,6 +39,7 @@ Mount options:
   sync_timeout=SECONDS   Time limit for sync, syncfs and umount(2). Default: 30
   fuseblk, nofuseblk     Fail without a loop device, or use none. Default: use one if possible
   nojournal              Make each fsync wait for the server instead of writing to a journal
+  discard, nodiscard     Give freed space back to the device within seconds. Default: nodiscard
   locallocks             Apply flock and fcntl locks only among the processes of this host
   nocache                Do not let the kernel cache dentries and attributes
   pagecache              Serve read(2) of all read-only opens from the page cache. Faster for data

@@ -311,7 +311,7 @@ impl Volume {
         })?;
         let loans = self.lists(&fields.loans, 5, |key| {
             let key = whole::<LoanKey>(key)?;
-            let pools = ["data", "runs", "inodes", "run-ids", "compaction", "journal"];
+            let pools = ["data", "runs", "inodes", "run-ids", "compaction", "journal", "trim"];
             let pool = usize::from(key.pool).checked_sub(1).and_then(|pool| pools.get(pool));
             let pool = pool.ok_or(Corruption::Value)?;
             Ok(json!({ "client": key.client.get(), "pool": pool }))

@@ -38,7 +38,18 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
         }
         _ => false,
     };
-    let status = needs_ids.then(|| status(header.pid)).flatten();
+    mapped_caller(header, needs_ids.then(|| status(header.pid)).flatten())
+}
+
+/// The caller of a request that is no file operation, and always needs the ids.
+pub(super) fn identify_fully(header: &InHeader) -> Caller {
+    match header.uid {
+        INVALID_ID => mapped_caller(header, status(header.pid)),
+        uid => Caller::checked(uid, header.gid, header.pid),
+    }
+}
+
+fn mapped_caller(header: &InHeader, status: Option<Status>) -> Caller {
     let (uid, gid) = status.and_then(|status| status.fs_ids()).unwrap_or((INVALID_ID, INVALID_ID));
     Caller { mapped: true, ..Caller::checked(uid, gid, header.pid) }
 }

@@ -6,6 +6,7 @@
 
 use super::buffer::Buffer;
 use super::chattr::{self, FlagsAbi};
+use super::trim::{self, FITRIM, FstrimRange};
 use super::wire::{self, InHeader, fattr, opcode, open};
 use outrider_core::client::op::{
     FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
@@ -15,6 +16,7 @@ use outrider_core::client::op::{
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::item::{FileKind, Time};
+use outrider_core::format::wire::message::TrimRequest;
 use outrider_core::format::{ClientId, Ino};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
@@ -29,6 +31,8 @@ pub(super) enum Message {
     Close(Ino, u64, Op),
     /// A file lock request.
     Lock(LockCommand, FileLock),
+    /// `FITRIM`, with its argument.
+    Trim(TrimRequest, FstrimRange),
     /// The thread waiting for the request with this id has received a signal.
     Interrupt(u64),
     /// Make all changes of the mount durable.
@@ -66,6 +70,8 @@ pub(super) enum ReplyFormat {
     Statx,
     /// An ioctl reply, with the file's protection if the ioctl is a getter.
     Ioctl(Option<&'static FlagsAbi>),
+    /// The reply to `FITRIM` with this argument.
+    Trim(FstrimRange),
     /// An open file. The fields determine its `FOPEN_*` flags.
     File { writes: bool, direct: bool, caching: Caching },
 }
@@ -92,6 +98,7 @@ impl ReplyFormat {
             | ReplyFormat::Direct
             | ReplyFormat::Entries
             | ReplyFormat::Statx
+            | ReplyFormat::Trim(_)
             | ReplyFormat::Ioctl(_) => self,
         }
     }
@@ -200,6 +207,11 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
         }
         opcode::SETATTR => decode_setattr(ino, &parts.record()?)?,
         opcode::IOCTL => {
+            if let Ok((args, passed)) = wire::IoctlIn::read_from_prefix(parts.0)
+                && args.cmd == FITRIM
+            {
+                return trim::decode(passed).map(|(request, range)| Message::Trim(request, range));
+            }
             let (op, getter) = chattr::decode(ino, &parts.record()?, parts.0)?;
             return Ok(Message::Operation(op, BufferSpec::None, ReplyFormat::Ioctl(getter)));
         }
@@ -589,6 +601,7 @@ mod tests {
             Message::Forget(_)
             | Message::Interrupt(_)
             | Message::Syncfs
+            | Message::Trim(..)
             | Message::Destroy
             | Message::Lock(..) => Err(Errno::PROTO),
         }

@@ -6,6 +6,7 @@
 
 use super::chattr;
 use super::decode::{Caching, ReplyFormat};
+use super::trim;
 use super::wire::{
     self, AttrOut, DirentOut, EntryOut, GetattrOut, OpenOut, StatxAttr, StatxOut, StatxTime,
 };
@@ -55,6 +56,7 @@ pub(super) fn encode(
             ReplyFormat::Plain
             | ReplyFormat::Direct
             | ReplyFormat::Statx
+            | ReplyFormat::Trim(_)
             | ReplyFormat::Ioctl(_)
             | ReplyFormat::File { .. } => {
                 body.extend(op_buffer);
@@ -64,7 +66,12 @@ pub(super) fn encode(
             body.extend(wire::GetxattrOut { size: *size, padding: 0 }.as_bytes());
         }
         Reply::Count(size) => body.extend(wire::WriteOut { size: *size, padding: 0 }.as_bytes()),
-        Reply::Offset(offset) => body.extend(wire::LseekOut { offset: *offset }.as_bytes()),
+        Reply::Offset(offset) => {
+            if let ReplyFormat::Trim(range) = format {
+                return trim::encode(range, *offset, body);
+            }
+            body.extend(wire::LseekOut { offset: *offset }.as_bytes());
+        }
         Reply::Statfs(numbers) => body.extend(statfs(numbers).as_bytes()),
         Reply::FileLock(held) => body.extend(file_lock(held.as_ref()).as_bytes()),
     }
@@ -165,6 +172,7 @@ fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
         | ReplyFormat::Direct
         | ReplyFormat::Entries
         | ReplyFormat::Statx
+        | ReplyFormat::Trim(_)
         | ReplyFormat::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }

@@ -4,10 +4,11 @@ use super::buffers::PoolBuf;
 use super::control::status::VolumeStatus;
 use crate::platform::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
-use outrider_core::client::op::{Answer, Request, RequestId, Resume};
+use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
+use outrider_core::format::wire::message::TrimRequest;
 use outrider_core::lock::client::View;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
@@ -35,6 +36,15 @@ pub trait Core {
 
     /// Submits a file lock request. Returns false if there is no slot for it.
     fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool;
+
+    /// Submits a trim request.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot begin. It then gets no answer.
+    fn submit_trim(&mut self, _: Instant, _: RequestId, _: TrimRequest) -> Result<(), OpError> {
+        Err(OpError::NotSupported)
+    }
 
     /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
@@ -105,6 +115,15 @@ impl Core for Mount<'static> {
 
     fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool {
         Mount::submit_file_lock(self, id, want, lock).is_ok()
+    }
+
+    fn submit_trim(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        range: TrimRequest,
+    ) -> Result<(), OpError> {
+        Mount::submit_trim(self, now, id, range)
     }
 
     fn close_file_locks(&mut self, ino: Ino, owner: u64) {

@@ -35,11 +35,14 @@ use super::io::workers::IoPool;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use admission::Queue;
-use outrider_core::client::op::{Answer, Op, OpError, Request, RequestId, Resume, Transfer};
+use outrider_core::client::op::{
+    Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
+};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use outrider_core::format::wire::message::TrimRequest;
 use outrider_hal::Instant;
 use pending::{Pending, RequestKind, Signal};
 use std::collections::{BTreeMap, VecDeque};
@@ -55,6 +58,7 @@ mod invalidation;
 mod pending;
 mod reply;
 mod transfers;
+mod trim;
 mod virtual_xattrs;
 
 /// Number of I/O workers. Further transfers wait in their queue.
@@ -315,6 +319,10 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
         if signal.is_some_and(|signal| signal != Signal::None) {
             self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
         }
+    }
+
+    fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest) {
+        self.begin_trim(id, caller, range);
     }
 
     fn handle_access(&self, ino: Ino, now: Time) {

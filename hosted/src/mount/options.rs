@@ -56,6 +56,8 @@ pub struct MountOptions {
     pub cluster_locks: bool,
     /// Syncs go to a journal if the volume has that feature; otherwise each commits a transaction.
     pub journal: bool,
+    /// Freed space is discarded in the background.
+    pub discard: bool,
     /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
     /// a timeout.
     pub no_server: Option<NoServer>,
@@ -99,6 +101,7 @@ impl Default for MountOptions {
             acl: false,
             cluster_locks: true,
             journal: true,
+            discard: false,
             no_server: None,
             quorum_slot: None,
             fence: None,
@@ -265,6 +268,8 @@ impl MountOptions {
             ("locallocks", None) => self.cluster_locks = false,
             ("journal", None) => self.journal = true,
             ("nojournal", None) => self.journal = false,
+            ("discard", None) => self.discard = true,
+            ("nodiscard", None) => self.discard = false,
             ("watchdog" | "witness", None) => self.watchdog = true,
             ("nowatchdog" | "nowitness", None) => self.watchdog = false,
             ("cache", None) => self.cache = true,

@@ -337,6 +337,10 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RepairReplaysCommittedEntry => {
             (None, Detector::Test("replayed_committed_entry_is_caught"))
         }
+        Mutant::DiscardWithoutLoan
+        | Mutant::ReturnedWhileDiscarding
+        | Mutant::EvictionFreesTrim
+        | Mutant::TrimMarksRegions => (None, Detector::Test("trim_mutants_are_caught")),
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))

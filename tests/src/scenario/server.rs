@@ -842,7 +842,9 @@ impl Mount {
                                 self.have.run_ids.push(extent_of);
                             }
                             Pool::Inodes => log.lent_inodes(extent_of),
-                            Pool::Compaction | Pool::Journal => unreachable!("it isn't asked for"),
+                            Pool::Compaction | Pool::Journal | Pool::Trim => {
+                                unreachable!("it isn't asked for")
+                            }
                         }
                     }
                     self.state = State::Writing;
@@ -877,6 +879,7 @@ impl Mount {
                 | ServerAnswer::ListClientInfo(_)
                 | ServerAnswer::FileLocks(_)
                 | ServerAnswer::Holders(_)
+                | ServerAnswer::Trim(_)
                 | ServerAnswer::ReportBadBlock(_)
                 | ServerAnswer::ListBadBlocks(_)
                 | ServerAnswer::Configure(_)

@@ -30,6 +30,8 @@ pub struct MountTiming {
     /// Base interval between an idle client's empty transactions while other clients commit. They
     /// let the change feeds advance.
     pub empty_commit: Duration,
+    /// Interval between background trims of the space that was freed recently; `None` for none.
+    pub discard: Option<Duration>,
 }
 
 impl MountTiming {
@@ -44,7 +46,11 @@ impl MountTiming {
         retry: Duration::from_millis(500),
         orphan_scan: Duration::from_secs(60),
         empty_commit: Duration::from_secs(1),
+        discard: None,
     };
+
+    /// The usual value of [`discard`](Self::discard), if it is on.
+    pub const DISCARD: Duration = Duration::from_secs(5);
 
     /// The timing for a volume with this recovery window. The lease is a third of it, so that a
     /// client whose lease has expired has time to report that, or to be killed, before its locks

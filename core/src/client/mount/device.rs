@@ -21,7 +21,8 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 const TAG_READER: u64 = 0;
 const TAG_TRANSACTION: u64 = TAG_READER + Reader::TAGS;
 const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
-pub(super) const TAG_WATCHER: u64 = TAG_JOURNAL + Journal::TAGS;
+const TAG_DISCARD: u64 = TAG_JOURNAL + Journal::TAGS;
+pub(super) const TAG_WATCHER: u64 = TAG_DISCARD + 1;
 pub(super) const TAG_DEVICE_CHECK: u64 = TAG_WATCHER + Watcher::TAGS;
 pub(super) const TAG_ZEROING: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
@@ -65,6 +66,8 @@ impl<'m> Mount<'m> {
                 writes.then(|| self.space.compactor.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_COMPACT))
+            } else if let Some(op) = self.poll_discard(now) {
+                Action::Block(BlockRequest { tag: Tag(TAG_DISCARD), op })
             } else {
                 return More::No;
             };
@@ -110,7 +113,8 @@ impl<'m> Mount<'m> {
             TAG_TRANSACTION..TAG_JOURNAL => {
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
-            TAG_JOURNAL..TAG_WATCHER => self.on_journal(now, untagged(done, TAG_JOURNAL)),
+            TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
+            TAG_DISCARD => self.on_discarded(now, &done),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
             TAG_DEVICE_CHECK..TAG_ZEROING => self.on_device_check(now, done),
             TAG_ZEROING..TAG_COMPACT => self.ops.zeroing.handle_completion(done),

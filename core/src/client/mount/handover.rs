@@ -73,6 +73,7 @@ impl Mount<'_> {
             && self.actions.is_empty()
             && self.journal.is_ready()
             && !self.loans.is_requesting()
+            && !self.is_trimming()
             && self.fs.declared.request().is_none()
             && self.notice.is_none()
             && !self.is_freezing()

@@ -262,6 +262,7 @@ impl Mount<'_> {
             && self.transactions.in_flight() == 0
             && self.journal.in_flight() == 0
             && self.ops.zeroing.in_flight() == 0
+            && !self.is_discarding()
             && self.space.compactor.is_idle()
     }
 }

@@ -1,10 +1,12 @@
-//! Space: loans, free-space figures, deletion of orphans, and compaction on behalf of the leader.
+//! Space: loans, free-space figures, deletion of orphans, trimming, and compaction on behalf of the
+//! leader.
 
 mod compaction;
 mod loans;
 mod orphans;
 mod reserve_check;
 mod statfs;
+mod trim;
 
 use crate::arena::{Arena, ArenaFull};
 use crate::client::compact::{CompactLimits, Compactor};
@@ -13,6 +15,7 @@ use loans::LoanTimers;
 use orphans::{Orphans, Scan};
 use outrider_hal::Instant;
 use statfs::StatfsCache;
+use trim::Trimmer;
 
 /// State of the mount's space management.
 pub(super) struct Space<'m> {
@@ -20,6 +23,7 @@ pub(super) struct Space<'m> {
     timers: LoanTimers,
     pub(super) orphans: Orphans,
     scan: Scan,
+    pub(super) trimmer: Trimmer,
     pub(super) compactor: Compactor<'m>,
     /// No compaction message is sent before this time, because the last one was refused.
     compact_at: Instant,
@@ -37,6 +41,7 @@ impl<'m> Space<'m> {
             timers: LoanTimers::default(),
             orphans: Orphans::default(),
             scan: Scan::NEW,
+            trimmer: Trimmer::new(),
             compactor: Compactor::carve(arena, limits, volume)?,
             compact_at: Instant(0),
         })

@@ -75,6 +75,10 @@ pub struct Counters {
     pub flushes_failed: u64,
     /// Items that were dirty when the mount was evicted or refused.
     pub items_lost: u64,
+    /// Blocks discarded.
+    pub blocks_discarded: u64,
+    /// Discards that failed.
+    pub discards_failed: u64,
     /// Remote compaction statistics.
     pub compaction: compact::Counters,
     /// Journal statistics.
@@ -126,7 +130,8 @@ impl Mount<'_> {
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
-            || self.ops.zeroing.in_flight() > 0;
+            || self.ops.zeroing.in_flight() > 0
+            || self.is_discarding();
         !transfers
             && !self.has_write_behind
             && self.ops.slots.oldest(|stage| *stage == Stage::Transferring).is_none()

@@ -24,7 +24,7 @@ pub enum Reply {
     Size(u32),
     /// The number of bytes read or written.
     Count(u32),
-    /// An offset in the file, in bytes.
+    /// An offset in the file, or the size of what a trim has discarded, in bytes.
     Offset(u64),
     /// Volume statistics.
     Statfs(Statfs),

@@ -157,6 +157,8 @@ pub const FEATURE_SETTINGS: u64 = 1 << 7;
 pub const FEATURE_HEALTH: u64 = 1 << 10;
 /// In [`Hello::features`]: the leader freezes the volume on request, and mounts take part.
 pub const FEATURE_FREEZE: u64 = 1 << 11;
+/// In [`Hello::features`]: the leader lends free space to mounts that discard it.
+pub const FEATURE_TRIM: u64 = 1 << 14;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

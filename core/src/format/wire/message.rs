@@ -36,6 +36,7 @@ mod reservation;
 mod settings;
 mod space;
 mod status;
+mod trim;
 
 pub use bad_block::{BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict};
 pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
@@ -71,6 +72,7 @@ pub use status::{
     ClientLifecycle, ClientList, ClientStatusRecord, LIST_RECORDS_MAX, LockWaitRecord, Statfs,
     StatfsRecord, Status, StatusRecord, WaitList,
 };
+pub use trim::{TRIM_EXTENTS_MAX, TrimLoan, TrimLoanRecord, TrimRequest, TrimRequestRecord};
 
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -162,6 +164,9 @@ messages! {
         /// Ends the freeze with this token, or any if it is 0. Answered when it is known whether
         /// the freeze has held. Requires `FEATURE_FREEZE`.
         Thaw = 31, ONE.term_scoped().for_admin(), (token: u64) -> (report: FreezeReport);
+        /// Returns the extents that the client has discarded, and borrows the next. Answered when it
+        /// is durable. Requires `FEATURE_TRIM`.
+        Trim = 35, ONE.term_scoped(), (request: TrimRequest) -> (loan: TrimLoan<'p>);
     }
 
     /// A request from the server.

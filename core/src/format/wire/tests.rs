@@ -14,7 +14,7 @@ use super::message::{
     InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockNotify, LockRecord, LockWaitRecord,
     OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord, PoolParts,
     RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord, ServerAnswer, ServerRequest, Statfs,
-    Status, Transaction, TransactionDone, USED_MAX, Verdict, WaitList,
+    Status, Transaction, TransactionDone, TrimLoan, TrimRequest, USED_MAX, Verdict, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -189,6 +189,8 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(settings_messages());
     vectors.extend(reservation_messages());
     vectors.extend(health_and_freeze());
+    vectors.insert("request trim", payload(&ClientRequest::Trim(TrimRequest::SAMPLE)));
+    vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors

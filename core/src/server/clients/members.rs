@@ -92,6 +92,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) compactions: RemoteCompactions,
     /// Unused data blocks in its loans, as of the open commit.
     pub(in crate::server) lent: u64,
+    /// Free blocks that it has borrowed to discard them, as of the open commit.
+    pub(in crate::server) trimming: u64,
     /// The state of the recall of its unused blocks.
     pub(in crate::server) recall: RecallState,
     /// What it has been told about the settings.
@@ -214,6 +216,7 @@ impl Member {
             quiescence: Quiescence::Running,
             compactions: RemoteCompactions::default(),
             lent: 0,
+            trimming: 0,
             recall: RecallState::Unknown,
             notices: Notices::default(),
         }

@@ -23,6 +23,7 @@ use crate::server::events::ServerEvent;
 use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
 use crate::server::request::eviction::RecordUpdate;
 use crate::server::request::table::{Stage, Work};
+use crate::server::request::trim::TrimState;
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
 use heapless::Vec;
@@ -175,6 +176,7 @@ impl Server<'_> {
             | ClientRequest::Declare(_)
             | ClientRequest::Registered(_)
             | ClientRequest::Loan(_)
+            | ClientRequest::Trim(_)
             | ClientRequest::LockRequest(_)
             | ClientRequest::Orphans(_)
             | ClientRequest::FileLocks(_)
@@ -197,6 +199,12 @@ impl Server<'_> {
                 return self.begin_request(now, session, Work::Declare, 0);
             }
             ClientRequest::Declare(_) => Outcome::Failed(ErrorCode::Invalid, None),
+            ClientRequest::Trim(_) if self.leader.requests.is_trimming(client) => {
+                Outcome::Failed(ErrorCode::Busy, None)
+            }
+            ClientRequest::Trim(request) => {
+                return self.begin_request(now, session, Work::Trim(TrimState::new(request)), 0);
+            }
             ClientRequest::Compacted(_) => {
                 return self.begin_request(now, session, Work::Compacted { failed: None }, 0);
             }

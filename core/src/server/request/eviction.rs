@@ -11,7 +11,7 @@
 use super::{Context, Halt, Progress, client_record, copy_list, corrupt, next_loan, open_seq};
 use crate::format::extent::Extent;
 use crate::format::records::{
-    ClientKey, ClientPart, ClientRecord, ClientState, OwnerKind, QuarantineKey, list,
+    ClientKey, ClientPart, ClientRecord, ClientState, OwnerKind, Pool, QuarantineKey, list,
 };
 use crate::format::{ClientId, CommitNo, Seq};
 use crate::mutant::{Mutant, is_active};
@@ -50,6 +50,9 @@ pub(in crate::server) fn evict(
     edits.delete(key);
     match &lent {
         Some(lent) if is_active(Mutant::EvictionFreesLoans) => drop(edits.free(lent)),
+        Some(lent) if key.pool == Pool::Trim as u8 && is_active(Mutant::EvictionFreesTrim) => {
+            edits.free(lent);
+        }
         Some(lent) => edits.insert(quarantine_key(client, state.parts), lent.as_bytes()),
         None => {}
     }

@@ -46,6 +46,7 @@ use super::load::{Loading, load};
 use super::loan::{loan, loan_answer, parse_loan_request};
 use super::table::{Slot as Place, Stage, Work};
 use super::transaction::{Opened, transaction};
+use super::trim::Trim;
 use super::{Context, Halt, Progress, Requests};
 use crate::error::{Error, Stop, Wait};
 use crate::format::wire::message::{
@@ -178,6 +179,7 @@ impl Server<'_> {
             }
             Work::Evict(state) => state.commit,
             Work::CheckBlock => self.store.current_commit(),
+            Work::Trim(_) => self.store.last_changed_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Declare
@@ -212,6 +214,7 @@ impl Server<'_> {
             | Work::Configure
             | Work::Greet { .. }
             | Work::Loan
+            | Work::Trim(_)
             | Work::Transaction { .. }
             | Work::Declare
             | Work::Farewell
@@ -250,24 +253,27 @@ impl Server<'_> {
         };
         let is_change = matches!(self.leader.requests.table.slots[index].work, Work::Configure);
         let proposal = is_change.then(|| self.accepted_proposal()).flatten();
+        let table = &self.leader.requests.table;
+        let is_space_awaited = matches!(table.slots[index].work, Work::Trim(_))
+            && table.active().any(|slot| slot.loan.space_wait.is_some());
         let error_if_full =
             if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
         let Server { leader, store, config, counters, bad_blocks, .. } = self;
         let LeaderState { requests, clients, compactions, .. } = leader;
-        let Requests { table, drain, scratch, .. } = requests;
+        let Requests { table, drain, regions, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
-        let Place { work, loan: state, pins, payload, payload_len, client, .. } =
+        let Place { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
             &mut table.slots[index];
         let client = *client;
         let scratch = scratch.as_deref_mut().expect("carved");
         let volume_blocks = store.volume().blocks();
         let mut cx = Context { store, pins, scratch, volume_blocks };
-        let payload = &payload[..*payload_len];
+        let payload = &buffer[..*payload_len];
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
-            Work::DrainFreed => drain.step(&mut cx, counters),
+            Work::DrainFreed => drain.step(&mut cx, counters, regions),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
             Work::CheckBlock => bad_blocks.step(&mut cx),
             Work::Configure => {
@@ -333,6 +339,20 @@ impl Server<'_> {
                 }
                 lent
             }
+            Work::Trim(_) if !config.volume.has_settings() => {
+                Err(Halt::Refuse(ErrorCode::BadFeature))
+            }
+            Work::Trim(state) => {
+                if state.is_recent() {
+                    regions.age(now);
+                }
+                let stepped =
+                    Trim { client, state, buffer, regions, is_space_awaited }.step(&mut cx);
+                if let Some(member) = members.find(client) {
+                    member.trimming = state.held.take().unwrap_or(member.trimming);
+                }
+                stepped
+            }
             Work::Transaction { seq_next } => {
                 let Ok(ClientRequest::Transaction(request)) = asked(Kind::Transaction) else {
                     return Err(Halt::Refuse(ErrorCode::Invalid));
@@ -384,6 +404,7 @@ impl Server<'_> {
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
             Work::Loan => loan_answer(slot.number, &slot.loan.lent),
+            Work::Trim(state) => ServerAnswer::Trim(state.answer(slot.payload)),
             Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,
@@ -481,6 +502,7 @@ impl Server<'_> {
             | Work::LocalCompaction
             | Work::CancelCompaction { .. } => {}
             Work::Loan
+            | Work::Trim(_)
             | Work::Transaction { .. }
             | Work::Declare
             | Work::Compacted { .. }

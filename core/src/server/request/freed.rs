@@ -11,6 +11,7 @@
 //! * Lists that are deferred for readers are skipped. Their age counts from their release.
 //! * Draining leaves half of a commit's reserve to requests.
 
+use super::freed_regions::FreedRegions;
 use super::{Context, Halt, Progress, corrupt};
 use crate::btree::Tree;
 use crate::error::{Corruption, Error, Stop};
@@ -103,6 +104,7 @@ impl FreedDrain {
         &mut self,
         cx: &mut Context<'_, '_>,
         counters: &mut Counters,
+        regions: &mut FreedRegions,
     ) -> Result<Progress, Halt> {
         let has_room = cx.store.cache.space().available() >= SPACE_MIN;
         if self.drained >= DRAIN_MAX || (self.drained >= DRAIN_MIN && !has_room) {
@@ -111,7 +113,7 @@ impl FreedDrain {
         }
         let commit = cx.commit();
         match drain_freed(cx, &mut self.from)? {
-            Drained::Free => {}
+            Drained::Free(extent) => regions.mark(extent),
             Drained::Skipped => counters.freed_twice += 1,
             Drained::Unreadable => counters.freed_unreadable += 1,
             // Only its key was read.
@@ -132,7 +134,7 @@ impl FreedDrain {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Drained {
     /// The extent is in the free trees.
-    Free,
+    Free(Extent),
     /// The extent was dropped: part of it was already free, or outside the volume.
     Skipped,
     /// Its list is unreadable, and was skipped.
@@ -190,7 +192,7 @@ pub(in crate::server) fn drain_freed(
             cx.store.apply(&edits, cx.pins)?;
             Ok(Drained::Skipped)
         }
-        made => Ok(made.map(|()| Drained::Free)?),
+        made => Ok(made.map(|()| Drained::Free(*last))?),
     }
 }
 

@@ -79,6 +79,8 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let member_state = if evicted { MemberState::Evicting } else { MemberState::Mounted };
     let is_retention_over = evicted && record.flags & ClientRecord::RETENTION_OVER != 0;
     let lent = &mut cx.scratch.loans[Pool::Data as usize - 1];
+    lent.read(client, Pool::Trim, trees, cache, cx.pins)?;
+    let trimming = lent.count();
     lent.read(client, Pool::Data, trees, cache, cx.pins)?;
     let member = Member::new(client, record.nonce, machine, member_state);
     Ok(Some(Member {
@@ -86,6 +88,7 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
         is_preemptible: record.flags & ClientRecord::PREEMPTIBLE != 0,
         has_journal: record.has_journal(),
         lent: lent.count(),
+        trimming,
         ..member
     }))
 }

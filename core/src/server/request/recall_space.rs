@@ -15,8 +15,8 @@
 //! # Invariants
 //!
 //! * A loan waits only for work in progress: the answer to a recall, announced blocks, the draining
-//!   of freed extents, or a compaction. It waits at most [`Timer::Recall`], or [`RECLAIM_MAX`] if a
-//!   request on the mount waits for it.
+//!   of freed extents, a trim or a compaction. It waits at most [`Timer::Recall`], or
+//!   [`RECLAIM_MAX`] if a request on the mount waits for it.
 //! * A client that had nothing gets no further recall until it receives a loan, or until a short
 //!   delay has passed in which it may have deleted files. On a volume that is really full, loans
 //!   therefore rarely wait and recalls do not loop.
@@ -31,7 +31,7 @@ use crate::format::ClientId;
 use crate::format::records::Pool;
 use crate::format::wire::message::{LoanPurpose, ServerRequest};
 use crate::server::Server;
-use crate::server::clients::members::{MemberState, RecallState};
+use crate::server::clients::members::{Member, MemberState, RecallState};
 use crate::server::compaction::reclaim::Pressure;
 use crate::server::timers::Timer;
 use core::time::Duration;
@@ -172,7 +172,10 @@ impl Server<'_> {
                 slot.client == client && slot.stage != Stage::Free && slot.loan.space_wait.is_some()
             })
         };
+        let is_trimming =
+            |member: &Member| member.state == MemberState::Mounted && member.trimming > 0;
         is_draining
+            || self.leader.clients.members.all().iter().any(is_trimming)
             || (awaits_compaction && is_compacting)
             || self.leader.requests.last_freeing_commit > self.leader.progress.confirmed
             || self.leader.clients.members.all().iter().any(|member| match member.recall {

@@ -9,6 +9,7 @@ use super::eviction::{EvictState, RecordUpdate};
 use super::load::Loading;
 use super::loan::LoanState;
 use super::replay::Replay;
+use super::trim::TrimState;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Pins, RequestId};
 use crate::format::records::QuarantineKey;
@@ -47,6 +48,8 @@ pub(in crate::server) enum Work {
     Greet { stream: StreamId, nonce: [u8; 16], machine: Machine, client: ClientId },
     /// A loan.
     Loan,
+    /// A trim loan.
+    Trim(TrimState),
     /// A transaction. Once it is executed, `seq_next` is the number of the next one.
     Transaction { seq_next: Seq },
     /// A declaration.

@@ -29,6 +29,10 @@ impl Server<'_> {
                 (slot.loan.commit == CommitNo(0) && self.is_drain_behind())
                     || self.waits_for_space(now, &slot.loan)
             }
+            // What was freed before a trim is part of it.
+            Work::Trim(_) => {
+                self.leader.requests.needs_drain(&self.store.trees) || self.is_drain_behind()
+            }
             Work::Load(_)
             | Work::DrainFreed
             | Work::FreeQuarantined { .. }

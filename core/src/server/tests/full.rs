@@ -1,6 +1,7 @@
 //! Tests of loans and of draining freed extents on a full volume.
 
 use super::super::request::freed::{COMMITS_MAX, FreedDrain};
+use super::super::request::freed_regions::FreedRegions;
 use super::super::request::greeting::greet;
 use super::super::request::loan::{LoanState, loan};
 use super::super::request::transaction::{Opened, transaction};
@@ -126,10 +127,10 @@ impl Rig {
 
     /// Drains as much as one commit allows, and begins the next. Returns whether a list is left.
     pub(super) fn drain_one_commit(&mut self, entering: &mut FreedDrain) -> bool {
-        let mut counters = Counters::default();
+        let (mut counters, mut regions) = (Counters::default(), FreedRegions::NEW);
         entering.on_confirmed();
         loop {
-            let ran = self.run(|cx| match entering.step(cx, &mut counters) {
+            let ran = self.run(|cx| match entering.step(cx, &mut counters, &mut regions) {
                 Ok(progress) => Ok(progress),
                 Err(Halt::Stop(stop)) => Err(stop),
                 Err(Halt::Refuse(error)) => panic!("{error}"),

@@ -35,7 +35,8 @@ type Pump = HostedPump<Node<'static>>;
 
 /// The mount's timeouts. The core, the cache TTL and the watchdog all take them from here.
 pub(super) fn timing(config: &Config<'_>) -> MountTiming {
-    MountTiming::of_recovery(config.volume.fields().limits.recovery())
+    let discard = config.options.discard.then_some(MountTiming::DISCARD);
+    MountTiming { discard, ..MountTiming::of_recovery(config.volume.fields().limits.recovery()) }
 }
 
 /// The TTL of the kernel's dentries and attributes.
@@ -135,6 +136,9 @@ pub(super) fn mount_fuse(
     requests: &Arc<Requests>,
     handler: &Arc<Handler>,
 ) -> Result<Mount, Failure> {
+    if config.options.discard && !config.volume.has_settings() {
+        warn("-o discard has no effect until you run outrider enable settings");
+    }
     if config.options.acl && !config.volume.has_acls() {
         warn("-o acl has no effect: this volume was made without access control lists");
     }

@@ -4,7 +4,7 @@
 use super::Device;
 use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
-use crate::fuse::caller::{identify, visible_pid};
+use crate::fuse::caller::{identify, identify_fully, visible_pid};
 use crate::fuse::decode::{self, BufferSpec, HEAD_BYTES, Message, ReplyFormat};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
@@ -115,6 +115,11 @@ impl<F: Filesystem> Reader<F> {
                 self.device.has_locked.fetch_or(ends_by_close, Ordering::Relaxed);
                 self.device.in_flight().insert(header.unique, ReplyFormat::Plain);
                 self.filesystem.handle_lock(RequestId(header.unique), header.pid, want, &lock);
+            }
+            Message::Trim(request, range) => {
+                self.device.in_flight().insert(header.unique, ReplyFormat::Trim(range));
+                let caller = identify_fully(header);
+                self.filesystem.handle_trim(RequestId(header.unique), &caller, request);
             }
             Message::Forget(forgets) => {
                 for (ino, lookups) in forgets {

@@ -317,6 +317,8 @@ impl RequestStats {
             bad_blocks,
             flushes_failed,
             items_lost,
+            blocks_discarded,
+            discards_failed,
             compaction,
             journal,
         } = *core;
@@ -345,6 +347,8 @@ impl RequestStats {
             ("bad_blocks", bad_blocks),
             ("flushes_failed", flushes_failed),
             ("items_lost", items_lost),
+            ("blocks_discarded", blocks_discarded),
+            ("discards_failed", discards_failed),
         ] {
             line("mount", name, value);
         }

@@ -12,6 +12,7 @@ use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use outrider_core::format::wire::message::TrimRequest;
 use outrider_hosted::fuse::{
     Buffer, Delivery, Filesystem, Mount, Notified, Options, Replies, verdict,
 };
@@ -89,6 +90,10 @@ impl Served {
 }
 
 impl Filesystem for Served {
+    fn handle_trim(&self, _: RequestId, _: &outrider_core::client::op::Caller, _: TrimRequest) {
+        unreachable!("nothing is trimmed");
+    }
+
     fn handle_request(&self, id: RequestId, request: Request<Buffer>) {
         let is = |is: bool| u32::from(is);
         self.flushes.fetch_add(is(matches!(request.op, Op::Flush { .. })), Ordering::SeqCst);

@@ -81,6 +81,7 @@ impl<'m> Mount<'m> {
                     if renewed {
                         self.space.compactor.handle_new_leader();
                         self.forget_freeze();
+                        self.space.trimmer.handle_new_leader();
                         self.link.bad_blocks.on_new_leader();
                         self.begin_file_locks();
                     }
@@ -166,6 +167,11 @@ impl<'m> Mount<'m> {
                     }
                     ServerAnswer::Registered => {
                         self.on_registered(now, true);
+                        Received::Handled
+                    }
+                    ServerAnswer::Trim(loan) => {
+                        let retry_at = now.plus(self.config.timing.retry);
+                        self.space.trimmer.handle_loan(&loan, retry_at)?;
                         Received::Handled
                     }
                     ServerAnswer::Root(now) => Received::Root(now),
@@ -331,6 +337,7 @@ impl<'m> Mount<'m> {
             }
             Kind::Transaction => self.on_transaction_refused(now, error),
             Kind::Declare => self.on_declaration_refused(later),
+            Kind::Trim => self.on_trim_refused(now, error),
             Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {

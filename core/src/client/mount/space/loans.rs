@@ -147,7 +147,7 @@ impl Mount<'_> {
     }
 
     /// Whether freed blocks have yet to reach the server.
-    fn is_freeing(&self) -> bool {
+    pub(super) fn is_freeing(&self) -> bool {
         self.loans.is_freeing() || self.is_deleting()
     }
 
@@ -163,6 +163,7 @@ impl Mount<'_> {
     /// being freed.
     pub(in crate::client::mount) fn on_recall(&mut self, now: Instant) -> u64 {
         self.note_dirty();
+        self.space.trimmer.handle_recall();
         let spare = self.loans.handle_recall();
         self.fs.trim_all();
         self.space.timers.recall_pending |=

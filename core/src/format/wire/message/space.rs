@@ -132,10 +132,10 @@ record! {
 
 pub use crate::format::records::Pool;
 
-/// Parses a pool. Compaction space is invalid here: it is lent and returned with its compaction.
+/// Parses a pool. The space for compactions and trims is invalid here: it has messages of its own.
 fn pool(raw: u8) -> Result<Pool, Malformed> {
     match Pool::parse(raw) {
-        Ok(Pool::Compaction) | Err(_) => Err(Malformed::Value),
+        Ok(Pool::Compaction | Pool::Trim) | Err(_) => Err(Malformed::Value),
         Ok(pool) => Ok(pool),
     }
 }
