@@ -38,11 +38,12 @@ fn hosts_die(seed: u64) -> Result<(), Violation> {
         close(&mut stage, file)?;
         names.extend(number.is_multiple_of(2).then(|| number.to_string()));
     }
+    run(&mut stage.world, SECOND * 2)?;
     for _ in 0..DEATHS {
         for _ in 0..rng.below(60) {
             work(&mut stage, &mut rng, &mut names)?;
         }
-        die(&mut stage, &mut rng, &names).map_err(|violation| Violation {
+        die(&mut stage, &mut rng, &mut names).map_err(|violation| Violation {
             what: format!("seed {seed}: {}", violation.what),
             ..violation
         })?;
@@ -58,8 +59,7 @@ fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
 fn work(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
     let host = pick(rng, &HOSTS);
     let file = if rng.below(5) == 0 {
-        names.push(format!("new {}", names.len()));
-        put(stage, host, &names[names.len() - 1])?
+        create(stage, host, names)?
     } else {
         open(stage, host, &pick(rng, names))?
     };
@@ -77,14 +77,26 @@ fn work(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(
     run(&mut stage.world, rng.span(MICRO, idle))
 }
 
+/// Creates a file that survives a crash.
+fn create(stage: &mut Fixture, host: HostId, names: &mut Vec<String>) -> Result<File, Violation> {
+    let name = format!("new {}", names.len());
+    let file = put(stage, host, &name)?;
+    call(&mut stage.world, host, fsync(file))?;
+    names.push(name);
+    Ok(file)
+}
+
 fn truncate(File { ino, .. }: File) -> Op {
     Op::Setattr { ino, handle: None, set: SetAttr { size: Some(0), ..SetAttr::default() } }
 }
 
 /// A mount dies in its writes to some files, the newest among them, and another changes these.
-fn die(stage: &mut Fixture, rng: &mut Rng, names: &[String]) -> Result<(), Violation> {
+fn die(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
     let at = rng.below(3) as usize;
     let (victim, survivor) = (HOSTS[at], HOSTS[(at + 1) % 3]);
+    if rng.below(2) == 0 {
+        create(stage, victim, names)?;
+    }
     let targets =
         [&names[names.len() - 1], &pick(rng, names), &pick(rng, names)].map(String::clone);
     let files: Result<Vec<_>, _> = targets.iter().map(|name| open(stage, victim, name)).collect();
