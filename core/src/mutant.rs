@@ -100,6 +100,22 @@ mutants! {
     ResumeOnRenewal,
     /// After a registration, a leader's writes pass without a claim check.
     DeposedLeaderResumes,
+    /// After a rejoin, a file that was open for writing is opened again.
+    OldHandleWrites,
+    /// After a rejoin, a file that held a lock is opened again.
+    LostLockIgnored,
+    /// After a rejoin, a process that has lost a lock changes other files.
+    LockHolderWrites,
+    /// Pages are written back while a mapping of a lost file can store into them.
+    LostPagesWritten,
+    /// An fsync succeeds although the eviction has lost changes of its file.
+    LostChangesSynced,
+    /// A mount rejoins without invalidating the kernel's caches.
+    RejoinKeepsCaches,
+    /// The epochs of a mount that has rejoined start at 0 again.
+    RejoinRestartsEpochs,
+    /// A request that waited while its mount was evicted fails.
+    AbortedNotRepeated,
     /// A filter block that cannot be read excludes every key.
     BadFilterExcludes,
     /// A run's parity block omits one of its item blocks.

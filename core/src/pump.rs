@@ -171,6 +171,13 @@ where
         &mut self.clock
     }
 
+    /// Closes all connections and attempts without an event, because the node is being replaced.
+    pub fn close_connections(&mut self) {
+        for link in self.sessions.iter_mut().filter_map(Option::take) {
+            self.network.close(link.stream);
+        }
+    }
+
     /// Runs one turn, and returns the condition to wait for before the next.
     pub fn turn(&mut self) -> Wake {
         let mut more = self.take_completions();

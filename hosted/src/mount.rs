@@ -11,7 +11,8 @@
 //! ```
 //!
 //! `dispatch` lists the stages of a request in order. [`coherence`] keeps the kernel's caches
-//! coherent with the cluster locks.
+//! coherent with the cluster locks. [`rejoin`] translates file handles, and carries them over to a
+//! new core after an eviction.
 //!
 //! # Invariants
 //!
@@ -59,6 +60,7 @@
 mod atime;
 mod blocking_pool;
 mod buffers;
+mod client;
 pub mod coherence;
 mod control;
 mod core;
@@ -66,10 +68,13 @@ mod dispatch;
 mod interrupts;
 mod io;
 mod limit_log;
+mod lock_holders;
 mod options;
+pub mod rejoin;
 
 pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
+pub use client::{Client, NewCore};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
 pub use control::status::{

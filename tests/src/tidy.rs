@@ -120,6 +120,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
     "hosted/src/platform/memory.rs",
+    "hosted/src/mount/client.rs",
     "hosted/src/platform/reservation/ioctl.rs",
     "hosted/src/mount/io/workers/ring.rs",
     "unikernel/",

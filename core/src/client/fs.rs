@@ -590,6 +590,22 @@ impl<'m> Fs<'m> {
         self.table.user(handle)
     }
 
+    /// Records that a file lock held through this handle is lost.
+    pub fn note_lock_lost(&mut self, handle: Handle) {
+        self.table.note_lock_lost(handle);
+    }
+
+    /// Whether that was recorded for the handle.
+    #[must_use]
+    pub fn has_lost_lock(&self, handle: Handle) -> bool {
+        self.table.has_lost_lock(handle)
+    }
+
+    /// Takes over which write errors of an earlier mount have been reported.
+    pub fn inherit(&mut self, earlier: &Fs<'_>) {
+        self.table.inherit(&earlier.table);
+    }
+
     /// A limit that was reached since the last call.
     pub fn poll_limit(&mut self) -> Option<LimitReached> {
         self.table.poll_limit()

@@ -323,6 +323,11 @@ impl<'m> ItemCache<'m> {
         Ok(self.record_lookup(found))
     }
 
+    /// The first key at or after `key` whose item is dirty.
+    pub fn next_dirty(&mut self, key: &Key) -> Option<Key> {
+        self.index.ceil(key, DIRTY).map(|entry| entry.key)
+    }
+
     /// The last item at or before `key` and not before `first`.
     pub fn prev(&mut self, key: &Key, first: &Key) -> Result<Option<Item<'_>>, Miss> {
         let found = self.index.floor(key, LIVE).filter(|entry| entry.key >= *first);

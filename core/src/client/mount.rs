@@ -94,6 +94,7 @@ mod shutdown;
 mod snapshot;
 mod space;
 mod status;
+mod succession;
 mod trace;
 
 pub use config::{MountConfig, MountTiming, StartError};

@@ -36,6 +36,12 @@ Mount options:
   noserver=wait          Block requests while no server is reachable (the default), and wait
                          indefinitely for the first server instead of 60 s
   noserver=eio:SECONDS   Fail requests with EIO once no server has been reachable for this long
+  rejoin=auto            After an eviction, join again (the default). Files that were open for
+                         writing or locked fail with EIO until they are closed; until then, a
+                         process that has lost a lock, and its children, can change nothing
+  rejoin=strict          The same, but no process can change anything until then
+  rejoin=always          The same, but only those files fail
+  rejoin=never           After an eviction, fail every request with EIO
   sync_timeout=SECONDS   Time limit for sync, syncfs and umount(2). Default: 30
   fuseblk, nofuseblk     Fail without a loop device, or use none. Default: use one if possible
   nojournal              Make each fsync wait for the server instead of writing to a journal

@@ -18,6 +18,7 @@
 //! * After an unmount, the process exits only when the client has left the volume, or on a second
 //!   signal. A client with nothing to lose waits only a bounded time for the answer to its
 //!   farewell: it was evicted or refused, or it has no server and nothing to commit.
+//! * After an eviction the main thread replaces the core ([`rejoin`]), while it serves.
 //! * A snapshot mount uses no server, no watchdog and no network.
 //! * If changes were lost, the exit report records that, and `outrider umount` shows it.
 
@@ -25,6 +26,7 @@ pub(crate) mod background;
 mod driver;
 mod messages;
 mod phases;
+mod rejoin;
 mod setup;
 mod status;
 mod watchdog_feed;
@@ -39,10 +41,9 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::hold;
 use driver::MountDriver;
-use outrider_core::client::mount::Mount as Node;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
-use outrider_hosted::mount::{Dispatcher, MountOptions, NoServer};
+use outrider_hosted::mount::{Client, Dispatcher, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::overlay::Overlay;
@@ -61,7 +62,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 use watchdog_feed::WatchdogFeed;
 
-type NodeHandle = Handle<Node<'static>>;
+type NodeHandle = Handle<Client>;
 /// The handler of this mount's FUSE requests.
 type Requests = Dispatcher<NodeHandle>;
 

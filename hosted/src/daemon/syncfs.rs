@@ -8,7 +8,8 @@
 //! * A request succeeds only if every change that was acknowledged before it is durable.
 //! * A request fails with EIO after the timeout. It fails at once if it would have to wait and the
 //!   mount has already been without a lease for that long. The changes are kept either way.
-//! * After a device flush has failed, the next request to complete fails with EIO.
+//! * After a device flush has failed, or an eviction has lost changes, the next request to complete
+//!   fails with EIO.
 
 use outrider_core::client::mount::Mount;
 use outrider_hal::Instant;
@@ -34,8 +35,8 @@ pub(crate) struct SyncQueue {
     timeout: Duration,
     waiting: Vec<Waiting>,
     done: Vec<(PendingReply, Result<(), Errno>)>,
-    /// Number of failed flushes that have been reported.
-    flushes_failed: u64,
+    /// Number of failed flushes and lost items that have been reported.
+    losses: u64,
     /// A request has timed out since the last success, and whether that has been logged.
     timed_out: bool,
     logged: bool,
@@ -45,7 +46,7 @@ impl SyncQueue {
     pub(crate) fn new(incoming: Receiver<PendingReply>, timeout: Duration) -> SyncQueue {
         let (waiting, done) = (Vec::new(), Vec::new());
         let (timed_out, logged) = (false, false);
-        SyncQueue { incoming, timeout, waiting, done, flushes_failed: 0, timed_out, logged }
+        SyncQueue { incoming, timeout, waiting, done, losses: 0, timed_out, logged }
     }
 
     /// Starts new syncs and collects finished ones. `outage` is when the mount lost its lease.
@@ -64,14 +65,15 @@ impl SyncQueue {
         if self.waiting.is_empty() {
             return None;
         }
-        let reported = self.flushes_failed;
+        let reported = self.losses;
         for waiting in std::mem::take(&mut self.waiting) {
             let since = outage.map_or(waiting.since, |outage| outage.min(waiting.since));
             let is_durable = match node.poll_sync(waiting.ticket) {
                 Some(result) => {
-                    self.flushes_failed = node.counters().flushes_failed;
+                    let counters = node.counters();
+                    self.losses = counters.flushes_failed + counters.items_lost;
                     self.timed_out = false;
-                    result.is_ok() && self.flushes_failed == reported
+                    result.is_ok() && self.losses == reported
                 }
                 None if now.since(since) >= self.timeout => {
                     self.timed_out = true;

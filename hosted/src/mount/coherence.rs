@@ -111,6 +111,8 @@ pub enum Action {
     RepliesApplied(Invalidation),
     /// Report to the core that this invalidation is complete.
     Invalidated(Invalidation),
+    /// Report that [`Coherence::invalidate_all`] is complete.
+    AllInvalidated,
 }
 
 /// Work that can block in the kernel.
@@ -121,6 +123,7 @@ pub struct Task(Work);
 enum Work {
     InvalidateMetadata(Invalidation),
     InvalidateAllAttributes,
+    InvalidateAll,
     ExpireEntry(EntryKey),
     InvalidatePages(InvalidationId),
     /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
@@ -290,6 +293,17 @@ impl Coherence {
         locked(&self.pages).drop_clean()
     }
 
+    /// Invalidates everything, because another core will replace the one that it was cached under.
+    /// Ends with [`Action::AllInvalidated`]. The `held` requests get no reply until then, and all
+    /// of that core's replies have an invalidation count below `number`.
+    ///
+    /// Entries are left to expire: a held request can have their directory locked.
+    pub fn invalidate_all(&self, held: &[RequestId], number: u64) -> Action {
+        self.metadata.outdate_replies(number);
+        locked(&self.pages).forget_core(held);
+        Work::InvalidateAll.into()
+    }
+
     /// Runs a task to its end, and passes what follows from it to `perform`.
     pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
         match task.0 {
@@ -297,6 +311,12 @@ impl Coherence {
                 self.metadata.invalidate(kernel, invalidation, &perform).await;
             }
             Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
+            Work::InvalidateAll => {
+                self.metadata.await_expiry(kernel).await;
+                self.metadata.invalidate_all(kernel);
+                let next = locked(&self.pages).invalidate_all();
+                perform(next);
+            }
             // This only provokes a request. If it fails, the barrier waits for the TTL.
             Work::ExpireEntry((dir, name)) => drop(kernel.expire_entry(dir, &name).await),
             Work::InvalidatePages(id) => self.invalidate_pages(kernel, id, &perform).await,

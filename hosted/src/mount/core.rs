@@ -1,7 +1,9 @@
 //! The dispatcher's interface to the core, which tests implement with a fake.
 
 use super::buffers::PoolBuf;
+use super::client::Client;
 use super::control::status::VolumeStatus;
+use super::rejoin::{Inquiry, RejoinCounters, Task};
 use crate::platform::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
 use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
@@ -35,7 +37,13 @@ pub trait Core {
     fn note_write_behind(&mut self, has_pending: bool);
 
     /// Submits a file lock request. Returns false if there is no slot for it.
-    fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool;
+    fn request_file_lock(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        want: LockCommand,
+        lock: &FileLock,
+    ) -> bool;
 
     /// Submits a trim request.
     ///
@@ -58,7 +66,23 @@ pub trait Core {
     /// Reports that this invalidation is complete.
     fn invalidated(&mut self, now: Instant, invalidation: &Invalidation);
 
-    /// The lifecycle state.
+    /// The next task of a rejoin. A core that never rejoins has none.
+    fn poll_task(&mut self) -> Option<Task> {
+        None
+    }
+
+    /// Completes [`Task::InvalidateAll`].
+    fn caches_invalidated(&mut self) {}
+
+    /// Completes [`Task::Inquire`].
+    fn resolve(&mut self, _inquiry: &Inquiry, _is_holder: bool) {}
+
+    /// Statistics of evictions and rejoins.
+    fn rejoin_counters(&self) -> RejoinCounters {
+        RejoinCounters::default()
+    }
+
+    /// The lifecycle state. A mount that is about to rejoin counts as joining.
     fn state(&self) -> MountState;
 
     /// The core's counters.
@@ -91,30 +115,37 @@ pub trait CoreHandle: Send + Sync + 'static {
     ) -> R;
 }
 
-impl Core for Mount<'static> {
+impl Core for Client {
     fn submit(
         &mut self,
         now: Instant,
         id: RequestId,
         request: Request<PoolBuf>,
     ) -> Result<(), Request<PoolBuf>> {
-        Mount::submit(self, now, id, request)
+        self.rejoin.submit(&mut self.mount, now, id, request)
     }
 
     fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)> {
-        Mount::poll_answer(self)
+        Client::poll_answer(self)
     }
 
     fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
-        Mount::resume(self, now, id, resume);
+        self.rejoin.resume(&mut self.mount, now, id, resume);
     }
 
     fn note_write_behind(&mut self, has_pending: bool) {
         Mount::set_write_behind(self, has_pending);
     }
 
-    fn request_file_lock(&mut self, id: RequestId, want: LockCommand, lock: &FileLock) -> bool {
-        Mount::submit_file_lock(self, id, want, lock).is_ok()
+    fn request_file_lock(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        want: LockCommand,
+        lock: &FileLock,
+    ) -> bool {
+        self.rejoin.submit_file_lock(&mut self.mount, now, id, (want, *lock));
+        true
     }
 
     fn submit_trim(
@@ -131,19 +162,39 @@ impl Core for Mount<'static> {
     }
 
     fn poll_invalidation(&mut self) -> Option<Invalidation> {
-        Mount::poll_invalidation(self)
+        Client::poll_invalidation(self)
     }
 
     fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
-        Mount::replies_applied(self, now, invalidation);
+        if self.rejoin.is_current(invalidation) {
+            Mount::replies_applied(self, now, invalidation);
+        }
     }
 
     fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
-        Mount::invalidated(self, now, invalidation);
+        if self.rejoin.is_current(invalidation) {
+            Mount::invalidated(self, now, invalidation);
+        }
+    }
+
+    fn poll_task(&mut self) -> Option<Task> {
+        Client::poll_task(self)
+    }
+
+    fn caches_invalidated(&mut self) {
+        self.rejoin.all_invalidated();
+    }
+
+    fn resolve(&mut self, inquiry: &Inquiry, is_holder: bool) {
+        self.rejoin.resolve(inquiry, is_holder);
+    }
+
+    fn rejoin_counters(&self) -> RejoinCounters {
+        self.rejoin.counters()
     }
 
     fn state(&self) -> MountState {
-        Mount::state(self)
+        if self.rejoin.is_pending(self) { MountState::Joining } else { Mount::state(self) }
     }
 
     fn counters(&self) -> Counters {
@@ -153,7 +204,7 @@ impl Core for Mount<'static> {
     fn volume_status(&self) -> VolumeStatus {
         VolumeStatus {
             fsid: self.config().volume.fsid(),
-            client: self.client(),
+            client: self.client().or(self.former_id),
             stable: self.stable(),
             root: self.root(),
             read_only: self.config().read_only,
@@ -169,25 +220,25 @@ impl Core for Mount<'static> {
     }
 }
 
-impl CoreHandle for Handle<Mount<'static>> {
-    type Core = Mount<'static>;
+impl CoreHandle for Handle<Client> {
+    type Core = Client;
 
-    fn with<R>(&self, act: impl FnOnce(&mut Mount<'static>, Instant) -> R) -> R {
+    fn with<R>(&self, act: impl FnOnce(&mut Client, Instant) -> R) -> R {
         Handle::with(self, act)
     }
 
     fn work<R>(
         &self,
-        act: impl FnOnce(&mut Mount<'static>, Instant) -> R,
-        mut collect: impl FnMut(&mut Mount<'static>),
+        act: impl FnOnce(&mut Client, Instant) -> R,
+        mut collect: impl FnMut(&mut Client),
     ) -> R {
         let (before, changes) = (Cell::new(None), Cell::new(false));
-        let act = |mount: &mut Mount<'static>, now| {
-            before.set(Some(mount.state()));
+        let act = |mount: &mut Client, now| {
+            before.set(Some(Mount::state(mount)));
             act(mount, now)
         };
         let result = Handle::work(self, act, |mount| {
-            changes.set(changes.get() || before.get() != Some(mount.state()));
+            changes.set(changes.get() || before.get() != Some(Mount::state(mount)));
             collect(mount);
         });
         // The owner sees a state change only after a turn of the pump.

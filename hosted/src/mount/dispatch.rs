@@ -32,6 +32,7 @@ use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
 use super::io::workers::IoPool;
+use super::lock_holders::LockHolders;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use admission::Queue;
@@ -86,6 +87,7 @@ pub struct Dispatcher<H: CoreHandle> {
     interrupts: Interrupts,
     atimes: AtimeQueue,
     failed_writes: FailedWrites,
+    lock_holders: LockHolders,
     coherence: Coherence,
     kernel: OnceLock<Linux>,
     /// Threads for invalidations.
@@ -119,6 +121,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             interrupts: Interrupts::default(),
             atimes: AtimeQueue::default(),
             failed_writes: FailedWrites::default(),
+            lock_holders: LockHolders::default(),
             coherence: Coherence::default(),
             kernel: OnceLock::new(),
             pool,
@@ -179,6 +182,11 @@ impl<H: CoreHandle> Dispatcher<H> {
         let _ = self.replies.set(replies);
     }
 
+    /// Sets the mount's `major:minor`, by which its files are recognized in `/proc`.
+    pub fn set_device_number(&self, number: &str) {
+        self.lock_holders.set_device(number);
+    }
+
     /// Stops the threads. Call it after the kernel has ended the connection.
     pub fn close(&self) {
         self.workers.close();
@@ -226,12 +234,14 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Calls into the core, steps it, and starts the invalidations that it requests. Returns its
     /// answers unhandled.
     fn call_core<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
-        let (mut answers, mut invalidations) = (Answers::new(), Vec::new());
+        let (mut answers, mut invalidations, mut tasks) = (Answers::new(), Vec::new(), Vec::new());
         let result = self.core.work(act, |core| {
             answers.extend(std::iter::from_fn(|| core.poll_answer()));
             invalidations.extend(std::iter::from_fn(|| core.poll_invalidation()));
+            tasks.extend(std::iter::from_fn(|| core.poll_task()));
         });
         self.start_invalidations(invalidations);
+        self.start_tasks(tasks);
         (result, answers)
     }
 
@@ -309,7 +319,8 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
         if self.is_failing() && want != LockCommand::Unlock {
             return self.fail(id, OpError::Io, None);
         }
-        let (taken, mut answers) = self.call_core(|core, _| core.request_file_lock(id, want, lock));
+        let (taken, mut answers) =
+            self.call_core(|core, now| core.request_file_lock(now, id, want, lock));
         self.handle_answers(&mut answers);
         if !taken {
             return self.fail(id, OpError::NoLocks, None);

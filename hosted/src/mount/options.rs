@@ -5,6 +5,7 @@
 //! * An unknown option is rejected. If it were ignored, that would be noticed only when it is
 //!   needed.
 
+use super::rejoin::RejoinPolicy;
 use crate::sys::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -61,6 +62,8 @@ pub struct MountOptions {
     /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
     /// a timeout.
     pub no_server: Option<NoServer>,
+    /// The behaviour after an eviction.
+    pub rejoin: RejoinPolicy,
     /// The quorum slot of the embedded server.
     pub quorum_slot: Option<Slot>,
     /// The fencing program of the embedded server. Requires `quorum_slot`.
@@ -103,6 +106,7 @@ impl Default for MountOptions {
             journal: true,
             discard: false,
             no_server: None,
+            rejoin: RejoinPolicy::Auto,
             quorum_slot: None,
             fence: None,
             watchdog: true,
@@ -285,6 +289,15 @@ impl MountOptions {
                 self.log = Some(more.map_err(|_| wrong())?);
             }
             ("noserver", Some(value)) => self.no_server = Some(no_server(value).ok_or_else(wrong)?),
+            ("rejoin", value) => {
+                self.rejoin = match value {
+                    Some("auto") => RejoinPolicy::Auto,
+                    Some("strict") => RejoinPolicy::Strict,
+                    Some("always") => RejoinPolicy::Always,
+                    Some("never") => RejoinPolicy::Never,
+                    Some(_) | None => return Err(wrong()),
+                };
+            }
             ("quorum_slot_nr", Some(value)) => {
                 let slot = value.parse().ok().and_then(Slot::new);
                 self.quorum_slot = Some(slot.ok_or_else(wrong)?);
@@ -472,6 +485,13 @@ mod tests {
     fn subdir_may_contain_quoted_commas() {
         assert_eq!(parse(r#"subdir="a,b/c",ro"#).unwrap().subdir, Some("a,b/c".into()));
         assert!(parse("subdir").is_err() && parse("subdir=").is_err());
+    }
+
+    #[test]
+    fn rejoin_takes_a_policy() {
+        assert_eq!(parse("rejoin=never").unwrap().rejoin, super::RejoinPolicy::Never);
+        assert_eq!(parse("rejoin=always,rejoin=auto").unwrap(), MountOptions::default());
+        assert!(parse("rejoin").is_err() && parse("rejoin=yes").is_err());
     }
 
     #[test]

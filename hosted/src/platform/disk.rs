@@ -152,6 +152,17 @@ impl FileDevice {
         self.ring.as_ref().map(Ring::readiness)
     }
 
+    /// Whether it has returned every request, and no file data is waiting to be written.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.outstanding == 0 && !self.write_behind.has_pending()
+    }
+
+    /// Keeps the failed writes of an evicted client from failing the next client's first flush.
+    pub fn clear_write_errors(&self) {
+        self.write_behind.clear_failure();
+    }
+
     /// Starts the submitted requests on the disk threads.
     pub fn start(&mut self) {
         self.threads.start(&mut self.queued);

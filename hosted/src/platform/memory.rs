@@ -1,12 +1,12 @@
-//! Memory for the core: a node's region, which is mapped at startup and never freed, and reusable
-//! memory for repeated work in a long-running process.
+//! Memory for the core: a node's region, which is mapped when the node starts, and reusable memory
+//! for repeated work in a long-running process.
 //!
 //! A node mostly makes random accesses to a large region, so the region uses huge pages. With small
 //! pages, TLB misses dominate.
 
 use memmap2::{Advice, MmapMut, MmapOptions};
 use outrider_core::arena::{Arena, ArenaFull, REGION_ALIGN, as_region};
-use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::mm::{MlockAllFlags, mlockall, munmap};
 use rustix::process::configure_io_flusher_behavior;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -42,6 +42,33 @@ pub fn measured_region(measure: &Arena<'_>) -> io::Result<&'static mut [MaybeUni
     let _ = map.advise_range(Advice::HugePage, 0, huge);
     let _ = map.advise_range(Advice::NoHugePage, huge, whole - huge);
     Ok(as_region(&mut Box::leak(Box::new(map))[..bytes]))
+}
+
+/// The address range of a [`measured_region`]. Dropping it leaves the region mapped.
+#[derive(Debug)]
+pub(crate) struct Mapping {
+    start: usize,
+    bytes: usize,
+}
+
+impl Mapping {
+    pub(crate) fn of(region: &mut [MaybeUninit<u8>]) -> Mapping {
+        let bytes = region.len().max(1).next_multiple_of(HUGE_PAGE);
+        Mapping { start: region.as_mut_ptr().expose_provenance(), bytes }
+    }
+
+    /// Frees the region.
+    ///
+    /// # Safety
+    ///
+    /// It came from [`measured_region`], and no reference into it is used again.
+    #[expect(unsafe_code, reason = "a leaked mapping has no safe way back")]
+    pub(crate) unsafe fn unmap(self) {
+        let start = std::ptr::with_exposed_provenance_mut(self.start);
+        // SAFETY: the range is one whole mapping, which the caller no longer uses. A failure only
+        // leaves it mapped.
+        let _ = unsafe { munmap(start, self.bytes) };
+    }
 }
 
 /// Maps zeroed, page-aligned memory that is never freed.

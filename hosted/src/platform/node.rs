@@ -149,6 +149,18 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         result
     }
 
+    /// Like [`with`](Self::with), with the whole pump. `act` may replace the node.
+    pub fn with_pump<R>(&self, act: impl FnOnce(&mut HostedPump<N>) -> R) -> R {
+        let mut driven = self.0.lock();
+        let result = act(&mut driven.pump);
+        // A new node has yet to get the log filter.
+        driven.forwarder = Forwarder::default();
+        driven.forward_trace();
+        drop(driven);
+        self.0.waker.wake();
+        result
+    }
+
     /// Calls `act` with the node and the current time, then steps the node a few times on this
     /// thread. `collect` is called after each step, to take the node's output.
     pub fn work<R>(

@@ -196,6 +196,11 @@ impl WriteBehind {
         }
     }
 
+    /// Forgets that a write has failed, because that loss is reported otherwise.
+    pub(crate) fn clear_failure(&self) {
+        self.writes().has_failed = false;
+    }
+
     /// Ends all current and future waits, because the mount has shut down.
     pub(crate) fn abandon(&self) {
         self.writes().is_abandoned = true;

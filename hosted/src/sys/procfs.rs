@@ -204,6 +204,12 @@ impl Status {
         Some((self.numbers("Uid").last()?, self.numbers("Gid").last()?))
     }
 
+    /// The id of the thread's process.
+    #[must_use]
+    pub fn process(&self) -> Option<u32> {
+        self.numbers("Tgid").next()
+    }
+
     /// The id of the parent process.
     #[must_use]
     pub fn parent(&self) -> Option<u32> {

@@ -240,6 +240,14 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::InvalidationAwaitsBlockedRead => {
             (None, Detector::Script(scripted::KERNEL_CACHES))
         }
+        Mutant::OldHandleWrites
+        | Mutant::LostLockIgnored
+        | Mutant::LockHolderWrites
+        | Mutant::LostPagesWritten
+        | Mutant::LostChangesSynced
+        | Mutant::RejoinKeepsCaches
+        | Mutant::RejoinRestartsEpochs
+        | Mutant::AbortedNotRepeated => (None, Detector::Test("rejoin_mutants_caught")),
         Mutant::GraceEndsBeforeReplyApplied => {
             (None, Detector::Script(scripted::INVALIDATION_DURING_FAULT))
         }

@@ -96,6 +96,8 @@ struct Opened {
     errors_seen: u64,
     /// The readdir position at which a listing through this handle ends.
     list_end: u64,
+    /// A file lock was held through it when the mount failed.
+    has_lost_lock: bool,
 }
 
 /// The inode and handle tables.
@@ -416,6 +418,21 @@ impl<'m> Table<'m> {
     /// The user that opened a handle.
     pub(super) fn user(&self, handle: Handle) -> Option<u32> {
         self.opened(handle).map(|id| self.handles[id].user)
+    }
+
+    pub(super) fn note_lock_lost(&mut self, handle: Handle) {
+        if let Some(id) = self.opened(handle) {
+            self.handles[id].has_lost_lock = true;
+        }
+    }
+
+    pub(super) fn has_lost_lock(&self, handle: Handle) -> bool {
+        self.opened(handle).is_some_and(|id| self.handles[id].has_lost_lock)
+    }
+
+    /// Takes over the write error counts of an earlier mount's table.
+    pub(super) fn inherit(&mut self, earlier: &Table<'_>) {
+        (self.errors, self.errors_seen) = (earlier.errors, earlier.errors_seen);
     }
 
     pub(super) fn is_open(&self, ino: Ino, handle: Handle) -> bool {

@@ -30,7 +30,8 @@
 //! * The farewell is complete when it is answered, or when a quorum block proves that the client's
 //!   record is gone: after the last client's farewell the servers may have shut down, and the
 //!   answer may be lost. Otherwise the client waits for a later server to answer.
-//! * A failed mount sends its farewell by itself. Its requests keep failing until it is unmounted.
+//! * A failed mount sends its farewell by itself. Its requests keep failing; after an eviction
+//!   the platform may replace it ([`succession`](super::succession)).
 
 use super::{Lifecycle, Mount};
 use crate::format::Term;
@@ -141,7 +142,7 @@ impl Mount<'_> {
 
     fn abort(&mut self, now: Instant, lifecycle: Lifecycle) {
         if !self.has_ended() {
-            self.counters.items_lost += u64::from(self.items.usage().dirty_items);
+            self.note_losses();
         }
         self.lifecycle = lifecycle;
         self.shutdown.quiescing = true;

@@ -73,7 +73,7 @@ pub struct Counters {
     pub bad_blocks: u64,
     /// Flushes of the device that failed, each of which may have lost data of any file.
     pub flushes_failed: u64,
-    /// Items that were dirty when the mount was evicted or refused.
+    /// Items that were dirty, and not all synced, when the mount was evicted or refused.
     pub items_lost: u64,
     /// Blocks discarded.
     pub blocks_discarded: u64,

@@ -47,6 +47,12 @@ impl LockClient<'_> {
         self.table.find(name).is_some_and(|at| self.locks[at as usize].refresh <= epoch.0)
     }
 
+    /// Continues the epochs and invalidation numbers of an earlier client, above its last.
+    pub fn inherit(&mut self, earlier: &LockClient<'_>) {
+        self.refresh = earlier.refresh + 1;
+        self.invalidations = earlier.invalidations + 1;
+    }
+
     /// Invalidates all copies, because file data has changed without the platform's knowledge.
     pub fn invalidate_copies(&mut self) {
         if !is_active(Mutant::ReadaheadOutlivesZeroing) {

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! * `deliver` reports a lease to the watchdog before it extends `io_deadline` under that lease.
+//! * `deliver` reports a lease, and the name of its client, to the watchdog before it extends
+//!   `io_deadline` under that lease.
 
 use super::Requests;
 use super::status::{Shared, Status};
@@ -17,7 +18,8 @@ use outrider_core::client::op::{Answer, RequestId};
 use outrider_core::format::bad_block::BadBlock;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::mount::{IoDeadline, LimitLog, PoolBuf};
+use outrider_hosted::mount::rejoin::Task;
+use outrider_hosted::mount::{Client, IoDeadline, LimitLog, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::sys::log::warn;
@@ -33,6 +35,8 @@ pub(super) struct MountDriver {
     answers: VecDeque<(RequestId, Answer<PoolBuf>)>,
     /// Kernel caches to invalidate.
     invalidations: Vec<Invalidation>,
+    /// Tasks of a rejoin.
+    tasks: Vec<Task>,
     /// The kernel's clean pages must be dropped.
     has_stale_pages: bool,
     watchdog: WatchdogFeed,
@@ -61,6 +65,7 @@ impl MountDriver {
             requests: Arc::default(),
             answers: VecDeque::new(),
             invalidations: Vec::new(),
+            tasks: Vec::new(),
             has_stale_pages: false,
             watchdog,
             io_deadline: IoDeadline::Until(Instant(0)),
@@ -79,10 +84,11 @@ impl MountDriver {
     }
 }
 
-impl Owner<Node<'static>> for MountDriver {
-    fn collect(&mut self, now: Instant, node: &mut Node<'static>) -> Next {
+impl Owner<Client> for MountDriver {
+    fn collect(&mut self, now: Instant, node: &mut Client) -> Next {
         self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
         self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
+        self.tasks.extend(std::iter::from_fn(|| node.poll_task()));
         self.has_stale_pages |= node.poll_stale_pages();
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
@@ -90,6 +96,7 @@ impl Owner<Node<'static>> for MountDriver {
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),
+            MountState::Evicted if status.will_rejoin => self.no_server_since.or(Some(now)),
             MountState::Mounted
             | MountState::Leaving
             | MountState::Left
@@ -103,7 +110,8 @@ impl Owner<Node<'static>> for MountDriver {
             return Next::End;
         }
         let sync_poll_at = self.syncs.collect(now, node, self.no_server_since);
-        match [heartbeat_at, sync_poll_at].into_iter().flatten().min() {
+        match [node.rejoin().poll_timeout(), heartbeat_at, sync_poll_at].into_iter().flatten().min()
+        {
             Some(at) if at <= now => Next::Again,
             Some(at) => Next::SleepUntil(at),
             None => Next::Sleep,
@@ -117,6 +125,7 @@ impl Owner<Node<'static>> for MountDriver {
         let Some(requests) = self.requests.get() else { return };
         requests.set_io_deadline(self.io_deadline);
         requests.start_invalidations(self.invalidations.drain(..));
+        requests.start_tasks(self.tasks.drain(..));
         if std::mem::take(&mut self.has_stale_pages) {
             requests.drop_clean_pages();
         }

@@ -1,5 +1,6 @@
 //! The three waits of a mount's main thread: for a server, for the unmount, and for the farewell.
 
+use super::rejoin::{Progress, Rejoiner};
 use super::status::{Shared, Status};
 use super::{Config, NodeHandle, background, messages};
 use crate::admin::connection::diagnose_no_server;
@@ -103,7 +104,7 @@ pub(super) fn serve(
     // If the parent process has not learned of the mount, undo it.
     let mut request = reported.is_err().then_some(Request::First);
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
-    let mut info_due = BootClock.now();
+    let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
             node.with(|node, now| node.set_client_info(now, &client_info(at)));
@@ -115,15 +116,23 @@ pub(super) fn serve(
             Some(Request::First) | None => {}
         }
         let status = shared.status();
-        if status.has_file_locks != has_file_locks && mount.has_locks() {
+        let is_admitted = status.state == MountState::Mounted;
+        if status.has_file_locks != has_file_locks && mount.has_locks() && is_admitted {
             has_file_locks = status.has_file_locks;
             log::notice(messages::file_lock_scope(has_file_locks));
         }
-        if status.state != logged_state {
+        if status.state != logged_state && !status.will_rejoin {
             logged_state = status.state;
             log_state(config.dir, status, exit_report);
         }
-        request = signals.wait(&shared.main_waker, Some(info_due))?;
+        let until = match rejoiner.step(config.dir, node, status) {
+            Progress::Waiting(until) => until.map_or(info_due, |until| until.min(info_due)),
+            Progress::Replaced => {
+                info_due = BootClock.now();
+                info_due
+            }
+        };
+        request = signals.wait(&shared.main_waker, Some(until))?;
     }
     if !mount.is_destroyed() {
         // The connection has ended, so this does not block.

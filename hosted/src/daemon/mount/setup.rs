@@ -6,14 +6,14 @@ use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_core::arena::{Arena, ArenaFull};
-use outrider_core::client::mount::{
-    Mount as Node, MountConfig, MountLimits, MountTiming, StartError,
-};
+use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
 use outrider_hal::{Clock, Entropy};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
-use outrider_hosted::mount::DataDevice;
+use outrider_hosted::mount::rejoin::Rejoin;
+use outrider_hosted::mount::rejoin::handles::Handles;
+use outrider_hosted::mount::{Client, DataDevice, NewCore};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
@@ -24,6 +24,7 @@ use outrider_hosted::platform::write_behind::WriteBehind;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use std::time::Duration;
 /// invalidated, other clients wait slightly longer than the TTL for the locks.
 const TTLS_PER_LEASE: u32 = 3;
 
-type Pump = HostedPump<Node<'static>>;
+type Pump = HostedPump<Client>;
 
 /// The mount's timeouts. The core, the cache TTL and the watchdog all take them from here.
 pub(super) fn timing(config: &Config<'_>) -> MountTiming {
@@ -71,14 +72,20 @@ pub(super) fn build_node(
     Ok((pump, data))
 }
 
-fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
-    let volume = config.volume;
+/// The nonce and the secret of a new client.
+pub(super) fn draw_identity() -> Result<([u8; 16], [u8; 32]), Failure> {
     let entropy = SystemEntropy::open();
     let mut entropy =
         entropy.map_err(|error| Failure::new(format!("cannot read /dev/urandom: {error}")))?;
     let (mut nonce, mut secret) = ([0; 16], [0; 32]);
     entropy.fill(&mut nonce);
     entropy.fill(&mut secret);
+    Ok((nonce, secret))
+}
+
+fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
+    let volume = config.volume;
+    let (nonce, secret) = draw_identity()?;
     let machine = machine(volume)
         .map_err(|error| Failure::new(format!("cannot identify this host: {error}")))?;
     Ok(MountConfig {
@@ -93,24 +100,27 @@ fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
     })
 }
 
+/// The error for a core that cannot be built.
+pub(super) fn start_failure(path: &Path, error: StartError) -> Failure {
+    let name = path.display();
+    Failure::new(match error {
+        StartError::Memory => format!("not enough memory to mount {name}"),
+        StartError::Limits(what) => format!("cannot mount {name}: unsupported limit: {what:?}"),
+        StartError::Timing => format!("cannot mount {name}: its timeouts are inconsistent"),
+        StartError::ReadOnly => format!(
+            "{name} has features that this program can only read; mount with -o ro, or use a \
+                 newer outrider"
+        ),
+    })
+}
+
 /// Chooses the node's limits, allocates all of its memory, and builds the node in it.
 fn allocate_node(
     config: &Config<'_>,
     node_config: &MountConfig,
     device: FileDevice,
 ) -> Result<Pump, Failure> {
-    let name = config.device.display();
-    let refused = |error| {
-        Failure::new(match error {
-            StartError::Memory => format!("not enough memory to mount {name}"),
-            StartError::Limits(what) => format!("cannot mount {name}: unsupported limit: {what:?}"),
-            StartError::Timing => format!("cannot mount {name}: its timeouts are inconsistent"),
-            StartError::ReadOnly => format!(
-                "{name} has features that this program can only read; mount with -o ro, or use a \
-                 newer outrider"
-            ),
-        })
-    };
+    let refused = |error| start_failure(config.device, error);
     let full = |ArenaFull| refused(StartError::Memory);
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
     limits.locks.ttl = cache_ttl(config);
@@ -118,12 +128,13 @@ fn allocate_node(
     if !config.options.journal {
         limits.journal_blocks = 0;
     }
+    let core = NewCore::carve(&limits, node_config).map_err(refused)?;
+    let node = Client::new(core, Rejoin::new(config.options.rejoin, Handles::default()));
+    // The pump outlives the core, so it has a region of its own.
     let mut measure = Arena::measuring();
-    Node::carve(&mut measure, &limits, node_config).map_err(refused)?;
     Pump::measure(&pump, &mut measure).map_err(full)?;
     let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
     let mut arena = Arena::new(region).map_err(full)?;
-    let node = Node::carve(&mut arena, &limits, node_config).map_err(refused)?;
     let network =
         TcpNetwork::new().map_err(|error| system_error(config.device, "mount", &error))?;
     let pump = HostedPump::new(node, device, network, BootClock, pump, &mut arena);
@@ -148,6 +159,7 @@ pub(super) fn mount_fuse(
         Arc::clone(requests)
     });
     let marked = mount.and_then(|mount| {
+        requests.set_device_number(mount.device_number());
         *handler.marker() = Some(Marker::new(mount.device_number())?);
         Ok(mount)
     });

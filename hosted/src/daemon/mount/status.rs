@@ -1,8 +1,9 @@
 //! State that the node's thread and the main thread of a mount share.
 
-use outrider_core::client::mount::{Mount as Node, MountState, Refusal};
+use outrider_core::client::mount::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Connection;
+use outrider_hosted::mount::Client;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
 use std::io;
@@ -23,6 +24,10 @@ pub(super) struct Status {
     pub(super) has_file_locks: bool,
     /// The client is unmounting without a server, and has nothing to commit.
     pub(super) lacks_only_farewell: bool,
+    /// The client was evicted, and another will replace it.
+    pub(super) will_rejoin: bool,
+    /// That can happen now.
+    pub(super) can_rejoin: bool,
 }
 
 impl Status {
@@ -33,9 +38,11 @@ impl Status {
         farewell_acknowledged: false,
         has_file_locks: false,
         lacks_only_farewell: false,
+        will_rejoin: false,
+        can_rejoin: false,
     };
 
-    pub(super) fn of(node: &Node<'static>) -> Status {
+    pub(super) fn of(node: &Client) -> Status {
         Status {
             state: node.state(),
             refusal: node.refusal(),
@@ -43,6 +50,8 @@ impl Status {
             farewell_acknowledged: node.is_farewell_done(),
             has_file_locks: node.has_file_locks(),
             lacks_only_farewell: node.lacks_only_farewell(),
+            will_rejoin: node.rejoin().is_pending(node),
+            can_rejoin: node.rejoin().is_ready(node),
         }
     }
 }

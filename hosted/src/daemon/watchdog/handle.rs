@@ -28,7 +28,7 @@ pub(crate) struct Watchdog {
     pipe: ChildStdin,
     child: Child,
     last_report: Report,
-    sent_name: bool,
+    sent_name: Option<ClientName>,
     sent_connection: bool,
 }
 
@@ -62,7 +62,7 @@ impl Watchdog {
         let pipe = child.stdin.take().expect("standard input is piped");
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
         let last_report = Report::Idle;
-        Ok(Watchdog { pipe, child, last_report, sent_name: false, sent_connection: false })
+        Ok(Watchdog { pipe, child, last_report, sent_name: None, sent_connection: false })
     }
 
     /// Sends the node's state, if it has changed.
@@ -75,11 +75,11 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Sends the client's name, once.
+    /// Sends the client's name, if it has changed.
     pub(crate) fn send_name(&mut self, name: ClientName) -> io::Result<()> {
-        if !self.sent_name {
+        if self.sent_name != Some(name) {
             self.send(Message::Named(name))?;
-            self.sent_name = true;
+            self.sent_name = Some(name);
         }
         Ok(())
     }

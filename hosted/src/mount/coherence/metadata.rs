@@ -232,6 +232,18 @@ impl Metadata {
         let _ = inodes.into_iter().try_for_each(|ino| kernel.invalidate_attributes(ino).map(drop));
     }
 
+    /// Denies a TTL to replies that were made at an invalidation count below `number`.
+    pub(super) fn outdate_replies(&self, number: u64) {
+        let mut state = locked(&self.0);
+        state.last_invalidation = number.max(state.last_invalidation);
+    }
+
+    /// Waits until every TTL has expired by the kernel's clock.
+    pub(super) async fn await_expiry(&self, kernel: &impl Kernel) {
+        let expiry = locked(&self.0).records.expires_by();
+        kernel.sleep(expiry.since(kernel.now())).await;
+    }
+
     /// Whether observing a reply's thread proves that it has applied the reply.
     async fn has_applied(&self, kernel: &impl Kernel, reply: Awaited) -> bool {
         let mark = locked(&self.0).barrier.sleep_mark(reply);

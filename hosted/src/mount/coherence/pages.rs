@@ -279,6 +279,29 @@ impl Pages {
         Some(action)
     }
 
+    /// The core is gone: the `held` page reads, in ascending order, wait for their locks again, and
+    /// its invalidations no longer keep pages from being read.
+    pub(super) fn forget_core(&mut self, held: &[RequestId]) {
+        for file in self.files.values_mut() {
+            let is_held = |entry: &&mut Entry| held.binary_search(&entry.id).is_ok();
+            for entry in file.queue.iter_mut().filter(is_held).filter(|at| at.act == Act::Reads) {
+                entry.act = Act::AwaitsLock { stores: file.storing > 0 };
+            }
+        }
+        for invalidation in self.invalidations.values_mut() {
+            invalidation.then.take_if(|then| matches!(then, Action::Invalidated(_)));
+        }
+    }
+
+    /// Starts to invalidate all pages, while no core lets any be read.
+    pub(super) fn invalidate_all(&mut self) -> Action {
+        let files = self.cached.all(true);
+        if files.is_empty() {
+            return Action::AllInvalidated;
+        }
+        self.begin(files, ALL, Some(Action::AllInvalidated))
+    }
+
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
         let PageInvalidation { files, range, awaits_reads, is_due, .. } =

@@ -81,12 +81,23 @@ pub(super) struct Records {
     /// The sources and targets of renames in flight.
     renaming: BTreeSet<EntryKey>,
     longest_ttl: Duration,
+    expires_by: Instant,
 }
 
 impl Records {
     /// The time by which everything that has been replied so far will have expired.
     pub(super) fn last_expiry(&self, now: Instant) -> Instant {
         expiry(now, self.longest_ttl)
+    }
+
+    /// The time at which the last TTL that was recorded expires.
+    pub(super) fn expires_by(&self) -> Instant {
+        self.expires_by
+    }
+
+    fn note_ttl(&mut self, now: Instant, ttl: Duration) {
+        self.longest_ttl = self.longest_ttl.max(ttl);
+        self.expires_by = self.expires_by.max(expiry(now, ttl));
     }
 
     /// Drops the records whose TTL has expired.
@@ -109,14 +120,14 @@ impl Records {
 
     pub(super) fn add_entry(&mut self, now: Instant, dir: Ino, name: &[u8], ttl: Duration) {
         if !ttl.is_zero() {
-            self.longest_ttl = self.longest_ttl.max(ttl);
+            self.note_ttl(now, ttl);
             self.insert_entry((dir, name.into()), Expiry::At(expiry(now, ttl)));
         }
     }
 
     pub(super) fn add_attributes(&mut self, now: Instant, ino: Ino, ttl: Duration) {
         if !ttl.is_zero() {
-            self.longest_ttl = self.longest_ttl.max(ttl);
+            self.note_ttl(now, ttl);
             let cached = self.locks.entry(LockName::inode(ino)).or_default();
             let (bits, last) = cached.attributes.entry(ino.0 / WORD).or_insert((0, now));
             (*bits, *last) = (*bits | bit(ino), expiry(now, ttl).max(*last));

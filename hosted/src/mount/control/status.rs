@@ -1,6 +1,7 @@
 //! The status attributes of a mount's root: their names, formats and counters.
 
 use super::latency::Latency;
+use crate::mount::rejoin::RejoinCounters;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::Op;
 use outrider_core::file_locks::{Family, FileLock, Kind};
@@ -283,6 +284,7 @@ impl RequestStats {
         &self,
         state: MountState,
         core: &Counters,
+        rejoin: &RejoinCounters,
         locks: FileLockCounts,
     ) -> String {
         let mut text = format!("state.{} 1\n", name(state));
@@ -294,6 +296,7 @@ impl RequestStats {
         }
         line("file_locks", "held", locks.held as u64);
         line("file_locks", "awaited", locks.awaited as u64);
+        line("lost_files", "open", rejoin.lost_files_open);
         line("sink", "transfers", self.transfers.load(Ordering::Relaxed));
         line("sink", "queued", self.queued.load(Ordering::Relaxed));
         let Counters {
@@ -347,6 +350,12 @@ impl RequestStats {
             ("bad_blocks", bad_blocks),
             ("flushes_failed", flushes_failed),
             ("items_lost", items_lost),
+            ("evictions", rejoin.evictions),
+            ("rejoins", rejoin.rejoins),
+            ("inodes_lost", rejoin.inodes_lost),
+            ("files_lost", rejoin.files_lost),
+            ("locks_lost", rejoin.locks_lost),
+            ("changes_refused", rejoin.changes_refused),
             ("blocks_discarded", blocks_discarded),
             ("discards_failed", discards_failed),
         ] {

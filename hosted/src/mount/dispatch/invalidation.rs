@@ -1,9 +1,11 @@
-//! Execution of the [coherence](crate::mount::coherence) module's actions on real threads.
+//! Execution of the [coherence](crate::mount::coherence) module's actions, and of the tasks of a
+//! [rejoin](crate::mount::rejoin), on real threads.
 
 use super::admission::Waiting;
 use super::{Core, CoreHandle, Dispatcher};
 use crate::mount::coherence::{Action, block_on};
 use crate::mount::io::workers::IoDeadline;
+use crate::mount::rejoin::Task;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 
 impl<H: CoreHandle> Dispatcher<H> {
@@ -20,6 +22,24 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Starts to drop the kernel's clean pages. Does not block.
     pub fn drop_clean_pages(&self) {
         self.coherence.drop_clean_pages().into_iter().for_each(|action| self.defer(action));
+    }
+
+    /// Starts the tasks of a rejoin. Does not block.
+    pub fn start_tasks(&self, tasks: impl IntoIterator<Item = Task>) {
+        for task in tasks {
+            match task {
+                Task::InvalidateAll { held, number } => {
+                    self.defer(self.coherence.invalidate_all(&held, number));
+                }
+                Task::Inquire(inquiry) => {
+                    let Some(this) = self.this.upgrade() else { return };
+                    self.pool.run(move || {
+                        let is_holder = this.lock_holders.is_holder(&inquiry);
+                        this.drive_core(|core, _| core.resolve(&inquiry, is_holder));
+                    });
+                }
+            }
+        }
     }
 
     /// Sets the I/O deadline to the end of the core's lease. If that has passed, also invalidates
@@ -45,6 +65,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             Action::Invalidated(invalidation) => {
                 self.drive_core(|core, now| core.invalidated(now, &invalidation));
             }
+            // This wakes the core's driver, which starts the rejoin.
+            Action::AllInvalidated => self.core.with(|core, _| core.caches_invalidated()),
         }
     }
 

@@ -107,6 +107,10 @@ impl<H: CoreHandle> Dispatcher<H> {
         match all.get_mut(&id).map(|pending| &mut pending.kind) {
             Some(RequestKind::Read { at, len, buf }) => {
                 let bytes = read_buffer_bytes(*at, *len, transfer);
+                // The file may have grown before a new core repeats the read.
+                if let Some(short) = buf.take_if(|buf| buf.len() < bytes) {
+                    self.buffers.release(short);
+                }
                 let pooled = buf.take().or_else(|| self.buffers.take(bytes));
                 Ok((*at, Data::Read(pooled.ok_or(Missing::Memory)?)))
             }

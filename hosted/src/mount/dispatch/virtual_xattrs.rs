@@ -65,7 +65,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             .values()
             .filter(|it| matches!(it.kind, RequestKind::Lock))
             .count();
-        self.stats.report(state, &counters, FileLockCounts { held, awaited })
+        let rejoins = self.core.with(|core, _| core.rejoin_counters());
+        self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited })
     }
 
     /// The text of [`LATENCIES_XATTR`].

@@ -173,6 +173,7 @@ impl Host {
                     platform.mount.replies_applied(now, &invalidation);
                 }
                 Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
+                Action::AllInvalidated => unreachable!("no mount rejoins"),
             }
         }
     }

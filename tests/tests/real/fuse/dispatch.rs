@@ -193,7 +193,13 @@ impl Core for Cores {
         }
     }
 
-    fn request_file_lock(&mut self, _: RequestId, _: LockCommand, _: &FileLock) -> bool {
+    fn request_file_lock(
+        &mut self,
+        _: Instant,
+        _: RequestId,
+        _: LockCommand,
+        _: &FileLock,
+    ) -> bool {
         false
     }
 

@@ -75,8 +75,17 @@ impl Table<'_> {
             self.handles.grow_to(free + 1, || Opened { next, ..Opened::default() });
         }
         let (generation, speculative, next) = ((handle >> 32) as u32, is_speculative != 0, NONE);
-        let opened =
-            Opened { ino, generation, next, user, reserved, speculative, errors_seen, list_end };
+        let opened = Opened {
+            ino,
+            generation,
+            next,
+            user,
+            reserved,
+            speculative,
+            errors_seen,
+            list_end,
+            has_lost_lock: false,
+        };
         self.handles.grow_to(id + 1, || opened);
         self.handles_open += 1;
         self.usage.add(user);

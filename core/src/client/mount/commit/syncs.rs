@@ -78,6 +78,16 @@ impl<'m> Mount<'m> {
         self.commit.group.when_idle = !is_active(Mutant::IdleNotSynced);
     }
 
+    /// Whether idle sync is enabled.
+    pub(in crate::client::mount) fn syncs_when_idle(&self) -> bool {
+        self.commit.group.when_idle
+    }
+
+    /// Whether any change is not durable.
+    pub(in crate::client::mount) fn has_unsynced_changes(&self) -> bool {
+        !self.is_synced(self.items.edits())
+    }
+
     /// Whether the first `edits` edits are durable.
     fn is_synced(&self, edits: u64) -> bool {
         self.journal.synced().all >= edits || self.items.usage().dirty_items == 0

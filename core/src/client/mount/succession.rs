@@ -1,0 +1,86 @@
+//! Succession: what an evicted mount has lost, and what the mount that replaces it takes over.
+//!
+//! An evicted [`Mount`] never works again. Its platform may carve another, which joins as a new
+//! client, under the same kernel.
+//!
+//! # Invariants
+//!
+//! * A request that is returned for repetition has changed no item.
+//! * The successor's epochs and invalidation numbers are above all of its predecessor's. So no copy
+//!   of a block, and no reply, of the predecessor counts as current.
+
+use super::Mount;
+use super::ops::slots::PendingAnswer;
+use crate::client::items::key::key_bytes;
+use crate::client::op::{Handle, OpError, Request, RequestId};
+use crate::format::Ino;
+use crate::format::key::{Key, KeyBytes, Zone};
+use crate::mutant::{Mutant, is_active};
+use zerocopy::transmute;
+
+impl<'m> Mount<'m> {
+    /// Records what is lost, as the mount fails.
+    pub(super) fn note_losses(&mut self) {
+        if self.has_unsynced_changes() {
+            self.counters.items_lost += u64::from(self.items.usage().dirty_items);
+        }
+        for lock in self.locking.file_locks.held() {
+            self.fs.note_lock_lost(Handle(lock.handle));
+        }
+    }
+
+    /// Whether a file lock was held through this handle when the mount failed.
+    #[must_use]
+    pub fn has_lost_lock(&self, handle: Handle) -> bool {
+        self.fs.has_lost_lock(handle)
+    }
+
+    /// The inodes that may have changes that are not durable, in ascending order.
+    pub fn unsynced_inodes(&mut self) -> impl Iterator<Item = Ino> {
+        let mut next = self.has_unsynced_changes().then_some(Ino(0));
+        core::iter::from_fn(move || {
+            let dirty = self.items.next_dirty(&key_bytes(&Key::inode(next?)))?;
+            let bytes: KeyBytes = transmute!(dirty);
+            let key = Key::from(bytes);
+            next = key.first.checked_add(1).map(Ino);
+            (key.zone == Zone::Fs as u8).then_some(Ino(key.first))
+        })
+    }
+
+    /// Takes back the request that the next [answer](Self::poll_answer) would fail, if the mount
+    /// has ended before the request changed anything. It then gets no answer from this mount.
+    pub fn poll_aborted(&mut self) -> Option<(RequestId, Request<&'m mut [u8]>)> {
+        let at = self.ops.slots.oldest_answering().filter(|_| self.has_ended())?;
+        let id = self.ops.slots.id(at);
+        let body = self.ops.slots.body(at);
+        let fails = match body.answer.as_ref()? {
+            PendingAnswer::Done(result) => *result == Err(OpError::Io),
+            PendingAnswer::Transfer(_) | PendingAnswer::Ask(_) => true,
+        };
+        if !fails || body.task.has_changed() {
+            return None;
+        }
+        let Request { caller, now, op, buffer: _ } = &body.request;
+        let (caller, now, op) = (caller.clone(), *now, op.clone());
+        Some((id, Request { caller, now, op, buffer: self.ops.slots.end(at) }))
+    }
+
+    /// Continues the counters and the platform's settings of an evicted mount. Call it before the
+    /// first step.
+    pub fn inherit(&mut self, evicted: &Mount<'_>) {
+        self.counters = evicted.counters;
+        self.fs.inherit(&evicted.fs);
+        if evicted.syncs_when_idle() {
+            self.sync_when_idle();
+        }
+        if !is_active(Mutant::RejoinRestartsEpochs) {
+            self.locks.inherit(&evicted.locks);
+        }
+    }
+
+    /// The lowest number that an invalidation can have from now on.
+    #[must_use]
+    pub fn invalidations(&self) -> u64 {
+        self.locks.invalidations()
+    }
+}

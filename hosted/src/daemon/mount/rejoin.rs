@@ -1,0 +1,105 @@
+//! The main thread's part in a rejoin: it builds the next core, and logs what was lost.
+//!
+//! [`outrider_hosted::mount::rejoin`] decides when the evicted core can be replaced.
+
+use super::status::Status;
+use super::{NodeHandle, setup};
+use crate::failure::Failure;
+use outrider_core::client::mount::{MountConfig, MountState};
+use outrider_hal::{Clock, Instant};
+use outrider_hosted::mount::rejoin::RejoinCounters;
+use outrider_hosted::mount::{Client, NewCore};
+use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::memory::keep_resident;
+use outrider_hosted::sys::log;
+use std::path::Path;
+use std::time::Duration;
+
+/// Poll interval while the evicted core still has a read in flight.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause after a core could not be built.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The state of the main thread's part.
+#[derive(Default)]
+pub(super) struct Rejoiner {
+    next: Option<NewCore>,
+    retry_at: Instant,
+    /// No server has admitted the new client yet.
+    is_joining: bool,
+    /// The counters at the last log line.
+    logged: RejoinCounters,
+}
+
+/// The result of a step.
+pub(super) enum Progress {
+    /// Nothing is due until the status changes, or until this time.
+    Waiting(Option<Instant>),
+    /// A new client is joining.
+    Replaced,
+}
+
+impl Rejoiner {
+    /// Does what the status calls for. `dir` is the mount point.
+    pub(super) fn step(&mut self, dir: &Path, node: &NodeHandle, status: Status) -> Progress {
+        if status.state == MountState::Mounted
+            && std::mem::take(&mut self.is_joining)
+            && let Some(client) = node.with(|client, _| client.client())
+        {
+            log::notice(&format!("{}: rejoined the volume as client {client}", dir.display()));
+        }
+        if !status.will_rejoin {
+            return Progress::Waiting(None);
+        }
+        // The status may predate the last replacement.
+        let (counters, is_ready) =
+            node.with(|client, _| (client.rejoin().counters(), client.rejoin().is_ready(client)));
+        self.log_loss(dir, counters);
+        let now = BootClock.now();
+        if !is_ready {
+            return Progress::Waiting(None);
+        }
+        if self.next.is_none() && self.retry_at <= now {
+            match next_core(dir, node) {
+                Ok(core) => self.next = Some(core),
+                Err(failure) => {
+                    log::error(&format!("cannot rejoin yet: {}", failure.what));
+                    self.retry_at = now.plus(RETRY_DELAY);
+                }
+            }
+        }
+        if self.next.is_none() {
+            return Progress::Waiting(Some(self.retry_at));
+        }
+        Client::try_rejoin(node, &mut self.next);
+        if self.next.is_some() {
+            return Progress::Waiting(Some(now.plus(POLL_INTERVAL)));
+        }
+        keep_resident();
+        self.is_joining = true;
+        Progress::Replaced
+    }
+
+    fn log_loss(&mut self, dir: &Path, total: RejoinCounters) {
+        if total.evictions == self.logged.evictions {
+            return;
+        }
+        let before = std::mem::replace(&mut self.logged, total);
+        log::error(&format!(
+            "{}: this client was evicted, and rejoins. Inodes that may have lost unsynced changes: \
+             {}. Open files that fail with EIO until they are closed: {}, of which {} held locks",
+            dir.display(),
+            total.inodes_lost - before.inodes_lost,
+            total.files_lost - before.files_lost,
+            total.locks_lost - before.locks_lost,
+        ));
+    }
+}
+
+/// A core like the node's, with another identity.
+fn next_core(dir: &Path, node: &NodeHandle) -> Result<NewCore, Failure> {
+    let (limits, config) = node.with(|client, _| (*client.limits(), *client.config()));
+    let (nonce, secret) = setup::draw_identity()?;
+    let core = NewCore::carve(&limits, &MountConfig { nonce, secret, ..config });
+    core.map_err(|error| setup::start_failure(dir, error))
+}

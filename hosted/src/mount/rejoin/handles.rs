@@ -1,0 +1,279 @@
+//! The table of open files: the kernel's handles, which outlive a core, and the core's.
+//!
+//! ```text
+//!            eviction, read-only                 first use, or in the background
+//!   Open ------------------------> Detached <-----------------------------------> Reopening
+//!    | ^                                          the file is gone, or eviction       |
+//!    | +------------------------------------------------------------------------------+
+//!    +---- eviction, writable or locked ----> Lost
+//! ```
+//!
+//! # Invariants
+//!
+//! * A kernel handle is never reused. It holds the process's *epoch*, the [`Usage`] and a serial
+//!   number, so a process can classify a handle of its predecessor without having its table.
+//! * A lost file stays lost until the kernel releases it.
+
+use outrider_core::client::op::{Handle, OpenAccess};
+use outrider_core::format::Ino;
+use outrider_core::mutant::{Mutant, is_active};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+const SERIAL_BITS: u32 = 46;
+const EPOCH_SHIFT: u32 = 48;
+const SERIAL_MASK: u64 = (1 << SERIAL_BITS) - 1;
+
+/// What a handle was opened for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Usage {
+    /// Listing a directory.
+    List = 0,
+    /// Reading.
+    Read = 1,
+    /// Writing only.
+    Write = 2,
+    /// Reading and writing, so it can be mapped writable.
+    ReadWrite = 3,
+}
+
+impl Usage {
+    /// The usage of a kernel handle.
+    #[must_use]
+    pub fn of(handle: Handle) -> Usage {
+        match handle.0 >> SERIAL_BITS & 3 {
+            0 => Usage::List,
+            1 => Usage::Read,
+            2 => Usage::Write,
+            _ => Usage::ReadWrite,
+        }
+    }
+
+    /// Whether the file can be changed through the handle.
+    #[must_use]
+    pub fn writes(self) -> bool {
+        matches!(self, Usage::Write | Usage::ReadWrite)
+    }
+}
+
+impl From<OpenAccess> for Usage {
+    fn from(access: OpenAccess) -> Usage {
+        match access {
+            OpenAccess::Read | OpenAccess::Execute => Usage::Read,
+            OpenAccess::Write | OpenAccess::Append => Usage::Write,
+            OpenAccess::ReadWrite | OpenAccess::ReadAppend => Usage::ReadWrite,
+        }
+    }
+}
+
+/// The relation of an open file to the current core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileState {
+    /// The core has it open, under this handle.
+    Open(Handle),
+    /// An earlier core had it open, and it can be opened again.
+    Detached,
+    /// The core is opening it again.
+    Reopening,
+    /// It fails every request until it is closed.
+    Lost {
+        /// A file lock was held through it.
+        held_lock: bool,
+    },
+}
+
+/// A file or directory that the kernel has open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OpenFile {
+    /// The inode.
+    pub ino: Ino,
+    /// The user that opened it.
+    pub user: u32,
+    /// A file lock has been requested through it.
+    pub has_locked: bool,
+    /// Changes of the inode were lost while it was open, and no fsync through it has reported that.
+    pub has_error: bool,
+    /// Its state.
+    pub state: FileState,
+}
+
+impl OpenFile {
+    /// A file without locks or errors.
+    #[must_use]
+    pub fn new(ino: Ino, user: u32, state: FileState) -> OpenFile {
+        OpenFile { ino, user, has_locked: false, has_error: false, state }
+    }
+}
+
+/// The open files of a kernel.
+#[derive(Debug, Default)]
+pub struct Handles {
+    epoch: u16,
+    serial: u64,
+    files: BTreeMap<Handle, OpenFile>,
+    /// The number of lost files.
+    lost: u64,
+    /// For each inode, its lost files that can be mapped writable, and those that held a lock.
+    mappable: Counts,
+    locked: Counts,
+}
+
+#[derive(Debug, Default)]
+struct Counts(BTreeMap<Ino, u64>);
+
+impl Counts {
+    fn change(&mut self, ino: Ino, by: i64) {
+        let count = self.0.entry(ino).or_default();
+        *count = count.strict_add_signed(by);
+        if *count == 0 {
+            self.0.remove(&ino);
+        }
+    }
+}
+
+impl Handles {
+    /// An empty table. Each process that takes over a connection without its table needs a new
+    /// `epoch`.
+    #[must_use]
+    pub fn new(epoch: u16) -> Handles {
+        Handles { epoch, ..Handles::default() }
+    }
+
+    /// The epoch of new handles.
+    #[must_use]
+    pub fn epoch(&self) -> u16 {
+        self.epoch
+    }
+
+    /// All open files, by kernel handle.
+    pub fn iter(&self) -> impl Iterator<Item = (Handle, OpenFile)> + '_ {
+        self.files.iter().map(|(handle, file)| (*handle, *file))
+    }
+
+    /// Adds a file under a handle that the kernel already has, or replaces it.
+    pub fn insert(&mut self, handle: Handle, file: OpenFile) {
+        if self.is_own(handle) {
+            self.serial = self.serial.max(handle.0 & SERIAL_MASK);
+        }
+        self.count(handle, &file, 1);
+        if let Some(old) = self.files.insert(handle, file) {
+            self.count(handle, &old, -1);
+        }
+    }
+
+    /// Adds a file, and returns its new kernel handle.
+    pub(super) fn add(&mut self, usage: Usage, file: OpenFile) -> Handle {
+        let kind = u64::from(self.epoch) << EPOCH_SHIFT | (usage as u64) << SERIAL_BITS;
+        let handle = Handle(kind | (self.serial + 1) & SERIAL_MASK);
+        self.insert(handle, file);
+        handle
+    }
+
+    pub(super) fn remove(&mut self, handle: Handle) {
+        if let Some(file) = self.files.remove(&handle) {
+            self.count(handle, &file, -1);
+        }
+    }
+
+    /// Changes a file, if it is still open.
+    pub(super) fn update(&mut self, handle: Handle, change: impl FnOnce(&mut OpenFile)) {
+        if let Some(mut file) = self.files.get(&handle).copied() {
+            change(&mut file);
+            self.insert(handle, file);
+        }
+    }
+
+    /// The file of a request. A handle of an earlier process is added to the table.
+    pub(super) fn find(&mut self, handle: Handle, ino: Ino, user: u32) -> Option<OpenFile> {
+        if let Some(file) = self.files.get(&handle) {
+            return (file.ino == ino).then_some(*file);
+        }
+        let state = after_eviction(Usage::of(handle), false);
+        let file = OpenFile { has_error: true, ..OpenFile::new(ino, user, state) };
+        (!self.is_own(handle)).then(|| self.insert(handle, file)).map(|()| file)
+    }
+
+    /// The first detached file after this handle.
+    pub(super) fn next_detached(&self, after: Handle) -> Option<(Handle, OpenFile)> {
+        let mut later = self.files.range((Bound::Excluded(after), Bound::Unbounded));
+        later.find(|(_, file)| file.state == FileState::Detached).map(|(at, file)| (*at, *file))
+    }
+
+    /// The number of lost files that are still open.
+    pub(super) fn lost(&self) -> u64 {
+        self.lost
+    }
+
+    /// Whether a mapping of a lost file can store into this inode's pages.
+    pub(super) fn has_lost_mapping(&self, ino: Ino) -> bool {
+        self.mappable.0.contains_key(&ino) && !is_active(Mutant::LostPagesWritten)
+    }
+
+    /// Whether a file of this inode has lost a lock, and is still open.
+    pub(super) fn has_lost_lock(&self, ino: Ino) -> bool {
+        self.locked.0.contains_key(&ino)
+    }
+
+    /// The inodes for which that is so.
+    pub(super) fn lost_locks(&self) -> impl ExactSizeIterator<Item = Ino> + '_ {
+        self.locked.0.keys().copied()
+    }
+
+    fn is_own(&self, handle: Handle) -> bool {
+        handle.0 >> EPOCH_SHIFT == u64::from(self.epoch)
+    }
+
+    fn count(&mut self, handle: Handle, file: &OpenFile, by: i64) {
+        let FileState::Lost { held_lock } = file.state else { return };
+        self.lost = self.lost.strict_add_signed(by);
+        if Usage::of(handle) == Usage::ReadWrite {
+            self.mappable.change(file.ino, by);
+        }
+        if held_lock {
+            self.locked.change(file.ino, by);
+        }
+    }
+}
+
+/// The state of a file whose core is gone.
+pub(super) fn after_eviction(usage: Usage, held_lock: bool) -> FileState {
+    let held_lock = held_lock && !is_active(Mutant::LostLockIgnored);
+    match held_lock || usage.writes() && !is_active(Mutant::OldHandleWrites) {
+        true => FileState::Lost { held_lock },
+        false => FileState::Detached,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FileState, Handle, Handles, Ino, OpenFile, Usage};
+
+    const USAGES: [Usage; 4] = [Usage::List, Usage::Read, Usage::Write, Usage::ReadWrite];
+
+    #[test]
+    fn handle_of_an_earlier_process_is_classified_without_its_table() {
+        let (mut earlier, mut later) = (Handles::new(u16::MAX), Handles::new(0));
+        let file = OpenFile::new(Ino(5), 0, FileState::Open(Handle(1)));
+        let handles = USAGES.map(|usage| earlier.add(usage, file));
+        assert_eq!(handles.map(Usage::of), USAGES);
+        let lost = FileState::Lost { held_lock: false };
+        let states = handles.map(|handle| later.find(handle, Ino(5), 0).unwrap().state);
+        assert_eq!(states, [FileState::Detached, FileState::Detached, lost, lost]);
+        earlier.remove(handles[1]);
+        assert_eq!(earlier.find(handles[1], Ino(5), 0), None, "a closed handle is invalid");
+        assert_eq!(earlier.find(handles[0], Ino(6), 0), None, "so is another inode's");
+    }
+
+    #[test]
+    fn inode_is_restricted_until_its_last_lost_file_is_closed() {
+        let mut handles = Handles::default();
+        let file = OpenFile::new(Ino(5), 0, FileState::Lost { held_lock: true });
+        let all: Vec<_> = (0..100_000).map(|_| handles.add(Usage::ReadWrite, file)).collect();
+        for handle in all {
+            assert!(handles.has_lost_mapping(Ino(5)) && handles.has_lost_lock(Ino(5)));
+            handles.remove(handle);
+        }
+        assert!(!handles.has_lost_mapping(Ino(5)) && !handles.has_lost_lock(Ino(5)));
+        assert_eq!(handles.lost(), 0);
+    }
+}

@@ -1,0 +1,519 @@
+//! The path of each request: to the core with the core's handle, to an answer of this module's, or
+//! into the set of held requests.
+//!
+//! # Invariants
+//!
+//! * Requests and answers carry the kernel's handles on the platform's side, and the core's on the
+//!   other.
+//! * A request that page invalidation may wait for is not held between two cores, but for a page
+//!   read, which the invalidation skips.
+//! * A release is never interrupted, because the kernel does not repeat it.
+
+use super::handles::{FileState, OpenFile, Usage};
+use super::{Inquiry, Rejoin, RejoinPolicy, Task};
+use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::op::{
+    Answer, Caller, Handle, Op, OpError, OpenAccess, OpenHow, Reply, ReplyTtl, Request, RequestId,
+    Resume, WriteAt,
+};
+use outrider_core::file_locks::FileLock;
+use outrider_core::file_locks::client::LockCommand;
+use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
+use outrider_core::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+
+/// Files that are reopened in the background at a time.
+const BACKGROUND_REOPENS: usize = 4;
+/// The ids of this module's own requests are odd, from here on. The kernel's are even, and those of
+/// access time updates are lower.
+const OWN_IDS: u64 = 1 << 62 | 1;
+
+/// A request that no core has.
+pub(super) struct Held<'m> {
+    call: Call<'m>,
+    pub(super) clearance: Clearance,
+}
+
+#[expect(clippy::large_enum_variant, reason = "most are operations")]
+enum Call<'m> {
+    Op(Request<&'m mut [u8]>),
+    Lock(LockCommand, FileLock),
+}
+
+/// Whether a request's thread is known to hold no lost lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Clearance {
+    Unknown,
+    Asked,
+    Granted,
+    Denied,
+}
+
+/// An open in the core.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Opening {
+    /// The inode, unless the reply names it.
+    ino: Option<Ino>,
+    usage: Usage,
+    user: u32,
+}
+
+impl Opening {
+    fn of(request: &Request<&mut [u8]>) -> Option<Opening> {
+        let (ino, usage) = match &request.op {
+            Op::Open { ino, how } => (Some(*ino), how.access.into()),
+            Op::Opendir { ino } => (Some(*ino), Usage::List),
+            Op::Create { how, .. } => (None, how.access.into()),
+            Op::Tmpfile { .. } => (None, Usage::ReadWrite),
+            _ => return None,
+        };
+        Some(Opening { ino, usage, user: request.caller.uid })
+    }
+}
+
+/// The decision for a request.
+enum Route {
+    /// Submit it, with this handle of the core's if it has one.
+    Core(Option<Handle>),
+    Answer(Result<Reply, OpError>),
+    Hold,
+}
+
+const FAIL: Route = Route::Answer(Err(OpError::Io));
+const SUCCEED: Route = Route::Answer(Ok(Reply::Empty));
+
+impl<'m> Rejoin<'m> {
+    /// As [`Mount::submit`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the request if the core has no slot for it, or has ended for good.
+    #[expect(clippy::result_large_err, reason = "a rejected request is returned whole")]
+    pub fn submit(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        id: RequestId,
+        request: Request<&'m mut [u8]>,
+    ) -> Result<(), Request<&'m mut [u8]>> {
+        if matches!(request.op, Op::Forget { .. }) {
+            // A core ignores lookups that it has not counted.
+            return mount.submit(now, id, request);
+        }
+        // Held requests come first.
+        self.step(mount, now);
+        self.forward(mount, now, id, request, Clearance::Unknown)
+    }
+
+    /// As [`Mount::submit_file_lock`]. Without a slot, the answer is [`OpError::NoLocks`].
+    pub fn submit_file_lock(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        id: RequestId,
+        (want, lock): (LockCommand, FileLock),
+    ) {
+        self.observe(mount);
+        let handle = Handle(lock.handle);
+        let Some(file) = self.handles.find(handle, lock.file.ino, u32::MAX) else {
+            return self.answer(id, Call::Lock(want, lock), Err(OpError::BadHandle));
+        };
+        if !file.has_locked && matches!(want, LockCommand::Try | LockCommand::Wait) {
+            self.handles.update(handle, |file| file.has_locked = true);
+        }
+        let route = match file.state {
+            FileState::Detached | FileState::Reopening if want == LockCommand::Unlock => SUCCEED,
+            _ => self.route_by_state(mount, now, handle, &file),
+        };
+        let call = Call::Lock(want, lock);
+        match route {
+            Route::Answer(result) => self.answer(id, call, result),
+            Route::Hold => self.hold(id, call, Clearance::Unknown),
+            Route::Core(own) => {
+                let translated = FileLock { handle: own.unwrap_or(handle).0, ..lock };
+                match mount.submit_file_lock(id, want, &translated) {
+                    Ok(()) => drop(self.locking.insert(id, (want, lock))),
+                    Err(_) => self.answer(id, call, Err(OpError::NoLocks)),
+                }
+            }
+        }
+    }
+
+    /// As [`Mount::resume`].
+    pub fn resume(&mut self, mount: &mut Mount<'m>, now: Instant, id: RequestId, resume: Resume) {
+        if resume == Resume::Interrupted {
+            // An interrupted lock request is not repeated.
+            self.locking.remove(&id);
+            let may_end = |_: &RequestId, held: &mut Held<'m>| match &held.call {
+                Call::Op(request) => !is_release(&request.op),
+                Call::Lock(..) => true,
+            };
+            let interrupted = self.held.extract_if(id..=id, may_end).next();
+            if let Some((id, held)) = interrupted {
+                return self.answer(id, held.call, Err(OpError::Interrupted));
+            }
+        }
+        mount.resume(now, id, resume);
+    }
+
+    /// As [`Mount::poll_answer`].
+    pub fn poll_answer(
+        &mut self,
+        mount: &mut Mount<'m>,
+    ) -> Option<(RequestId, Answer<&'m mut [u8]>)> {
+        self.observe(mount);
+        loop {
+            if let Some(answer) = self.answers.pop_front() {
+                return Some(answer);
+            }
+            if self.is_between_cores()
+                && !is_active(Mutant::AbortedNotRepeated)
+                && let Some((id, request)) = mount.poll_aborted()
+            {
+                self.on_aborted(id, request);
+                continue;
+            }
+            let (id, mut answer) = mount.poll_answer()?;
+            let Answer::Done { result, .. } = &mut answer else { return Some((id, answer)) };
+            // A slot is free now.
+            self.is_due |= !self.held.is_empty() || self.reopened_to.is_some();
+            if self.on_done(id, result) {
+                return Some((id, answer));
+            }
+        }
+    }
+
+    /// Routes the held requests again.
+    pub(super) fn retry_held(&mut self, mount: &mut Mount<'m>, now: Instant) {
+        for (id, Held { call, clearance }) in std::mem::take(&mut self.held) {
+            match call {
+                Call::Lock(want, lock) => self.submit_file_lock(mount, now, id, (want, lock)),
+                Call::Op(request) => match self.forward(mount, now, id, request, clearance) {
+                    Ok(()) => {}
+                    Err(request) if accepts_requests(mount) => {
+                        self.hold(id, Call::Op(request), clearance);
+                    }
+                    Err(request) => self.answer(id, Call::Op(request), Err(OpError::Io)),
+                },
+            }
+        }
+    }
+
+    /// Opens detached files before their first use, so that they can outlive their names.
+    pub(super) fn reopen_in_background(&mut self, mount: &mut Mount<'m>, now: Instant) {
+        while self.reopening.len() < BACKGROUND_REOPENS
+            && let Some(after) = self.reopened_to
+        {
+            let next = self.handles.next_detached(after);
+            if next.is_some_and(|(handle, file)| !self.reopen(mount, now, handle, &file)) {
+                return;
+            }
+            self.reopened_to = next.map(|(handle, _)| handle);
+        }
+    }
+
+    /// Routes an operation. Returns it if the core rejects it.
+    #[expect(clippy::result_large_err, reason = "a rejected request is returned whole")]
+    fn forward(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        id: RequestId,
+        mut request: Request<&'m mut [u8]>,
+        mut clearance: Clearance,
+    ) -> Result<(), Request<&'m mut [u8]>> {
+        let file = file_of(&mut request.op).map(|(ino, handle)| (ino, *handle));
+        let route = match file {
+            Some(file) => self.route_file(mount, now, &request, file),
+            None => self.route_path(id, &request, &mut clearance),
+        };
+        let released = file.filter(|_| is_release(&request.op));
+        match route {
+            Route::Hold => {
+                self.hold(id, Call::Op(request), clearance);
+                return Ok(());
+            }
+            Route::Answer(result) => self.answer(id, Call::Op(request), result),
+            Route::Core(own) => {
+                let opening = Opening::of(&request);
+                set_handle(&mut request.op, own);
+                if let Err(mut request) = mount.submit(now, id, request) {
+                    set_handle(&mut request.op, file.map(|(_, handle)| handle));
+                    return Err(request);
+                }
+                self.opening.extend(opening.map(|opening| (id, opening)));
+            }
+        }
+        released.into_iter().for_each(|(_, handle)| self.handles.remove(handle));
+        Ok(())
+    }
+
+    /// Routes an operation on an open file.
+    fn route_file(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        request: &Request<&mut [u8]>,
+        (ino, handle): (Ino, Handle),
+    ) -> Route {
+        let Some(file) = self.handles.find(handle, ino, request.caller.uid) else {
+            return Route::Answer(Err(OpError::BadHandle));
+        };
+        match (&request.op, file.state) {
+            (op, FileState::Detached | FileState::Lost { .. }) if is_release(op) => SUCCEED,
+            (Op::Flush { .. }, FileState::Detached | FileState::Reopening) => SUCCEED,
+            (Op::Write { at: WriteAt::Mapped(_), .. }, _) if self.handles.has_lost_mapping(ino) => {
+                FAIL
+            }
+            (Op::Fsync { .. }, _) if self.take_error(handle, &file) => FAIL,
+            _ => self.route_by_state(mount, now, handle, &file),
+        }
+    }
+
+    /// Whether an fsync has lost changes to report. Marks them as reported.
+    fn take_error(&mut self, handle: Handle, file: &OpenFile) -> bool {
+        if file.has_error {
+            self.handles.update(handle, |file| file.has_error = false);
+        }
+        // A lost file fails anyway, which tells its program nothing about an earlier writer's data.
+        let is_lost = matches!(file.state, FileState::Lost { .. });
+        let is_unreported = !is_lost && self.unreported.remove(&file.ino);
+        (file.has_error || is_unreported) && !is_active(Mutant::LostChangesSynced)
+    }
+
+    fn route_by_state(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        handle: Handle,
+        file: &OpenFile,
+    ) -> Route {
+        match file.state {
+            FileState::Open(own) => Route::Core(Some(own)),
+            FileState::Lost { .. } => FAIL,
+            FileState::Detached | FileState::Reopening if self.is_between_cores() => Route::Hold,
+            FileState::Detached | FileState::Reopening if !accepts_requests(mount) => FAIL,
+            FileState::Reopening => Route::Hold,
+            FileState::Detached => {
+                // Without a slot, this is repeated when a request has ended.
+                self.reopen(mount, now, handle, file);
+                Route::Hold
+            }
+        }
+    }
+
+    /// Routes an operation that has no handle.
+    fn route_path(
+        &mut self,
+        id: RequestId,
+        request: &Request<&mut [u8]>,
+        clearance: &mut Clearance,
+    ) -> Route {
+        match &request.op {
+            Op::Open { ino, how }
+                if Usage::from(how.access) == Usage::ReadWrite
+                    && self.handles.has_lost_mapping(*ino) =>
+            {
+                FAIL
+            }
+            // The kernel holds back write-backs during a truncation, and invalidation awaits them.
+            Op::Setattr { ino, set, .. }
+                if set.size.is_some()
+                    && self.is_between_cores()
+                    && self.handles.has_lost_mapping(*ino) =>
+            {
+                FAIL
+            }
+            _ if self.is_between_cores() => Route::Hold,
+            _ if self.handles.lost_locks().len() == 0 || is_active(Mutant::LockHolderWrites) => {
+                Route::Core(None)
+            }
+            _ => self.route_after_lost_lock(id, request, clearance),
+        }
+    }
+
+    /// Applies the policy. Operations with a handle need no check: a writable one was opened since
+    /// the rejoin, and passed it then.
+    fn route_after_lost_lock(
+        &mut self,
+        id: RequestId,
+        request: &Request<&mut [u8]>,
+        clearance: &mut Clearance,
+    ) -> Route {
+        let op = &request.op;
+        let changes = op.writes() && !matches!(op, Op::UpdateAtime { .. });
+        // A process is examined before it opens such a file, which would make it look like a holder.
+        let opens = if let Op::Open { ino, .. } = op { Some(*ino) } else { None };
+        let opens = opens.filter(|ino| self.handles.has_lost_lock(*ino));
+        match (self.policy, *clearance) {
+            (RejoinPolicy::Always, _) | (RejoinPolicy::Auto, Clearance::Granted) => {
+                Route::Core(None)
+            }
+            (RejoinPolicy::Auto, Clearance::Unknown) if changes || opens.is_some() => {
+                *clearance = Clearance::Asked;
+                let (thread, evictions) = (request.caller.pid, self.counters.evictions);
+                let locked = self.handles.lost_locks().collect();
+                let inquiry = Inquiry { id, thread, locked, opens, evictions };
+                self.tasks.push_back(Task::Inquire(inquiry));
+                Route::Hold
+            }
+            (RejoinPolicy::Auto, Clearance::Asked) => Route::Hold,
+            _ if changes => {
+                self.counters.changes_refused += 1;
+                FAIL
+            }
+            _ => Route::Core(None),
+        }
+    }
+
+    /// Has the core open a detached file. Returns whether it accepted that.
+    fn reopen(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        handle: Handle,
+        file: &OpenFile,
+    ) -> bool {
+        let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+        let op = match Usage::of(handle) {
+            Usage::List => Op::Opendir { ino: file.ino },
+            Usage::Read | Usage::Write | Usage::ReadWrite => Op::Open { ino: file.ino, how },
+        };
+        // The permission was checked at the first open.
+        let caller = Caller::checked(file.user, 0, 0);
+        let id = RequestId(OWN_IDS + 2 * self.reopens);
+        let request = Request { caller, now: Time::default(), op, buffer: None };
+        let is_accepted = mount.submit(now, id, request).is_ok();
+        if is_accepted {
+            self.reopens += 1;
+            self.reopening.insert(id, handle);
+            self.handles.update(handle, |file| file.state = FileState::Reopening);
+        }
+        is_accepted
+    }
+
+    /// Takes back a request from the evicted core.
+    fn on_aborted(&mut self, id: RequestId, mut request: Request<&'m mut [u8]>) {
+        if let Some(handle) = self.reopening.remove(&id) {
+            return self.on_reopened(handle, Err(OpError::Io));
+        }
+        if is_release(&request.op) {
+            return self.answer(id, Call::Op(request), Ok(Reply::Empty));
+        }
+        self.opening.remove(&id);
+        if let Some((_, handle)) = file_of(&mut request.op) {
+            match self.former.get(handle) {
+                Some(kernels) => *handle = *kernels,
+                None => return self.answer(id, Call::Op(request), Err(OpError::Io)),
+            }
+        }
+        self.hold(id, Call::Op(request), Clearance::Unknown);
+        self.is_due = true;
+    }
+
+    /// Translates a result of the core. Returns whether the platform gets it.
+    fn on_done(&mut self, id: RequestId, result: &mut Result<Reply, OpError>) -> bool {
+        if let Some(handle) = self.reopening.remove(&id) {
+            self.on_reopened(handle, *result);
+            return false;
+        }
+        if let Some((want, lock)) = self.locking.remove(&id)
+            && self.is_between_cores()
+            && *result == Err(OpError::Io)
+        {
+            self.hold(id, Call::Lock(want, lock), Clearance::Unknown);
+            self.is_due = true;
+            return false;
+        }
+        match (self.opening.remove(&id), result) {
+            (Some(opening @ Opening { ino: Some(ino), .. }), Ok(Reply::Opened(handle))) => {
+                *handle = self.on_opened(opening, ino, *handle);
+            }
+            (Some(opening), Ok(Reply::Created(attr, handle))) => {
+                *handle = self.on_opened(opening, attr.ino, *handle);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Records a file that the core has opened, and returns the kernel's handle for it.
+    fn on_opened(&mut self, Opening { usage, user, .. }: Opening, ino: Ino, own: Handle) -> Handle {
+        let state = match self.is_between_cores() {
+            true => self.detach(usage, false),
+            false => FileState::Open(own),
+        };
+        self.handles.add(usage, OpenFile::new(ino, user, state))
+    }
+
+    fn on_reopened(&mut self, handle: Handle, result: Result<Reply, OpError>) {
+        self.is_due = true;
+        let state = match result {
+            _ if self.is_between_cores() => FileState::Detached,
+            Ok(Reply::Opened(own)) => FileState::Open(own),
+            Ok(_) | Err(_) => {
+                self.fail_users_of(handle, result.err().unwrap_or(OpError::Io));
+                FileState::Detached
+            }
+        };
+        self.handles.update(handle, |file| file.state = state);
+    }
+
+    /// Fails the held requests that need this file.
+    fn fail_users_of(&mut self, handle: Handle, error: OpError) {
+        let needs_it = |_: &RequestId, held: &mut Held<'m>| match &mut held.call {
+            Call::Op(Request { op, .. }) => {
+                !is_release(op) && file_of(op).is_some_and(|(_, other)| *other == handle)
+            }
+            Call::Lock(_, lock) => lock.handle == handle.0,
+        };
+        for (id, held) in self.held.extract_if(.., needs_it).collect::<Vec<_>>() {
+            self.answer(id, held.call, Err(error));
+        }
+    }
+
+    fn hold(&mut self, id: RequestId, call: Call<'m>, clearance: Clearance) {
+        self.held.insert(id, Held { call, clearance });
+    }
+
+    fn answer(&mut self, id: RequestId, call: Call<'m>, result: Result<Reply, OpError>) {
+        let buffer = match call {
+            Call::Op(request) => request.buffer,
+            Call::Lock(..) => None,
+        };
+        self.answers.push_back((id, Answer::Done { result, buffer, ttl: ReplyTtl::default() }));
+    }
+}
+
+fn accepts_requests(mount: &Mount<'_>) -> bool {
+    matches!(mount.state(), MountState::Joining | MountState::Mounted | MountState::Suspended)
+}
+
+fn is_release(op: &Op) -> bool {
+    matches!(op, Op::Release { .. } | Op::Releasedir { .. })
+}
+
+fn set_handle(op: &mut Op, to: Option<Handle>) {
+    if let Some(((_, handle), to)) = file_of(op).zip(to) {
+        *handle = to;
+    }
+}
+
+/// The open file that an operation uses.
+fn file_of(op: &mut Op) -> Option<(Ino, &mut Handle)> {
+    match op {
+        Op::Setattr { ino, handle: Some(handle), .. }
+        | Op::Release { ino, handle }
+        | Op::Readdir { ino, handle, .. }
+        | Op::Releasedir { ino, handle }
+        | Op::Read { ino, handle, .. }
+        | Op::ReadPages { ino, handle, .. }
+        | Op::Write { ino, handle, .. }
+        | Op::Flush { ino, handle }
+        | Op::Fsync { ino, handle, .. }
+        | Op::Fallocate { ino, handle, .. }
+        | Op::Lseek { ino, handle, .. } => Some((*ino, handle)),
+        _ => None,
+    }
+}
