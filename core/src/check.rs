@@ -306,6 +306,14 @@ impl<'m> Check<'m> {
         self.phase == Phase::Busy
     }
 
+    /// Whether the check has ended as [busy](Self::is_busy) because the newest root is that of a
+    /// larger volume. A checker that is carved for that root's settings can check it.
+    #[must_use]
+    pub fn is_outgrown(&self) -> bool {
+        let settings = self.root.as_ref().and_then(Root::settings);
+        settings.is_some_and(|settings| settings.blocks > self.volume.blocks())
+    }
+
     /// The number of the current attempt, from 1. When it changes, earlier findings must be
     /// discarded.
     #[must_use]
@@ -446,6 +454,7 @@ impl<'m> Check<'m> {
         self.rings.check_copies(self.confirmed, &mut self.log);
         (self.root, self.counts.roots) = (self.rings.newest, self.rings.roots);
         match &self.root {
+            Some(_) if self.is_outgrown() => self.phase = Phase::Busy,
             Some(root) => {
                 if root.rank() < self.confirmed {
                     let stale = Problem::Corrupt(Corruption::Stale);

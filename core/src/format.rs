@@ -20,6 +20,7 @@ pub mod extent;
 pub mod extents;
 pub mod features;
 pub mod file_set;
+pub mod find_settings;
 pub mod handover;
 pub mod head;
 pub mod id;

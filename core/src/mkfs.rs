@@ -24,6 +24,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::block::{Limits, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
+use crate::format::features::INCOMPAT_DEFAULT;
 use crate::format::item::{FileKind, Inode, InodeRecord, Time};
 use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
@@ -127,7 +128,17 @@ impl<'m> Mkfs<'m> {
         arena: &mut Arena<'m>,
         recipe: &MkfsParams,
     ) -> Result<Result<Mkfs<'m>, Corruption>, ArenaFull> {
-        let volume = match Super::new(&recipe.identity) {
+        Mkfs::carve_with_features(arena, recipe, INCOMPAT_DEFAULT)
+    }
+
+    /// Like [`carve`](Self::carve), for a volume with these features. The recipe decides on
+    /// redundancy.
+    pub fn carve_with_features(
+        arena: &mut Arena<'m>,
+        recipe: &MkfsParams,
+        features: u64,
+    ) -> Result<Result<Mkfs<'m>, Corruption>, ArenaFull> {
+        let volume = match Super::new(&recipe.identity).map(|new| new.with_features(features)) {
             Ok(volume) if recipe.is_redundant => volume,
             Ok(volume) => volume.without_redundancy(),
             Err(what) => return Ok(Err(what)),

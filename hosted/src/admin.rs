@@ -10,6 +10,7 @@ pub(crate) mod metrics;
 pub(crate) mod paths;
 pub(crate) mod pin;
 pub(crate) mod remount;
+pub(crate) mod settings;
 mod throttle;
 pub(crate) mod unmount;
 pub(crate) mod virtual_xattr;

@@ -25,6 +25,7 @@ use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::RING_BLOCKS;
 use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
 use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS};
+use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::RUNS_MAX;
 use outrider_core::format::{Block, BlockNo, CommitNo};
@@ -85,7 +86,8 @@ impl Build<'_> {
         owned.union_with(&state.metadata);
         plan.released.iter().for_each(|extent| blocked.insert(*extent));
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
-        let mut volume = cx.volume;
+        let volume = cx.volume.changed(&Changes::default(), self.cluster_key);
+        let mut volume = volume.map_err(|_| Error::NoNumbers)?;
         let mut runs_converted = 0;
         match self.goal {
             Goal::Repair => {}
@@ -102,8 +104,6 @@ impl Build<'_> {
                 volume = volume.with_redundancy(ring.start()).map_err(|_| Error::NoSpace)?;
             }
         }
-        let volume = volume.changed(&Changes::default(), self.cluster_key);
-        let volume = volume.map_err(|_| Error::NoNumbers)?;
 
         let rewritten = state.runs.iter().filter(|run| run.needs_rewrite);
         cx.meter.begin(Phase::Build, rewritten.map(|run| run.entry.blocks()).sum());
@@ -114,6 +114,9 @@ impl Build<'_> {
             write_runs(cx, &mut writer, &state.runs, plan.corrections.into_iter().collect())?;
 
         let mut root = RootBlock::empty();
+        // The new super block has the size and the features, but not the other settings.
+        let settings = Settings { generation: volume.generation(), ..*cx.volume.settings() };
+        root.settings = SettingsRecord::new(Some(&settings).filter(|it| it.sequence > 0));
         root.term = self.fixed.next_term(commit, self.unwritable)?.into();
         (root.next_client, root.next_ino) = (next.client.into(), plan.next_ino.into());
         (root.next_run, root.next_job) = (writer.next_run.into(), next.job.into());

@@ -14,41 +14,54 @@ use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
 use outrider_core::error::Corruption;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
+use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{self, HEAD_BLKNOS};
 use outrider_core::format::layout::{
     EVICTION_EPOCH_BLKNO, FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, RING_BLOCKS, ROOT_BLKNO,
     ROOT_PAIRS, SUPER_BLKNO, root_blkno, spare_blkno,
 };
 use outrider_core::format::quorum::{
-    self, BootId, HostId, Incarnation, ROUND_MAX, SLOTS, Slot, SlotRecord, State, seq_after,
+    self, BootId, HostId, Incarnation, Published, ROUND_MAX, SLOTS, Slot, SlotRecord, State,
+    seq_after,
 };
 use outrider_core::format::root::{Root, RootBlock};
+use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
 use std::collections::BTreeSet;
+use std::slice::from_mut;
 
 fn read_super(device: &mut dyn Device, blkno: BlockNo) -> Result<Super, SuperError> {
     let block = read_one(device, blkno).map_err(|_| SuperError::Corrupt(Corruption::Checksum))?;
     Unverified::new(&block).verify(blkno, device.blocks())
 }
 
-/// The super block or its spare.
+/// Amends a super block with the settings that are found on the device.
+fn amend(device: &mut dyn Device, volume: &Super) -> Result<Super, Error> {
+    let (blocks, mut buffer) = (device.blocks(), Block::ZERO);
+    let mut read = |blkno, block: &mut Block| device.read(blkno, from_mut(block)).is_ok();
+    let settings = find_settings(volume, blocks, Roots::All, &mut buffer, &mut read);
+    volume.check_settings(settings.as_ref(), blocks).map_err(Error::Super)
+}
+
+/// The super block or its spare, with the settings in effect.
 pub(crate) fn find_super(device: &mut dyn Device) -> Result<Super, Error> {
     let last = spare_blkno(device.blocks().max(1));
     match read_super(device, SUPER_BLKNO) {
         Ok(primary) => {
+            let primary = amend(device, &primary)?;
             let spare = read_super(device, spare_blkno(primary.blocks())).ok();
             let is_newer = |spare: &Super| {
                 spare.fsid() == primary.fsid() && spare.generation() > primary.generation()
             };
-            Ok(spare.filter(is_newer).unwrap_or(primary))
+            spare.filter(is_newer).map_or(Ok(primary), |spare| amend(device, &spare))
         }
         Err(error @ (SuperError::UnknownFeatures(_) | SuperError::Truncated { .. })) => {
             Err(Error::Super(error))
         }
         Err(error) => match read_super(device, last) {
             Err(SuperError::NoVolume) => Err(Error::Super(error)),
-            spare => spare.map_err(Error::Super),
+            spare => amend(device, &spare.map_err(Error::Super)?),
         },
     }
 }
@@ -258,7 +271,8 @@ impl Fixed {
             write(Stage::Root, blkno, &block)?;
         }
         for slot in Slot::ALL {
-            match self.stopped(slot, volume, (root.term.into(), commit)) {
+            let settings = root.settings.parse().ok().flatten().unwrap_or(*volume.settings());
+            match self.stopped(slot, volume, (root.term.into(), commit), settings) {
                 Some(record) => record.emit(&mut block, &volume.volume(), QUORUM_BLKNO),
                 None => quorum::emit_blank(&mut block, &volume.volume(), QUORUM_BLKNO, slot),
             }
@@ -280,6 +294,7 @@ impl Fixed {
         slot: Slot,
         volume: &Super,
         confirmed: (Term, CommitNo),
+        settings: Settings,
     ) -> Option<SlotRecord> {
         let first = Slot::ALL.into_iter().find(|slot| volume.voter(slot.number()).is_some());
         let last = self.slots[slot.index()].ok().flatten();
@@ -301,7 +316,7 @@ impl Fixed {
             endpoint: None,
             leaving: false,
             vacant: false,
-            published: None,
+            published: last.and_then(|last| Some(Published { settings, ..last.published? })),
         })
     }
 }

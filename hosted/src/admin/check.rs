@@ -180,6 +180,10 @@ pub(crate) fn check_volume(
         )?;
     }
     let (mut check, name) = (throttled.node, reader.name());
+    if check.is_outgrown() && DeviceReader::open(device)?.volume()?.blocks() > volume.blocks() {
+        drop(pin);
+        return check_volume(device, rate, progress);
+    }
     if check.is_busy() {
         return Err(Failure::new(format!(
             "{name} is too busy: it changed during each of {ATTEMPTS} attempts; retry under a \

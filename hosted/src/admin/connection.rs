@@ -19,10 +19,10 @@ use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Statfs};
 use outrider_core::net::{
     BufferLimits, ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey,
-    Incoming, SessionLimits, Timing,
+    End, Incoming, SessionLimits, Timing,
 };
 use outrider_core::quorum::{self, Leader, Slots, Watcher, WatcherBlocks};
-use outrider_hal::{BlockOp, Clock, Completion, Entropy, Instant, IoError, StreamId};
+use outrider_hal::{BlockOp, Clock, Completion, Endpoint, Entropy, Instant, IoError, StreamId};
 use outrider_hosted::mount::SNAPSHOT_XATTR;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -182,6 +182,30 @@ pub(crate) fn request_with_timeout<T>(
         .request_with_timeout(timeout, request, take)
 }
 
+fn cluster(volume: &Super) -> Cluster {
+    Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key))
+}
+
+/// Whether a server, which need not lead, supports these protocol features. The first two records
+/// of a greeting show that.
+pub(crate) fn supports(volume: &Super, server: Endpoint, features: u64) -> Result<bool, String> {
+    let mut memory = ScratchRegion::default();
+    let cluster = Cluster { features_required: features, ..cluster(volume) };
+    let mut connection = AdminConnection::open(&mut memory, cluster, server)?;
+    let until = BootClock.now().plus(LEADER_TIMEOUT);
+    while !connection.session.is_up() {
+        match connection.session.poll_close() {
+            Some((_, End::Refused { error, .. } | End::Refusing(error))) => {
+                return Ok(error != ErrorCode::BadFeature);
+            }
+            Some((_, end)) => return Err(format!("connection ended ({end:?})")),
+            None if BootClock.now() >= until => return Err("request timed out".to_owned()),
+            None => connection.step(BootClock.now()).and_then(|()| connection.receive())?,
+        }
+    }
+    Ok(true)
+}
+
 /// Describes a failure to connect to the leader, with a hint.
 fn connect_error(error: &io::Error) -> String {
     match error.kind() {
@@ -303,13 +327,22 @@ impl<'m> AdminConnection<'m> {
         leader: &VerifiedLeader,
     ) -> Result<AdminConnection<'m>, String> {
         let VerifiedLeader(leader) = leader;
+        let cluster = Cluster { server: leader.incarnation, ..cluster(volume) };
+        AdminConnection::open(memory, cluster, leader.endpoint)
+    }
+
+    fn open(
+        memory: &'m mut ScratchRegion,
+        cluster: Cluster,
+        server: Endpoint,
+    ) -> Result<AdminConnection<'m>, String> {
         let failed = |error: std::io::Error| format!("cannot set up the connection: {error}");
         let mut entropy = SystemEntropy::open().map_err(failed)?;
         let (mut nonce, mut random) = ([0; 16], [0; 16]);
         entropy.fill(&mut nonce);
         entropy.fill(&mut random);
         let config = ClientSessionConfig {
-            cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
+            cluster,
             timing: Timing::DEFAULT,
             role: Role::Admin,
             nonce,
@@ -320,14 +353,14 @@ impl<'m> AdminConnection<'m> {
             session: SessionLimits { own_requests_max: 1, peer_requests_max: 64 },
             buffers: BufferLimits::MIN,
         };
-        let to = SocketAddr::from(leader.endpoint);
+        let to = SocketAddr::from(server);
         let socket = TcpStream::connect_timeout(&to, LEADER_TIMEOUT)
             .map_err(|error| connect_error(&error))?;
         let carve = |arena: &mut Arena<'m>| ClientSession::carve(arena, &limits, config);
         let mut session = memory.carve(carve).expect("the memory was sized by measuring");
         socket.set_read_timeout(Some(Duration::from_millis(20))).map_err(failed)?;
         socket.set_write_timeout(Some(LEADER_TIMEOUT)).map_err(failed)?;
-        session.set_server_incarnation(leader.incarnation);
+        session.set_server_incarnation(cluster.server);
         session.connect(BootClock.now(), STREAM, random);
         Ok(AdminConnection { session, socket })
     }

@@ -2,9 +2,11 @@
 
 use crate::failure::{Failure, USAGE};
 use crate::size;
+use crate::volume::features::Choice;
 use crate::volume::mkfs::{Config, create};
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgAction, Args};
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
@@ -56,10 +58,19 @@ pub(crate) struct Options {
     recovery_ms: Option<u32>,
     /// Store metadata without parity blocks and second copies.
     ///
-    /// A bad metadata block then needs `outrider repair` and can lose files. Programs that do not
-    /// know the feature `redundancy` can use the volume.
+    /// A bad metadata block then needs `outrider repair` and can lose files. The same as -O
+    /// ^redundancy.
     #[arg(long)]
     no_redundancy: bool,
+    /// Add or omit features, from left to right: NAME adds one, ^NAME omits one, and `none` omits
+    /// all. outrider --version lists them; every host must support those of the volume.
+    #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
+    #[arg(value_parser = Choice::parse)]
+    features: Vec<Choice>,
+    /// Start from the features that every build of this version supports, instead of the default
+    /// ones. outrider enable and outrider tune add the others later.
+    #[arg(long, value_name = "VERSION", value_parser = ["0.1"])]
+    compat: Option<String>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
 }
@@ -120,8 +131,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
     let (label, size, force) =
         (options.label.map_or([0; 64], |label| label.0), options.size, options.force);
-    let is_redundant = !options.no_redundancy;
-    let config = Config { voters, limits, label, uuid: options.uuid, size, force, is_redundant };
+    // The first builds of version 0.1 support no feature.
+    let features = if options.compat.is_some() { 0 } else { INCOMPAT_DEFAULT };
+    let omitted = options.no_redundancy.then_some(Choice::Without(INCOMPAT_REDUNDANCY));
+    let choices = options.features.iter().copied().chain(omitted);
+    let features = choices.fold(features, |features, choice| choice.apply(features));
+    let config = Config { voters, limits, label, uuid: options.uuid, size, force, features };
     let (uuid, blocks) = create(path, &config)?;
     let name = plain(path.display());
     let bytes = size::show(blocks * BLOCK_BYTES as u64);

@@ -164,7 +164,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
         "device": device,
-    "features": features::names(super_block.fields().incompat.get()),
+    "features": features::names(super_block.settings().features),
         "mounted": target.mounted.map(|path| path.display().to_string()),
         "leader": leader,
         "trouble": answer.as_ref().err(),

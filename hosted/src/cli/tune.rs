@@ -6,10 +6,13 @@ use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::DeviceReader;
+use crate::volume::features;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
 use clap::Args;
-use outrider_core::format::features::{INCOMPAT_ACLS, INCOMPAT_JOURNALS};
+use outrider_core::format::features::{
+    Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY,
+};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
@@ -55,6 +58,11 @@ pub(crate) struct Options {
     /// is usable, and the same command completes it.
     #[arg(long, conflicts_with = "forget_commits")]
     redundancy: bool,
+    /// Enable these features, separated by commas. outrider --version lists them, and every host
+    /// must support them. A feature cannot be disabled.
+    #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
+    #[arg(value_parser = features::parse)]
+    features: Vec<Feature>,
     /// Continue from the newest readable root, although servers have confirmed later commits.
     ///
     /// The changes of those commits are lost, and files that use blocks they allocated may be
@@ -73,6 +81,23 @@ pub(crate) struct Options {
     pub(super) device: PathBuf,
 }
 
+impl Options {
+    /// The features to enable.
+    fn features(&self) -> u64 {
+        let flags = [
+            (self.acls, INCOMPAT_ACLS),
+            (self.journals, INCOMPAT_JOURNALS),
+            (self.redundancy, INCOMPAT_REDUNDANCY),
+        ];
+        let flags = flags.into_iter().filter_map(|(is_set, bit)| is_set.then_some(bit));
+        flags.chain(self.features.iter().map(|feature| feature.bit)).fold(0, |all, bit| all | bit)
+    }
+
+    fn adds_redundancy(&self) -> bool {
+        self.features() & INCOMPAT_REDUNDANCY != 0
+    }
+}
+
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
     let device = DeviceReader::open(path)?;
@@ -86,11 +111,11 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let changes = changes(options, &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
     let mut unused = Unused::prove(path, Volume { device, super_block }, &overrides)?;
-    if options.redundancy {
+    if options.adds_redundancy() {
         let runs = Progress::during(|progress| unused.enable_redundancy(progress))?.runs_rewritten;
         output::put(format!("{}: added parity to {runs} runs\n", plain(&name)).as_bytes())?;
     }
-    let generation = match options.redundancy && changes == Changes::default() {
+    let generation = match options.adds_redundancy() && changes == Changes::default() {
         true => unused.generation(),
         false => unused.change(&changes)?,
     };
@@ -103,15 +128,17 @@ fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
         true => None,
         false => Some(mkfs::voters(&options.voters)?),
     };
-    let Options { lease_ms, recovery_ms, io_lifetime_ms, acls, journals, .. } = *options;
+    let Options { lease_ms, recovery_ms, io_lifetime_ms, .. } = *options;
     let label = options.label.map(|label| label.0);
-    let bit = |is_set, bit| if is_set { bit } else { 0 };
-    let features = bit(acls, INCOMPAT_ACLS) | bit(journals, INCOMPAT_JOURNALS);
+    let features = options.features() & !INCOMPAT_REDUNDANCY;
     let changes =
         Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, features, switches: None };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
-    if changes == Changes::default() && !options.forget_commits && !options.redundancy {
+    if changes == Changes::default() && !options.forget_commits && !options.adds_redundancy() {
         return wrong("no change was requested; see outrider tune --help");
+    }
+    if options.adds_redundancy() && options.forget_commits {
+        return wrong("run --forget-commits first, and enable redundancy afterwards");
     }
     if io_lifetime_ms == Some(0) {
         return wrong("--io-lifetime-ms must be at least 1");

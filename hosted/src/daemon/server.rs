@@ -97,7 +97,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let failed = |error| system_error(device, "serve", &error);
     priority::raise();
     priority::exempt_from_oom_killer();
-    let volume = DeviceReader::open(device)?.volume_to_use()?;
+    let volume = DeviceReader::open(device)?.volume_to_serve()?;
     let configured = check_slot(device, &volume, slot)?;
     if let Some(program) = config.fence.filter(|program| !is_program(program)) {
         let program = program.display();

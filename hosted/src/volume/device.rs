@@ -12,9 +12,11 @@ use super::{signature, spare};
 use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::error::Corruption;
+use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{HEAD_BLKNOS, label};
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::LEASE_MS_MAX;
+use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{
     LEASE_MS_MIN, Super, SuperError, Unverified, recovery_ms_min,
 };
@@ -39,6 +41,11 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 use uuid::Uuid;
 
+/// How to make a host see the new size of a device.
+pub(crate) const RESCAN: &str = "SCSI: echo 1 > /sys/block/sdX/device/rescan for each path, then \
+                                 multipathd resize map NAME; NVMe: nvme ns-rescan; loop: losetup \
+                                 -c; QEMU: block_resize";
+
 /// A block device or image file, opened for reading.
 pub(crate) struct DeviceReader {
     file: File,
@@ -53,6 +60,8 @@ pub(crate) struct DeviceReader {
 pub(crate) struct Found {
     /// The primary super block if it is valid, otherwise the spare.
     pub(crate) volume: Super,
+    /// The settings that amend it, including any that this program or this device cannot follow.
+    pub(crate) settings: Option<Settings>,
     /// What is wrong with the primary, if anything: "corrupt (checksum)", "zero" or "unreadable".
     pub(crate) bad_primary: Option<String>,
     /// The quorum blocks and the first ring of roots are gone too, perhaps on purpose.
@@ -163,7 +172,17 @@ impl DeviceReader {
     /// The volume on the device, for a command that writes to it. Fails if the primary super block
     /// is bad, or if the device has been reformatted.
     pub(crate) fn volume_to_use(&self) -> Result<Super, Failure> {
-        let (found, name) = (self.volume_to_repair()?, &self.name);
+        self.usable(&self.volume_to_repair()?)
+    }
+
+    /// Like [`volume_to_use`](Self::volume_to_use), for a server, which stands by while the volume
+    /// has outgrown its device.
+    pub(crate) fn volume_to_serve(&self) -> Result<Super, Failure> {
+        self.usable(&self.found_within(u64::MAX)?)
+    }
+
+    fn usable(&self, found: &Found) -> Result<Super, Failure> {
+        let name = &self.name;
         match (&found.bad_primary, found.foreign) {
             (None, None) => Ok(found.volume),
             (None, Some(what)) => Err(Failure::new(format!(
@@ -204,7 +223,30 @@ impl DeviceReader {
     /// The volume on the device, whatever has been written over it, if either super block is valid.
     /// Prints nothing.
     pub(crate) fn volume_to_repair(&self) -> Result<Found, Failure> {
-        self.find()?.map_err(|error| self.explain(error))
+        self.found_within(self.blocks)
+    }
+
+    /// The volume on the device, if its settings have known features and at most `blocks` blocks.
+    fn found_within(&self, blocks: u64) -> Result<Found, Failure> {
+        let found = self.find()?.map_err(|error| self.explain(error))?;
+        match found.volume.check_settings(found.settings.as_ref(), blocks) {
+            Ok(_) => Ok(found),
+            Err(SuperError::Truncated { volume, device }) => Err(Failure::new(format!(
+                "{} has {device} blocks, but its volume has grown to {volume}; rescan the device \
+                 on this host ({RESCAN})",
+                self.name
+            ))),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Amends a super block with the settings that are found on the device.
+    fn amend(&self, volume: &Super) -> (Super, Option<Settings>) {
+        let mut read =
+            |blkno, block: &mut Block| self.read(blkno).map(|read| block.0 = read.0).is_ok();
+        let mut buffer = Box::new(Block::ZERO);
+        let settings = find_settings(volume, self.blocks, Roots::Recent, &mut buffer, &mut read);
+        (volume.with_settings(settings.as_ref()), settings)
     }
 
     /// Reads and verifies the super block, and the spare if necessary. Without a spare, the error
@@ -217,8 +259,14 @@ impl DeviceReader {
         let verify = |block: &Block| Unverified::new(block).verify(SUPER_BLKNO, self.blocks);
         let (bad, error) = match block.as_deref().map(|block| (verify(block), block)) {
             Ok((Ok(volume), _)) => {
-                let foreign = self.foreign_label();
-                return Ok(Ok(Found { volume, bad_primary: None, is_wiped: false, foreign }));
+                let (foreign, (volume, settings)) = (self.foreign_label(), self.amend(&volume));
+                return Ok(Ok(Found {
+                    volume,
+                    settings,
+                    bad_primary: None,
+                    is_wiped: false,
+                    foreign,
+                }));
             }
             Ok((Err(error @ SuperError::Corrupt(what)), _)) => {
                 (format!("corrupt ({})", corruption_name(what)), error)
@@ -233,7 +281,8 @@ impl DeviceReader {
         let remains = self.remains();
         let Some((_, volume)) = remains.spare else { return block.map(|_| Err(error)) };
         let (is_wiped, foreign) = (!remains.has_fixed_blocks, self.foreign_format());
-        Ok(Ok(Found { volume, bad_primary: Some(bad), is_wiped, foreign }))
+        let (volume, settings) = self.amend(&volume);
+        Ok(Ok(Found { volume, settings, bad_primary: Some(bad), is_wiped, foreign }))
     }
 
     /// Whether a quorum block or a root of some volume is on the device.

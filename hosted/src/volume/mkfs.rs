@@ -12,6 +12,7 @@ use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
 use crate::volume::signature;
 use outrider_core::error::Error;
+use outrider_core::format::features::INCOMPAT_REDUNDANCY;
 use outrider_core::format::item::Time;
 use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, spare_blkno};
 use outrider_core::format::super_block::{ClusterLimits, Identity, Super};
@@ -37,8 +38,8 @@ pub(crate) struct Config {
     pub(crate) size: Option<u64>,
     /// How many times `-f` was given.
     pub(crate) force: u8,
-    /// Whether the volume gets redundant metadata.
-    pub(crate) is_redundant: bool,
+    /// The incompatible features.
+    pub(crate) features: u64,
 }
 
 /// Creates a volume at `path`, and returns its UUID and its size in blocks.
@@ -102,7 +103,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
             file.write_all_at(&Box::new(Block::ZERO).0, at).and_then(|()| file.sync_data());
         erased.map_err(|error| system_error(path, "write to", &error))?;
     }
-    format(path, identity, config.is_redundant).map(|()| (uuid, blocks))
+    format(path, identity, config.features).map(|()| (uuid, blocks))
 }
 
 /// Refuses to overwrite a volume whose server is running on any host.
@@ -162,14 +163,16 @@ fn identity(config: &Config, blocks: u64) -> Result<Identity, Failure> {
     Ok(identity)
 }
 
-fn format(path: &Path, identity: Identity, is_redundant: bool) -> Result<(), Failure> {
+fn format(path: &Path, identity: Identity, features: u64) -> Result<(), Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let sec = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let now = Time { sec, nsec: since.subsec_nanos() };
+    let is_redundant = features & INCOMPAT_REDUNDANCY != 0;
     let recipe = MkfsParams { identity, now, is_redundant };
-    let mut mkfs = carved(|arena| Mkfs::carve(arena, &recipe))?.map_err(|what| {
-        Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
-    })?;
+    let mut mkfs =
+        carved(|arena| Mkfs::carve_with_features(arena, &recipe, features))?.map_err(|what| {
+            Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
+        })?;
     let mut outcome = None;
     drive(&mut mkfs, path, Access::ReadWrite, |mkfs| {
         outcome = mkfs.poll_outcome().or(outcome);

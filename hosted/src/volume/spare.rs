@@ -1,8 +1,8 @@
 //! The search for a volume's spare super block, when the primary is bad.
 //!
 //! The spare is the last block of the volume. That is the device's last block, unless the device
-//! has grown. In that case the size field of the corrupt primary may still point to it. Otherwise
-//! it follows the last free extent, to which the roots lead.
+//! has grown. In that case the settings of the newest root or the size field of the corrupt primary
+//! may still point to it. Otherwise it follows the last free extent, to which the roots lead.
 //!
 //! # Invariants
 //!
@@ -54,6 +54,7 @@ pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
     };
     let mut spare = (blocks >= BLOCKS_MIN).then(|| spare_blkno(blocks)).and_then(spare_at);
     if !fixed.is_empty() {
+        spare = spare.or_else(|| spare_at(named_by_root(&fixed)?));
         spare = spare.or_else(|| spare_at(named_by_primary(read)?)).or_else(|| {
             let first = last_free_block(read, &fixed)?;
             let end = first.saturating_add(TAIL_BLOCKS).min(blocks);
@@ -80,11 +81,20 @@ fn named_by_primary(read: &Read<'_>) -> Option<BlockNo> {
     (blocks >= BLOCKS_MIN).then(|| spare_blkno(blocks))
 }
 
-/// The last free block according to the newest root.
-fn last_free_block(read: &Read<'_>, fixed: &[Fixed]) -> Option<u64> {
+/// The spare's address according to the settings of the newest root.
+fn named_by_root(fixed: &[Fixed]) -> Option<BlockNo> {
+    Some(spare_blkno(newest_root(fixed)?.settings.parse().ok()??.blocks))
+}
+
+fn newest_root(fixed: &[Fixed]) -> Option<&RootBlock> {
     let roots = fixed.iter().filter(|of| of.expected.magic == Magic::Root);
     let roots = roots.filter_map(|of| RootBlock::ref_from_bytes(&of.block.0).ok());
-    let tree = roots.max_by_key(|root| (root.term.get(), root.header.seq.get()))?.free_by_block;
+    roots.max_by_key(|root| (root.term.get(), root.header.seq.get()))
+}
+
+/// The last free block according to the newest root.
+fn last_free_block(read: &Read<'_>, fixed: &[Fixed]) -> Option<u64> {
+    let tree = newest_root(fixed)?.free_by_block;
     let mut blkno = tree.node.blkno();
     for _ in 0..tree.height {
         let block = read(blkno).filter(|it| header(it).magic.get() == Magic::Btree as u32)?;

@@ -123,10 +123,7 @@ impl Disk {
             (false, Durability::WriteThrough) => Durability::WriteThrough,
             (false, Durability::Flush) => return Err(BlockError::NoFlush),
         };
-        let sectors = transport
-            .read_consistent(|| transport.read_config_space::<[u32; 2]>(0))
-            .map_err(|_| BlockError::Config)?;
-        let sectors = u64::from(sectors[1]) << 32 | u64::from(sectors[0]);
+        let sectors = capacity(&transport).ok_or(BlockError::Config)?;
         let queue =
             VirtQueue::new(&mut transport, QUEUE, false, false).map_err(|_| BlockError::Ring)?;
         let wires = carve_wires(arena).map_err(|_| BlockError::Memory)?;
@@ -337,8 +334,22 @@ fn carve_wires(arena: &mut Arena<'static>) -> Result<NonNull<Wire>, ArenaFull> {
     Ok(NonNull::from(wires).cast())
 }
 
+/// Reads the size of the disk, in sectors.
+fn capacity(transport: &Transport) -> Option<u64> {
+    let words = transport.read_consistent(|| transport.read_config_space::<[u32; 2]>(0)).ok()?;
+    Some(u64::from(words[1]) << 32 | u64::from(words[0]))
+}
+
 impl BlockDevice<'static> for Disk {
     fn blocks(&self) -> u64 {
+        self.blocks
+    }
+
+    fn measure(&mut self) -> u64 {
+        // The same read succeeded when the disk was initialised.
+        if let Some(sectors) = capacity(&self.transport) {
+            self.blocks = sectors / SECTORS_PER_BLOCK;
+        }
         self.blocks
     }
 

@@ -23,6 +23,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 const BLOCK: usize = BLOCK_BYTES;
 
@@ -30,7 +31,8 @@ const BLOCK: usize = BLOCK_BYTES;
 #[derive(Debug)]
 pub struct DataDevice {
     pub(in crate::mount) file: File,
-    pub(in crate::mount) blocks: u64,
+    /// The largest size that was measured.
+    blocks: AtomicU64,
     cache: ReadaheadCache,
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
@@ -58,7 +60,7 @@ impl DataDevice {
     /// Opens the device, in the same mode as its other users on this host.
     pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
-        let blocks = count_blocks(&file)?;
+        let blocks = count_blocks(&file)?.into();
         let cache = ReadaheadCache::new()?;
         Ok(DataDevice {
             file,
@@ -93,11 +95,26 @@ impl DataDevice {
         DataDevice { write_behind: Some(write_behind), ..self }
     }
 
+    /// The size in blocks, as last measured.
+    pub(in crate::mount) fn blocks(&self) -> u64 {
+        self.blocks.load(Ordering::Relaxed)
+    }
+
+    /// Whether the device has at least `end` blocks. It may have grown since it was last measured.
+    fn reaches(&self, end: u64) -> bool {
+        if end > self.blocks()
+            && let Ok(blocks) = count_blocks(&self.file)
+        {
+            self.blocks.fetch_max(blocks, Ordering::Relaxed);
+        }
+        end <= self.blocks()
+    }
+
     /// The byte offset of `block`, if `bytes` from there are within the device.
     fn offset(&self, block: BlockNo, bytes: usize) -> Result<u64, IoError> {
         let count = bytes.div_ceil(BLOCK) as u64;
         let end = block.0.checked_add(count).ok_or(IoError::OutOfRange)?;
-        if end > self.blocks { Err(IoError::OutOfRange) } else { Ok(block.0 * BLOCK as u64) }
+        if self.reaches(end) { Ok(block.0 * BLOCK as u64) } else { Err(IoError::OutOfRange) }
     }
 
     fn read_blocks(&self, block: BlockNo, bytes: &mut [u8]) -> Result<(), IoError> {
@@ -128,7 +145,7 @@ impl DataDevice {
 
     /// Whether the extent is within the device.
     pub(in crate::mount) fn contains(&self, extent: &Extent) -> bool {
-        extent.end().0 <= self.blocks
+        self.reaches(extent.end().0)
     }
 
     /// The device offset and length of a transfer, if it is one contiguous range of blocks.
@@ -143,7 +160,7 @@ impl DataDevice {
 
     /// Loads chunks into the readahead cache.
     pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, epochs: Epochs) {
-        let chunks = chunks.start..chunks.end.min(self.blocks / CHUNK_BLOCKS);
+        let chunks = chunks.start..chunks.end.min(self.blocks() / CHUNK_BLOCKS);
         if self.is_overlaid(chunks.start * CHUNK_BLOCKS..chunks.end * CHUNK_BLOCKS) {
             return;
         }

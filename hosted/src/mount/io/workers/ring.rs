@@ -75,7 +75,7 @@ impl Ring {
 
     /// The thread's main loop. Calls `on_done` for each read, with whether it was read in full.
     pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Job, bool)) {
-        let opened = open_ring(&device.file, device.blocks, DEPTH as u32).zip(Waker::new().ok());
+        let opened = open_ring(&device.file, device.blocks(), DEPTH as u32).zip(Waker::new().ok());
         let Some(((mut ring, readiness), waker)) = opened else { return };
         self.queue().waker = Some(waker.clone());
         let mut in_flight = BTreeMap::new();

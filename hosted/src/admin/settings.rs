@@ -1,0 +1,274 @@
+//! Changes of a volume's settings while it is in use.
+//!
+//! # Invariants
+//!
+//! * A request names the settings that it replaces. After a lost answer or a change of the leader,
+//!   the settings are read and edited again, so nothing is applied twice.
+//! * The feature `settings` is requested only when every running server has shown that it knows it.
+//!   The leader checks the mounts.
+
+use super::connection::{self, AdminConnection, Target};
+use super::leader_status::client_infos;
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::device::{DeviceReader, RESCAN};
+use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::features;
+use crate::volume::servers::{self, SlotState};
+use outrider_core::format::features::INCOMPAT_SETTINGS;
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::{Slot, SlotRecord, State, parse};
+use outrider_core::format::settings::Settings;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::greeting::FEATURE_SETTINGS;
+use outrider_core::format::wire::message::{
+    ClientInfo, ClientRequest, NodeId, OBSTACLES_MAX, Obstacle, Reason, ServerAnswer,
+};
+use outrider_core::quorum::Leader;
+use outrider_hal::BLOCK_BYTES;
+use outrider_hosted::platform::memory::ScratchRegion;
+use outrider_hosted::sys::escape::plain;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// Timeout for the leader's answer. It waits up to 10 s for the other nodes.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The least time for which a change is repeated once a leader was reached.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Leases for which a first leader is awaited: enough for a failover.
+const LEADER_LEASES: u32 = 5;
+/// Pause before a repetition.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The result of a change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Changed {
+    /// The settings that the command found.
+    pub(crate) before: Settings,
+    /// The values that are now in effect.
+    pub(crate) after: Settings,
+}
+
+/// Computes the wanted settings from the current ones, or refuses.
+type Edit<'a> = dyn FnMut(&Settings) -> Result<Settings, Failure> + 'a;
+
+/// The reason why an attempt has ended without the change.
+enum Setback {
+    /// Another attempt may succeed.
+    Retry(String),
+    Final(Failure),
+}
+
+impl From<Failure> for Setback {
+    fn from(failure: Failure) -> Setback {
+        Setback::Final(failure)
+    }
+}
+
+/// Changes the settings of a served volume to what `edit` makes of them. `edit` may be called
+/// again, also on its own result.
+pub(crate) fn change(
+    target: &Target,
+    mut edit: impl FnMut(&Settings) -> Result<Settings, Failure>,
+) -> Result<Changed, Failure> {
+    target.check_served()?;
+    let reader = DeviceReader::open(&target.device)?;
+    let volume = reader.volume()?;
+    let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
+    let path = plain(target.mounted.as_ref().unwrap_or(&target.device).display());
+    let mut change = Change { reader: &reader, volume: &volume, path, before: None };
+    let began = Instant::now();
+    loop {
+        let why = match change.attempt(&mut edit) {
+            Ok(changed) => return Ok(changed),
+            Err(Setback::Final(failure)) => return Err(failure),
+            Err(Setback::Retry(why)) => why,
+        };
+        let patience = change.before.map_or(Duration::ZERO, |_| PATIENCE) + lease * LEADER_LEASES;
+        if began.elapsed() >= patience {
+            let name = reader.name();
+            return Err(Failure::new(format!(
+                "the leader of {name} did not confirm the change: {why}; see outrider status, then \
+                 repeat the command"
+            )));
+        }
+        sleep(PAUSE);
+    }
+}
+
+/// The records of the servers that have not been shut down.
+pub(crate) fn unstopped(reader: &DeviceReader, volume: &Super) -> Vec<SlotRecord> {
+    let record = |(slot, block)| parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()?;
+    let blocks = QuorumBlocks::read_or_zero(reader);
+    blocks.iter().filter_map(record).filter(|record| record.state != State::Stopped).collect()
+}
+
+/// A size in blocks, for a message.
+pub(crate) fn show_blocks(blocks: u64) -> String {
+    size::show(blocks.saturating_mul(BLOCK_BYTES as u64))
+}
+
+/// A change in progress.
+struct Change<'a> {
+    reader: &'a DeviceReader,
+    volume: &'a Super,
+    /// The mount point or the device.
+    path: String,
+    /// The settings according to the first leader that answered.
+    before: Option<Settings>,
+}
+
+impl Change<'_> {
+    fn attempt(&mut self, edit: &mut Edit<'_>) -> Result<Changed, Setback> {
+        let (reader, volume, name) = (self.reader, self.volume, self.reader.name());
+        let Some(leader) = connection::leader(reader, volume)? else {
+            if self.before.is_none() && unstopped(reader, volume).is_empty() {
+                return Err(Setback::Final(Failure::new(format!(
+                    "no server is running for {name}; start one with outrider server, then retry"
+                ))));
+            }
+            return Err(Setback::Retry("no server leads".to_owned()));
+        };
+        let verified =
+            connection::verify_leader(reader, volume, &leader).map_err(Setback::Retry)?;
+        let mut memory = ScratchRegion::default();
+        let connected = AdminConnection::connect(&mut memory, volume, &verified);
+        let mut connection = connected.map_err(Setback::Retry)?;
+        let told = current_settings(&mut connection).map_err(Setback::Retry)?;
+        let current = told.unwrap_or(*volume.settings());
+        let before = *self.before.get_or_insert(current);
+        let after = edit(&current)?;
+        if current.features & INCOMPAT_SETTINGS == 0 {
+            self.check_enabling(&after, &leader)?;
+        }
+        let take = |answer: &ServerAnswer<'_>| match answer {
+            ServerAnswer::Configure(list) => Some(list.iter().collect::<Vec<_>>()),
+            _ => None,
+        };
+        let request = ClientRequest::Configure(after);
+        let answer = connection.request_with_timeout(ANSWER_TIMEOUT, &request, take);
+        match answer.map_err(Setback::Retry)? {
+            Ok(obstacles) if obstacles.is_empty() => Ok(Changed { before, after }),
+            Ok(obstacles) => {
+                // Without host names, the client IDs still identify the mounts.
+                let infos = client_infos(&mut connection).unwrap_or_default();
+                Err(self.refusal(&obstacles, &infos).into())
+            }
+            Err(ErrorCode::Busy | ErrorCode::Stale) => {
+                Err(Setback::Retry("another change is in progress".to_owned()))
+            }
+            Err(ErrorCode::BadFeature) => Err(self.too_old(&[leader_slot(&leader)], &after).into()),
+            Err(error) => Err(Setback::Final(Failure::new(format!(
+                "the leader of {name} could not complete the change ({error}); see its log, then \
+                 repeat the command"
+            )))),
+        }
+    }
+
+    /// Checks a change of a volume that lacks the feature `settings`.
+    fn check_enabling(&self, wanted: &Settings, leader: &Leader) -> Result<(), Failure> {
+        let name = self.reader.name();
+        if wanted.features & INCOMPAT_SETTINGS == 0 {
+            return Err(Failure::new(format!(
+                "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
+                 settings {}, then repeat the command",
+                self.path
+            )));
+        }
+        let mut old = Vec::new();
+        for server in servers::watch(self.reader, self.volume, Some(leader_slot(leader)))? {
+            let at = self.volume.voter(server.slot.number());
+            let Some(at) = at.filter(|_| server.state == SlotState::Running) else { continue };
+            let knows = connection::supports(self.volume, at, FEATURE_SETTINGS).map_err(|why| {
+                let server = self.server(server.slot);
+                Failure::new(format!(
+                    "the version of {server} is unknown: {why}; make it reachable or stop it, then \
+                     repeat the command"
+                ))
+            })?;
+            old.extend((!knows).then_some(server.slot));
+        }
+        if old.is_empty() { Ok(()) } else { Err(self.too_old(&old, wanted)) }
+    }
+
+    fn too_old(&self, slots: &[Slot], wanted: &Settings) -> Failure {
+        let known = self.before.map_or(0, |before| before.features);
+        let (reason, detail) = (Reason::TOO_OLD, wanted.features & !known);
+        let obstacle = |slot: &Slot| Obstacle { node: NodeId::Voter(*slot), reason, detail };
+        self.refusal(&slots.iter().map(obstacle).collect::<Vec<_>>(), &[])
+    }
+
+    fn server(&self, slot: Slot) -> String {
+        let at = self.volume.voter(slot.number()).map(|at| format!(" at {at}"));
+        format!("the server of slot {slot}{}", at.unwrap_or_default())
+    }
+
+    /// The message that names each obstacle, and each remedy once.
+    fn refusal(&self, obstacles: &[Obstacle], infos: &[ClientInfo]) -> Failure {
+        let (mut problems, mut remedies) = (Vec::new(), Vec::new());
+        for obstacle in obstacles {
+            let node = match obstacle.node {
+                NodeId::Voter(slot) => self.server(slot),
+                NodeId::Client(client) => {
+                    let info = infos.iter().find(|info| info.client.get() == client.0);
+                    let text = |bytes| plain(String::from_utf8_lossy(bytes));
+                    let at = info.map(|it| format!(" ({}:{})", text(it.host()), text(it.at())));
+                    format!("client {client}{}", at.unwrap_or_default())
+                }
+            };
+            let (problem, remedy) = explain(obstacle);
+            problems.push(format!("{node} {problem}"));
+            if !remedies.contains(&remedy) {
+                remedies.push(remedy);
+            }
+        }
+        let more = if obstacles.len() == OBSTACLES_MAX { ", and perhaps others" } else { "" };
+        Failure::new(format!(
+            "{} was not changed: {}{more}; {}, then repeat the command",
+            self.reader.name(),
+            problems.join(", "),
+            remedies.join("; ")
+        ))
+    }
+}
+
+fn leader_slot(leader: &Leader) -> Slot {
+    Slot::new(leader.term.slot()).expect("the term is that of a verified quorum block")
+}
+
+/// The leader's settings; `None` if it is too old to have any.
+fn current_settings(connection: &mut AdminConnection<'_>) -> Result<Option<Settings>, String> {
+    // The first request completes the greeting.
+    connection.space()?;
+    if !connection.has(FEATURE_SETTINGS) {
+        return Ok(None);
+    }
+    connection.request(&ClientRequest::GetSettings, |answer| match answer {
+        ServerAnswer::GetSettings(settings) => Some(Some(*settings)),
+        _ => None,
+    })
+}
+
+/// What is wrong with the node, and the remedy.
+fn explain(obstacle: &Obstacle) -> (String, String) {
+    let detail = obstacle.detail;
+    match obstacle.reason {
+        Reason::NO_ANSWER => (
+            "has not answered".to_owned(),
+            "wait until outrider status shows it connected or evicted".to_owned(),
+        ),
+        Reason::TOO_OLD => (
+            format!("is too old for {}", features::names(detail).join(" and ")),
+            "upgrade and restart what is too old".to_owned(),
+        ),
+        Reason::SMALL_DEVICE => (
+            format!("sees only {} of the device", show_blocks(detail)),
+            format!("rescan the device there ({RESCAN})"),
+        ),
+        Reason::IO => {
+            (format!("cannot access block {detail}"), "see the system log of its host".to_owned())
+        }
+        Reason(other) => (format!("objects (reason {other})"), "see its log".to_owned()),
+    }
+}
