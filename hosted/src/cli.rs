@@ -4,6 +4,7 @@ mod changes;
 mod check;
 mod counters;
 mod df;
+mod enable;
 mod fenced;
 mod findings;
 mod ino_path;
@@ -19,6 +20,7 @@ mod print;
 mod probe;
 mod progress;
 mod repair;
+mod resize;
 mod salvage;
 mod scrub;
 pub(crate) mod server;
@@ -64,6 +66,8 @@ pub(crate) enum Command {
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
+    Enable(enable::Options),
+    Resize(resize::Options),
     Trim(trim::Options),
     Server(server::Options),
     Mount(mount::Options),
@@ -99,6 +103,8 @@ impl Command {
             Command::Repair(options) => Some(&mut options.device),
             Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
+            Command::Enable(options) => Some(&mut options.path),
+            Command::Resize(options) => Some(&mut options.path),
             Command::Server(options) => Some(&mut options.device),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
@@ -142,6 +148,8 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Salvage(options) => salvage::run(&options),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => tune::run(&options).map(|()| 0),
+        Command::Enable(options) => enable::run(&options).map(|()| 0),
+        Command::Resize(options) => resize::run(&options).map(|()| 0),
         Command::Server(options) => server::run(&options),
         Command::Mount(options) => mount::run(&options),
         Command::Umount(options) => umount::run(&options).map(|()| 0),

@@ -126,8 +126,8 @@ class Volume:
         demand(data[32:48] == b"Outrider volume\n", "no signature")
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
-        # Bit 4: journals. Bit 6: parity blocks, and mirrors of nodes and roots.
-        demand(incompat & ~0x151 == 0, f"unknown features {incompat:#x}")
+        # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
+        demand(incompat & ~0x171 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -161,8 +161,7 @@ class Volume:
     def begin(self):
         found = self.read_super(16)
         self.fsid, self.blocks = found["fsid"], found["blocks"]
-        spare = self.read_super(self.blocks - 1)
-        demand(spare["rest"] == found["rest"], "the spare super block differs")
+        self.has_settings = struct.unpack_from("<Q", found["rest"], 144 - 32)[0] & 0x20
         self.seed, self.name_key = found["crc_seed"], found["name_key"]
         self.rings = [64]
         if found["mirror_ring"]:
@@ -171,13 +170,24 @@ class Volume:
         self.node_blocks = len(self.rings)
         return found
 
+    def settings(self, data, offset):
+        """The size that a record of settings gives the volume."""
+        if not any(data[offset:offset + 40]):
+            return self.blocks
+        _, _, blocks, _, _, voters, zero = struct.unpack_from("<QQQQIB3s", data, offset)
+        demand(self.has_settings, "settings without the feature")
+        demand(16384 <= blocks <= 1 << 52 and 0 < voters < 128 and not any(zero), "settings")
+        return max(blocks, self.blocks)
+
     # Quorum blocks.
 
     def read_quorum(self, slot):
         """The state of a quorum block, or None if it is blank."""
         seq, data = self.open(32 + slot, b"ORqu")
         demand(data[148] <= 3, f"slot {slot}: flags")
-        demand(not any(data[149:152]) and not any(data[160:]), f"slot {slot}: reserved bytes")
+        demand(not any(data[149:152]) and not any(data[376:]), f"slot {slot}: reserved bytes")
+        self.settings(data, 160)
+        demand(any(data[160:200]) or not any(data[200:]), f"slot {slot}: fields without settings")
         confirmed_term, = struct.unpack_from("<Q", data, 152)
         term, held, highest, _, _, lease, _ = struct.unpack_from("<QQQQQII", data, 32)
         port, state, number = struct.unpack_from("<HBB", data, 144)
@@ -202,13 +212,13 @@ class Volume:
 
     # Roots.
 
-    def tree(self, data, offset):
+    def tree(self, data, offset, size):
         blkno, seq, height, zero = struct.unpack_from("<QQB7s", data, offset)
         demand(not any(zero) and height <= 6, "root: a tree's reference")
         if height == 0:
             demand(blkno == seq == 0, "root: an empty tree with a node")
         else:
-            demand(FIRST <= blkno < self.blocks - 1, "root: a tree outside")
+            demand(FIRST <= blkno < size - 1, "root: a tree outside")
         return blkno, seq, height
 
     def read_root(self, ring, at):
@@ -217,11 +227,12 @@ class Volume:
             commit, data = self.open(ring + at, b"ORrt")
             term, _, _, _, _, _, free_blocks, cursor = struct.unpack_from("<8Q", data, 32)
             demand(at == 2 * ((term >> 8) % 32) + commit % 2, "root: in another's place")
-            demand(not any(data[1640:]), "root: reserved bytes")
-            demand(free_blocks <= self.blocks and cursor <= self.blocks, "root: a count")
+            demand(not any(data[1680:]), "root: reserved bytes")
+            size = self.settings(data, 1640)
+            demand(free_blocks <= size and cursor <= size, "root: a count")
             names = ["free_by_block", "free_by_length", "manifest", "clients", "loans",
                      "open_seqs", "freed", "quarantine"]
-            trees = {name: self.tree(data, 96 + 24 * i) for i, name in enumerate(names)}
+            trees = {name: self.tree(data, 96 + 24 * i, size) for i, name in enumerate(names)}
             levels = list(struct.unpack_from("<10Q", data, 288))
             takeover = [start for start in struct.unpack_from("<31Q", data, 368) if start]
             takeover = [(start, 48 * self.node_blocks) for start in takeover]
@@ -229,14 +240,14 @@ class Volume:
             while reserve and reserve[-1] == (0, 0):
                 reserve.pop()
             for start, blocks in takeover + reserve:
-                demand(blocks and FIRST <= start and start + blocks <= self.blocks - 1,
+                demand(blocks and FIRST <= start and start + blocks <= size - 1,
                        "root: a reserve outside")
             for one, other in zip(reserve, reserve[1:]):
                 demand(sum(one) <= other[0], "root: reserves overlap")
         except Wrong:
             return None
         return {"term": term, "commit": commit, "free_blocks": free_blocks, "trees": trees,
-                "levels": levels, "takeover": takeover, "reserve": reserve}
+                "levels": levels, "takeover": takeover, "reserve": reserve, "blocks": size}
 
     # Btrees.
 
@@ -651,6 +662,10 @@ def summary(path, with_tree):
     roots = [root for root in roots if root]
     demand(roots, "no valid root")
     root = max(roots, key=lambda root: (root["term"], root["commit"]))
+    volume.blocks = root["blocks"]
+    demand(volume.blocks <= volume.device_blocks, "the volume has outgrown the device")
+    spare = volume.read_super(volume.blocks - 1)
+    demand(spare["rest"] == found["rest"], "the spare super block differs")
     for start, blocks in root["takeover"] + root["reserve"]:
         volume.claim(start, blocks, "a reserve")
     counts = volume.read_trees(root)
@@ -668,7 +683,7 @@ def summary(path, with_tree):
     demand(leaked == 0, f"{leaked} blocks are nowhere")
     told = {
         "fsid": f"{found['fsid']:016x}", "uuid": found["uuid"], "label": found["label"],
-        "blocks": found["blocks"], "voters": len(found["voters"]),
+        "blocks": volume.blocks, "voters": len(found["voters"]),
         "quorum_blank": voted.count(None), "term": root["term"], "commit": root["commit"],
         "free_blocks": root["free_blocks"], "trees": counts,
         "items": sum(1 for value in items.values() if value is not None),

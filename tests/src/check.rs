@@ -15,6 +15,7 @@ pub mod image;
 pub mod late_writes;
 pub mod leaders;
 pub mod readers;
+pub mod settings;
 pub mod volume;
 
 pub use crate::sim::world::checker::{Checker, Violation};

@@ -8,6 +8,7 @@
 
 pub mod chaos;
 pub mod coherence;
+mod configurer;
 pub mod copies;
 pub mod counter;
 pub mod full;
@@ -60,6 +61,7 @@ pub const ALL: &[Scenario] = &[
     chaos::SCENARIO,
     readers::SCENARIO,
     mount::SCENARIO,
+    mount::growth::SCENARIO,
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,

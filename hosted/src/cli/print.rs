@@ -26,9 +26,10 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{self, Slot, State};
 use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, FreedKey, Length, LoanKey, OpenSeq, OpenSeqKey,
-    QuarantineKey, extent, list,
+    OwnerKind, QuarantineKey, extent, list,
 };
 use outrider_core::format::root::{Root, RootBlock};
+use outrider_core::format::settings::Settings;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
@@ -187,7 +188,7 @@ impl Volume {
             "features": {
                 "compat": fields.compat.get(),
                 "ro_compat": fields.ro_compat.get(),
-                "incompat": fields.incompat.get(),
+                "incompat": self.super_block.settings().features,
             },
             "limits": {
                 "clients": limits.clients.get(),
@@ -224,6 +225,8 @@ impl Volume {
                 "leaving": record.leaving,
                 "lease_ms": record.lease_ms,
                 "config_gen": record.config_gen,
+                "settings": record.published.map(|published| show_settings(&published.settings)),
+                "device_blocks": record.published.and_then(|published| published.device_blocks),
                 "confirmed": record.confirmed.1.0,
                 "confirmed_term": record.confirmed.0.to_string(),
                 "endpoint": record.endpoint.map(|at| at.to_string()),
@@ -277,7 +280,11 @@ impl Volume {
         })?;
         let quarantine = self.lists(&fields.quarantine, 8, |key| {
             let key = whole::<QuarantineKey>(key)?;
-            let owner = if key.kind == 1 { "round" } else { "client" };
+            let owner = match OwnerKind::parse(key.kind)? {
+                OwnerKind::Round => "round",
+                OwnerKind::Client => "client",
+                OwnerKind::Spare => "spare",
+            };
             Ok(json!({ owner: key.owner.get() }))
         })?;
         let rounds = root.term().round() + 1..;
@@ -363,6 +370,18 @@ const fn state(state: State) -> &'static str {
     }
 }
 
+fn show_settings(settings: &Settings) -> Value {
+    let Settings { sequence, generation, blocks, features, switches, voters } = *settings;
+    json!({
+        "sequence": sequence,
+        "generation": generation,
+        "blocks": blocks,
+        "features": features,
+        "switches": switches,
+        "voters": voters,
+    })
+}
+
 fn show_root(root: &Root) -> Value {
     let RootBlock { next_client, next_ino, next_seq, next_run, next_job, .. } = *root.fields();
     let fields = root.fields();
@@ -389,6 +408,7 @@ fn show_root(root: &Root) -> Value {
         "newest": null,
         "term": root.term().to_string(),
         "commit": root.commit().0,
+        "settings": root.settings().as_ref().map(show_settings),
         "free_blocks": fields.free_blocks.get(),
         "next_client": next_client.get(),
         "next_ino": next_ino.get(),

@@ -4,12 +4,25 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::region::Region;
 use outrider_core::arena::Arena;
 use outrider_core::check::{Check, Finding, Id};
+use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::super_block::Super;
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_hal::{BlockOp, BlockRequest, Completion, Instant};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant};
 
 /// Number of steps after which a check counts as hung.
 const STEPS_MAX: u64 = 1 << 24;
+
+/// The super block with the settings that the image has.
+#[must_use]
+pub fn amended(image: &DiskImage, volume: &Super) -> Super {
+    let mut read = |blkno: BlockNo, block: &mut Block| {
+        block.0 = image.block(blkno.0).0;
+        true
+    };
+    let mut buffer = Block::ZERO;
+    let settings = find_settings(volume, image.blocks(), Roots::All, &mut buffer, &mut read);
+    volume.with_settings(settings.as_ref())
+}
 
 /// Checks an image, all of it.
 ///
@@ -18,6 +31,7 @@ const STEPS_MAX: u64 = 1 << 24;
 /// When the check hangs.
 #[must_use]
 pub fn check(image: &DiskImage, volume: &Super) -> Vec<Finding> {
+    let volume = &amended(image, volume);
     let mut measure = Arena::measuring();
     drop(Check::carve(&mut measure, volume));
     let mut region = Region::new(measure.bytes_used());

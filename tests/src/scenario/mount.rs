@@ -52,6 +52,7 @@ use users::{Log, MountChecker, Users};
 use vanishing::CompactionCrashes;
 
 pub mod applications;
+pub mod growth;
 pub mod readers;
 pub mod reloads;
 pub mod users;
@@ -115,7 +116,18 @@ pub fn without_faults(seed: u64) -> World {
     populate(World::fault_free(seed, image), seed, volume, true)
 }
 
-fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
+fn populate(world: World, seed: u64, volume: Super, strict: bool) -> World {
+    populate_with(world, seed, volume, strict, None)
+}
+
+/// Adds the hosts, the checkers and the workloads, and `extra` beside them.
+fn populate_with(
+    mut world: World,
+    seed: u64,
+    volume: Super,
+    strict: bool,
+    extra: Option<Box<dyn Workload>>,
+) -> World {
     let recalls = !strict && Rng::new(seed).fork("space").below(2) == 0;
     for host in 0..SERVERS {
         world.add_host("server", ServerProgram { recalls, ..ServerProgram::new(host, volume) });
@@ -168,6 +180,8 @@ fn populate(mut world: World, seed: u64, volume: Super, strict: bool) -> World {
         let keepers = Keepers::new(&mut world, SERVERS, MOUNTS, faults);
         workloads.members.push((Box::new(keepers), Time(0)));
     }
+    let mut workloads = workloads;
+    workloads.members.extend(extra.map(|extra| (extra, Time(0))));
     match strict {
         true => world.set_workload(workloads),
         false => {

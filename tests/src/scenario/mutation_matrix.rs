@@ -138,13 +138,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
         | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::NO_FAULTS)),
-        Mutant::FieldsBeforeBit => (None, Detector::Test("fields_before_bit_caught")),
-        Mutant::UnknownRootIsTorn => (None, Detector::Test("unknown_root_is_torn_caught")),
-        Mutant::GrowBeforeAllSee => (None, Detector::Test("grow_before_all_see_caught")),
-        Mutant::BoundRaisedLate => (None, Detector::Test("bound_raised_late_caught")),
-        Mutant::SpareBeforeCommit => (None, Detector::Test("spare_before_commit_caught")),
-        Mutant::OldSpareFreed => (None, Detector::Test("old_spare_freed_caught")),
-        Mutant::SmallVoterLeads => (None, Detector::Test("small_voter_leads_caught")),
+        Mutant::FieldsBeforeBit => (None, Detector::Script(scripted::settings::ENABLED)),
+        Mutant::UnknownRootIsTorn => (None, Detector::Script(scripted::settings::UNKNOWN_ROOT)),
+        Mutant::GrowBeforeAllSee => (None, Detector::Script(scripted::settings::RESCANS)),
+        Mutant::BoundRaisedLate => (None, Detector::Script(scripted::settings::FULL)),
+        Mutant::SpareBeforeCommit => (None, Detector::Script(scripted::settings::RESCANS)),
+        Mutant::OldSpareFreed => (None, Detector::Script(scripted::settings::RESCANS)),
+        Mutant::SmallVoterLeads => (None, Detector::Script(scripted::settings::OLD_SIZE)),
         Mutant::MergeSpaceUnowned => (server(20), Detector::Script(scripted::LOCAL_COMPACTION)),
         Mutant::PinIgnored => {
             (Some((&readers::SCENARIO, 20)), Detector::Script(scripted::READ_WHILE_WRITTEN))

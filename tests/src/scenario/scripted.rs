@@ -18,6 +18,7 @@ mod pages;
 pub mod reloads;
 pub mod reservations;
 pub mod retained;
+pub mod settings;
 
 use crate::check::Violation;
 use crate::scenario::{leader, readers, register, server};
@@ -106,6 +107,12 @@ pub const ALL: &[Script] = &[
     reloads::KEEPS_ORPHANS,
     reloads::KEEPS_FILE_LOCKS,
     reloads::KEEPS_KERNEL_CACHE,
+    settings::RESCANS,
+    settings::FULL,
+    settings::OLD_SIZE,
+    settings::ENABLED,
+    settings::UNKNOWN_ROOT,
+    settings::POWER_CUTS,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,
     bad_blocks::TREES_HEALED,

@@ -11,6 +11,7 @@ pub(crate) mod mount_helpers;
 pub(crate) mod named_volume;
 pub(crate) mod odd_names;
 pub(crate) mod offline;
+pub(crate) mod online;
 pub(crate) mod remount;
 pub(crate) mod repair;
 pub(crate) mod server;

@@ -7,6 +7,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::cli::online;
 use crate::failure::journals::has_journal;
 use crate::posix::acls::{ACCESS, shared_with_1234};
 use crate::posix::chattr::chattr;
@@ -195,6 +196,37 @@ fn corrupt_old_volumes_are_repaired() {
         let (mount, at) = volume.mount_with("at", "snapshot");
         assert_original_contents(&at);
         mount.stop();
+    }
+}
+
+#[test]
+fn old_volumes_grow_in_use() {
+    let _alone = VOLUME.lock();
+    for features in [None, Some("acls,journals")] {
+        let Some(volume) = unpacked("at-rest.xz") else { return };
+        features.into_iter().for_each(|features| outrider(&volume, &["tune", "-O", features]));
+        let mut server = volume.serve();
+        let (mount, at) = volume.mount("old");
+        let bytes = fs::metadata(volume.device()).unwrap().len();
+        online::grow_device(&volume, 2 * bytes);
+        let refusal = online::outrider(&at, &["resize", "PATH"], 1);
+        assert!(refusal.contains("outrider enable settings"), "{refusal}");
+        assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains(": enabled"));
+        assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains("already"));
+        online::outrider(&at, &["enable", "journals", "PATH"], 0);
+        assert!(online::outrider(&at, &["resize", "PATH"], 0).contains("grown"));
+        assert_original_contents(&at);
+        let (later, there) = volume.mount("later");
+        assert!(has_journal(&volume, &there));
+        fs::write(at.join("large"), vec![7; bytes as usize]).unwrap();
+        assert!(fs::read(there.join("large")).unwrap() == vec![7; bytes as usize]);
+        later.stop();
+        mount.stop();
+        server.stop();
+        volume.check();
+        // The mirror ring may lie in the new space.
+        outrider(&volume, &["tune", "-O", "redundancy"]);
+        volume.check();
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod chaos;
 pub(crate) mod debug_trace;
 pub(crate) mod feed_stability;
 pub(crate) mod full_volume;
+pub(crate) mod growth;
 pub(crate) mod leaving;
 pub(crate) mod mount;
 pub(crate) mod mount_ops;

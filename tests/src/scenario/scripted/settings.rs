@@ -1,0 +1,390 @@
+//! Scripts in which a volume grows or gets a feature while it is in use.
+
+use super::calls::{File, begin, call, create_named, outcome};
+use super::journals::stage::{Fixture, OTHER, WRITER};
+use super::{Script, run};
+use crate::check::Violation;
+use crate::check::image::{amended, check};
+use crate::check::settings::SettingsChecker;
+use crate::fixtures::journals::newest_root;
+use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
+use crate::scenario::leader;
+use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_for, volume};
+use crate::sim::disk::recording::Step;
+use crate::sim::disk_image::DiskImage;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::check::Id;
+use outrider_core::client::mount::{Mount, MountLimits, MountState, Refusal};
+use outrider_core::client::op::{FallocateMode, Op, OpError};
+use outrider_core::format::features::{INCOMPAT_JOURNALS, INCOMPAT_SETTINGS};
+use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
+use outrider_core::format::root::Root;
+use outrider_core::format::settings::{Settings, SettingsRecord};
+use outrider_core::format::wire::message::{NodeId, Obstacle, Reason};
+use outrider_core::format::{BLOCK_BYTES, Block};
+use outrider_core::quorum::{self, Role};
+use outrider_core::server::{Server, ServerLimits};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+const SERVERS: [HostId; 2] = [HostId(0), HostId(1)];
+/// The size of the device. The hosts see only [`BLOCKS`] at first.
+const LARGE: u64 = 2 * BLOCKS;
+/// The smallest grow of a full volume.
+const STEP: u64 = 4096;
+const GROW: Wanted = Wanted { blocks: LARGE, features: 0 };
+const ENABLE: Wanted = Wanted { blocks: 0, features: INCOMPAT_SETTINGS };
+
+/// A new volume on a larger device.
+fn image(is_redundant: bool) -> DiskImage {
+    let (mut image, _) = formatted_for(if is_redundant { 0 } else { 3 }, WRITER.0, BLOCKS);
+    image.grow(LARGE - BLOCKS);
+    image
+}
+
+/// The same, without any feature.
+fn image_without_features() -> DiskImage {
+    let mut image = image(false);
+    let plain = volume(&image).expect("it was just made").with_features(0);
+    for blkno in [SUPER_BLKNO, spare_blkno(BLOCKS)] {
+        let mut block = Block::ZERO;
+        plain.seal(&mut block, blkno);
+        image.write(blkno.0, Rc::new(block));
+    }
+    image
+}
+
+/// Two servers, two mounts if `has_mounts`, and an operator.
+struct Cluster {
+    stage: Fixture,
+    operator: HostId,
+}
+
+impl Cluster {
+    fn start(image: DiskImage, has_mounts: bool) -> Result<Cluster, Violation> {
+        let volume = volume(&image).expect("the super block is never torn");
+        let checker = SettingsChecker::new(amended(&image, &volume), [LARGE]);
+        let mut world = World::fault_free(45, image);
+        let limits = ServerLimits::for_clients(8);
+        for HostId(me) in SERVERS {
+            world.add_host("server", ServerProgram { limits, ..ServerProgram::new(me, volume) });
+        }
+        for _ in 0..2 * u8::from(has_mounts) {
+            world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
+        }
+        let operator = world.add_host("operator", ConfigurerProgram(volume));
+        world.add_checker(checker);
+        let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+        match has_mounts {
+            true => stage.boot()?,
+            false => stage.world.hosts().for_each(|host| stage.world.boot(host)),
+        }
+        Ok(Cluster { stage, operator })
+    }
+
+    /// Starts with all hosts seeing the old size.
+    fn before_rescan(image: DiskImage) -> Result<Cluster, Violation> {
+        let mut cluster = Cluster::start(image, true)?;
+        cluster.rescan(BLOCKS, None);
+        run(&mut cluster.stage.world, SECOND)?;
+        Ok(cluster)
+    }
+
+    fn rescan(&mut self, blocks: u64, except: Option<HostId>) {
+        let world = &mut self.stage.world;
+        world
+            .hosts()
+            .filter(|host| Some(*host) != except)
+            .for_each(|it| world.show_blocks(it, blocks));
+    }
+
+    fn ask(&mut self, wanted: Wanted) {
+        self.stage.world.with(self.operator, |at: &mut Configurer, _| at.ask(wanted));
+    }
+
+    fn answer(&mut self) -> Result<Vec<Obstacle>, Violation> {
+        let operator = self.operator;
+        let answer = |world: &World| world.guest::<Configurer>(operator)?.obstacles.clone();
+        self.stage.until("the change is answered", |world| answer(world).is_some())?;
+        Ok(answer(&self.stage.world).unwrap_or_default())
+    }
+
+    /// Requires that the change is made.
+    fn change(&mut self, wanted: Wanted) -> Result<(), Violation> {
+        self.ask(wanted);
+        let obstacles = self.answer()?;
+        self.stage.require(&format!("nothing prevents it: {obstacles:?}"), obstacles.is_empty())
+    }
+
+    /// Requires that only this node prevents the change, and that nothing has changed.
+    fn refused(&mut self, node: NodeId, reason: Reason, detail: u64) -> Result<(), Violation> {
+        self.ask(GROW);
+        let (found, wanted) = (self.answer()?, [Obstacle { node, reason, detail }]);
+        self.stage.require(&format!("{found:?} is {wanted:?}"), found == wanted)?;
+        self.stage.require("the size is unchanged", self.stored().blocks == BLOCKS)
+    }
+
+    /// The settings on the device.
+    fn stored(&self) -> Settings {
+        let image = self.stage.world.disk().image();
+        *amended(&image, &volume(&image).expect("it is valid")).settings()
+    }
+
+    fn mount(&self, host: HostId) -> &Mount<'static> {
+        &self.stage.world.guest::<Platform>(host).expect("it runs").mount
+    }
+
+    fn follower(&self) -> HostId {
+        HostId(1 - self.stage.leader().0)
+    }
+
+    /// Checks the files and the volume.
+    fn audit(&mut self) -> Result<(), Violation> {
+        let image = self.stage.world.disk().image();
+        self.stage.volume = volume(&image).expect("it is valid");
+        self.stage.audit()?;
+        self.stage.world.settle(MINUTE)
+    }
+}
+
+fn server(world: &World, host: HostId) -> Option<&Server<'static>> {
+    world.guest(host)
+}
+
+fn slot(host: HostId) -> NodeId {
+    NodeId::Voter(outrider_core::format::quorum::Slot::ALL[usize::from(host.0)])
+}
+
+/// A volume grows only when the last host has seen the new size.
+pub const RESCANS: Script = Script { name: "a volume grows after the last rescan", run: rescans };
+
+fn rescans() -> Result<(), Violation> {
+    let mut cluster = Cluster::before_rescan(image(true))?;
+    cluster.stage.sync("before")?;
+    let other = NodeId::Client(cluster.mount(OTHER).client().expect("it is mounted"));
+    let (leader, follower) = (cluster.stage.leader(), cluster.follower());
+    for (host, node) in [(OTHER, other), (follower, slot(follower)), (leader, slot(leader))] {
+        cluster.rescan(LARGE, None);
+        cluster.stage.world.show_blocks(host, BLOCKS);
+        run(&mut cluster.stage.world, SECOND * 2)?;
+        cluster.refused(node, Reason::SMALL_DEVICE, BLOCKS)?;
+    }
+    cluster.rescan(LARGE, None);
+    cluster.stage.world.disk_mut().make_unreadable(spare_blkno(LARGE), true);
+    cluster.refused(slot(leader), Reason::IO, LARGE - 1)?;
+    cluster.stage.world.disk_mut().make_unreadable(spare_blkno(LARGE), false);
+    cluster.rescan(BLOCKS, None);
+    run(&mut cluster.stage.world, SECOND * 2)?;
+    cluster.rescan(LARGE, None);
+    let began = cluster.stage.world.now();
+    cluster.change(GROW)?;
+    let took = cluster.stage.world.now().since(began);
+    cluster.stage.require(&format!("a grow takes less than 1 s, not {took:?}"), took < SECOND)?;
+    let grown = cluster.stored();
+    cluster.change(GROW)?;
+    cluster.stage.require("a repetition changes nothing", cluster.stored() == grown)?;
+    cluster.stage.require("the mounts follow", *cluster.mount(OTHER).settings() == grown)?;
+    cluster.stage.sync("after")?;
+    cluster.audit()
+}
+
+/// A full volume grows while a mount asks for space.
+pub const FULL: Script = Script { name: "a full volume grows", run: full };
+
+/// Begins to preallocate `blocks` blocks of the file, from block `at` on.
+fn allocate(world: &mut World, File { host, ino, handle }: File, at: u64, blocks: u64) -> u64 {
+    let (at, len) = (at * BLOCK_BYTES as u64, blocks * BLOCK_BYTES as u64);
+    begin(world, host, Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate })
+}
+
+fn full() -> Result<(), Violation> {
+    let mut cluster = Cluster::before_rescan(image(true))?;
+    let (file, mut end) = (create_named(&mut cluster.stage.world, WRITER, "large")?, 0);
+    cluster.rescan(LARGE, None);
+    for blocks in (1..=4).map(|nth| BLOCKS + nth * STEP) {
+        let world = &mut cluster.stage.world;
+        let id = allocate(world, file, end, LARGE);
+        let filled = outcome(world, WRITER, id, MINUTE)?;
+        cluster
+            .stage
+            .require("the volume is full", matches!(filled, Some(Err(OpError::NoSpace))))?;
+        end += LARGE;
+        cluster.ask(Wanted { blocks, features: 0 });
+        // The loan may join the commit of the grow.
+        let leader = cluster.stage.leader();
+        let has_grown = |it: &Server<'_>| it.store().volume().blocks() == blocks;
+        cluster.stage.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
+        let world = &mut cluster.stage.world;
+        let id = allocate(world, file, end, STEP / 2);
+        let allocated = outcome(world, WRITER, id, MINUTE)?;
+        cluster.stage.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
+        let obstacles = cluster.answer()?;
+        cluster.stage.require("the grow is answered", obstacles.is_empty())?;
+    }
+    cluster.stage.sync("after")?;
+    call(&mut cluster.stage.world, WRITER, Op::Release { ino: file.ino, handle: file.handle })?;
+    let violations = [WRITER, OTHER].map(|host| cluster.mount(host).counters().violations);
+    cluster.stage.require("no mount rejects a message", violations == [0; 2])?;
+    cluster.audit()
+}
+
+/// A server and a mount were away during a grow, and come back with the old size.
+pub const OLD_SIZE: Script = Script { name: "hosts return with the old size", run: old_size };
+
+fn old_size() -> Result<(), Violation> {
+    // The server learns the size from a quorum block, or only from the root.
+    for is_published in [true, false] {
+        let mut cluster = Cluster::before_rescan(image(is_published))?;
+        cluster.stage.sync("before")?;
+        let (first, small) = (cluster.stage.leader(), cluster.follower());
+        cluster.stage.world.crash(small);
+        cluster.stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
+        cluster.stage.await_state(OTHER, MountState::Left)?;
+        cluster.stage.world.crash(OTHER);
+        cluster.rescan(LARGE, Some(small));
+        cluster.stage.world.show_blocks(OTHER, BLOCKS);
+        if is_published {
+            cluster.change(GROW)?;
+        } else {
+            cluster.ask(GROW);
+            let is_durable = |it: &Server<'_>| it.store().root().and_then(Root::settings).is_some();
+            cluster
+                .stage
+                .until("it commits", |world| server(world, first).is_some_and(is_durable))?;
+        }
+        cluster.stage.world.crash(first);
+        cluster.stage.world.boot(small);
+        run(&mut cluster.stage.world, SECOND * 8)?;
+        let role = server(&cluster.stage.world, small).map(|it| it.voter().role());
+        cluster.stage.require("the server stands by", role == Some(Role::Following))?;
+        cluster.stage.world.show_blocks(small, LARGE);
+        cluster.stage.until("it leads after a rescan", |world| leader(world) == Some(small))?;
+        cluster.stage.world.boot(OTHER);
+        cluster.stage.await_state(OTHER, MountState::Refused)?;
+        let refusal = Refusal::SmallDevice { volume: LARGE, device: BLOCKS };
+        cluster
+            .stage
+            .require("the mount says why", cluster.mount(OTHER).refusal() == Some(refusal))?;
+        run(&mut cluster.stage.world, SECOND)?;
+        cluster.stage.world.crash(OTHER);
+        cluster.rescan(LARGE, None);
+        cluster.stage.boot()?;
+        cluster.audit()?;
+    }
+    Ok(())
+}
+
+/// A volume without features gets the settings, journals and a new size while it is in use.
+pub const ENABLED: Script = Script { name: "features are enabled in use", run: enabled };
+
+fn enabled() -> Result<(), Violation> {
+    let mut cluster = Cluster::before_rescan(image_without_features())?;
+    cluster.stage.sync("before")?;
+    let first = cluster.stage.leader();
+    cluster.change(ENABLE)?;
+    cluster.change(Wanted { blocks: 0, features: INCOMPAT_JOURNALS })?;
+    cluster.rescan(LARGE, None);
+    cluster.change(GROW)?;
+    let stored = cluster.stored();
+    let wanted = (INCOMPAT_SETTINGS | INCOMPAT_JOURNALS, LARGE);
+    cluster.stage.require("all is stored", (stored.features, stored.blocks) == wanted)?;
+    cluster.stage.require("the leader has stayed", cluster.stage.leader() == first)?;
+    // The follower has not read the new super block.
+    cluster.stage.world.crash(first);
+    cluster.stage.sync("after")?;
+    cluster.audit()
+}
+
+/// The newest root is of a later version, and no quorum block shows its commit.
+pub const UNKNOWN_ROOT: Script =
+    Script { name: "the newest root has an unknown feature", run: unknown_root };
+
+fn unknown_root() -> Result<(), Violation> {
+    let (mut image, unknown) = (image(false), 1 << 60);
+    let volume = volume(&image).expect("it was just made");
+    let root = newest_root(&image, &volume).expect("mkfs writes one");
+    let (mut fields, mut block) = (*root.fields(), Block::ZERO);
+    let features = volume.settings().features | unknown;
+    let settings = Settings { sequence: 1, features, ..*volume.settings() };
+    (fields.settings, fields.reserved_end[100]) = (SettingsRecord::new(Some(&settings)), 1);
+    let blkno = Root::seal(&fields, &volume.volume(), root.commit().next(), &mut block);
+    image.write(blkno.0, Rc::new(block));
+    let Cluster { mut stage, .. } = Cluster::start(image, false)?;
+    let refused = Role::Refused(quorum::Refusal::UnknownFeatures(unknown));
+    stage.until("both servers are refused", |world| {
+        SERVERS
+            .iter()
+            .all(|host| server(world, *host).is_some_and(|it| it.voter().role() == refused))
+    })?;
+    let newest = newest_root(&stage.world.disk().image(), &volume).map(|root| root.blkno());
+    stage.require("no root is written", newest == Some(blkno))
+}
+
+/// The power fails at each write of each change, and the change is repeated.
+pub const POWER_CUTS: Script =
+    Script { name: "the power fails in a change of the settings", run: power_cuts };
+
+fn power_cuts() -> Result<(), Violation> {
+    let journals = Wanted { blocks: 0, features: INCOMPAT_JOURNALS };
+    let old = cut_each_write(image_without_features(), ENABLE)?;
+    cut_each_write(cut_each_write(old, journals)?, GROW)?;
+    cut_each_write(image(true), GROW).map(drop)
+}
+
+/// Returns the device after the uninterrupted change.
+fn cut_each_write(image: DiskImage, wanted: Wanted) -> Result<DiskImage, Violation> {
+    let mut cluster = Cluster::start(image, false)?;
+    let operator = cluster.operator;
+    cluster.stage.until("a server leads", |world| leader(world).is_some())?;
+    run(&mut cluster.stage.world, SECOND * 2)?;
+    let before = cluster.stored();
+    cluster.stage.world.disk_mut().record();
+    cluster.change(wanted)?;
+    let after = cluster.stored();
+    let recording = cluster.stage.world.disk_mut().take_recording().expect("it was recording");
+    let (mut all, mut flushed) = (recording.start().clone(), recording.start().clone());
+    let mut unflushed = BTreeMap::new();
+    for step in recording.steps() {
+        match step {
+            Step::Write { id, blkno, data, .. } => {
+                // This write lands with all that precede it, or only with those that are flushed.
+                let mut alone = flushed.clone();
+                [&mut all, &mut alone].into_iter().for_each(|it| it.write(*blkno, Rc::clone(data)));
+                recover(all.clone(), wanted, [before, after])?;
+                if !unflushed.is_empty() {
+                    recover(alone, wanted, [before, after])?;
+                }
+                unflushed.insert(*id, (*blkno, data));
+            }
+            Step::Flushed { covers } => {
+                let covered = covers.iter().filter_map(|id| unflushed.remove(id));
+                covered.for_each(|(blkno, data)| flushed.write(blkno, Rc::clone(data)));
+            }
+            Step::Mark(_) => {}
+        }
+    }
+    cluster.stage.world.crash(operator);
+    let durable = cluster.stage.world.disk().durable().clone();
+    let stored = *amended(&durable, &volume(&durable).expect("it is valid")).settings();
+    cluster.stage.require("an answered change is durable", stored == after && after != before)?;
+    Ok(durable)
+}
+
+/// Requires that the device has the old or the new settings, and that a repetition completes them.
+fn recover(image: DiskImage, wanted: Wanted, either: [Settings; 2]) -> Result<(), Violation> {
+    let stored = volume(&image).expect("the super block is never torn");
+    let found = *amended(&image, &stored).settings();
+    // The spare is written before the super block, and after a grow.
+    let wrong =
+        check(&image, &stored).into_iter().find(|it| !matches!(it.id, Id::Spare | Id::RootCopy));
+    let mut cluster = Cluster::start(image, false)?;
+    cluster.stage.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())?;
+    let is_whole = either.iter().any(|settings| settings.has_same_values(&found));
+    cluster.stage.require(&format!("{found:?} is old or new"), is_whole)?;
+    cluster.change(wanted)?;
+    cluster.stage.require("it is complete", cluster.stored().has_same_values(&either[1]))?;
+    cluster.audit()
+}
