@@ -7,6 +7,7 @@ mod df;
 mod enable;
 mod fenced;
 mod findings;
+mod freeze;
 mod ino_path;
 mod locks;
 mod log_level;
@@ -73,6 +74,8 @@ pub(crate) enum Command {
     Mount(mount::Options),
     Umount(umount::Options),
     Fenced(fenced::Options),
+    Freeze(freeze::FreezeOptions),
+    Thaw(freeze::ThawOptions),
     Status(status::Options),
     Df(df::Options),
     Stat(stat::StatOptions),
@@ -108,6 +111,8 @@ impl Command {
             Command::Server(options) => Some(&mut options.device),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
+            Command::Freeze(options) => Some(&mut options.path),
+            Command::Thaw(options) => Some(&mut options.path),
             Command::Status(options) => Some(&mut options.path),
             Command::Df(options) => Some(&mut options.path),
             Command::LogLevel(options) => Some(&mut options.path),
@@ -154,6 +159,8 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Mount(options) => mount::run(&options),
         Command::Umount(options) => umount::run(&options).map(|()| 0),
         Command::Fenced(options) => fenced::run(&options).map(|()| 0),
+        Command::Freeze(options) => freeze::freeze(&options),
+        Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),
         Command::Status(options) => status::run(&options),
         Command::Df(options) => df::run(&options).map(|()| 0),
         Command::Stat(options) => stat::stat(&options).map(|()| 0),

@@ -4,6 +4,7 @@ pub mod calls;
 pub mod escape;
 pub mod fitrim;
 pub mod host;
+pub mod link;
 pub mod log;
 pub mod mountinfo;
 pub mod priority;

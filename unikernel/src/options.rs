@@ -20,6 +20,7 @@
 //!                     anywhere, because it holds a lock that any other would need
 //! fenced=ID|any       server: the operator confirms that the slot's previous server, with this
 //!                     incarnation id or any, is fenced
+//! courtesy_ms=MS      server: evict an unresponsive client after this time even without a conflict
 //! trace=FILTER        what goes into the trace ring; applied on top of the default, debug
 //! trace_stream        also send the trace to the second serial port
 //! selftest[=NAME]     run the acceptance test, or inject one fault: panic, wx, nx, null, stack,
@@ -103,6 +104,8 @@ pub struct Options {
     pub alone: Option<Exclusion>,
     /// The previous server that the operator confirms as fenced.
     pub manual_fence: Option<ManualFence>,
+    /// The limit for a courtesy client, in milliseconds.
+    pub courtesy_ms: Option<u32>,
     /// Changes to the default trace filter.
     pub trace: Option<Directives>,
     /// Present if the trace is streamed on COM2.
@@ -167,6 +170,7 @@ impl Options {
             boot: None,
             alone: None,
             manual_fence: None,
+            courtesy_ms: None,
             trace: None,
             trace_stream: None,
             echo: None,
@@ -227,6 +231,10 @@ impl Options {
                         repeated,
                     )?;
                 }
+                ("courtesy_ms", Some(value)) => {
+                    let ms = value.parse().map_err(|_| malformed)?;
+                    once(&mut options.courtesy_ms, ms, repeated)?;
+                }
                 ("trace", Some(value)) => {
                     let directives = Directives::parse(value).map_err(|_| malformed)?;
                     once(&mut options.trace, directives, repeated)?;
@@ -269,6 +277,7 @@ impl Options {
             ("boot", self.boot.is_some(), server && self.host.is_some()),
             ("alone", self.alone.is_some(), server),
             ("fenced", self.manual_fence.is_some(), server),
+            ("courtesy_ms", self.courtesy_ms.is_some(), server),
             ("echo", self.echo.is_some(), self_test),
             ("connect", self.connect.is_some(), self_test),
             ("linger", self.linger_s.is_some(), self_test),
@@ -430,6 +439,7 @@ mod tests {
             "slot=7",
             "slot=x=y",
             "listen=0",
+            "courtesy_ms=1s",
             "host=0011",
             "boot=0011",
             "host=00112233445566778899aabbccddeefg",

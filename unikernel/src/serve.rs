@@ -225,6 +225,8 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
         u128::from_be_bytes(identity.incarnation.0),
         u128::from_be_bytes(identity.host.0)
     );
+    let courtesy = options.courtesy_ms.map(|ms| Duration::from_millis(ms.into()));
+    let courtesy = courtesy.unwrap_or(ServerTiming::NORMAL.courtesy);
     let listen = options.listen.map(|port| Endpoint { addr: Ipv6Addr::UNSPECIFIED, port });
     ServerConfig {
         volume,
@@ -233,7 +235,7 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
         identity,
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),
         net: net::Timing::DEFAULT,
-        timing: ServerTiming::of(&volume),
+        timing: ServerTiming { courtesy, ..ServerTiming::of(&volume) },
         secret,
     }
 }
@@ -253,6 +255,9 @@ fn serve(mut pump: MachinePump<Server<'static>>) -> ! {
     let mut last = None;
     loop {
         let wake = advance(&mut pump);
+        if let Some(is_up) = pump.network_mut().device_mut().poll_link() {
+            pump.node_mut().set_link(is_up);
+        }
         trace::drain(pump.node_mut().tracer());
         while let Some(event) = pump.node_mut().poll_event() {
             // A fatal event is printed once, as the last line.

@@ -8,9 +8,10 @@ use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::greeting::FEATURE_CLIENT_INFO;
+use outrider_core::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_HEALTH};
 use outrider_core::format::wire::message::{
-    ClientInfo, ClientRequest, ClientStatusRecord, LockWaitRecord, ServerAnswer, Statfs, Status,
+    ClientInfo, ClientRequest, ClientStatusRecord, Health, LockWaitRecord, ServerAnswer, Statfs,
+    Status,
 };
 use outrider_hosted::platform::memory::ScratchRegion;
 
@@ -29,6 +30,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) client_infos: Vec<ClientInfo>,
     /// `None` if the leader's version keeps no such list.
     pub(crate) bad_blocks: Option<BadBlockList>,
+    /// `None` if the leader's version does not report it.
+    pub(crate) health: Option<Health>,
 }
 
 impl LeaderStatus {
@@ -66,7 +69,31 @@ impl LeaderStatus {
         }
         let client_infos = client_infos(&mut connection)?;
         let bad_blocks = BadBlockList::query(&mut connection)?;
-        Ok(LeaderStatus { status, space, clients, waits, client_infos, bad_blocks })
+        let take = |answer: &ServerAnswer<'_>| match answer {
+            ServerAnswer::Health(health) => Some(*health),
+            _ => None,
+        };
+        let has_health = connection.has(FEATURE_HEALTH);
+        let health = has_health.then(|| connection.request(&ClientRequest::Health, take));
+        let health = health.transpose()?;
+        Ok(LeaderStatus { status, space, clients, waits, client_infos, bad_blocks, health })
+    }
+
+    /// How long the leader has waited for an unresponsive client, if it reports that.
+    pub(crate) fn silent_ms(&self, client: &ClientStatusRecord) -> Option<u32> {
+        let left = Some(client.awaited_ms.get()).filter(|left| *left > 0)?;
+        Some(self.health?.limit_ms.saturating_sub(left))
+    }
+
+    /// The time until a conflict evicts an unresponsive client.
+    pub(crate) fn evictable_in_ms(&self, client: &ClientStatusRecord) -> u32 {
+        let courtesy = self.health.map_or(0, |it| it.limit_ms.saturating_sub(it.recovery_ms));
+        client.awaited_ms.get().saturating_sub(courtesy)
+    }
+
+    /// Whether the client's recovery window has passed, and it is kept for lack of a conflict.
+    pub(crate) fn is_courtesy(&self, client: &ClientStatusRecord) -> bool {
+        client.awaited_ms.get() > 0 && self.evictable_in_ms(client) == 0
     }
 }
 

@@ -11,12 +11,16 @@ mod page;
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
+use crate::admin::reachability::unreachable;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use crate::volume::exclusive::in_use::QuorumBlocks;
 pub(crate) use mount_metrics::MountMetrics;
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::{State, parse};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::ClientStatusRecord;
+use outrider_core::format::wire::message::{ClientStatusRecord, Health};
 use page::Page;
 use std::path::Path;
 use std::time::Duration;
@@ -43,8 +47,10 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
         "Latency of the slowest block read of this scrape",
         &[(&[], reader.slowest_read().as_secs_f64())],
     );
+    servers(&mut page, &found, &QuorumBlocks::read(&reader)?);
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);
+        answer.health.iter().for_each(|report| health(&mut page, &answer, report));
         answer.bad_blocks.iter().for_each(|list| bad_blocks(&mut page, list));
     }
     if let Some(mount) = mount {
@@ -119,6 +125,45 @@ fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
         "outrider_longest_lock_wait_seconds",
         "Age of the oldest waiting lock request",
         &[(&[], Duration::from_millis(longest.into()).as_secs_f64())],
+    );
+}
+
+/// Adds the number of servers that should be running and accept no connection.
+fn servers(page: &mut Page, found: &Super, blocks: &QuorumBlocks) {
+    let started = blocks.iter().filter_map(|(slot, block)| {
+        let record = parse(block, &found.volume(), QUORUM_BLKNO, slot).ok()??;
+        let at = found.voter(slot.number())?;
+        (record.state != State::Stopped).then_some((slot, at))
+    });
+    page.gauge(
+        "outrider_unreachable_servers",
+        "Servers that were not shut down and accept no connection from this host",
+        &[(&[], float(unreachable(started).len() as u64))],
+    );
+}
+
+/// Adds the metrics of the leader's health.
+fn health(page: &mut Page, answer: &LeaderStatus, health: &Health) {
+    let courtesy = answer.clients.iter().filter(|client| answer.is_courtesy(client));
+    page.gauge(
+        "outrider_courtesy_mounts",
+        "Unresponsive clients that are kept until another client needs their locks",
+        &[(&[], float(courtesy.count() as u64))],
+    );
+    page.counter(
+        "outrider_evictions_total",
+        "Clients that the leader's server has evicted since it started",
+        &[(&[], float(health.evictions))],
+    );
+    page.gauge(
+        "outrider_leader_link_down",
+        "Whether the leader's network link is down",
+        &[(&[], u8::from(health.is_link_down).into())],
+    );
+    page.gauge(
+        "outrider_frozen",
+        "Whether the volume is frozen",
+        &[(&[], u8::from(health.frozen_ms > 0).into())],
     );
 }
 

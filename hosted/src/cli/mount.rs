@@ -55,6 +55,8 @@ Mount options:
   nopagecache            Do not cache even those
   quorum_slot_nr=NR      Also run the server of this quorum slot
   fence=PROGRAM          Fencing program of that server; see outrider server --fence
+  courtesy_ms=MS         When that server evicts an unresponsive client without a conflict; see
+                         outrider server --courtesy-ms
   nowatchdog             Run without a watchdog
   metrics=ADDRESS:PORT   Serve metrics at http://ADDRESS:PORT/metrics. A port alone binds loopback
   verbose, quiet         The same as -v and -q

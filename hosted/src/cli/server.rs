@@ -48,6 +48,13 @@ pub(crate) struct Options {
     /// manually.
     #[arg(long, value_name = "PROGRAM")]
     fence: Option<PathBuf>,
+    /// Evict an unresponsive client after this many milliseconds at the latest [default: 600000].
+    ///
+    /// After the volume's recovery window, an unresponsive client is evicted only when another
+    /// client needs its locks or its space, or at this limit. Until then it can return without any
+    /// loss. With 0, it is always evicted at the end of the recovery window.
+    #[arg(long, value_name = "MS")]
+    courtesy_ms: Option<u32>,
     /// Serve the volume's metrics at http://ADDRESS:PORT/metrics. A port alone binds loopback.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_address)]
     metrics: Option<SocketAddr>,
@@ -93,6 +100,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         listen: options.listen,
         fenced: options.fenced,
         fence: options.fence.as_deref(),
+        courtesy_ms: options.courtesy_ms,
         metrics: options.metrics,
         watchdog: !options.no_watchdog,
         embedded: options.attached,

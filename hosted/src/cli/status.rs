@@ -9,6 +9,7 @@ mod bad_blocks;
 pub(super) mod names;
 mod retained;
 mod show;
+mod silence;
 mod verdict;
 mod version;
 
@@ -16,7 +17,7 @@ use super::output;
 use super::print::journal;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
-use crate::admin::local_mounts;
+use crate::admin::{local_mounts, reachability};
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
@@ -96,6 +97,10 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
     let voters = servers::watch(&reader, &super_block, leads)?;
+    let standbys = voters.iter().filter(|at| at.state == SlotState::Running);
+    let is_asked = |slot: Slot| leader.is_some_and(|leader| leader.term.slot() == slot.number());
+    let standbys = standbys.filter(|at| !is_asked(at.slot));
+    let unreachable = reachability::unreachable(standbys.map(|at| (at.slot, at.at)));
     let host = host::machine(&super_block).ok().map(|machine| machine.host);
     let device = target.device.display().to_string();
     let is_down = |leader: &Leader| {
@@ -123,6 +128,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         device: &device,
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
+        unreachable: &unreachable,
         mounts_here: &local_mounts::query(&target.device),
         slowest_read,
         names: Names {
@@ -170,6 +176,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         "trouble": answer.as_ref().err(),
         "voters": volume.quorum()?,
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
+        "slots_unreachable": unreachable.iter().map(|slot| slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&target.device, &super_block)?,
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "retained": retained.iter().map(Retained::value).collect::<Value>(),
@@ -189,7 +196,7 @@ fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
 }
 
 /// A client as JSON.
-fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
+fn show_client(answer: &LeaderStatus, record: &ClientStatusRecord, names: &Names) -> Value {
     let info = names.client_info(record);
     let version = names.client_version(record);
     let state = match ClientLifecycle::parse(record.standing) {
@@ -206,6 +213,8 @@ fn show_client(record: &ClientStatusRecord, names: &Names) -> Value {
         "connected": record.is_connected(),
         "recovering": record.flags & ClientStatusRecord::RECOVERING != 0,
         "evicted_in_ms": (record.awaited_ms.get() > 0).then_some(record.awaited_ms.get()),
+        "silent_ms": answer.silent_ms(record),
+        "courtesy": answer.is_courtesy(record),
         "blocks_quarantined": record.blocks_quarantined.get(),
         "locked_ms": record.locked_ms.get(),
         "fences_failed": record.fences_failed.get(),
@@ -247,7 +256,9 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
         "endpoint": leader.endpoint.to_string(),
         "answers": answer.is_some(),
     });
-    if let Some(LeaderStatus { status, space, clients, waits, bad_blocks: list, .. }) = answer {
+    if let Some(answer) = answer {
+        let LeaderStatus { status, space, clients, waits, bad_blocks: list, health, .. } = answer;
+        let mounts = clients.iter().map(|client| show_client(answer, client, names));
         let version = names.leader_version();
         let more = json!({
             "term": status.term.to_string(),
@@ -264,8 +275,9 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
             "blocks_quarantined": status.blocks_quarantined,
             "blocks": space.blocks,
             "blocks_free": space.blocks_free,
-            "mounts": clients.iter().map(|client| show_client(client, names)).collect::<Vec<_>>(),
+            "mounts": mounts.collect::<Vec<_>>(),
             "waits": waits.iter().map(show_wait).collect::<Vec<_>>(),
+            "health": health.as_ref().map(silence::value),
             "bad_blocks": list.as_ref().map(bad_blocks::value),
         });
         if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {

@@ -53,6 +53,8 @@ pub(crate) struct Settings {
     pub(crate) system_log: bool,
     /// The fencing program.
     pub(crate) fence: Option<PathBuf>,
+    /// The limit for a courtesy client, if it is not the default.
+    pub(crate) courtesy_ms: Option<u32>,
 }
 
 /// The state of an embedded server.
@@ -173,7 +175,7 @@ impl Drop for EmbeddedServer {
 }
 
 fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, ChildStdin, ChildStdout)> {
-    let Settings { slot, watchdog, system_log, fence } = settings;
+    let Settings { slot, watchdog, system_log, fence, courtesy_ms } = settings;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("outrider").args(["server", "--attached"]);
     command.args(["--slot", &slot.to_string()]);
@@ -183,6 +185,9 @@ fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, ChildStdin, C
     }
     if *system_log {
         command.arg("--log").stderr(Stdio::null());
+    }
+    if let Some(ms) = courtesy_ms {
+        command.args(["--courtesy-ms", &ms.to_string()]);
     }
     if let Some(program) = fence {
         command.arg("--fence").arg(program);

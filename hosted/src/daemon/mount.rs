@@ -196,6 +196,7 @@ fn start_server(
         watchdog: options.watchdog,
         system_log: config.background,
         fence: options.fence.clone(),
+        courtesy_ms: options.courtesy_ms,
     };
     let server = EmbeddedServer::start(device, settings, waker.clone());
     let server = server.map_err(|error| system_error(device, "start a server of", &error))?;

@@ -13,6 +13,7 @@
 mod driver;
 mod event_log;
 pub(crate) mod io_lifetime;
+mod link;
 mod main_loop;
 mod setup;
 
@@ -58,6 +59,8 @@ pub(crate) struct Config<'a> {
     pub(crate) fenced: Option<ManualFence>,
     /// The fencing program.
     pub(crate) fence: Option<&'a Path>,
+    /// The limit for a courtesy client, if it is not the default.
+    pub(crate) courtesy_ms: Option<u32>,
     pub(crate) metrics: Option<SocketAddr>,
     pub(crate) watchdog: bool,
     /// The parent process is a mount.
@@ -135,6 +138,10 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
         node.with(|server, now| server.fenced(now, client, is_fenced));
     };
     let fencer = fencer.map(|fencer| fencer.start(on_result)).transpose().map_err(failed)?;
+    let listen = config.listen.filter(|listen| !listen.ip().is_unspecified());
+    let (address, node) = (listen.unwrap_or(configured.into()).ip(), runner.handle());
+    link::watch(address, move |is_up| node.with(|server, _| server.set_link(is_up)))
+        .map_err(failed)?;
     start_detection().map_err(failed)?;
 
     let outcome = match config.embedded {

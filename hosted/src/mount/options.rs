@@ -68,6 +68,8 @@ pub struct MountOptions {
     pub quorum_slot: Option<Slot>,
     /// The fencing program of the embedded server. Requires `quorum_slot`.
     pub fence: Option<PathBuf>,
+    /// The embedded server's limit for a courtesy client. Requires `quorum_slot`.
+    pub courtesy_ms: Option<u32>,
     /// Run a watchdog process.
     pub watchdog: bool,
     /// The kernel caches dentries and attributes.
@@ -109,6 +111,7 @@ impl Default for MountOptions {
             rejoin: RejoinPolicy::Auto,
             quorum_slot: None,
             fence: None,
+            courtesy_ms: None,
             watchdog: true,
             cache: true,
             page_cache: None,
@@ -147,7 +150,7 @@ impl std::fmt::Display for OptionError {
                 write!(f, "invalid value in mount option {option}; see outrider mount --help")
             }
             OptionError::Requires(option, other) => {
-                write!(f, "mount option {option} requires {other}=NR, because only a server fences")
+                write!(f, "mount option {option} requires {other}=NR, because it is for a server")
             }
             OptionError::ReadOnlyServer => f.write_str(
                 "ro conflicts with quorum_slot_nr, because a server writes to the volume; use \
@@ -224,6 +227,9 @@ impl MountOptions {
         options.read_only |= options.snapshot;
         if options.fence.is_some() && options.quorum_slot.is_none() {
             return Err(OptionError::Requires("fence", "quorum_slot_nr"));
+        }
+        if options.courtesy_ms.is_some() && options.quorum_slot.is_none() {
+            return Err(OptionError::Requires("courtesy_ms", "quorum_slot_nr"));
         }
         if options.read_only && options.quorum_slot.is_some() {
             return Err(OptionError::ReadOnlyServer);
@@ -304,6 +310,9 @@ impl MountOptions {
             }
             ("fence", Some(value)) if value.starts_with('/') => {
                 self.fence = Some(PathBuf::from(value));
+            }
+            ("courtesy_ms", value) => {
+                self.courtesy_ms = Some(value.and_then(|ms| ms.parse().ok()).ok_or_else(wrong)?);
             }
             ("metrics", Some(value)) => {
                 self.metrics = Some(metrics_address(value).ok_or_else(wrong)?);
@@ -518,6 +527,14 @@ mod tests {
         for wrong in ["fence", "fence=", "fence=true"] {
             assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
         }
+    }
+
+    #[test]
+    fn courtesy_requires_quorum_slot() {
+        assert_eq!(parse("courtesy_ms=0,quorum_slot_nr=2").unwrap().courtesy_ms, Some(0));
+        let alone = parse("courtesy_ms=0");
+        assert_eq!(alone, Err(OptionError::Requires("courtesy_ms", "quorum_slot_nr")));
+        assert_eq!(parse("courtesy_ms=1s"), Err(OptionError::Value("courtesy_ms=1s".to_owned())));
     }
 
     #[test]

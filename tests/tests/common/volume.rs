@@ -79,9 +79,15 @@ impl Volume {
         self.dir.path().join("volume")
     }
 
+    /// Starts a server that evicts an unresponsive client even without a conflict.
     pub(crate) fn serve(&self) -> Process {
+        self.serve_with(&["--courtesy-ms", "0"])
+    }
+
+    /// Starts a server with these options.
+    pub(crate) fn serve_with(&self, options: &[&str]) -> Process {
         let mut command = Command::new(program());
-        command.args(["server", "--slot", "0"]).arg(self.device());
+        command.args(["server", "--slot", "0"]).args(options).arg(self.device());
         let mut server = Process::start(&mut command);
         server.expect_line("listens at");
         server

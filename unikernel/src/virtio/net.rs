@@ -31,6 +31,11 @@ const QUEUE_RECEIVE: u16 = 0;
 const QUEUE_SEND: u16 = 1;
 
 const FEATURE_MAC: u64 = 1 << 5;
+const FEATURE_STATUS: u64 = 1 << 16;
+
+/// The offset of the status in the configuration, and its bit for a link that is up.
+const CONFIG_STATUS: usize = 6;
+const STATUS_LINK_UP: u16 = 1;
 
 /// Room for the header that precedes each frame: 12 bytes, 10 before version 1.
 const HEADER_BYTES: usize = 12;
@@ -181,6 +186,10 @@ pub(crate) struct NetworkCard {
     receiver: Receiver,
     sender: Sender,
     mac: [u8; 6],
+    /// The device reports the state of its link.
+    has_status: bool,
+    /// Its configuration may have changed since the last [`poll_link`](Self::poll_link).
+    has_changed: bool,
 }
 
 impl NetworkCard {
@@ -189,7 +198,7 @@ impl NetworkCard {
         mut transport: Transport,
         arena: &mut Arena<'static>,
     ) -> Result<NetworkCard, CardError> {
-        let features = negotiate(&mut transport, FEATURE_MAC)
+        let features = negotiate(&mut transport, FEATURE_MAC | FEATURE_STATUS)
             .filter(|features| features & FEATURE_MAC != 0)
             .ok_or(CardError::Features)?;
         let mac = transport
@@ -216,7 +225,9 @@ impl NetworkCard {
             notify: false,
             broken: false,
         };
-        let mut card = NetworkCard { transport, receiver, sender, mac };
+        let has_status = features & FEATURE_STATUS != 0;
+        let mut card =
+            NetworkCard { transport, receiver, sender, mac, has_status, has_changed: true };
         // Sent frames are reclaimed before the next send, so they need no interrupt.
         card.sender.queue.set_dev_notify(false);
         card.transport.finish_init();
@@ -245,7 +256,18 @@ impl NetworkCard {
 
     /// Acknowledges the device's interrupt. Returns `true` if one was pending.
     pub(crate) fn acknowledge(&mut self) -> bool {
-        self.transport.ack_interrupt() != InterruptStatus::empty()
+        let pending = self.transport.ack_interrupt();
+        self.has_changed |= pending.contains(InterruptStatus::DEVICE_CONFIGURATION_INTERRUPT);
+        pending != InterruptStatus::empty()
+    }
+
+    /// Whether the link is up, if that may have changed since the last call.
+    pub(crate) fn poll_link(&mut self) -> Option<bool> {
+        if !core::mem::take(&mut self.has_changed) || !self.has_status {
+            return None;
+        }
+        let status: u16 = self.transport.read_config_space(CONFIG_STATUS).ok()?;
+        Some(status & STATUS_LINK_UP != 0)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Display names of hosts, clients, versions and durations.
 
 use super::version::Version;
+use crate::admin::leader_status::LeaderStatus;
+use outrider_core::format::ClientId;
 use outrider_core::format::quorum::HostId;
 use outrider_core::format::wire::message::{ClientInfo, ClientStatusRecord};
 use outrider_hosted::sys::host::show_id;
@@ -48,6 +50,15 @@ impl Names {
         let at = at.map_or(String::new(), |at| format!(":{at}"));
         format!("client {} on {}{at}", client.client, self.host(client))
     }
+}
+
+/// A client's ID, with its host and mount point if the leader's status lists it.
+pub(in crate::cli) fn client_by_id(status: Option<&LeaderStatus>, id: ClientId) -> String {
+    let named = status.and_then(|status| {
+        let client = status.clients.iter().find(|client| client.client.get() == id.0)?;
+        Some(Names { here: Vec::new(), client_infos: status.client_infos.clone() }.client(client))
+    });
+    named.unwrap_or_else(|| format!("client {id}"))
 }
 
 /// Converts untrusted bytes to text that is safe for a terminal.

@@ -3,6 +3,7 @@
 use super::bad_blocks;
 use super::names::{Names, duration, plain};
 use super::retained;
+use super::silence;
 use super::verdict::{Observations, State, Verdict};
 use super::version::Version;
 use crate::admin::leader_status::LeaderStatus;
@@ -65,6 +66,9 @@ pub(super) fn page(
             }
             (.., SlotState::New) => "never started".to_owned(),
             (.., SlotState::Stopped) => "shut down".to_owned(),
+            (.., SlotState::Running) if observations.unreachable.contains(&voter.slot) => {
+                "unreachable".to_owned()
+            }
             (.., SlotState::Running) => "standby".to_owned(),
             (.., SlotState::Down) => "down".to_owned(),
             (.., SlotState::Corrupt) => "corrupt quorum block".to_owned(),
@@ -105,7 +109,12 @@ fn mounts(text: &mut String, answer: &LeaderStatus, names: &Names) {
         let state = match ClientLifecycle::parse(client.standing) {
             Some(ClientLifecycle::Greeting) => "joining".to_owned(),
             Some(ClientLifecycle::Mounted) if is_up => "active".to_owned(),
-            Some(ClientLifecycle::Mounted) => format!("unresponsive, eviction in {left}"),
+            Some(ClientLifecycle::Mounted) if answer.is_courtesy(client) => {
+                format!("courtesy, eviction on conflict or in {left}")
+            }
+            Some(ClientLifecycle::Mounted) => {
+                format!("unresponsive, evictable in {}", silence::evictable_in(answer, client))
+            }
             Some(ClientLifecycle::Leaving) => "leaving".to_owned(),
             Some(ClientLifecycle::Evicting | ClientLifecycle::Evicted) | None => {
                 "evicted".to_owned()

@@ -2,7 +2,7 @@
 //!
 //! | state | meaning |
 //! |---|---|
-//! | healthy | no request is blocked, and every server that was started is running |
+//! | healthy | no request is blocked, and every server and client is reachable |
 //! | degraded | files are usable, but requests are blocked or soon will be, or a part has failed |
 //! | down | only files that a client has cached are usable |
 //!
@@ -14,11 +14,13 @@
 use super::bad_blocks;
 use super::names::{Names, duration};
 use super::retained::Retained;
+use super::silence;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::size;
 use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -69,6 +71,8 @@ pub(super) struct Observations<'a> {
     /// The corruption that keeps any server from serving, if there is no leader.
     pub(super) unservable: Option<&'a str>,
     pub(super) voters: &'a [ServerSlot],
+    /// The standbys that are running, and that this host cannot reach.
+    pub(super) unreachable: &'a [Slot],
     /// The files that evicted clients may still write.
     pub(super) retained: &'a [Retained],
     /// This host's mounts.
@@ -104,10 +108,15 @@ pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
             degraded.extend(lists.flat_map(|list| bad_blocks::problems(observations.device, list)));
             degraded.extend(full(answer));
             degraded.extend(broken(observations));
+            let health = answer.health.as_ref();
+            degraded.extend(health.and_then(|it| silence::frozen(observations.device, it)));
+            degraded.extend(health.and_then(silence::link_down));
             degraded.extend(waits(observations, answer));
             degraded.extend(unresponsive(observations, answer));
             degraded.extend(evicted(observations, answer));
             degraded.extend(missing(observations));
+            degraded.extend(silence::unreachable(observations.voters, observations.unreachable));
+            degraded.extend(health.and_then(silence::recent_eviction));
             degraded.extend(slow(observations));
             degraded.extend(nearly_full(answer));
             degraded.extend(clocks(observations, answer));
@@ -193,10 +202,16 @@ fn millis(ms: u32) -> Duration {
     Duration::from_millis(ms.into())
 }
 
+/// Whether lock requests wait for this client's report. For a courtesy client they do not: the
+/// first one evicts it.
+fn delays_recovery(answer: &LeaderStatus, client: &ClientStatusRecord) -> bool {
+    client.flags & ClientStatusRecord::RECOVERING != 0 && !answer.is_courtesy(client)
+}
+
 /// The clients whose locks a new leader must recover before it grants any.
 fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let awaited = answer.clients.iter();
-    let mut awaited = awaited.filter(|at| at.flags & ClientStatusRecord::RECOVERING != 0);
+    let mut awaited = awaited.filter(|at| delays_recovery(answer, at));
     let first = awaited.next()?;
     let more = match awaited.count() {
         0 => String::new(),
@@ -204,7 +219,7 @@ fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<St
     };
     let until = match first.awaited_ms.get() {
         0 => "this should finish shortly".to_owned(),
-        ms => format!("it is unresponsive and will be evicted in {}", duration(millis(ms))),
+        _ => format!("it {}", silence::outlook(answer, first)),
     };
     let name = observations.names.client(first);
     Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
@@ -266,7 +281,7 @@ fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> 
                 "check the load on its host, or unmount it there".to_owned()
             }
             Some(client) => {
-                let left = duration(millis(client.awaited_ms.get()));
+                let left = silence::evictable_in(answer, client);
                 format!("it is unresponsive and will be evicted in {left}; is its host up?")
             }
             None => "it is unresponsive and will be evicted".to_owned(),
@@ -284,12 +299,11 @@ fn unresponsive(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<S
     let is_unresponsive = |client: &&ClientStatusRecord| {
         client.standing == ClientLifecycle::Mounted as u8
             && !client.is_connected()
-            && client.flags & ClientStatusRecord::RECOVERING == 0
+            && !delays_recovery(answer, client)
     };
     let describe = |client: &ClientStatusRecord| {
         let name = observations.names.client(client);
-        let left = duration(millis(client.awaited_ms.get()));
-        format!("{name} is unresponsive and will be evicted in {left}; is its host up?")
+        format!("{name} {}; is its host up?", silence::outlook(answer, client))
     };
     answer.clients.iter().filter(is_unresponsive).map(describe).collect()
 }

@@ -81,6 +81,8 @@ pub(super) fn node_config(
     let identity = host::identity(volume, &mut entropy, fenced, exclusion).map_err(failed)?;
     let mut secret = [0; 32];
     entropy.fill(&mut secret);
+    let courtesy = config.courtesy_ms.map(|ms| Duration::from_millis(ms.into()));
+    let courtesy = courtesy.unwrap_or(ServerTiming::NORMAL.courtesy);
     Ok(ServerConfig {
         volume: *volume,
         slot: config.slot,
@@ -89,6 +91,7 @@ pub(super) fn node_config(
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),
         net: net::Timing::DEFAULT,
         timing: ServerTiming {
+            courtesy,
             io_lifetime: lifetime.longest(),
             is_io_bounded: !lifetime.awaits_fence,
             ..ServerTiming::of(volume)

@@ -22,6 +22,9 @@ use std::time::Duration;
 /// A watchdog that notices a deadline this much too late was paused itself.
 const LATENESS_MAX: Duration = Duration::from_secs(1);
 
+/// So was a mount's watchdog that has not run for this long, although it polls every second.
+const GAP_MAX: Duration = Duration::from_millis(2500);
+
 /// How long the node may then take to report. It checks its clock within a second: see
 /// [`wait`](outrider_hosted::platform::wait::wait).
 const RESUME_GRACE: Duration = Duration::from_secs(3);
@@ -38,6 +41,8 @@ struct WatchdogState {
     last_report: Report,
     /// The time by which the next report must arrive.
     deadline: Option<Instant>,
+    /// The time of the last check of the deadline.
+    checked_at: Instant,
     name: Option<ClientName>,
     /// A mount's FUSE connection.
     fuse: Option<SpareConnection>,
@@ -74,6 +79,7 @@ pub(crate) fn monitor(
         grace,
         last_report: Report::Idle,
         deadline: None,
+        checked_at: BootClock.now(),
         name: None,
         fuse: None,
         connected: true,
@@ -158,6 +164,11 @@ impl WatchdogState {
 
     fn kill_if_overdue(&mut self, pid: u32) -> io::Result<()> {
         let now = BootClock.now();
+        let gap = now.since(std::mem::replace(&mut self.checked_at, now));
+        if gap > GAP_MAX && self.fuse.is_some() {
+            // The host may have been paused until just before the deadline.
+            self.deadline = self.deadline.map(|deadline| deadline.max(now.plus(RESUME_GRACE)));
+        }
         let overdue = self.deadline.filter(|deadline| *deadline <= now && !self.killed);
         let Some(deadline) = overdue else { return Ok(()) };
         if now.since(deadline) > LATENESS_MAX {

@@ -128,7 +128,7 @@ fn fence_program_frees_the_loans_of_a_dead_client() {
     fs::write(&script, body).unwrap();
     volume.refused(&["server", "--slot", "0", "--fence", "v", "v"], "is not an executable file");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    let mut server = volume.serve(&["--fence", script.to_str().unwrap()]);
+    let mut server = volume.serve(&["--courtesy-ms", "0", "--fence", script.to_str().unwrap()]);
     let mut mount = volume.mount();
     let client = volume.client();
     mount.0.kill();

@@ -81,7 +81,7 @@ pub enum FreezeResult {
     Expired = 6,
     /// Another command has thawed the volume.
     Interrupted = 7,
-    /// These clients have not confirmed that they stayed frozen. Also any unknown value.
+    /// These clients have not confirmed that they stayed frozen.
     Unconfirmed = 8,
 }
 
@@ -143,7 +143,7 @@ impl Content<'_> for FreezeReport {
         reserved(&record.reserved)?;
         let result = FreezeResult::ALL.into_iter().find(|result| *result as u8 == record.result);
         Ok(FreezeReport {
-            result: result.unwrap_or(FreezeResult::Unconfirmed),
+            result: result.ok_or(Malformed::Value)?,
             count: record.count.get(),
             named: record.clients.map(ClientId::from),
         })

@@ -40,7 +40,7 @@ impl HealthRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EvictionCause {
-    /// The client was reported as fenced or violated the protocol. Also any unknown value.
+    /// The client was reported as fenced or violated the protocol.
     Other = 0,
     /// It was silent for the longest time allowed.
     Limit = 1,
@@ -142,8 +142,12 @@ impl Content<'_> for Health {
         let eviction = RecentEviction {
             client: record.evicted.into(),
             age_ms: record.evicted_ms.get(),
-            cause: cause.unwrap_or(EvictionCause::Other),
+            cause: cause.ok_or(Malformed::Value)?,
         };
+        let is_stray = eviction.client == ClientId(0) && (eviction.age_ms, record.cause) != (0, 0);
+        if is_stray || record.flags & !HealthRecord::LINK_DOWN != 0 {
+            return Err(Malformed::Value);
+        }
         Ok(Health {
             evictions: record.evictions.get(),
             last_eviction: (eviction.client != ClientId(0)).then_some(eviction),

@@ -10,8 +10,8 @@ use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
-    BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, LockWaitRecord, Statfs,
-    Status,
+    BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, EvictionCause, Health,
+    LockWaitRecord, RecentEviction, Statfs, Status,
 };
 use outrider_core::format::{BlockNo, CommitNo, Ino, Term};
 use outrider_hal::Endpoint;
@@ -62,6 +62,7 @@ fn answer() -> LeaderStatus {
         waits: Vec::new(),
         client_infos: Vec::new(),
         bad_blocks: None,
+        health: None,
     }
 }
 
@@ -82,6 +83,7 @@ fn verdict(
     let mounts_here = &[];
     let observations = Observations {
         retained: &[],
+        unreachable: &[],
         unservable: None,
         device,
         leader,
@@ -161,6 +163,7 @@ fn broken_local_mounts_are_reported() {
         let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
         let verdict = evaluate(&Observations {
             retained: &[],
+            unreachable: &[],
             unservable: None,
             device: "/dev/sdb",
             leader: Ok(&answer),
@@ -209,6 +212,43 @@ fn unresponsive_and_evicted_clients_are_reported() {
     answer.clients[0].fences_failed = 2.into();
     let words = ["1 MiB", "`outrider fenced /dev/sdb 4`", "program has failed 2 times"];
     assert_verdict(&of(&answer), State::Degraded, &words);
+}
+
+const HEALTH: Health = Health {
+    evictions: 0,
+    last_eviction: None,
+    recovery_ms: 30_000,
+    limit_ms: 600_000,
+    frozen_ms: 0,
+    is_link_down: false,
+};
+
+#[test]
+fn courtesy_client_is_reported() {
+    let mut answer = LeaderStatus { health: Some(HEALTH), ..answer() };
+    answer.clients[0].flags = 0;
+    answer.clients[0].awaited_ms = 590_000.into();
+    assert_verdict(&of(&answer), State::Degraded, &["in 20 s if another", "otherwise in 9 min"]);
+    answer.clients[0].flags = ClientStatusRecord::RECOVERING;
+    assert_verdict(&of(&answer), State::Down, &["waiting to recover", "in 20 s if another"]);
+    answer.clients[0].awaited_ms = 555_000.into();
+    assert_verdict(&of(&answer), State::Degraded, &["client 4", "for 45 s", "courtesy client"]);
+}
+
+#[test]
+fn leaders_health_is_reported() {
+    let with = |health| of(&LeaderStatus { health: Some(health), ..answer() });
+    let evicted = |age_ms| {
+        let client = outrider_core::format::ClientId(3);
+        let last = RecentEviction { client, age_ms, cause: EvictionCause::Lock };
+        with(Health { last_eviction: Some(last), ..HEALTH })
+    };
+    assert_verdict(&evicted(59_000), State::Degraded, &["client 3", "59 s ago", "its lock"]);
+    assert_verdict(&evicted(60_000), State::Healthy, &[]);
+    let frozen = with(Health { frozen_ms: 5000, ..HEALTH });
+    assert_verdict(&frozen, State::Degraded, &["frozen", "5 s", "`outrider thaw /dev/sdb`"]);
+    let cut = with(Health { is_link_down: true, ..HEALTH });
+    assert_verdict(&cut, State::Degraded, &["link is down"]);
 }
 
 #[test]
