@@ -21,6 +21,7 @@ mod print;
 mod probe;
 mod progress;
 mod repair;
+mod reserve;
 mod resize;
 mod salvage;
 mod scrub;
@@ -37,6 +38,7 @@ mod watchdog;
 
 use crate::failure::Failure;
 use crate::volume::features;
+use crate::volume::reservation::{before_mkfs, while_registered};
 use clap::{Parser, Subcommand};
 use outrider_core::format::super_block::INCOMPAT_KNOWN;
 use std::path::PathBuf;
@@ -74,6 +76,7 @@ pub(crate) enum Command {
     Mount(mount::Options),
     Umount(umount::Options),
     Fenced(fenced::Options),
+    Reserve(reserve::Options),
     Freeze(freeze::FreezeOptions),
     Thaw(freeze::ThawOptions),
     Status(status::Options),
@@ -111,6 +114,7 @@ impl Command {
             Command::Server(options) => Some(&mut options.device),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
+            Command::Reserve(options) => Some(&mut options.path),
             Command::Freeze(options) => Some(&mut options.path),
             Command::Thaw(options) => Some(&mut options.path),
             Command::Status(options) => Some(&mut options.path),
@@ -144,15 +148,22 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         })?;
     }
     match program.command {
-        Command::Mkfs(options) => mkfs::run(&options).map(|()| 0),
+        Command::Mkfs(options) => before_mkfs(&options.device, || mkfs::run(&options)).map(|()| 0),
         Command::Print(options) => print::run(&options).map(|()| 0),
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
         Command::Scrub(options) => scrub::run(&options),
-        Command::Repair(options) => repair::run(&options),
+        Command::Repair(options) => match options.dry_run {
+            true => repair::run(&options),
+            false => while_registered(&options.device, check::OPERATIONAL_ERROR, || {
+                repair::run(&options)
+            }),
+        },
         Command::Salvage(options) => salvage::run(&options),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
-        Command::Tune(options) => tune::run(&options).map(|()| 0),
+        Command::Tune(options) => {
+            while_registered(&options.device, 1, || tune::run(&options)).map(|()| 0)
+        }
         Command::Enable(options) => enable::run(&options).map(|()| 0),
         Command::Resize(options) => resize::run(&options).map(|()| 0),
         Command::Server(options) => server::run(&options),
@@ -161,6 +172,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Fenced(options) => fenced::run(&options).map(|()| 0),
         Command::Freeze(options) => freeze::freeze(&options),
         Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),
+        Command::Reserve(options) => reserve::run(&options),
         Command::Status(options) => status::run(&options),
         Command::Df(options) => df::run(&options).map(|()| 0),
         Command::Stat(options) => stat::stat(&options).map(|()| 0),

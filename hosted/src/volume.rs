@@ -9,6 +9,7 @@ pub(crate) mod journals;
 pub(crate) mod mkfs;
 pub(crate) mod reader;
 pub(crate) mod repair;
+pub(crate) mod reservation;
 pub(crate) mod run_cursor;
 pub(crate) mod servers;
 pub(crate) mod signature;

@@ -50,7 +50,7 @@ const ERRORS_LEFT: u8 = 4;
 pub(crate) struct Options {
     /// Only report what a repair would do. The device is opened read-only.
     #[arg(short = 'n', long, conflicts_with = "undo")]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Save the blocks that are overwritten in this new file, for --revert. It holds the volume's
     /// keys and metadata, and has mode 0600.
     #[arg(long, value_name = "FILE")]

@@ -40,9 +40,11 @@ use crate::admin::metrics::MountMetrics;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::hold;
+use crate::volume::reservation::start_keeper;
 use driver::MountDriver;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
+use outrider_core::reservation::Duty;
 use outrider_hosted::mount::{Client, Dispatcher, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
@@ -119,7 +121,7 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let mut exit_report = ExitReport::new().map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
-    let (pump, data) = priority::with_raised(|| setup::build_node(config, &node_waker))?;
+    let (mut pump, data) = priority::with_raised(|| setup::build_node(config, &node_waker))?;
     let watchdog = WatchdogFeed::start(config)?;
     let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals);
     let server = options.quorum_slot.map(start).transpose()?;
@@ -127,7 +129,13 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     let (main_waker, timeout) = (shared.main_waker.clone(), options.sync_timeout);
     let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
     let syncs = SyncQueue::new(syncs, timeout);
-    let driver = MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
+    let mut driver =
+        MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
+    if !options.snapshot {
+        let gate = pump.device_mut().gate();
+        let start = || start_keeper(device, config.volume, Duty::Mount, gate, &node_waker);
+        driver.keeper = priority::with_raised(start)?;
+    }
     let requests_slot = driver.requests();
     let runner =
         priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;

@@ -24,12 +24,14 @@ use super::watchdog::{Watchdog, server_grace};
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::{check_writable, hold};
+use crate::volume::reservation::start_keeper;
 use driver::ServerDriver;
 use event_log::EventLog;
 use io_lifetime::IoLifetime;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
+use outrider_core::reservation::Duty;
 use outrider_core::server::Server;
 use outrider_hal::Endpoint;
 use outrider_hosted::platform::node::Runner;
@@ -118,7 +120,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
 
-    let pump = setup::build_node(device, &node_config, &node_waker)?;
+    let mut pump = setup::build_node(device, &node_config, &node_waker)?;
     let grace = server_grace(Duration::from_millis(node_config.quorum.lease_ms.into()));
     let watchdog = config.watchdog.then(|| Watchdog::start(grace, config.system_log, None));
     let watchdog = watchdog.transpose().map_err(|error| {
@@ -128,7 +130,10 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let own = machine(&volume).map_err(failed)?;
     let (fence_queue, fencer) = config.fence.map(|path| fencer(path, device, &volume, own)).unzip();
     let log = EventLog::new(slot, config.listen.map_or(configured, Endpoint::from));
-    let (driver, outcome) = ServerDriver::new(config, log, watchdog, fence_queue, &main_waker);
+    let keeper =
+        start_keeper(device, &volume, Duty::Server, pump.device_mut().gate(), &node_waker)?;
+    let (mut driver, outcome) = ServerDriver::new(config, log, watchdog, fence_queue, &main_waker);
+    driver.keeper = keeper;
     let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
     if let Some(metrics) = metrics {
         metrics.serve(device.to_owned(), || None).map_err(failed)?;

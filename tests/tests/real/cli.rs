@@ -14,6 +14,7 @@ pub(crate) mod offline;
 pub(crate) mod online;
 pub(crate) mod remount;
 pub(crate) mod repair;
+pub(crate) mod reserve;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 pub(crate) mod subdir;

@@ -22,6 +22,7 @@ use outrider_hosted::mount::rejoin::Task;
 use outrider_hosted::mount::{Client, IoDeadline, LimitLog, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
+use outrider_hosted::platform::reservation::Keeper;
 use outrider_hosted::sys::log::warn;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -51,6 +52,8 @@ pub(super) struct MountDriver {
     /// Lines about limits, to be logged outside the node's lock.
     warnings: Vec<String>,
     syncs: SyncQueue,
+    /// `None` if the device has no reservations.
+    pub(super) keeper: Option<Keeper>,
 }
 
 impl MountDriver {
@@ -74,6 +77,7 @@ impl MountDriver {
             is_failing: false,
             limits: LimitLog::default(),
             warnings: Vec::new(),
+            keeper: None,
             syncs,
         }
     }
@@ -86,6 +90,9 @@ impl MountDriver {
 
 impl Owner<Client> for MountDriver {
     fn collect(&mut self, now: Instant, node: &mut Client) -> Next {
+        if let Some(keeper) = &mut self.keeper {
+            keeper.collect_mount(node);
+        }
         self.answers.extend(std::iter::from_fn(|| node.poll_answer()));
         self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
         self.tasks.extend(std::iter::from_fn(|| node.poll_task()));

@@ -58,7 +58,7 @@ pub(super) fn build_node(
         FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
     let device = device.map_err(failed)?.with_overlay(config.overlay.cloned());
     let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
-    let data = data.with_overlay(config.overlay.cloned());
+    let data = data.with_overlay(config.overlay.cloned()).with_gate(device.gate());
     let mut pump = allocate_node(config, &node_config(config)?, device)?;
     if config.options.snapshot {
         let snapshot = snapshot::read(path, config.volume, config.overlay)?;

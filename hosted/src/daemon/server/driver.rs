@@ -12,6 +12,7 @@ use outrider_core::quorum::Role;
 use outrider_core::server::Fence;
 use outrider_hal::Instant;
 use outrider_hosted::platform::node::{Next, Owner};
+use outrider_hosted::platform::reservation::Keeper;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log::Level;
 use outrider_hosted::sys::sd_notify;
@@ -36,6 +37,8 @@ pub(super) struct ServerDriver {
     fence_queue: Option<FenceQueue>,
     /// The next client to fence.
     fence: Option<Fence>,
+    /// `None` if the device has no reservations.
+    pub(super) keeper: Option<Keeper>,
 }
 
 impl ServerDriver {
@@ -62,6 +65,7 @@ impl ServerDriver {
             main_waker: main_waker.clone(),
             fence_queue,
             fence: None,
+            keeper: None,
         };
         (driver, receiver)
     }
@@ -73,6 +77,9 @@ impl Owner<Node> for ServerDriver {
             if let Some(outcome) = self.log.on_event(event) {
                 self.outcome.get_or_insert(outcome);
             }
+        }
+        if let Some(keeper) = &mut self.keeper {
+            keeper.collect_server(now, server);
         }
         if self.fence_queue.is_some() && self.fence.is_none() {
             self.fence = server.poll_fence(now);

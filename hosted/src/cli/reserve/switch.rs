@@ -1,0 +1,186 @@
+//! `outrider reserve on` and `off`.
+//!
+//! # Invariants
+//!
+//! * The device is reserved only while the settings tell hosts to register. So a command that is
+//!   interrupted locks no host out, and can be repeated.
+//! * It is first reserved when every running node's key is on the device, unless that is forced.
+
+use super::nodes::{self, Node};
+use crate::admin::connection::Target;
+use crate::admin::settings;
+use crate::cli::output;
+use crate::failure::Failure;
+use crate::volume::device::DeviceReader;
+use crate::volume::reader::Volume;
+use crate::volume::reservation::{device_error, find_volume, open_host};
+use crate::volume::tune::{Overrides, Unused};
+use outrider_core::format::settings::Settings;
+use outrider_core::format::super_block::{Changes, Super};
+use outrider_core::format::wire::message::ReservationKey;
+use outrider_core::reservation::Mode;
+use outrider_hal::Clock;
+use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::reservation::{Error, LinuxHost, Reservation};
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log::warn;
+use std::path::Path;
+use std::time::Duration;
+
+/// How long the nodes get to register, in addition to two leases.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The key with which a device without a volume is cleared.
+const ANONYMOUS_KEY: u64 = u64::from_be_bytes(*b"outrider");
+
+fn set_mode(target: &Target, mode: Mode) -> Result<(), Failure> {
+    let change = |old: &Settings| Ok(Settings { switches: mode.applied_to(old.switches), ..*old });
+    settings::change(target, change).map(drop)
+}
+
+fn report(path: &Path, what: &str) -> Result<(), Failure> {
+    output::put(format!("{}: {what}\n", plain(path.display())).as_bytes())
+}
+
+pub(super) fn on(target: &Target, force: bool) -> Result<(), Failure> {
+    let path = &target.device;
+    let reader = DeviceReader::open(path)?;
+    let (volume, name) = (reader.volume_to_use()?, reader.name());
+    let failed = |error| device_error(path, "reserve", &error);
+    let mut host = open_host(path, &volume).map_err(failed)?;
+    let before = Mode::of(volume.settings());
+    match (host.device().reservation().map_err(failed)?, before) {
+        (Reservation::None, _) | (Reservation::AllRegistrants, Mode::Register | Mode::Enforce) => {}
+        (Reservation::AllRegistrants | Reservation::Other(_), _) => {
+            return Err(Failure::new(format!(
+                "{name} is reserved by another program; stop that, then run outrider reserve off \
+                 --force {name}"
+            )));
+        }
+    }
+    let leader = nodes::leader(&reader, &volume)?.ok_or_else(|| {
+        Failure::new(format!("no server is running for {name}; start one, then retry"))
+    })?;
+    if before != Mode::Enforce {
+        let nodes = nodes::list(&reader, &volume, &leader)?;
+        set_mode(target, Mode::Register)?;
+        let missing = host.register_once().and_then(|()| unregistered(&host, &volume, &nodes));
+        let refusal = match missing {
+            Ok(missing) if missing.is_empty() => None,
+            Ok(missing) if force => {
+                warn(&format!("not registered, and never preempted: {}", missing.join(", ")));
+                None
+            }
+            Ok(missing) => Some(Failure::new(format!(
+                "{} did not register with {name}, and would be locked out; see their logs. If they \
+                 run in guests, start outrider reserve hold on their hypervisors, and use --force",
+                missing.join(", ")
+            ))),
+            Err(error) => Some(failed(error)),
+        };
+        if let Some(refusal) = refusal {
+            set_mode(target, Mode::Off)?;
+            if let Err(error) = clear(&mut host) {
+                warn(&format!("{name}: some keys stay registered, which is harmless: {error}"));
+            }
+            return Err(refusal);
+        }
+        set_mode(target, Mode::Enforce)?;
+    }
+    host.register_once().and_then(|()| host.device().reserve(host.key())).map_err(failed)?;
+    report(path, "reservations are on")
+}
+
+/// Waits for the nodes to register. Returns those that have not.
+fn unregistered(host: &LinuxHost, volume: &Super, nodes: &[Node]) -> Result<Vec<String>, Error> {
+    let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
+    let until = BootClock.now().plus(REGISTER_TIMEOUT + lease * 2);
+    loop {
+        let keys = host.device().keys()?;
+        let missing = nodes.iter().filter(|node| !node.is_evicted && !node.is_listed_in(&keys));
+        let missing: Vec<String> = missing.map(Node::describe).collect();
+        if missing.is_empty() || BootClock.now() >= until {
+            return Ok(missing);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Removes all registrations and the reservation, if there are any.
+fn clear(host: &mut LinuxHost) -> Result<(), Error> {
+    if host.device().keys()?.is_empty() {
+        return Ok(());
+    }
+    host.register_once()?;
+    host.device().clear(host.key())
+}
+
+pub(super) fn off(target: &Target, force: bool) -> Result<(), Failure> {
+    let path = &target.device;
+    let found = find_volume(path);
+    let host = match (&found, ReservationKey::new(ANONYMOUS_KEY)) {
+        (Some((volume, _)), _) => open_host(path, volume),
+        (None, key) => LinuxHost::open(path, 0, key.expect("it is not 0")),
+    };
+    let failed = |error| device_error(path, "clear the reservation of", &error);
+    // A copy of the volume may be on a device without reservations, and still have the setting.
+    let mut host = match host.and_then(|host| Ok((host.device().reservation()?, host))) {
+        Ok(found) => Some(found),
+        Err(Error::Unsupported(_)) => None,
+        Err(error) => return Err(failed(error)),
+    };
+    let is_reserved = host.as_ref().is_some_and(|(found, _)| *found != Reservation::None);
+    let mut clear = || host.as_mut().map_or(Ok(()), |(_, host)| clear(host)).map_err(failed);
+    let name = path.display();
+    match found {
+        Some((volume, Mode::Register | Mode::Enforce)) => {
+            if let Err(failure) = turn_off(target, &volume, &mut clear) {
+                if !force {
+                    return Err(failure);
+                }
+                clear()?;
+                warn(&format!("the setting is unchanged: {}", failure.what));
+                return report(path, "the device is cleared, until the volume is mounted again");
+            }
+        }
+        Some((_, Mode::Off)) | None if force => clear()?,
+        Some((_, Mode::Off)) | None if is_reserved => {
+            return Err(Failure::new(format!(
+                "{name} is reserved, but not by a volume on it; if no other program relies on the \
+                 reservation, use --force"
+            )));
+        }
+        Some((_, Mode::Off)) => {}
+        None => drop(DeviceReader::open(path)?.volume()?),
+    }
+    report(path, "reservations are off")
+}
+
+/// Changes the setting through the leader or, if none runs, offline.
+fn turn_off(
+    target: &Target,
+    volume: &Super,
+    clear: &mut dyn FnMut() -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let path = &target.device;
+    if target.mounted.is_some() || nodes::leader(&DeviceReader::open(path)?, volume)?.is_some() {
+        set_mode(target, Mode::Register)?;
+        clear()?;
+        set_mode(target, Mode::Off)?;
+        // Hosts may have registered again meanwhile.
+        return clear();
+    }
+    let device = DeviceReader::open(path)?;
+    let volume = Volume { super_block: device.volume_to_use()?, device };
+    let switches = Some(Mode::Off.applied_to(volume.super_block.settings().switches));
+    let overrides = Overrides { fenced: &[], forget_commits: false };
+    let unused = Unused::prove(path, volume, &overrides).map_err(|failure| {
+        let remedy = "outrider reserve off lacks that option: start a server first, or use --force";
+        match failure.what.contains("--fenced") {
+            true => Failure::new(format!("{} ({remedy})", failure.what)),
+            false => failure,
+        }
+    })?;
+    clear()?;
+    unused.change(&Changes { switches, ..Changes::default() }).map(drop)
+}
