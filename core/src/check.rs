@@ -30,7 +30,7 @@
 //! * Across the newest versions of all items: the consistency of each inode's items (`inode`); that
 //!   each directory entry has its three items, and that inodes and index entries match in both
 //!   directions (`differences`); that every directory is reachable from the root directory
-//!   (`directories`).
+//!   (`directories`); that usage counters match the inodes (`accounts`).
 //! * That every block has exactly one owner: free, freed, lent, quarantined, a reserve, a node, a
 //!   run, or a file. Blocks with two owners are reported as [`Id::Double`], blocks with none as
 //!   [`Id::Leak`].
@@ -67,6 +67,7 @@
 //! A root torn by a power failure cannot be distinguished from one that was corrupted later. Both
 //! are reported as [`Id::Ring`] or, if the root has a valid copy, as [`Id::RootCopy`].
 
+mod accounts;
 mod clients;
 mod differences;
 mod directories;

@@ -13,6 +13,7 @@
 //! * A field for which every value is valid is read as is. Any other field is parsed into a type
 //!   that cannot hold an invalid value.
 
+pub mod account;
 pub mod bad_block;
 pub mod block;
 pub mod btree;
@@ -31,6 +32,7 @@ pub mod layout;
 pub mod marker;
 pub mod parity;
 pub mod quorum;
+pub mod quota;
 pub mod records;
 pub mod root;
 pub mod run;

@@ -23,13 +23,15 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Limits, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop};
+use crate::format::account::{QuotaKey, Shard};
 use crate::format::extent::Extent;
 use crate::format::features::INCOMPAT_DEFAULT;
-use crate::format::item::{FileKind, Inode, InodeRecord, Time};
+use crate::format::item::{FileKind, Inode, InodeValue, Time};
 use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::marker;
 use crate::format::quorum::{Slot, emit_blank};
+use crate::format::quota::{Usage, accounts};
 use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::run::Value;
 use crate::format::super_block::{Identity, Super};
@@ -240,7 +242,7 @@ impl<'m> Mkfs<'m> {
             return Err(Error::NoSpace.into());
         }
         let part = Extent::new(whole.start(), RUN_BLOCKS);
-        let items = Self::items(self.now);
+        let items = Self::items(self.now, self.volume.has_quotas());
         // A retry after a wait finds the same extent, so the run is built only once.
         let entry = *self.entry.get_or_insert_with(|| {
             let space = self.space.take().expect("built once");
@@ -264,13 +266,20 @@ impl<'m> Mkfs<'m> {
     }
 
     /// The items of an empty root directory, in key order.
-    fn items(now: Time) -> [RootItem; 2] {
+    fn items(now: Time, has_quotas: bool) -> heapless::Vec<RootItem, 5> {
         let empty = Inode::empty(FileKind::Directory, now);
-        let inode = Inode { permissions: 0o755, meta_seq: SEQ, nlink: 2, ..empty };
-        [
-            (Key::meta_seq(SEQ, ROOT_INO).into(), None),
-            (Key::inode(ROOT_INO).into(), Some(inode.emit())),
-        ]
+        let inode =
+            Inode { permissions: 0o755, meta_seq: SEQ, nlink: 2, counted: has_quotas, ..empty };
+        let usage: InodeValue = Usage::of(&inode).emit().as_bytes().iter().copied().collect();
+        let counter = |account| (QuotaKey::Usage(account, Shard::FIRST), usage.clone());
+        let counters = accounts(&inode).into_iter().map(counter);
+        let quotas = [(QuotaKey::Complete, InodeValue::new())].into_iter().chain(counters);
+        [(Key::meta_seq(SEQ, ROOT_INO), InodeValue::new())]
+            .into_iter()
+            .chain(quotas.filter(|_| has_quotas).map(|(key, value)| (Key::quota(key), value)))
+            .chain([(Key::inode(ROOT_INO), inode.emit())])
+            .map(|(key, value)| (key.into(), value))
+            .collect()
     }
 
     fn step_store(&mut self) -> More {
@@ -347,8 +356,8 @@ impl<'m> Mkfs<'m> {
     }
 }
 
-/// An item of a new volume: its key, and its value if it has one.
-type RootItem = (KeyBytes, Option<InodeRecord>);
+/// An item of a new volume: its key, and its value, which is no longer than an inode's.
+type RootItem = (KeyBytes, InodeValue);
 
 /// The root directory's run: its manifest entry, the blocks to write, and the unused buffer.
 struct Built<'m> {
@@ -369,9 +378,8 @@ fn build<'m>(
     let key = &volume.fields().name_key;
     let mut run = RunBuilder::new(&volume.volume(), key, RUN, extent, space, [filter]);
     assert!(run.turn(first).is_none(), "the first block");
-    for (key, record) in items {
-        let value = record.as_ref().map_or(&[][..], IntoBytes::as_bytes);
-        assert!(run.push(key, &Value::Bytes(value)).is_ok(), "two items fit a block");
+    for (key, value) in items {
+        assert!(run.push(key, &Value::Bytes(value)).is_ok(), "the items fit a block");
     }
     // The items, the filter, and either an index or a parity block, which consumes a buffer.
     let mut spare = heapless::Vec::<_, 2>::from_array([unused, third]);

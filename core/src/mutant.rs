@@ -365,7 +365,7 @@ mutants! {
     /// A mount goes on yielding files to a leader that has no room for their locks.
     FullLeaderRetried,
     /// One user may fill a whole table of a mount.
-    QuotaWithoutReserve,
+    ShareWithoutReserve,
     /// Orphans that wait to be deleted keep their slots when the inode table is full.
     OrphansFillInodeTable,
     /// A request that waits for another host counts against the limit of active requests.
@@ -442,6 +442,22 @@ mutants! {
     EvictionFreesTrim,
     /// A returned trim loan counts as recently freed space.
     TrimMarksRegions,
+    /// A usage counter is written one change later than the inode that it counts.
+    ChargedApart,
+    /// The deletion of an inode that is not counted lowers the usage counters.
+    UncountedCredited,
+    /// A shard is given to another client before the journal of its last one is replayed.
+    ShardBeforeReplay,
+    /// A client reads its counters under a root that is older than its shard.
+    ShardFromOldRoot,
+    /// An account is evicted from a client's table before its counter is committed.
+    AccountEvictedDirty,
+    /// A client grows an account up to the limit without committing and reading it again.
+    AllowanceIgnored,
+    /// A refresh of an account reads its view without committing the client's own changes first.
+    ViewBeforeCommit,
+    /// The blocks of writes in flight do not count against a limit.
+    AdmittedForgotten,
 }
 
 #[cfg(any(test, outrider_mutants))]

@@ -276,6 +276,7 @@ impl<'m> Server<'m> {
                 more[0] = More::Yes;
             }
             self.step_preempts(now);
+            self.step_limits_notices();
             if self.step_locks(now) == More::Yes {
                 more[0] = More::Yes;
             }

@@ -102,6 +102,8 @@ structures! { items:
     item::DirentRecord,
     item::XattrRecord,
     item::ExtentRecord,
+    outrider_core::format::quota::LimitsRecord,
+    outrider_core::format::quota::UsageRecord,
     run::RunHeader,
     run::RunItemHeader,
     parity::ParityHeader,

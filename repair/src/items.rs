@@ -13,6 +13,7 @@
 //! | [`xattrs`] | attributes are complete, and no permission outlives a lost ACL |
 //! | [`tree`] | names are unique, and each linked inode is reachable from the root |
 //! | [`totals`] | inodes agree with their items, and the indices with the inodes |
+//! | [`usage`] | the usage counters of quotas agree with the inodes |
 //!
 //! # Invariants
 //!
@@ -35,6 +36,7 @@ mod paths;
 mod survey;
 mod totals;
 mod tree;
+mod usage;
 mod view;
 mod work;
 mod xattrs;
@@ -71,7 +73,8 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     tree::connect(&mut work, &survey.name_hashes, survey.directories, &mut next_ino)?;
     let closed = input.has_reused_blocks.then(|| xattrs::close_root(&mut work)).transpose()?;
     let seq = Seq(input.next_seq.max(survey.highest_seq + 1));
-    let settled = totals::settle(&mut work, seq)?;
+    let settled = totals::settle(&mut work, seq, survey.charges.is_complete)?;
+    let quota_notes = usage::settle(&mut work, survey.charges)?;
     let next_seq = seq.0.checked_add(settled.is_seq_used.into()).ok_or(Error::NoNumbers)?;
 
     let (files, gaps) = paths::report(&mut work, gaps, next_ino)?;
@@ -90,7 +93,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         next_seq,
         files,
         gaps,
-        notes: closed.into_iter().chain(notes).collect(),
+        notes: closed.into_iter().chain(notes).chain(quota_notes).collect(),
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
 }

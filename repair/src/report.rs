@@ -73,6 +73,8 @@ pub enum NoteKind {
     Space,
     /// The change indices and the orphan entries.
     Index,
+    /// The usage counters and limits of quotas.
+    Quota,
 }
 
 impl NoteKind {
@@ -89,6 +91,7 @@ impl NoteKind {
             NoteKind::Journal => "journal",
             NoteKind::Space => "space",
             NoteKind::Index => "index",
+            NoteKind::Quota => "quota",
         }
     }
 }

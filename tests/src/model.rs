@@ -323,7 +323,8 @@ impl Model {
             | Op::Setxattr { .. }
             | Op::Listxattr { .. }
             | Op::Removexattr { .. } => self.xattr(asked),
-            Op::Statfs => Ok(Reply::Statfs(self.statfs()).into()),
+            Op::Quota(_) => Err(OpError::NotSupported),
+            Op::Statfs { .. } => Ok(Reply::Statfs(self.statfs()).into()),
             Op::Query(_) => Err(OpError::NotSupported),
         }
     }
@@ -412,6 +413,7 @@ impl Model {
             size,
             sectors: 0,
             protection: Protection::NONE,
+            project: 0,
             atime: now,
             mtime: now,
             ctime: now,

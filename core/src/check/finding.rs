@@ -150,6 +150,12 @@ ids! {
     ExtentEnd = "E-EXTENT-END",
     /// A file's block counts do not match its extents.
     FileBlocks = "E-FILE-BLOCKS",
+    /// An account's usage counters do not add up to the number of its counted inodes.
+    UsageInodes = "E-USAGE-INODES",
+    /// An account's usage counters do not add up to the blocks of its counted inodes.
+    UsageBlocks = "E-USAGE-BLOCKS",
+    /// An inode is not counted, although the volume is marked as completely counted.
+    Uncounted = "E-UNCOUNTED",
     /// Entries or indexes disagree in too many places to list individually.
     Unnamed = "E-UNNAMED",
 }

@@ -155,12 +155,16 @@ impl InodeCheck {
                 self.require_kind(FileKind::Regular, place, log);
                 return self.take_extent(&FileExtent::parse(*last, value).ok()?, place, log);
             }
-            ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {}
+            ItemKey::MetaSeq { .. }
+            | ItemKey::DataSeq { .. }
+            | ItemKey::Orphan(_)
+            | ItemKey::Quota(_) => {}
         }
         None
     }
 
-    fn inode(&self) -> Option<&Inode> {
+    /// The current inode, if its item was read.
+    pub(super) fn inode(&self) -> Option<&Inode> {
         match &self.known {
             Known::Yes(inode) => Some(inode),
             Known::No | Known::Unreadable => None,
@@ -231,6 +235,7 @@ impl InodeCheck {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }

@@ -1,11 +1,11 @@
 //! Cross-checks of all items, in one pass over the newest version of each key.
 //!
 //! ```text
-//!   Gather --------> Climb --------> Peel --------> Locate -------> Done
-//!   all items, by    directories,    decode the     find their
-//!   inode            for cycles      differences    items
-//!                                       |                            ^
-//!                                       +------ no differences ------+
+//!   Gather ------> Usage ------> Climb -------> Peel -------> Locate -----> Done
+//!   all items,     of quota      directories,   decode the    find their
+//!   by inode       accounts      for cycles     differences   items
+//!                                                  |                         ^
+//!                                                  +---- no differences -----+
 //! ```
 //!
 //! # Invariants
@@ -13,6 +13,7 @@
 //! * The runs have already been checked, and all their items were readable.
 //! * Items are visited in key order: first the indexes, then inode by inode.
 
+use super::accounts::Accounts;
 use super::clients::Clients;
 use super::differences::{Difference, Differences, Element, Pair};
 use super::directories::Directories;
@@ -34,6 +35,8 @@ use crate::node::More;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Gather,
+    /// Comparing the usage of the account with this index.
+    Usage(usize),
     /// Following parents from the directory with this index.
     Climb(usize),
     Peel,
@@ -60,6 +63,7 @@ pub(super) struct Items<'m> {
     has_root: bool,
     differences: Differences<'m>,
     directories: Directories<'m>,
+    accounts: Accounts<'m>,
     /// The last item visited in [`Phase::Locate`].
     met: Option<(KeyBytes, BlockNo)>,
 }
@@ -75,6 +79,7 @@ impl<'m> Items<'m> {
             has_root: false,
             differences: Differences::carve(arena, &name_key)?,
             directories: Directories::carve(arena, volume.blocks())?,
+            accounts: Accounts::carve(arena, volume.blocks(), NameSecret(name_key))?,
             met: None,
         })
     }
@@ -86,6 +91,7 @@ impl<'m> Items<'m> {
         self.inode.begin(next_ino);
         self.differences.clear();
         self.directories.clear();
+        self.accounts.clear();
     }
 
     /// Processes one item, one directory, or one peeling pass.
@@ -101,6 +107,13 @@ impl<'m> Items<'m> {
                 Step::Skipped => {}
                 Step::End => self.end_gather(context),
             },
+            Phase::Usage(at) => {
+                self.phase = match self.accounts.compare(at, context.log) {
+                    true => Phase::Usage(at + 1),
+                    false if self.directories.is_full() => Phase::Peel,
+                    false => Phase::Climb(0),
+                };
+            }
             Phase::Climb(at) => self.climb(at, context),
             Phase::Peel => self.peel(context),
             Phase::Locate(at) => match self.differences.get(at) {
@@ -124,6 +137,7 @@ impl<'m> Items<'m> {
             ItemKey::MetaSeq { seq, ino } => Some((Pair::Meta, [seq.0, ino.0, 0])),
             ItemKey::DataSeq { seq, ino } => Some((Pair::Data, [seq.0, ino.0, 0])),
             ItemKey::Orphan(ino) => Some((Pair::Orphan, [ino.0, 0, 0])),
+            ItemKey::Quota(quota) => return self.accounts.take_item(quota, value, (at.blkno, key)),
             ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Dirent { .. }
@@ -155,6 +169,9 @@ impl<'m> Items<'m> {
     fn end_inode(&mut self, context: &mut Context<'_, '_>) {
         let ino = self.inode.ino();
         let Some(summary) = self.inode.end(context.log) else { return };
+        if let Some(inode) = self.inode.inode() {
+            self.accounts.take_inode(inode, self.inode.place(), context.log);
+        }
         self.has_root |= ino == ROOT;
         context.counts.inodes += 1;
         if summary.is_directory {
@@ -170,11 +187,10 @@ impl<'m> Items<'m> {
             let place = (BlockNo(0), Key::inode(ROOT));
             context.log.put_item(Id::RootDirectory, place, Problem::MISMATCH);
         }
-        let is_full = self.directories.is_full();
-        if is_full {
+        if self.directories.is_full() {
             context.log.limit = Some(Limit::Directories);
         }
-        self.phase = if is_full { Phase::Peel } else { Phase::Climb(0) };
+        self.phase = Phase::Usage(0);
     }
 
     fn climb(&mut self, at: usize, context: &mut Context<'_, '_>) {

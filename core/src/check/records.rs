@@ -345,7 +345,7 @@ impl Records {
 fn client_record(value: &[u8]) -> Result<&ClientRecord, Corruption> {
     let record = whole::<ClientRecord>(value)?;
     ClientState::parse(record.state)?;
-    if record.reserved != [0; 4] {
+    if record.reserved != [0; 2] {
         return Err(Corruption::Reserved);
     }
     if record.flags & !15 != 0 { Err(Corruption::Value) } else { Ok(record) }

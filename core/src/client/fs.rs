@@ -32,6 +32,7 @@
 //!   write may overlap a read that only waits for its final transfer (`last_reads`).
 //! * An inode's index entries move once per transaction. The inode records their position, and they
 //!   are written blindly, under write-only locks.
+//! * Usage counters change in the same change as the inode that they count (`charges`).
 //! * A file block is [`Reserved`](crate::format::item::Mapping::Reserved) from its allocation until
 //!   its data is on the device, so a crash never exposes a block's previous contents.
 //! * The bytes past EOF in a file's last block are undefined, and are zeroed on the device when the
@@ -42,19 +43,23 @@
 //! only what *this* client no longer uses.
 
 mod access;
+mod accounts;
 mod acls;
 mod atime;
 mod attrs;
 mod changes;
+mod charges;
 mod data;
 mod declared;
 mod delete;
 mod last_reads;
+mod limits;
 mod locking;
 pub mod map;
 mod names;
 pub mod pools;
 mod prealloc;
+mod projects;
 mod queries;
 mod read;
 mod recheck;
@@ -78,17 +83,19 @@ use super::op::{
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
+use crate::fair_share::LimitReached;
 use crate::format::item::Time;
 use crate::format::key::{Key, NameSecret};
 use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::epochs::Epoch;
 use crate::lock::client::{Class, LockClient, OpId};
-use crate::quota::LimitReached;
+use accounts::Accounts;
 use changes::Changes;
 use declared::Declared;
 use heapless::Vec;
 use last_reads::LastReads;
+use limits::QuotaTask;
 use outrider_hal::Instant;
 use pools::admission::Attempts;
 use pools::need::Since;
@@ -114,7 +121,7 @@ const FILLS_PER_ATTEMPT: u32 = 4;
 pub struct Limits {
     /// Inodes that are looked up or claimed by a task, not counting open ones.
     pub inodes: u32,
-    /// Open files and directories, which users share by a [`Quota`](crate::quota::Quota).
+    /// Open files and directories, of which each user gets a [share](crate::fair_share::FairShare).
     pub handles: u32,
 }
 
@@ -182,6 +189,8 @@ pub enum Wait {
     Declared,
     /// The end of the wait for an evicted client that may still write the file.
     Fence,
+    /// Something that quotas need: a shard, a view, a recheck, a commit or an announcement.
+    Account,
     /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
     Space(u64),
 }
@@ -331,6 +340,7 @@ pub struct Task {
     file_state: Option<FileState>,
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
+    quota: QuotaTask,
     /// The period of the declaration in which it began to write file data.
     period: Option<usize>,
     /// A file that no evicted client could write, and the epoch in which that was checked.
@@ -381,6 +391,7 @@ impl Task {
             opened: None,
             file_state: None,
             may_be_retry: true,
+            quota: QuotaTask::default(),
             period: None,
             not_retained: None,
         }
@@ -475,6 +486,8 @@ pub struct Fs<'m> {
     last_reads: LastReads,
     prealloc: Prealloc<'m>,
     changes: Changes<'m>,
+    /// The quota accounts in use.
+    pub(super) accounts: Accounts<'m>,
     /// The files that this client writes.
     pub(super) declared: Declared,
     /// The files that evicted clients may still write.
@@ -501,6 +514,7 @@ impl<'m> Fs<'m> {
             last_reads: LastReads::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
             changes,
+            accounts: Accounts::carve(arena, limits.inodes)?,
             declared: Declared::NEW,
             retained: Retained::NONE,
             needed_for_data: 0,
@@ -563,6 +577,7 @@ impl<'m> Fs<'m> {
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
         task.waits = None;
+        self.release_hold(task);
         if let Some(period) = task.period.take() {
             self.declared.end_writer(period, cx.seq);
         }
@@ -726,7 +741,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Listxattr { ino } => self.listxattr(*ino),
             Op::Removexattr { ino, name } => self.removexattr(*ino, name.name()),
             Op::Query(query) => self.query(query),
-            Op::Statfs => Ok(Reply::Statfs(self.cx.volume)),
+            Op::Statfs { ino } => self.statfs(*ino),
+            Op::Quota(op) => self.quota(op),
         }
     }
 

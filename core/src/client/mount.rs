@@ -27,7 +27,7 @@
 //! | `ops` | operations in progress, and the reads that they wait for |
 //! | `locks` | revocation, the kernel's caches and file locks |
 //! | `commit` | when to commit a transaction and when to write the journal |
-//! | `space` | loans, statfs, orphans, trimming and remote compaction |
+//! | `space` | loans, statfs, quotas, orphans, trimming and remote compaction |
 //!
 //! A method that needs only one group's state belongs to that group's struct. A method that
 //! connects a group to the engine or to another group belongs to `Mount`, in that group's files.
@@ -56,6 +56,7 @@ use super::op::{self, Answer, Op, OpError, Request, Resume};
 use super::reader::Reader;
 use super::transaction::Transactions;
 use crate::arena::Arena;
+use crate::fair_share::LimitReached;
 use crate::format::CommitNo;
 use crate::format::key::NameSecret;
 use crate::format::settings::Settings;
@@ -64,7 +65,6 @@ use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
-use crate::quota::LimitReached;
 use commit::Commit;
 use core::time::Duration;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
@@ -269,7 +269,7 @@ impl<'m> Mount<'m> {
             _ => None,
         };
         let park = match request.op {
-            Op::Statfs => Some(Park::Statfs),
+            Op::Statfs { .. } => Some(Park::Statfs),
             Op::Flush { ino, .. } => self.locking.file_locks.close_barrier(ino).map(Park::Closing),
             _ => None,
         };
@@ -452,6 +452,7 @@ impl<'m> Node<'m> for Mount<'m> {
                 self.step_operations(now),
                 self.step_declaration(now),
                 self.step_transaction(now),
+                self.step_quotas(now),
                 self.step_syncs(now),
             ] {
                 more = if more_of == More::Yes { More::Yes } else { more };
@@ -509,6 +510,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.locking.file_locks.poll_timeout(),
             works.then(|| self.scan_timeout()).flatten(),
             self.transaction_timeout(),
+            self.quota_timeout(),
             self.declaration_timeout(),
             self.sync_timeout(),
             self.compaction_timeout(),

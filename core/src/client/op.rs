@@ -75,6 +75,7 @@ mod caller;
 mod entry;
 mod name;
 pub mod query;
+pub mod quota;
 mod reply;
 mod reply_ttl;
 mod transfer;
@@ -164,8 +165,8 @@ pub enum Resume {
 
 /// A file operation. Any operation may fail with [`Io`](OpError::Io), [`Stale`](OpError::Stale) (no
 /// such inode), [`Interrupted`](OpError::Interrupted), [`ReadOnly`](OpError::ReadOnly) (if it
-/// writes) or [`NoSpace`](OpError::NoSpace) (if it allocates). One that names a directory entry may
-/// also fail with [`NotDirectory`](OpError::NotDirectory) or
+/// writes), [`NoSpace`](OpError::NoSpace) or [`Quota`](OpError::Quota) (if it allocates). One that
+/// names a directory entry may also fail with [`NotDirectory`](OpError::NotDirectory) or
 /// [`AccessDenied`](OpError::AccessDenied).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and a slot must hold the largest")]
@@ -308,7 +309,9 @@ pub enum Op {
     /// ([`NotEmpty`](OpError::NotEmpty), [`NotDirectory`](OpError::NotDirectory)), and a
     /// non-directory only a non-directory ([`IsDirectory`](OpError::IsDirectory)). A directory
     /// cannot move below itself ([`Invalid`](OpError::Invalid)) or replace its ancestor
-    /// ([`NotEmpty`](OpError::NotEmpty)). Does nothing if both names refer to the same inode.
+    /// ([`NotEmpty`](OpError::NotEmpty)). Does nothing if both names refer to the same inode. Only
+    /// a project's top directory can move into another project
+    /// ([`CrossDevice`](OpError::CrossDevice)).
     /// [`Reply::Empty`].
     Rename {
         /// The directory of the entry.
@@ -325,6 +328,7 @@ pub enum Op {
     /// Adds a hard link to a non-directory ([`NotPermitted`](OpError::NotPermitted)). Change.
     /// Directory: mtime, ctime. Inode: ctime. [`NotFound`](OpError::NotFound) if it has lost its
     /// last link, [`Exists`](OpError::Exists), [`TooManyLinks`](OpError::TooManyLinks).
+    /// [`CrossDevice`](OpError::CrossDevice) if the directory has another project.
     /// [`Reply::Entry`].
     Link {
         /// The inode.
@@ -504,8 +508,14 @@ pub enum Op {
         /// The name.
         name: XattrNameBuf,
     },
-    /// Volume statistics. [`Reply::Statfs`].
-    Statfs,
+    /// Volume statistics, with the limits of the inode's project in place of the volume's size.
+    /// [`Reply::Statfs`].
+    Statfs {
+        /// Any inode.
+        ino: Ino,
+    },
+    /// Reads or administers quotas.
+    Quota(quota::QuotaOp),
     /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
     /// [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
     Query(query::Query),
@@ -534,6 +544,7 @@ impl Op {
     pub fn writes(&self) -> bool {
         match self {
             Op::Open { how, .. } => how.access.writes() || how.truncate,
+            Op::Quota(op) => op.writes(),
             Op::Setattr { .. }
             | Op::UpdateAtime { .. }
             | Op::Symlink { .. }
@@ -566,7 +577,7 @@ impl Op {
             | Op::Lseek { .. }
             | Op::Getxattr { .. }
             | Op::Listxattr { .. }
-            | Op::Statfs
+            | Op::Statfs { .. }
             | Op::Query(_) => false,
         }
     }

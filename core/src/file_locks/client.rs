@@ -31,11 +31,11 @@ use super::message::{ClientOp, LeaderOp, Message};
 use super::table::ClientTable;
 use super::{Family, File, FileLock, Kind, Owner, Span};
 use crate::arena::{Arena, ArenaFull};
+use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached};
 use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
-use crate::quota::{Limit, LimitLog, LimitReached, Quota};
 use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
@@ -66,22 +66,22 @@ pub struct CloseBarrier {
 /// Messages for the leader.
 pub type Batch = Vec<Message<ClientOp>, FILE_LOCKS_MAX>;
 
-/// The quotas of a client's programs.
+/// The shares of a client's programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quotas {
+pub struct FairShares {
     /// Locks that are held or requested.
-    pub locks: Quota,
+    pub locks: FairShare,
     /// Blocking requests and tests that are not answered yet.
-    pub waiters: Quota,
+    pub waiters: FairShare,
 }
 
 /// The sizes of a client's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Under a leader with [`Tables::Large`].
-    pub large: Quotas,
+    pub large: FairShares,
     /// Under any other leader. Not above `large`.
-    pub small: Quotas,
+    pub small: FairShares,
     /// Maximum number of delegations to keep.
     pub files: u32,
 }
@@ -89,13 +89,17 @@ pub struct Limits {
 impl Limits {
     /// Limits that fit any leader, including one with small tables.
     pub const SMALL: Limits = {
-        let small = Quotas { locks: Quota { total: 2560 }, waiters: Quota { total: 1024 } };
+        let small =
+            FairShares { locks: FairShare { total: 2560 }, waiters: FairShare { total: 1024 } };
         Limits { large: small, small, files: 512 }
     };
 
     /// For a hosted mount: 2^17 locks and 2^14 waiters for one user.
     pub const LARGE: Limits = Limits {
-        large: Quotas { locks: Quota { total: 5 << 15 }, waiters: Quota { total: 5 << 12 } },
+        large: FairShares {
+            locks: FairShare { total: 5 << 15 },
+            waiters: FairShare { total: 5 << 12 },
+        },
         ..Limits::SMALL
     };
 }
@@ -149,7 +153,7 @@ pub enum Outcome {
     Free,
     /// A test found this conflicting lock.
     Held(FileLock),
-    /// A lock table or quota is full.
+    /// A lock table or share is full.
     NoLocks,
     /// Waiting would deadlock.
     Deadlock,
@@ -221,8 +225,8 @@ enum Leader {
 /// The file locks of a client.
 pub struct FileLockClient<'m> {
     limits: Limits,
-    /// The quotas under the current leader.
-    quotas: Quotas,
+    /// The shares under the current leader.
+    shares: FairShares,
     leader: Leader,
     /// The leader had no room for the locks of the last delegation returned. Until the next
     /// request, no delegation with locks is returned just to make room.
@@ -239,7 +243,7 @@ impl<'m> FileLockClient<'m> {
         let locks = limits.large.locks.total;
         Ok(FileLockClient {
             limits: *limits,
-            quotas: limits.small,
+            shares: limits.small,
             leader: Leader::None,
             is_leader_full: false,
             // Each admitted request may add a lock and split another.
@@ -251,7 +255,7 @@ impl<'m> FileLockClient<'m> {
         })
     }
 
-    /// Submits a program's request. It counts against the quotas of `user`.
+    /// Submits a program's request. It counts against the shares of `user`.
     pub fn begin(
         &mut self,
         id: CallId,
@@ -261,7 +265,7 @@ impl<'m> FileLockClient<'m> {
     ) -> Result<(), RequestsFull> {
         let lock = FileLock { owner: Owner { client: ClientId(0), ..lock.owner }, ..*lock };
         if !self.has_request_slot() {
-            let max = self.quotas.locks.total;
+            let max = self.shares.locks.total;
             self.reached.note(LimitReached { limit: Limit::FileLocks, user: None, max });
             return Err(RequestsFull);
         }
@@ -284,7 +288,7 @@ impl<'m> FileLockClient<'m> {
         self.requests.len() < self.limits.large.locks.total + SPARE
     }
 
-    /// Checks a request against the quotas.
+    /// Checks a request against the shares.
     fn admit(&self, user: u32, want: LockCommand, lock: &FileLock) -> Result<(), LimitReached> {
         let (adds_lock, may_wait) = match want {
             LockCommand::Try => (true, false),
@@ -292,7 +296,7 @@ impl<'m> FileLockClient<'m> {
             LockCommand::Test => (false, true),
             LockCommand::Unlock => (self.splits(lock), false),
         };
-        let (Quotas { locks, waiters }, requests) = (self.quotas, &self.requests);
+        let (FairShares { locks, waiters }, requests) = (self.shares, &self.requests);
         if adds_lock {
             let of_user = || self.held.of_user(user) + requests.of_user(user);
             locks.check(Limit::FileLocks, user, self.held.len() + requests.len(), of_user)?;
@@ -488,7 +492,7 @@ impl<'m> FileLockClient<'m> {
 
     /// Starts a session with a new leader.
     pub fn handle_leader(&mut self, tables: Tables) {
-        (self.leader, self.quotas) = match tables {
+        (self.leader, self.shares) = match tables {
             Tables::None => (Leader::Unsupported, self.limits.small),
             Tables::Small => (Leader::Reporting, self.limits.small),
             Tables::Large => (Leader::Reporting, self.limits.large),
@@ -526,12 +530,12 @@ impl<'m> FileLockClient<'m> {
     }
 
     fn fits_leader(&self) -> bool {
-        self.held.unreported() <= self.quotas.locks.total
+        self.held.unreported() <= self.shares.locks.total
             || is_active(Mutant::SmallLeaderOverfilled)
     }
 
     fn note_too_small(&mut self) {
-        let max = self.quotas.locks.total;
+        let max = self.shares.locks.total;
         self.reached.note(LimitReached { limit: Limit::ReportedFileLocks, user: None, max });
     }
 

@@ -20,7 +20,7 @@ pub(super) struct Full;
 #[derive(Debug, Clone, Copy)]
 struct Held {
     lock: FileLock,
-    /// The user whose quota it counts against.
+    /// The user whose share it counts against.
     user: u32,
     /// The client has yet to report it to the leader.
     is_unreported: bool,

@@ -7,17 +7,17 @@
 extern crate std;
 
 use super::client::{
-    CallId, FLOCK_RETRY_DELAY, FileLockClient, LockCommand, Outcome, Quotas, Tables,
+    CallId, FLOCK_RETRY_DELAY, FairShares, FileLockClient, LockCommand, Outcome, Tables,
 };
 use super::server::FileLockServer;
 use super::{
     ClientOp, Family, File, FileLock, Kind, LeaderOp, Message, Owner, Span, client, server,
 };
 use crate::arena::tests::carved;
+use crate::fair_share::FairShare;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
-use crate::quota::Quota;
 use outrider_hal::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::format;
@@ -32,8 +32,9 @@ const FILES: u64 = 3;
 const BYTES: u64 = 6;
 
 const SERVER: server::Limits = server::Limits { locks: 24, waits: 9, files: 4 };
-const QUOTAS: Quotas = Quotas { locks: Quota { total: 14 }, waiters: Quota { total: 14 } };
-const CLIENT: client::Limits = client::Limits { large: QUOTAS, small: QUOTAS, files: 2 };
+const SHARES: FairShares =
+    FairShares { locks: FairShare { total: 14 }, waiters: FairShare { total: 14 } };
+const CLIENT: client::Limits = client::Limits { large: SHARES, small: SHARES, files: 2 };
 
 fn new_server(limits: &server::Limits) -> FileLockServer<'static> {
     carved(|arena| FileLockServer::carve(arena, limits))

@@ -16,6 +16,9 @@ pub const INCOMPAT_SETTINGS: u64 = 1 << 5;
 /// Incompatible feature: redundant metadata. Runs have a parity block, and tree nodes and roots
 /// have a second copy.
 pub const INCOMPAT_REDUNDANCY: u64 = 1 << 6;
+/// Incompatible feature: [quotas](super::quota). Inodes have projects, and every change of a
+/// counted inode updates usage counters.
+pub const INCOMPAT_QUOTAS: u64 = 1 << 7;
 /// Incompatible feature: clients declare the files that they write, and only these wait when a
 /// client is evicted.
 pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
@@ -41,6 +44,7 @@ pub const FEATURES: &[Feature] = &[
     Feature { bit: INCOMPAT_SETTINGS, name: "settings", is_online: true, is_default: true },
     // Every tree node must be rewritten.
     Feature { bit: INCOMPAT_REDUNDANCY, name: "redundancy", is_online: false, is_default: true },
+    Feature { bit: INCOMPAT_QUOTAS, name: "quotas", is_online: true, is_default: false },
     Feature { bit: INCOMPAT_DECLARATIONS, name: "declarations", is_online: true, is_default: true },
 ];
 

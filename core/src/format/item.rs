@@ -2,13 +2,14 @@
 //!
 //! | item | value |
 //! |---|---|
-//! | inode | [`InodeRecord`] |
+//! | inode | [`InodeRecord`]; in version 2, then the project |
 //! | directory entry (by name, by position, back reference) | [`DirentRecord`], then the name |
 //! | xattr part 0 | [`XattrRecord`], then the name, then the start of the value |
 //! | xattr part 1.. | the rest of the value |
 //! | symlink part | the target's bytes, without a terminating NUL |
 //! | file extent | [`ExtentRecord`] |
 //! | index entries, orphan | nothing |
+//! | quota items | see [`quota`](super::quota) |
 //!
 //! # Invariants
 //!
@@ -48,8 +49,17 @@ pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 /// Maximum link count of an inode.
 pub const LINKS_MAX: u32 = i32::MAX as u32;
 
-/// [`InodeRecord::version`] that this program writes.
+/// [`InodeRecord::version`] of an inode without a project.
 pub const INODE_VERSION: u16 = 1;
+
+/// [`InodeRecord::version`] of an inode with a project.
+pub const INODE_VERSION_PROJECT: u16 = 2;
+
+/// Maximum length of an inode's value, in bytes.
+pub const INODE_BYTES_MAX: usize = size_of::<InodeRecord>() + size_of::<u32>();
+
+/// The value of an inode item.
+pub type InodeValue = heapless::Vec<u8, INODE_BYTES_MAX>;
 
 record! {
     /// A point in time.
@@ -62,14 +72,15 @@ record! {
 
     /// An inode.
     pub struct InodeRecord [144] {
-        /// 1 for the layout below. A later version appends fields, and a volume feature bit locks
-        /// out programs that do not support it.
+        /// 1 for the layout below. 2, on volumes with bit 7 of `incompat`: a project follows, which
+        /// has 4 bytes and is not 0.
         version: U16,
         /// Zero.
         reserved: [u8; 2],
         /// Bit 0: a truncation to `size` is in progress, and extents past it remain to be removed.
         /// Bit 1: the space reserved past EOF was explicitly preallocated. On volumes with bit 0 of
-        /// `incompat`, bit 2: immutable; bit 3: append-only.
+        /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 7, bit 5: the
+        /// inode is counted in the usage of its accounts.
         flags: U32,
         /// Size of a file or symlink target in bytes. For a directory, the total length of its
         /// entries' names.
@@ -99,8 +110,9 @@ record! {
         mode: U32,
         /// Device number: minor in bits 0-7 and 20-31, major in bits 8-19. 0 for other file types.
         rdev: U32,
-        /// On volumes with bit 0 of `incompat`: a lower bound on the number of reserved, unwritten
-        /// blocks. Maintained from an explicit preallocation until none of it is left; otherwise 0.
+        /// On volumes with bit 0 or 7 of `incompat`: a lower bound on the number of reserved,
+        /// unwritten blocks. Maintained from an explicit preallocation until none of it is left;
+        /// otherwise 0.
         unwritten_blocks: U32,
         /// Time of last access.
         atime: TimeRecord,
@@ -152,8 +164,9 @@ const INODE_TRUNCATING: u32 = 1;
 const INODE_PREALLOCATED: u32 = 2;
 const INODE_IMMUTABLE: u32 = 4;
 const INODE_APPEND_ONLY: u32 = 8;
+const INODE_COUNTED: u32 = 32;
 const INODE_FLAGS: u32 =
-    INODE_TRUNCATING | INODE_PREALLOCATED | INODE_IMMUTABLE | INODE_APPEND_ONLY;
+    INODE_TRUNCATING | INODE_PREALLOCATED | INODE_IMMUTABLE | INODE_APPEND_ONLY | INODE_COUNTED;
 
 const EXTENT_OFFLINE: u8 = 1;
 const EXTENT_UNWRITTEN: u8 = 2;
@@ -278,6 +291,10 @@ pub struct Inode {
     pub preallocated: bool,
     /// The immutable and append-only flags.
     pub protection: Protection,
+    /// It is counted in the usage of its accounts.
+    pub counted: bool,
+    /// Project; 0 for none.
+    pub project: u32,
     /// Size in bytes.
     pub size: u64,
     /// Transaction that last changed the inode.
@@ -324,6 +341,8 @@ impl Inode {
             truncating: false,
             preallocated: false,
             protection: Protection::NONE,
+            counted: false,
+            project: 0,
             size: 0,
             meta_seq: Seq(0),
             data_seq: Seq(0),
@@ -346,8 +365,14 @@ impl Inode {
 
     /// Parses the value of an inode item.
     pub fn parse(value: &[u8]) -> Result<Inode, Corruption> {
-        let record = InodeRecord::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
-        if record.version.get() != INODE_VERSION || record.flags.get() & !INODE_FLAGS != 0 {
+        let (record, rest) = InodeRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
+        let project = match (record.version.get(), rest) {
+            (INODE_VERSION_PROJECT, &[a, b, c, d]) => u32::from_le_bytes([a, b, c, d]),
+            (_, []) => 0,
+            (_, _) => return Err(Corruption::Bounds),
+        };
+        let version = if project == 0 { INODE_VERSION } else { INODE_VERSION_PROJECT };
+        if record.version.get() != version || record.flags.get() & !INODE_FLAGS != 0 {
             return Err(Corruption::Value);
         }
         if record.reserved != [0; 2] {
@@ -365,6 +390,8 @@ impl Inode {
                 immutable: record.flags.get() & INODE_IMMUTABLE != 0,
                 append_only: record.flags.get() & INODE_APPEND_ONLY != 0,
             },
+            counted: record.flags.get() & INODE_COUNTED != 0,
+            project,
             size: record.size.get(),
             meta_seq: record.meta_seq.into(),
             data_seq: record.data_seq.into(),
@@ -426,14 +453,26 @@ impl Inode {
 
     /// Encodes the inode as an item value.
     #[must_use]
-    pub fn emit(&self) -> InodeRecord {
+    pub fn emit(&self) -> InodeValue {
+        let project = self.project.to_le_bytes();
+        let mut value = InodeValue::new();
+        for part in [self.record().as_bytes(), if self.project == 0 { &[] } else { &project }] {
+            value.extend_from_slice(part).expect("the value has room for both parts");
+        }
+        value
+    }
+
+    /// The part of the value that every version has.
+    fn record(&self) -> InodeRecord {
         let flag = |set: bool, flag: u32| if set { flag } else { 0 };
         let flags = flag(self.truncating, INODE_TRUNCATING)
             | flag(self.preallocated, INODE_PREALLOCATED)
             | flag(self.protection.immutable, INODE_IMMUTABLE)
-            | flag(self.protection.append_only, INODE_APPEND_ONLY);
+            | flag(self.protection.append_only, INODE_APPEND_ONLY)
+            | flag(self.counted, INODE_COUNTED);
+        let version = if self.project == 0 { INODE_VERSION } else { INODE_VERSION_PROJECT };
         InodeRecord {
-            version: INODE_VERSION.into(),
+            version: version.into(),
             reserved: [0; 2],
             flags: flags.into(),
             size: self.size.into(),
@@ -455,6 +494,12 @@ impl Inode {
             mtime: self.mtime.emit(),
             crtime: self.crtime.emit(),
         }
+    }
+
+    /// The blocks that `st_blocks` shows and that quotas count.
+    #[must_use]
+    pub fn blocks(&self) -> u64 {
+        self.online_blocks + self.offline_blocks + u64::from(self.unwritten_blocks)
     }
 
     /// Type and permissions in the POSIX `st_mode` encoding.
@@ -583,6 +628,7 @@ impl<'a> Dirent<'a> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }

@@ -5,6 +5,7 @@
 //! | index by metadata change | 1 | 0 | 1 | seq | ino | 0 |
 //! | index by data change | 1 | 0 | 2 | seq | ino | 0 |
 //! | orphan | 1 | 0 | 8 | ino | 0 | 0 |
+//! | [quota item](super::account) | 1 | 1 | 0 | account | shard | 0 |
 //! | inode | 3 | ino | 1 | 0 | 0 | 0 |
 //! | xattr part | 3 | ino | 2 | hash of the name | xattr ID | part |
 //! | directory entry by name | 3 | directory | 3 | hash of the name | position | 0 |
@@ -28,6 +29,7 @@
 //! * Any 27 bytes form a key, because a range may end anywhere. Only some keys identify an item,
 //!   and [`ItemKey`] can hold only those.
 
+use super::account::{QUOTA_FIRST, QuotaKey};
 use super::{ClientId, Ino, Seq};
 use crate::error::Corruption;
 use crate::record;
@@ -110,7 +112,7 @@ pub struct Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Zone {
-    /// Indexes over all inodes. Written without reading, under write-only locks.
+    /// Indexes over all inodes, written without reading under write-only locks, and quota items.
     Index = 1,
     /// Per-client keys, used only as lock names. A grant of a client's lock to another client shows
     /// that its owner has left.
@@ -230,6 +232,29 @@ impl Key {
     #[must_use]
     pub const fn orphan(ino: Ino) -> Key {
         Key::index(IndexKind::Orphan, ino.0, 0)
+    }
+
+    /// A quota item.
+    #[must_use]
+    pub const fn quota(key: QuotaKey) -> Key {
+        let (second, third) = key.fields();
+        Key { zone: Zone::Index as u8, first: QUOTA_FIRST, kind: 0, second, third, fourth: 0 }
+    }
+
+    /// The first and the last key of the accounts with these numbers and those between them.
+    #[must_use]
+    pub const fn quota_range(first: u64, last: u64) -> (Key, Key) {
+        let start = Key::quota(QuotaKey::Complete);
+        (
+            Key { second: first, ..start },
+            Key { second: last, third: u64::MAX, fourth: u8::MAX, ..start },
+        )
+    }
+
+    /// Whether the key is in the range of quota items, which no lock covers.
+    #[must_use]
+    pub const fn is_quota(&self) -> bool {
+        self.zone == Zone::Index as u8 && self.first == QUOTA_FIRST && self.kind == 0
     }
 
     /// The inode.
@@ -451,6 +476,8 @@ pub enum ItemKey {
     },
     /// An inode to be deleted. No value.
     Orphan(Ino),
+    /// Limits, a usage counter, or the mark that every inode is counted.
+    Quota(QuotaKey),
     /// An inode.
     Inode(Ino),
     /// A part of an extended attribute.
@@ -512,7 +539,9 @@ impl ItemKey {
     /// kind does not use is nonzero.
     pub fn parse(key: &Key) -> Result<ItemKey, Corruption> {
         let Key { zone, first, kind, second, third, fourth } = *key;
-        let item = if zone == Zone::Index as u8 {
+        let item = if key.is_quota() {
+            ItemKey::Quota(QuotaKey::parse(second, third)?)
+        } else if zone == Zone::Index as u8 {
             match IndexKind::parse(kind).ok_or(Corruption::Value)? {
                 IndexKind::MetaSeq => ItemKey::MetaSeq { seq: Seq(second), ino: ino(third)? },
                 IndexKind::DataSeq => ItemKey::DataSeq { seq: Seq(second), ino: ino(third)? },
@@ -548,6 +577,7 @@ impl ItemKey {
             ItemKey::MetaSeq { seq, ino } => Key::meta_seq(seq, ino),
             ItemKey::DataSeq { seq, ino } => Key::data_seq(seq, ino),
             ItemKey::Orphan(ino) => Key::orphan(ino),
+            ItemKey::Quota(key) => Key::quota(key),
             ItemKey::Inode(ino) => Key::inode(ino),
             ItemKey::Xattr { ino, hash, id, part } => Key::xattr(ino, hash, id, part),
             ItemKey::Dirent { dir, hash, pos } => Key::dirent(dir, hash, pos),

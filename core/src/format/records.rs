@@ -6,7 +6,7 @@
 //! | free by block | [`BlockKey`] | [`Length`] | a free extent |
 //! | free by length | [`LengthKey`] | none | the same extent |
 //! | manifest | [`ManifestKey`] | [`ManifestEntry`] | a run |
-//! | clients | [`ClientKey`] | [`ClientRecord`], a reply, or files | a [part](ClientPart) of a client |
+//! | clients | [`ClientKey`] | [`ClientRecord`], a reply, or files | a client's [part](ClientPart) |
 //! | loans | [`LoanKey`] | a list | extents of one pool lent to a client |
 //! | open sequence numbers | [`OpenSeqKey`] | [`OpenSeq`] | a client's open transaction |
 //! | freed | [`FreedKey`] | a list | extents freed by a commit |
@@ -129,8 +129,10 @@ record! {
         /// Size in blocks of the client's journal, which is its [`Pool::Journal`] loan; 0 if it has
         /// no journal or the journal was replayed.
         journal_blocks: U16,
+        /// On volumes with bit 7 of `incompat`: the shard of its usage counters; 0 if it has none.
+        shard: U16,
         /// Zero.
-        reserved: [u8; 4],
+        reserved: [u8; 2],
         /// Journal entries up to this number are void: their changes are already committed.
         entries_void: U64,
     }

@@ -23,6 +23,7 @@ use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::item::{Dirent, FileExtent, Inode, Mapping, XattrHead, parse_empty};
 use super::key::{ItemKey, Key, KeyBytes, Zone};
+use super::quota::QuotaValue;
 use super::{BLOCK_BYTES, Block, BlockNo, RunId};
 use crate::error::Corruption;
 use crate::record;
@@ -527,6 +528,7 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
         ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {
             parse_empty(bytes)?;
         }
+        ItemKey::Quota(key) => drop(QuotaValue::parse(key, bytes)?),
         ItemKey::Inode(_) => drop(Inode::parse(bytes)?),
         ItemKey::Xattr { part: 0, .. } => drop(XattrHead::parse(bytes)?),
         ItemKey::Xattr { .. } | ItemKey::Symlink { .. } => part(bytes)?,

@@ -16,7 +16,7 @@
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
-use super::features::{INCOMPAT_DEFAULT, INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
+use super::features::{INCOMPAT_DEFAULT, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
     spare_blkno,
@@ -599,6 +599,12 @@ impl Super {
     #[must_use]
     pub fn has_acls(&self) -> bool {
         self.has_feature(INCOMPAT_ACLS)
+    }
+
+    /// Whether the volume has [`INCOMPAT_QUOTAS`].
+    #[must_use]
+    pub fn has_quotas(&self) -> bool {
+        self.has_feature(INCOMPAT_QUOTAS)
     }
 
     /// Whether mounts have journals.

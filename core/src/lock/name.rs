@@ -10,6 +10,7 @@
 //! # Invariants
 //!
 //! * The ranges of different locks never overlap, and every item's key is in the range of one lock.
+//!   Quota items are the exception: they are written blindly and read from roots, under no lock.
 //! * Names sort like their first keys. That is *not* the order in which an operation acquires
 //!   several locks: see [`LockName::rank`].
 

@@ -6,6 +6,7 @@ mod duplicate_machine_id;
 mod eviction_epoch;
 mod evictions;
 pub(super) mod fence;
+mod limits_notice;
 pub(super) mod members;
 mod preempts;
 mod replays;

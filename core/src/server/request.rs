@@ -13,6 +13,7 @@
 //! * `recall_space`: recalls unused loans when space is short.
 //! * `transaction`: commits a client's changes.
 //! * `declaration`: records the files that a client writes.
+//! * `shard`: gives a client its shard of the usage counters.
 //! * `verify_runs`: checks that a client's runs are on this server's device.
 //! * `farewell`: removes a client that no longer writes.
 //! * `eviction`: quarantines the loans of a client that may still write.
@@ -50,6 +51,7 @@ pub(super) mod loan;
 mod placement;
 mod recall_space;
 pub(super) mod replay;
+mod shard;
 pub(super) mod table;
 mod throttle;
 pub(super) mod transaction;

@@ -238,6 +238,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::Trim(_) => "trim",
         Work::Transaction { .. } => "transaction",
         Work::Declare => "declaration",
+        Work::Shard(_) => "shard",
         Work::Farewell => "farewell",
         Work::Evict(_) => "eviction",
         Work::UpdateRecord(_) => "update-client",

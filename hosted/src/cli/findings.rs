@@ -9,6 +9,7 @@
 use super::print::items::name;
 use crate::volume::device::corruption_name;
 use outrider_core::check::{Finding, Id, Limit, Problem};
+use outrider_core::format::account::QuotaKey;
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_hal::IoError;
 use serde_json::{Value, json};
@@ -72,6 +73,9 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::ExtentOrder => "extents of the file overlap",
         Id::ExtentEnd => "the file has data past EOF",
         Id::FileBlocks => "the file's block count does not match its extents",
+        Id::UsageInodes => "a quota account's counters do not match its number of inodes",
+        Id::UsageBlocks => "a quota account's counters do not match the blocks of its inodes",
+        Id::Uncounted => "the inode is not counted for quotas, although all are marked as counted",
         Id::Unnamed => "entries or indices have too many differences to list",
     }
 }
@@ -100,6 +104,9 @@ fn item(key: &Key) -> String {
         Ok(ItemKey::Dirent { dir, pos, .. } | ItemKey::Readdir { dir, pos }) => {
             format!("inode {dir} entry {pos}")
         }
+        Ok(ItemKey::Quota(QuotaKey::Complete)) => "the mark of complete counting".to_owned(),
+        Ok(ItemKey::Quota(QuotaKey::Limits(account))) => format!("limits of {account}"),
+        Ok(ItemKey::Quota(QuotaKey::Usage(account, _))) => format!("usage of {account}"),
         Ok(ItemKey::Backref { ino, dir, pos }) => {
             format!("inode {ino} named by inode {dir} entry {pos}")
         }

@@ -259,7 +259,7 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
             let args: wire::LinkIn = parts.record()?;
             Op::Link { ino: Ino(args.oldnodeid), dir: ino, name: parts.name()? }
         }
-        opcode::STATFS => Op::Statfs,
+        opcode::STATFS => Op::Statfs { ino },
         _ => return Err(Errno::NOSYS),
     }))
 }
@@ -306,6 +306,7 @@ fn decode_setattr(ino: Ino, args: &wire::SetattrIn) -> Result<Op, Errno> {
         atime: time(fattr::ATIME, fattr::ATIME_NOW, args.atime, args.atimensec)?,
         mtime: time(fattr::MTIME, fattr::MTIME_NOW, args.mtime, args.mtimensec)?,
         protection: None,
+        project: None,
         clear_setid: has(fattr::KILL_SUIDGID),
     };
     Ok(Op::Setattr { ino, handle: has(fattr::FH).then_some(Handle(args.fh)), set })

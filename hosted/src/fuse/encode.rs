@@ -38,7 +38,7 @@ pub(super) fn encode(
         }
         Reply::Attr(attr) => {
             if let ReplyFormat::Ioctl(getter) = format {
-                return chattr::encode(attr.protection, getter, body);
+                return chattr::encode(attr, getter, body);
             }
             let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
             let out = GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr) };

@@ -1,6 +1,6 @@
 //! Log lines for limits that a mount has reached, at most one a minute for each limit.
 
-use outrider_core::quota::{Limit, LimitReached};
+use outrider_core::fair_share::{Limit, LimitReached};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,11 +12,13 @@
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks};
 use super::input::{Input, LIMIT, ROOT, check_limit, is_usable};
+use super::usage::Charges;
 use super::view::{Item, View};
 use super::work::{index_keys, position};
 use super::xattrs::Attributes;
 use crate::block_map::BlockMap;
 use crate::error::Error;
+use outrider_core::format::account::QuotaKey;
 use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, parse_symlink_part};
 use outrider_core::format::key::{ItemKey, Key, KeyRange, NameSecret, name_hash};
 use outrider_core::format::{BLOCK_BYTES, Ino};
@@ -52,6 +54,8 @@ pub(super) struct Survey {
     pub(super) highest_seq: u64,
     /// The number of valid inode items.
     pub(super) inodes: u64,
+    /// What those inodes are charged.
+    pub(super) charges: Charges,
 }
 
 pub(super) fn run(view: &mut View<'_>, input: &Input<'_>) -> Result<Survey, Error> {
@@ -187,6 +191,7 @@ impl<'a> Pass<'a> {
             highest_ino: ROOT.0,
             highest_seq: 0,
             inodes: 0,
+            charges: Charges::default(),
         };
         let differences = Differences::new(capacity, name_hash(&secret, &capacity.to_le_bytes()));
         // The root directory is examined even if it has no item.
@@ -201,6 +206,11 @@ impl<'a> Pass<'a> {
                 self.take_index(item, ino)
             }
             ItemKey::Orphan(ino) => self.take_index(item, ino),
+            ItemKey::Quota(key) => {
+                self.survey.charges.is_complete |=
+                    key == QuotaKey::Complete && item.version.is_live();
+                Ok(())
+            }
             ItemKey::Inode(ino)
             | ItemKey::Xattr { ino, .. }
             | ItemKey::Dirent { dir: ino, .. }
@@ -268,7 +278,8 @@ impl<'a> Pass<'a> {
             ItemKey::Xattr { .. }
             | ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
-            | ItemKey::Orphan(_) => {}
+            | ItemKey::Orphan(_)
+            | ItemKey::Quota(_) => {}
         }
         Ok(())
     }
@@ -277,6 +288,7 @@ impl<'a> Pass<'a> {
         let Ok(inode) = Inode::parse(value) else { return };
         let ino = self.current.ino;
         self.survey.inodes += 1;
+        self.survey.charges.add(&inode);
         self.current.inode = Some(inode);
         self.current.is_suspect |= !is_sure || !is_usable(ino.0);
         for key in index_keys(ino, &inode) {

@@ -12,7 +12,6 @@ use crate::report::Change;
 use outrider_core::format::item::{FileKind, Inode, LINKS_MAX};
 use outrider_core::format::key::Key;
 use outrider_core::format::{Ino, Seq};
-use zerocopy::IntoBytes;
 
 /// What was written.
 #[derive(Default)]
@@ -24,16 +23,20 @@ pub(super) struct Settled {
     pub(super) index_entries: u64,
 }
 
-/// Writes all cases. Changed inodes get the sequence number `seq`.
-pub(super) fn settle(work: &mut Work<'_>, seq: Seq) -> Result<Settled, Error> {
+/// Writes all cases. Changed inodes get the sequence number `seq`. With `counts_all`, the inodes
+/// are counted for quotas.
+pub(super) fn settle(work: &mut Work<'_>, seq: Seq, counts_all: bool) -> Result<Settled, Error> {
     let mut settled = Settled::default();
     for ino in work.inos() {
         let inode = match work.case(ino)?.inode {
-            Some(inode) => Some(finish(work, ino, inode, seq)?),
+            Some(inode) => {
+                let counted = inode.counted || counts_all;
+                Some(finish(work, ino, Inode { counted, ..inode }, seq)?)
+            }
             None => None,
         };
         let record = inode.map(|inode| inode.emit());
-        work.view.set(Key::inode(ino), record.as_ref().map(IntoBytes::as_bytes))?;
+        work.view.set(Key::inode(ino), record.as_deref())?;
 
         let case = work.case(ino)?;
         settled.is_seq_used |= inode.is_some_and(|inode| inode.meta_seq == seq);

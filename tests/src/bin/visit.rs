@@ -238,6 +238,7 @@ impl Visitor {
                         ClientAnswer::Recover(HeldLocks::new(&[]).expect("none are in order"))
                     }
                     ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
+                    ServerRequest::LimitsChanged(_) => ClientAnswer::LimitsChanged,
                     // It never accesses the device.
                     ServerRequest::SettingsNotify(_) => ClientAnswer::SettingsNotify(Readiness {
                         device_blocks: u64::MAX,

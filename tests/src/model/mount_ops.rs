@@ -564,7 +564,7 @@ impl<'m> World<'m> {
             caller: Caller::new(0, 0, 0),
             groups: Vec::new(),
             now,
-            op: Op::Statfs,
+            op: Op::Statfs { ino },
             op_buffer: None,
             data: Vec::new(),
             task: Task::delete(ino),
@@ -674,7 +674,7 @@ impl<'m> World<'m> {
             Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
             }
-            Wait::Lock(_) | Wait::Declared | Wait::Fence => false,
+            Wait::Lock(_) | Wait::Account | Wait::Declared | Wait::Fence => false,
         }
     }
 
@@ -715,6 +715,7 @@ impl<'m> World<'m> {
                 6
             }
             Wait::Declared | Wait::Fence => unreachable!("no leader reports retained files"),
+            Wait::Account => unreachable!("the volume has no quotas"),
             Wait::Space(_) => unreachable!("space waits are resolved in `run`"),
         };
         self.counts.waits[kind] += 1;
@@ -813,6 +814,8 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         truncating: false,
         preallocated: false,
         protection: Protection::NONE,
+        counted: false,
+        project: 0,
         unwritten_blocks: 0,
         size: 0,
         meta_seq: Seq(0),

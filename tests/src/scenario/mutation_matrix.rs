@@ -289,7 +289,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::FullLeaderRetried => {
             (None, Detector::Core("mutants_of_file_lock_limits_are_caught"))
         }
-        Mutant::QuotaWithoutReserve => {
+        Mutant::ShareWithoutReserve => {
             (None, Detector::Core("each_user_leaves_a_reserve_for_other_users_and_for_root"))
         }
         Mutant::OrphansFillInodeTable => {
@@ -349,6 +349,14 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::ReturnedWhileDiscarding
         | Mutant::EvictionFreesTrim
         | Mutant::TrimMarksRegions => (None, Detector::Test("trim_mutants_are_caught")),
+        Mutant::ChargedApart
+        | Mutant::UncountedCredited
+        | Mutant::ShardBeforeReplay
+        | Mutant::ShardFromOldRoot
+        | Mutant::AccountEvictedDirty
+        | Mutant::AllowanceIgnored
+        | Mutant::ViewBeforeCommit
+        | Mutant::AdmittedForgotten => (None, Detector::Test("quota_mutants_caught")),
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))

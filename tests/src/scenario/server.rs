@@ -891,6 +891,8 @@ impl Mount {
                 | ServerAnswer::Thaw(_)
                 | ServerAnswer::ScrubFinished
                 | ServerAnswer::Declare
+                | ServerAnswer::Shard(_)
+                | ServerAnswer::AnnounceLimits(_)
                 | ServerAnswer::Pin(_) => {}
             },
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {

@@ -18,6 +18,7 @@ use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{
     Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
 };
+use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{
     Answer, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, ReplyTtl,
     Request, RequestId, Resume, Transfer, Verdict,
@@ -288,11 +289,15 @@ impl Platform {
                 return self.waiting.push_front((id, call));
             }
             let forget = matches!(call.op, Op::Forget { .. });
-            let has_input = matches!(call.op, Op::Symlink { .. } | Op::Setxattr { .. });
+            let has_input = matches!(
+                call.op,
+                Op::Symlink { .. } | Op::Setxattr { .. } | Op::Quota(QuotaOp::SetLimits)
+            );
             let has_output = matches!(
                 call.op,
                 Op::Readlink { .. }
                     | Op::Readdir { .. }
+                    | Op::Quota(_)
                     | Op::Getxattr { .. }
                     | Op::Listxattr { .. }
                     | Op::Query(_)

@@ -41,6 +41,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             let inode = self.inode(ino)?;
             self.check_protection(&inode, set)?;
             self.check_setattr(ino, &inode, handle, set)?;
+            self.check_project(&inode, set.project)?;
+            self.admit_chown(&inode, set)?;
             match set.size {
                 Some(size) => self.resize(ino, size, set)?,
                 None => {
@@ -86,6 +88,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         inode.uid = set.uid.unwrap_or(inode.uid);
         inode.gid = set.gid.unwrap_or(inode.gid);
+        inode.project = set.project.unwrap_or(inode.project);
         if let Some(permissions) = set.permissions {
             // Where the groups are unknown the kernel's decision stands: it clears the bit itself.
             let stays = permissions & SET_GID == 0

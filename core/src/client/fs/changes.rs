@@ -6,6 +6,7 @@
 //! * No change is larger than [`change_needs`].
 //! * A change is applied only if the client holds blocks that its [`Effect`] may use.
 
+use super::charges::Charges;
 use super::pools::admission::{Attempts, Effect};
 use super::read::{FoundEntry, fill, value_buf};
 use super::{OpAttempt, Stop, Wait};
@@ -13,7 +14,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Edit, Needs};
 use crate::client::op::OpError;
-use crate::format::item::{Dirent, FileExtent, FileKind, Inode, InodeRecord, VALUE_BYTES_MAX};
+use crate::format::item::{Dirent, FileExtent, FileKind, INODE_BYTES_MAX, Inode, VALUE_BYTES_MAX};
 use crate::format::key::{Key, XATTR_PARTS_MAX};
 use crate::format::run::RunItemHeader;
 use crate::format::{BLOCK_BYTES, Ino};
@@ -22,10 +23,11 @@ use heapless::Vec;
 use zerocopy::IntoBytes;
 
 /// Edits in the largest change: all parts of an xattr, the inode, and its move in two indices.
+/// Changes with usage counters or limits have fewer.
 const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 5;
 
 /// Total value bytes in such a change.
-const BYTES_MAX: usize = XATTR_PARTS_MAX as usize * VALUE_BYTES_MAX + size_of::<InodeRecord>();
+const BYTES_MAX: usize = XATTR_PARTS_MAX as usize * VALUE_BYTES_MAX + INODE_BYTES_MAX;
 
 /// Per-item overhead in a run, in bytes.
 const ITEM_BYTES: usize = size_of::<RunItemHeader>() + 2;
@@ -58,15 +60,19 @@ pub(super) struct Changes<'m> {
     entries: Vec<Entry, EDITS_MAX>,
     bytes: &'m mut [u8],
     len: usize,
+    /// The changes of usage that the edits of inodes imply.
+    pub(super) charges: Charges,
 }
 
 impl<'m> Changes<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Changes<'m>, ArenaFull> {
-        Ok(Changes { entries: Vec::new(), bytes: arena.slice(BYTES_MAX as u32, |_| 0)?, len: 0 })
+        let bytes = arena.slice(BYTES_MAX as u32, |_| 0)?;
+        Ok(Changes { entries: Vec::new(), bytes, len: 0, charges: Charges::default() })
     }
 
     pub(super) fn clear(&mut self) {
         self.entries.clear();
+        self.charges.clear();
         self.len = 0;
     }
 
@@ -93,6 +99,10 @@ impl<'m> Changes<'m> {
 
     pub(super) fn create_blind(&mut self, key: Key) {
         self.add(Kind::CreateBlind, key, &[]);
+    }
+
+    pub(super) fn put_blind(&mut self, key: Key, value: &[u8]) {
+        self.add(Kind::CreateBlind, key, value);
     }
 
     pub(super) fn delete_blind(&mut self, key: Key) {
@@ -152,6 +162,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn create_inode(&mut self, ino: Ino, mut inode: Inode) -> Inode {
         inode.meta_seq = self.cx.feed_seq;
         inode.data_seq = self.cx.feed_seq;
+        let inode = self.charge(None, inode);
         let changes = &mut self.fs.changes;
         changes.create(Key::inode(ino), inode.emit().as_bytes());
         changes.create_blind(Key::meta_seq(inode.meta_seq, ino));
@@ -162,7 +173,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Rewrites an inode, and moves its index entries to the open transaction if they aren't there.
-    pub(super) fn rewrite_inode(&mut self, ino: Ino, old: &Inode, mut new: Inode, data: bool) {
+    pub(super) fn rewrite_inode(&mut self, ino: Ino, old: &Inode, new: Inode, data: bool) {
+        let mut new = self.charge(Some(old), new);
         let seq = self.cx.feed_seq;
         let changes = &mut self.fs.changes;
         if old.meta_seq != seq {
@@ -191,6 +203,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (mut added, mut removed) = (0, 0);
         for at in 0..self.fs.changes.entries.len() {
             let Entry { kind, key, len, .. } = self.fs.changes.entries[at];
+            // A usage counter nearly always replaces an earlier version.
+            if key.is_quota() {
+                continue;
+            }
             if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace) {
                 added += ITEM_BYTES + len as usize;
             }
@@ -235,6 +251,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn apply_admitted(&mut self) -> Result<(), Stop> {
+        self.put_counters()?;
         // Built in place: moving the vector would copy its full capacity.
         let mut edits = Vec::<_, EDITS_MAX>::new();
         edits.extend(self.fs.changes.edits());
@@ -254,8 +271,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
         };
         self.cx.items.apply(plan, &edits);
-        for entry in &self.fs.changes.entries {
-            let name = LockName::covering(&entry.key).expect("every item is under a lock");
+        drop(edits);
+        self.record_charges();
+        for entry in self.fs.changes.entries.iter().filter(|entry| !entry.key.is_quota()) {
+            let name = LockName::covering(&entry.key).expect("other items are under a lock");
             assert!(self.task.held.contains(&name), "the task holds the lock of each edited key");
             self.cx.locks.mark_dirty(&name, self.cx.seq);
         }

@@ -263,6 +263,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         from: u64,
         end: u64,
     ) -> Result<(IoRanges, u64), Stop> {
+        let admitted = self.admit_write(ino, from, end)?;
+        let end = admitted.unwrap_or(end);
         let mut ranges = IoRanges::new();
         let mut at = from;
         while at < end && !ranges.is_full() {
@@ -294,6 +296,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             add(&mut ranges, at, to, place);
             at = to;
         }
+        if admitted.is_some() {
+            self.hold_blocks(ino, &ranges)?;
+        }
         Ok((ranges, at))
     }
 
@@ -311,8 +316,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         let next = self.extent(ino, first)?;
         let room = next.map_or(FileBlock::MAX.0 + 1, |extent| extent.first().0) - first.0;
         let wanted = last.0 - first.0 + 1;
-        // No speculative preallocation after fallocate(2).
-        let grows = first.0 == inode.online_blocks && !inode.preallocated;
+        // No speculative preallocation after fallocate(2). With quotas it would also be charged.
+        let is_charged = inode.unwritten_blocks > 0 && self.fs.accounts.is_enabled();
+        let grows = first.0 == inode.online_blocks && !inode.preallocated && !is_charged;
         let ahead = match writes {
             Some(handle) if grows => self.fs.table.blocks_reserved(handle).0.min(first.0),
             Some(_) | None => 0,
@@ -322,6 +328,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             _ => ahead.min(self.fs.prealloc.limit(ino, self.cx.volume.blocks_available)),
         };
         let most = (wanted + ahead).min(ALLOCATE_MAX).min(room);
+        let most = if writes.is_none() { self.admit_unwritten(&inode, most)? } else { most };
         let Some(run) = self.cx.blocks.peek(most) else {
             let holds = writes.is_none() && self.task.changed;
             return Err(match self.cx.blocks.want(&mut self.task.needs_since, holds) {
@@ -416,7 +423,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// The inode's count of unwritten blocks after a patch. Blocks that writes reserve are not
     /// counted while the count is zero, so most files never pay for maintaining it.
     fn unwritten(&self, inode: &Inode, patch: &Patch) -> u32 {
-        let most = if self.fs.acls { u32::MAX } else { 0 };
+        let most = if self.counts_unwritten(inode) { u32::MAX } else { 0 };
         (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, most.into()) as u32
     }
 
@@ -424,6 +431,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn put_unwritten(&mut self, ino: Ino, old: &Inode, patch: &Patch) {
         let new = Inode { unwritten_blocks: self.unwritten(old, patch), ..*old };
         if new != *old {
+            let new = self.charge(Some(old), new);
             self.fs.changes.replace(Key::inode(ino), new.emit().as_bytes());
         }
     }

@@ -111,6 +111,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         changes.delete(Key::inode(ino));
         changes.delete_blind(Key::orphan(ino));
+        self.credit(&inode);
         self.apply()
     }
 

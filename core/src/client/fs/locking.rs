@@ -186,6 +186,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Releases all locks of index regions.
+    pub(super) fn release_indices(&mut self) {
+        let is_index = |held: &LockName| matches!(held.scope(), Scope::Index(..));
+        self.task.waits.take_if(|waits| is_index(waits));
+        while let Some(held) = self.task.held.iter().copied().find(is_index) {
+            self.release(&held);
+        }
+    }
+
     fn release(&mut self, name: &LockName) {
         self.cx.locks.release(self.cx.now, self.cx.op, name);
         self.task.held.retain(|held| held != name);

@@ -275,6 +275,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut inode = Inode {
             permissions,
             gid,
+            project: parent.project,
             rdev: spec.rdev,
             size: spec.target.len() as u64,
             nlink: match name {
@@ -284,6 +285,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             },
             ..self.blank(kind)
         };
+        self.admit_inode(&inode)?;
         let regular = kind == FileKind::Regular;
         match name {
             Some(_) => self.lock_indices(&[(Some(&parent), false), (None, regular)])?,
@@ -329,6 +331,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             truncating: false,
             preallocated: false,
             protection: Protection::NONE,
+            counted: false,
+            project: 0,
             unwritten_blocks: 0,
             size: 0,
             meta_seq: self.cx.feed_seq,
@@ -431,6 +435,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::NotPermitted.into());
         }
         may_alter(&inode)?;
+        if inode.project != parent.project {
+            return Err(OpError::CrossDevice.into());
+        }
         let is_first = inode.nlink == 0;
         let indices = [(Some(&parent), false), (Some(&inode), false)];
         match inode.nlink {

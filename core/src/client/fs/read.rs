@@ -47,7 +47,6 @@ pub(super) struct Copied<'b> {
 
 /// The attributes of an inode.
 pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
-    let blocks = inode.online_blocks + inode.offline_blocks + u64::from(inode.unwritten_blocks);
     Attr {
         ino,
         kind: inode.kind,
@@ -56,9 +55,10 @@ pub(super) fn attr(ino: Ino, inode: &Inode) -> Attr {
         nlink: inode.nlink,
         uid: inode.uid,
         gid: inode.gid,
+        project: inode.project,
         rdev: inode.rdev,
         size: inode.size,
-        sectors: blocks * (BLOCK_BYTES as u64 / 512),
+        sectors: inode.blocks() * (BLOCK_BYTES as u64 / 512),
         atime: inode.atime,
         mtime: inode.mtime,
         ctime: inode.ctime,
@@ -193,6 +193,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Dirent { .. }
@@ -213,6 +214,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Dirent { .. }

@@ -7,6 +7,7 @@
 
 use super::access::{Entry, SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
+use super::projects::may_move;
 use super::read::FoundEntry;
 use super::{AncestorWalk, OpAttempt, ROOT, RenamePair, Stop};
 use crate::client::op::{OpError, RenameMode, Reply};
@@ -190,6 +191,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
         }
         if names.dir != names.to_dir {
+            may_move(moved.inode, &locked.source, &locked.target)?;
+            if let Some(other) = replaced.filter(|_| exchange) {
+                may_move(other.inode, &locked.target, &locked.source)?;
+            }
             if moves_directory {
                 self.may_reparent(moved)?;
             }
@@ -260,7 +265,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
         } else if let Some(ino) = locked.whiteout {
             let (_, gid) = self.inherit(from, WHITEOUT, 0, 0)?;
-            self.create_inode(ino, Inode { nlink: 1, gid, ..self.blank(WHITEOUT) });
+            let inode = Inode { nlink: 1, gid, project: from.project, ..self.blank(WHITEOUT) };
+            self.admit_inode(&inode)?;
+            self.create_inode(ino, inode);
             let whiteout = FoundEntry { ino, kind: WHITEOUT, ..*found };
             self.repoint_entry(names.dir, from, names.name, found, &whiteout);
         } else {

@@ -49,7 +49,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
-        if self.fs.acls && inode.unwritten_blocks == 0 {
+        if self.counts_unwritten(&inode) && inode.unwritten_blocks == 0 {
             // Speculative preallocation is not counted as unwritten, so free it before it can take
             // the place of blocks that must be.
             self.free_preallocation(ino)?;
@@ -112,6 +112,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             at = FileBlock(extent.map_or(hole_end, |extent| extent.last.0 + 1));
         }
         if blocks > 0 {
+            self.check_room(ino, blocks)?;
             return Err(Wait::Space(blocks).into());
         }
         self.task.has_space = Some(true);

@@ -9,7 +9,7 @@
 //!   that is only looked up is reused: the kernel refers to inodes by number, and caches as many as
 //!   its memory allows. So a slot may have counted fewer lookups than the kernel forgets. If there
 //!   is no such slot, an unreported orphan is dropped and left to the orphan scan.
-//! * One user cannot take all handles: see [`Quota`].
+//! * One user cannot take all handles: see [`FairShare`].
 //! * An orphan is reported once, when its last use ends after this client saw its last link
 //!   removed.
 //! * A kernel lookup keeps an unlinked inode only if this client saw its last link removed. The
@@ -27,10 +27,10 @@
 use super::Limits;
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::op::{Handle, OpError};
+use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached, Usage};
 use crate::format::Ino;
 use crate::list::{Link, List};
 use crate::mutant::{Mutant, is_active};
-use crate::quota::{Limit, LimitLog, LimitReached, Quota, Usage};
 
 mod handover;
 
@@ -118,7 +118,7 @@ pub(super) struct Table<'m> {
     handles: LazyVec<'m, Opened>,
     handle_free: u32,
     handles_open: u32,
-    quota: Quota,
+    share: FairShare,
     usage: Usage<'m>,
     reached: LimitLog,
     /// Number of write errors so far, and the count at the last report through any handle.
@@ -128,7 +128,7 @@ pub(super) struct Table<'m> {
 
 impl<'m> Table<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &Limits) -> Result<Table<'m>, ArenaFull> {
-        let (slots, quota) = (limits.inodes + limits.handles, Quota { total: limits.handles });
+        let (slots, share) = (limits.inodes + limits.handles, FairShare { total: limits.handles });
         Ok(Table {
             chains: arena.slice(limits.inodes, |_| NONE)?,
             slots: arena.lazy(slots)?,
@@ -143,8 +143,8 @@ impl<'m> Table<'m> {
             handles: arena.lazy(limits.handles)?,
             handle_free: NONE,
             handles_open: 0,
-            quota,
-            usage: Usage::carve(arena, quota)?,
+            share,
+            usage: Usage::carve(arena, share)?,
             reached: LimitLog::default(),
             errors: 0,
             errors_seen: 0,
@@ -372,7 +372,7 @@ impl<'m> Table<'m> {
     /// Checks that a user can open the inode once more.
     pub(super) fn reserve_handle(&mut self, ino: Ino, user: u32) -> Result<(), OpError> {
         let of_user = || self.usage.of(user);
-        if let Err(reached) = self.quota.check(Limit::OpenFiles, user, self.handles_open, of_user) {
+        if let Err(reached) = self.share.check(Limit::OpenFiles, user, self.handles_open, of_user) {
             self.reached.note(reached);
             return Err(OpError::TooManyOpen);
         }
@@ -525,8 +525,8 @@ impl<'m> Table<'m> {
 mod tests {
     use super::{Ino, Limits, OpError, Table};
     use crate::arena::tests::carved;
+    use crate::fair_share::{Limit, LimitReached};
     use crate::mutant::{Mutant, activate};
-    use crate::quota::{Limit, LimitReached};
 
     const INODES: u32 = 4;
 

@@ -19,7 +19,7 @@ use core::time::Duration;
 #[derive(Debug, Clone, Copy)]
 pub struct MountLimits {
     /// Concurrent requests, including parked ones. One is reserved for page write-back; users share
-    /// the others by a [`Quota`](crate::quota::Quota).
+    /// the others by a [`FairShare`](crate::fair_share::FairShare).
     pub requests: u32,
     /// Operations that run or use the device at a time.
     pub active: u32,

@@ -4,6 +4,7 @@ mod aborts;
 mod attempts;
 mod feed;
 mod fills;
+mod listing;
 pub(super) mod slots;
 mod zeroing;
 
@@ -18,6 +19,8 @@ pub(super) struct Ops<'m> {
     pub(super) slots: Slots<'m>,
     pub(super) zeroing: Zeroing<'m>,
     pub(super) feed: FeedState,
+    /// The slot of the listing of accounts that the reader is serving.
+    listing: Option<usize>,
 }
 
 impl<'m> Ops<'m> {
@@ -31,6 +34,7 @@ impl<'m> Ops<'m> {
             slots: Slots::carve(arena, limits)?,
             zeroing: Zeroing::carve(arena, limits.zeroings, zeroing_tags)?,
             feed: FeedState::default(),
+            listing: None,
         })
     }
 }

@@ -4,6 +4,7 @@
 mod compaction;
 mod loans;
 mod orphans;
+mod quotas;
 mod reserve_check;
 mod statfs;
 mod trim;
@@ -14,6 +15,7 @@ use crate::format::super_block::Super;
 use loans::LoanTimers;
 use orphans::{Orphans, Scan};
 use outrider_hal::Instant;
+use quotas::QuotaState;
 use statfs::StatfsCache;
 use trim::Trimmer;
 
@@ -22,6 +24,7 @@ pub(super) struct Space<'m> {
     pub(super) statfs: StatfsCache,
     timers: LoanTimers,
     pub(super) orphans: Orphans,
+    pub(super) quotas: QuotaState,
     scan: Scan,
     pub(super) trimmer: Trimmer,
     pub(super) compactor: Compactor<'m>,
@@ -40,6 +43,7 @@ impl<'m> Space<'m> {
             statfs: StatfsCache::new(volume.blocks()),
             timers: LoanTimers::default(),
             orphans: Orphans::default(),
+            quotas: QuotaState::default(),
             scan: Scan::NEW,
             trimmer: Trimmer::new(),
             compactor: Compactor::carve(arena, limits, volume)?,

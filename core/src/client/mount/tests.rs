@@ -526,7 +526,7 @@ fn snapshot_mount_works_until_a_server_starts() {
         rig.run(STEP * 2);
         assert_eq!(rig.answers.pop(), Some((RequestId(id), Err(OpError::Stale))));
     }
-    assert!(rig.submit(100, Op::Statfs));
+    assert!(rig.submit(100, Op::Statfs { ino: crate::client::fs::ROOT }));
     rig.run(Duration::from_secs(600));
     assert_eq!(rig.answers.pop(), Some((RequestId(100), Ok(()))));
     assert_eq!((rig.mount.state(), rig.connects), (MountState::Mounted, 0));
@@ -574,12 +574,12 @@ fn statfs_is_answered_without_a_server() {
     let mut rig = Rig::mounted();
     rig.script.gone = true;
     rig.mount.link.leader.session.disconnect();
-    assert!(rig.submit(2, Op::Statfs));
+    assert!(rig.submit(2, Op::Statfs { ino: crate::client::fs::ROOT }));
     rig.run(STEP);
     assert_eq!(rig.answers, [(RequestId(2), Ok(()))]);
     rig.run(Duration::from_secs(60));
     assert_eq!(rig.mount.state(), MountState::Suspended);
-    assert!(rig.submit(3, Op::Statfs));
+    assert!(rig.submit(3, Op::Statfs { ino: crate::client::fs::ROOT }));
     rig.run(STEP);
     assert_eq!(rig.answers[1..], [(RequestId(3), Ok(()))]);
 }

@@ -280,6 +280,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Blocks | Park::Space { .. } => "space",
         Park::Statfs | Park::Feed { .. } => "server",
         Park::Frozen => "thaw",
+        Park::Account => "quota",
         Park::Zeroing => "zeroing",
         Park::Until(_) => "retry-timer",
     }
@@ -321,7 +322,8 @@ fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
         Op::Setxattr { ino, .. } => ("setxattr", ino),
         Op::Listxattr { ino, .. } => ("listxattr", ino),
         Op::Removexattr { ino, .. } => ("removexattr", ino),
-        Op::Statfs => return ("statfs", None),
+        Op::Statfs { .. } => return ("statfs", None),
+        Op::Quota(_) => return ("quota", None),
         Op::Query(_) => return ("query", None),
     };
     (name, Some(*ino))

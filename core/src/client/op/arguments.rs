@@ -27,6 +27,9 @@ pub struct SetAttr {
     /// The immutable and append-only flags. Only root may change them, and only on a volume that
     /// can store them ([`NotSupported`](super::OpError::NotSupported)).
     pub protection: Option<Protection>,
+    /// The project. Only root may change it, and only on a volume with quotas
+    /// ([`NotSupported`](super::OpError::NotSupported)).
+    pub project: Option<u32>,
     /// Clear set-ID.
     pub clear_setid: bool,
 }

@@ -63,11 +63,12 @@ struct Attributes {
     nlink: [u8; 4],
     uid: [u8; 4],
     gid: [u8; 4],
+    project: [u8; 4],
     rdev: [u8; 4],
     permissions: [u8; 2],
     immutable: u8,
     append_only: u8,
-    reserved: [[u8; 22]; 2],
+    reserved: [[u8; 20]; 2],
 }
 
 const _: () = assert!(size_of::<Attributes>() == PLUS_BYTES - PLAIN_BYTES);
@@ -83,6 +84,7 @@ impl Attributes {
             nlink: attr.nlink.to_ne_bytes(),
             uid: attr.uid.to_ne_bytes(),
             gid: attr.gid.to_ne_bytes(),
+            project: attr.project.to_ne_bytes(),
             rdev: attr.rdev.to_ne_bytes(),
             permissions: attr.permissions.to_ne_bytes(),
             immutable: attr.protection.immutable.into(),
@@ -107,6 +109,7 @@ impl Attributes {
             nlink: u32::from_ne_bytes(self.nlink),
             uid: u32::from_ne_bytes(self.uid),
             gid: u32::from_ne_bytes(self.gid),
+            project: u32::from_ne_bytes(self.project),
             rdev: u32::from_ne_bytes(self.rdev),
             size: u64::from_ne_bytes(self.size),
             sectors: u64::from_ne_bytes(self.sectors),

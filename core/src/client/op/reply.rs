@@ -49,6 +49,8 @@ pub struct Attr {
     pub uid: u32,
     /// Group.
     pub gid: u32,
+    /// Project; 0 for none.
+    pub project: u32,
     /// Device number, for a device file.
     pub rdev: u32,
     /// Size in bytes.
@@ -107,7 +109,7 @@ pub enum OpError {
     Busy,
     /// The name exists. EEXIST
     Exists,
-    /// Not on one volume. EXDEV
+    /// Not on one volume, or not in one project. EXDEV
     CrossDevice,
     /// Not a directory. ENOTDIR
     NotDirectory,
@@ -143,7 +145,7 @@ pub enum OpError {
     NotSupported,
     /// The inode no longer exists. ESTALE
     Stale,
-    /// The user's quota is used up. EDQUOT
+    /// The limit of a user, group or project is reached. EDQUOT
     Quota,
 }
 

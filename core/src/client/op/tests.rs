@@ -36,6 +36,7 @@ protection: Protection { immutable: words.0 % 2 == 1, append_only: words.1 % 2 =
             atime: times.0,
             mtime: times.1,
             ctime: times.2,
+            project: words.1,
             crtime: times.3,
         }
     }

@@ -5,7 +5,9 @@ use super::job::Target;
 use super::{Busy, Reader, job, key_range};
 use crate::client::items::{Key, Range};
 use crate::error::Error;
+use crate::format::key;
 use crate::format::key::KeyBytes;
+use crate::format::run::Value;
 use crate::lsm::read::Reach;
 use crate::lsm::window::Window;
 use zerocopy::transmute;
@@ -33,6 +35,14 @@ impl Scanned<'_, '_> {
     /// Keys of the items, in order.
     pub fn keys(&self) -> impl Iterator<Item = &KeyBytes> {
         (0..self.window.len()).map(|nth| self.window.get(nth).0)
+    }
+
+    /// The items, in order.
+    pub fn items(&self) -> impl Iterator<Item = (key::Key, &[u8])> {
+        (0..self.window.len()).filter_map(|nth| match self.window.get(nth) {
+            (key, Value::Bytes(bytes)) => Some(((*key).into(), bytes)),
+            (_, Value::Tombstone) => None,
+        })
     }
 
     /// The scan is complete up to this key.

@@ -65,7 +65,7 @@ impl FileLockClient<'_> {
 
     /// Exports a client that is [at rest](Self::is_at_rest).
     pub fn export(&self, sink: &mut Sink<'_>) {
-        let leader = [self.leader == Leader::Unsupported, self.quotas == self.limits.large];
+        let leader = [self.leader == Leader::Unsupported, self.shares == self.limits.large];
         let number = [self.requests.last_number()];
         sink(Tag::FileLocks, &joined::<3>(&[&number, &leader.map(u64::from)]));
         let held = self.held.records().filter(|_| !is_active(Mutant::ReloadForgetsFileLocks));
@@ -104,7 +104,7 @@ impl FileLockClient<'_> {
                 self.requests.continue_from(number);
                 self.leader =
                     if is_unsupported == 0 { Leader::Reported } else { Leader::Unsupported };
-                self.quotas = if is_large == 0 { self.limits.small } else { self.limits.large };
+                self.shares = if is_large == 0 { self.limits.small } else { self.limits.large };
                 Ok(())
             }
             Tag::FileLock => {

@@ -1,14 +1,14 @@
-//! Tests of file locks at scale: user quotas, and leaders with small or full tables.
+//! Tests of file locks at scale: user shares, and leaders with small or full tables.
 
 use super::std::vec::Vec;
 use super::{RANGES, byte, new_client, new_server};
+use crate::fair_share::{Limit, LimitReached};
 use crate::file_locks::client::{self, CallId, FileLockClient, LockCommand, Outcome, Tables};
 use crate::file_locks::server::{self, FileLockServer};
 use crate::file_locks::{ClientOp, File, FileLock, Kind, LeaderOp, Message, Owner, Span};
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
-use crate::quota::{Limit, LimitReached};
 
 const MOUNT: ClientId = ClientId(1);
 const OTHER: ClientId = ClientId(2);

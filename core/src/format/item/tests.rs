@@ -26,6 +26,8 @@ fn inodes() -> impl Strategy<Value = Inode> {
             truncating: ids.1.0,
             preallocated: ids.1.1,
             protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
+            counted: ids.2 % 2 == 1,
+            project: if ids.0 % 2 == 1 { ids.3 } else { 0 },
             unwritten_blocks: blocks as u32,
             size: match kind {
                 FileKind::Symlink => numbers.0 % SYMLINK_BYTES_MAX + 1,
@@ -93,7 +95,7 @@ proptest! {
         dirent in proptest::collection::vec(any::<u8>(), 0..300),
     ) {
         let mut bytes = inode.emit();
-        bytes.as_mut_bytes()[at] = byte;
+        bytes[at] = byte;
         if let Ok(inode) = Inode::parse(bytes.as_bytes()) {
             prop_assert_eq!(inode.emit(), bytes);
         }
@@ -183,6 +185,8 @@ fn sample() -> Inode {
         truncating: true,
         preallocated: false,
         protection: Protection::NONE,
+        counted: false,
+        project: 0,
         unwritten_blocks: 0,
         size: 0x0102_0304,
         meta_seq: Seq(5),
@@ -206,7 +210,7 @@ fn sample() -> Inode {
 #[test]
 fn each_invalid_value_has_its_error() {
     let inode = |change: fn(&mut InodeRecord)| {
-        let mut record = sample().emit();
+        let mut record = sample().record();
         change(&mut record);
         Inode::parse(record.as_bytes())
     };
@@ -219,6 +223,12 @@ fn each_invalid_value_has_its_error() {
     assert_eq!(inode(|record| record.rdev = 1.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.nlink = (1 << 31).into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mtime.nsec = 1_000_000_000.into()), Err(Corruption::Value));
+    let mut in_project = Inode { project: 0x0102, ..sample() }.emit();
+    assert_eq!((in_project[0], &in_project[144..]), (2, &[2, 1, 0, 0][..]));
+    in_project[144..].fill(0);
+    assert_eq!(Inode::parse(&in_project), Err(Corruption::Value));
+    in_project[0] = 1;
+    assert_eq!(Inode::parse(&in_project), Err(Corruption::Bounds));
     assert_eq!(Inode::parse(&sample().emit().as_bytes()[1..]), Err(Corruption::Bounds));
 
     let extent = |last, map: u64, len: u64, flags| {

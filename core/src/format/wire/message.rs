@@ -32,6 +32,7 @@ mod kind;
 mod lock;
 mod orphan;
 mod pin;
+mod quota;
 mod reservation;
 mod settings;
 mod space;
@@ -55,6 +56,7 @@ pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
+pub use quota::{ShardGrant, ShardRecord};
 pub use reservation::{Preempt, PreemptRecord, Registered, RegisteredRecord, ReservationKey};
 #[cfg(test)]
 pub(super) use settings::samples as settings_samples;
@@ -164,8 +166,14 @@ messages! {
         /// Ends the freeze with this token, or any if it is 0. Answered when it is known whether
         /// the freeze has held. Requires `FEATURE_FREEZE`.
         Thaw = 31, ONE.term_scoped().for_admin(), (token: u64) -> (report: FreezeReport);
-        /// Returns the extents that the client has discarded, and borrows the next. Answered when it
-        /// is durable. Requires `FEATURE_TRIM`.
+        /// Requests the client's shard of the usage counters. Answered when it is durable. Sent
+        /// only on a volume with `INCOMPAT_QUOTAS`.
+        Shard = 33, ONE, () -> (grant: ShardGrant);
+        /// With 1, announces committed changes of quota limits. The reply is the number of clients
+        /// that have yet to acknowledge them; 0 only asks for that.
+        AnnounceLimits = 34, ONE, (is_new: u64) -> (waiting: u64);
+        /// Returns the extents that the client has discarded, and borrows the next. Answered when
+        /// it is durable. Requires `FEATURE_TRIM`.
         Trim = 35, ONE.term_scoped(), (request: TrimRequest) -> (loan: TrimLoan<'p>);
     }
 
@@ -200,6 +208,8 @@ messages! {
         /// Lets the client write again. Fails unless it has written nothing since it answered
         /// [`Kind::Quiesce`].
         Unfreeze = 139, ONE.term_scoped(), () -> ();
+        /// Delivers a manifest with new quota limits. Sent only to clients that have a shard.
+        LimitsChanged = 140, ONE.term_scoped(), (root: ManifestRoot) -> ();
         /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
     }

@@ -191,6 +191,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(health_and_freeze());
     vectors.insert("request trim", payload(&ClientRequest::Trim(TrimRequest::SAMPLE)));
     vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
+    vectors.extend(quota_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
@@ -315,6 +316,18 @@ fn health_and_freeze() -> [(&'static str, Vec<u8>); 10] {
         ("answer quiesce", payload(&ClientAnswer::Quiesce)),
         ("request unfreeze", payload(&ServerRequest::Unfreeze)),
         ("answer unfreeze", payload(&ClientAnswer::Unfreeze)),
+    ]
+}
+
+fn quota_messages() -> [(&'static str, Vec<u8>); 6] {
+    let grant = super::message::ShardGrant::sample();
+    [
+        ("request shard", payload(&ClientRequest::Shard)),
+        ("answer shard", payload(&ServerAnswer::Shard(grant))),
+        ("request announcelimits", payload(&ClientRequest::AnnounceLimits(1))),
+        ("answer announcelimits", payload(&ServerAnswer::AnnounceLimits(3))),
+        ("request limitschanged", payload(&ServerRequest::LimitsChanged(grant.root))),
+        ("answer limitschanged", payload(&ClientAnswer::LimitsChanged)),
     ]
 }
 

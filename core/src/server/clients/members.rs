@@ -96,6 +96,10 @@ pub(in crate::server) struct Member {
     pub(in crate::server) trimming: u64,
     /// The state of the recall of its unused blocks.
     pub(in crate::server) recall: RecallState,
+    /// Its shard of the usage counters, as of the open commit; 0 if it has none.
+    pub(in crate::server) shard: u16,
+    /// It has yet to be told of new quota limits.
+    pub(in crate::server) is_limits_notice_due: bool,
     /// What it has been told about the settings.
     pub(in crate::server) notices: Notices,
 }
@@ -218,6 +222,8 @@ impl Member {
             lent: 0,
             trimming: 0,
             recall: RecallState::Unknown,
+            shard: 0,
+            is_limits_notice_due: false,
             notices: Notices::default(),
         }
     }

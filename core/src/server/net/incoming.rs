@@ -9,6 +9,7 @@
 //! * A message is removed from its session once its handling is decided. The client resends it to
 //!   the next leader unless it was answered.
 
+use crate::format::account::Shard;
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, Verdict,
@@ -181,6 +182,8 @@ impl Server<'_> {
             | ClientRequest::Orphans(_)
             | ClientRequest::FileLocks(_)
             | ClientRequest::CompactReady(_)
+            | ClientRequest::Shard
+            | ClientRequest::AnnounceLimits(_)
             | ClientRequest::Compacted(_)
                 if !is_mounted =>
             {
@@ -205,6 +208,10 @@ impl Server<'_> {
             ClientRequest::Trim(request) => {
                 return self.begin_request(now, session, Work::Trim(TrimState::new(request)), 0);
             }
+            ClientRequest::Shard if self.config.volume.has_quotas() => {
+                return self.begin_request(now, session, Work::Shard(Shard::FIRST), 0);
+            }
+            ClientRequest::Shard => Outcome::Failed(ErrorCode::BadFeature, None),
             ClientRequest::Compacted(_) => {
                 return self.begin_request(now, session, Work::Compacted { failed: None }, 0);
             }
@@ -301,6 +308,9 @@ impl Server<'_> {
                 Ok(()) => Outcome::Done(ServerAnswer::TestPreempt),
                 Err(error) => Outcome::Failed(error, None),
             },
+            ClientRequest::AnnounceLimits(is_new) => {
+                Outcome::Done(self.on_announce_limits(is_new != 0))
+            }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
             ClientRequest::Statfs => Outcome::Done(self.statfs()),
@@ -430,6 +440,7 @@ impl Server<'_> {
                 Ok(())
             }
             Kind::LockNotify | Kind::FileLockNotify => Ok(()),
+            Kind::LimitsChanged => Ok(()),
             // The server sends no other requests.
             _ => Err(ProtocolViolation),
         };

@@ -44,13 +44,14 @@ use super::freed::free_quarantined;
 use super::greeting::greet;
 use super::load::{Loading, load};
 use super::loan::{loan, loan_answer, parse_loan_request};
+use super::shard;
 use super::table::{Slot as Place, Stage, Work};
 use super::transaction::{Opened, transaction};
 use super::trim::Trim;
 use super::{Context, Halt, Progress, Requests};
 use crate::error::{Error, Stop, Wait};
 use crate::format::wire::message::{
-    ClientRequest, ManifestRoot, Outcome, Payload, ServerAnswer, TransactionDone,
+    ClientRequest, ManifestRoot, Outcome, Payload, ServerAnswer, ShardGrant, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo};
@@ -183,6 +184,7 @@ impl Server<'_> {
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Declare
+            | Work::Shard(_)
             | Work::Farewell
             | Work::UpdateRecord(_)
             | Work::Configure
@@ -217,6 +219,7 @@ impl Server<'_> {
             | Work::Trim(_)
             | Work::Transaction { .. }
             | Work::Declare
+            | Work::Shard(_)
             | Work::Farewell
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
@@ -373,6 +376,7 @@ impl Server<'_> {
                 Ok(progress)
             }
             Work::Declare => declaration::declare(&mut cx, client, payload),
+            Work::Shard(assigned) => shard::assign(&mut cx, client, members, assigned),
             Work::Farewell => {
                 let progress = farewell(&mut cx, client, members.open_seq(client))?;
                 if progress == Progress::Done {
@@ -412,6 +416,11 @@ impl Server<'_> {
                 root: self.leader.progress.root,
             }),
             Work::Declare => ServerAnswer::Declare,
+            Work::Shard(shard) => ServerAnswer::Shard(ShardGrant {
+                shard: *shard,
+                ino_next: self.store.trees.next_ino,
+                root: self.leader.progress.root,
+            }),
             Work::Farewell => {
                 self.on_left(client);
                 ServerAnswer::Farewell
@@ -505,6 +514,7 @@ impl Server<'_> {
             | Work::Trim(_)
             | Work::Transaction { .. }
             | Work::Declare
+            | Work::Shard(_)
             | Work::Compacted { .. }
             | Work::CompactReady { .. } => {}
         }

@@ -87,6 +87,7 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
         is_retention_over,
         is_preemptible: record.flags & ClientRecord::PREEMPTIBLE != 0,
         has_journal: record.has_journal(),
+        shard: record.shard.get(),
         lent: lent.count(),
         trimming,
         ..member

@@ -12,6 +12,7 @@ use super::replay::Replay;
 use super::trim::TrimState;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Pins, RequestId};
+use crate::format::account::Shard;
 use crate::format::records::QuarantineKey;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::PAYLOAD_BYTES_MAX;
@@ -54,6 +55,8 @@ pub(in crate::server) enum Work {
     Transaction { seq_next: Seq },
     /// A declaration.
     Declare,
+    /// Assigns a shard, which is known once it is executed.
+    Shard(Shard),
     /// A farewell.
     Farewell,
     /// An eviction.

@@ -45,6 +45,7 @@ impl Server<'_> {
             | Work::CancelCompaction { .. }
             | Work::Greet { .. }
             | Work::Declare
+            | Work::Shard(_)
             | Work::Farewell
             | Work::Evict(_)
             | Work::UpdateRecord(_) => false,

@@ -12,8 +12,10 @@ use crate::volume::journals;
 use crate::volume::reader::Volume;
 use crate::volume::run_cursor::RunCursor;
 use outrider_core::error::Corruption;
+use outrider_core::format::account::QuotaKey;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
+use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::run::Value as Stored;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
@@ -136,6 +138,9 @@ pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
         ItemKey::MetaSeq { .. } => "meta-seq",
         ItemKey::DataSeq { .. } => "data-seq",
         ItemKey::Orphan(_) => "orphan",
+        ItemKey::Quota(QuotaKey::Complete) => "quota-complete",
+        ItemKey::Quota(QuotaKey::Limits(_)) => "quota-limits",
+        ItemKey::Quota(QuotaKey::Usage(..)) => "quota-usage",
         ItemKey::Inode(_) => "inode",
         ItemKey::Xattr { .. } => "xattr",
         ItemKey::Dirent { .. } => "dirent",
@@ -156,6 +161,19 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
             json!({ "seq": seq.0, "ino": ino.0 })
         }
         ItemKey::Orphan(ino) => json!({ "ino": ino.0 }),
+        ItemKey::Quota(QuotaKey::Complete) => json!({}),
+        ItemKey::Quota(QuotaKey::Limits(account)) => {
+            let Limits { blocks, inodes, top } = Limits::parse(bytes)?;
+            let (kind, id) = (account.kind.name(), account.id);
+            json!({ "kind": kind, "id": id, "blocks": blocks, "inodes": inodes, "top": top.0 })
+        }
+        ItemKey::Quota(QuotaKey::Usage(account, shard)) => {
+            let Usage { inodes, blocks, offline_blocks } = Usage::parse(bytes)?;
+            json!({
+                "kind": account.kind.name(), "id": account.id, "shard": shard.0,
+                "blocks": blocks, "inodes": inodes, "offline_blocks": offline_blocks,
+            })
+        }
         ItemKey::Inode(ino) => {
             let inode = Inode::parse(bytes)?;
             json!({
@@ -164,6 +182,8 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "nlink": inode.nlink,
                 "uid": inode.uid,
                 "gid": inode.gid,
+                "project": inode.project,
+                "counted": inode.counted,
                 "size": inode.size,
                 "rdev": inode.rdev,
                 "meta_seq": inode.meta_seq.0,

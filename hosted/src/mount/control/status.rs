@@ -194,8 +194,8 @@ const fn index(op: &Op) -> usize {
         Op::Setxattr { .. } => 26,
         Op::Listxattr { .. } => 27,
         Op::Removexattr { .. } => 28,
-        Op::Statfs => 29,
-        Op::Query(_) => 30,
+        Op::Statfs { .. } => 29,
+        Op::Query(_) | Op::Quota(_) => 30,
         Op::Find { .. } => 31,
         Op::Tmpfile { .. } => 32,
     }

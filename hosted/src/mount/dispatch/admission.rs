@@ -178,7 +178,12 @@ mod tests {
         let mut queue = Queue::default();
         for (id, user) in [(1, 7), (2, 7), (3, 8), (4, 7), (5, 0), (6, 8)] {
             let caller = Caller::new(user, 0, 0);
-            let request = Request { caller, now: Time::default(), op: Op::Statfs, buffer: None };
+            let request = Request {
+                caller,
+                now: Time::default(),
+                op: Op::Statfs { ino: outrider_core::client::fs::ROOT },
+                buffer: None,
+            };
             queue.push(Waiting { id: RequestId(id), request });
         }
         let mut offered = Vec::new();

@@ -543,6 +543,7 @@ const SAME: SetAttr = SetAttr {
     atime: None,
     mtime: None,
     protection: None,
+    project: None,
     clear_setid: false,
 };
 

@@ -215,7 +215,8 @@ fn is_read_only(op: &Op) -> bool {
         | Op::Getxattr { .. }
         | Op::Listxattr { .. }
         | Op::Query(_)
-        | Op::Statfs => true,
+        | Op::Statfs { .. } => true,
+        Op::Quota(op) => !op.writes(),
         Op::UpdateAtime { .. }
         | Op::Setattr { .. }
         | Op::Symlink { .. }
@@ -560,7 +561,7 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Query(_) | Op::Statfs => Vec::new(),
+        Op::Query(_) | Op::Quota(_) | Op::Statfs { .. } => Vec::new(),
     }
 }
 
@@ -600,7 +601,8 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Listxattr { .. }
         | Op::Removexattr { .. }
         | Op::Query(_)
-        | Op::Statfs => None,
+        | Op::Quota(_)
+        | Op::Statfs { .. } => None,
     }
 }
 

@@ -95,7 +95,7 @@ impl User {
 
     /// The blocks that statfs(2) reports as available.
     pub(super) async fn available(&self) -> Result<u64, Halt> {
-        match self.call(Op::Statfs).await? {
+        match self.call(Op::Statfs { ino: ROOT }).await? {
             Reply::Statfs(numbers) => Ok(numbers.blocks_available),
             reply => unreachable!("statfs returned {reply:?}"),
         }

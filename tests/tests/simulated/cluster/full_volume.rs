@@ -216,7 +216,9 @@ fn failed_fallocate_takes_no_space() {
         mount.execute(&asked(&Op::Fallocate { ino, handle, at: 0, len, mode })).map(drop)
     };
     let numbers = |mount: &mut MountHandle| {
-        let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs)).unwrap().reply else {
+        let Reply::Statfs(numbers) =
+            mount.execute(&asked(&Op::Statfs { ino: ROOT })).unwrap().reply
+        else {
             panic!()
         };
         numbers.blocks_available
@@ -390,7 +392,8 @@ fn speculative_preallocation_is_reclaimed_before_enospc() {
 }
 
 fn available(mount: &mut MountHandle) -> u64 {
-    let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs)).unwrap().reply else {
+    let Reply::Statfs(numbers) = mount.execute(&asked(&Op::Statfs { ino: ROOT })).unwrap().reply
+    else {
         panic!()
     };
     numbers.blocks_available

@@ -106,7 +106,7 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Statfs | Op::Query(_) => vec![],
+        Op::Statfs { .. } | Op::Quota(_) | Op::Query(_) => vec![],
     }
 }
 
@@ -252,7 +252,7 @@ impl<'m> Play<'m> {
             23 => Op::Opendir { ino: self.dir(mount) },
             24 => {
                 let Some(open) = self.open_of(mount, true) else {
-                    return (Op::Statfs, None);
+                    return (Op::Statfs { ino: ROOT }, None);
                 };
                 let (from, plus) = (self.rng.below(8), self.rng.chance(Chance::EVEN));
                 let op = Op::Readdir { ino: open.ino, handle: open.handle, from, plus };
@@ -513,7 +513,7 @@ impl<'m> Play<'m> {
             assert_eq!(result, Ok(Reply::Empty));
             return;
         }
-        if matches!(running.op, Op::Statfs) {
+        if matches!(running.op, Op::Statfs { .. }) {
             return;
         }
         let mut op = running.op.clone();

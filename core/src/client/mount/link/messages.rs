@@ -13,8 +13,8 @@ use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
-    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice, Statfs,
-    Verdict,
+    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice,
+    ShardGrant, Statfs, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::client::Reply;
@@ -36,6 +36,9 @@ enum Received {
     Durable(Option<Durable>),
     Root(RootNow),
     Statfs(Statfs),
+    Shard(ShardGrant),
+    /// The number of clients that have not acknowledged new quota limits.
+    Announced(u64),
     Verdict(Verdict),
     Failed(ErrorCode),
     /// An acknowledgement of a compaction message.
@@ -61,6 +64,8 @@ enum Answer {
     FileLockNotify,
     /// An acknowledgement.
     RetainedFiles,
+    /// An acknowledgement of the new quota limits under this root.
+    LimitsChanged(ManifestRoot),
     /// The held locks, from this key on.
     Recover(Key),
 }
@@ -174,6 +179,8 @@ impl<'m> Mount<'m> {
                         self.space.trimmer.handle_loan(&loan, retry_at)?;
                         Received::Handled
                     }
+                    ServerAnswer::Shard(grant) => Received::Shard(grant),
+                    ServerAnswer::AnnounceLimits(waiting) => Received::Announced(waiting),
                     ServerAnswer::Root(now) => Received::Root(now),
                     ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
                     ServerAnswer::ReportBadBlock(verdict) => Received::Verdict(verdict),
@@ -196,6 +203,7 @@ impl<'m> Mount<'m> {
                 ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
                 ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
+                ServerRequest::LimitsChanged(root) => Received::Answer(Answer::LimitsChanged(root)),
                 ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
                 ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
                 ServerRequest::Unfreeze => Received::Unfreeze,
@@ -242,6 +250,8 @@ impl<'m> Mount<'m> {
             Received::Handled => {}
             Received::Lent => self.on_lent(),
             Received::Durable(done) => self.on_transaction_done(now, done)?,
+            Received::Shard(grant) => self.on_shard(&grant)?,
+            Received::Announced(waiting) => self.on_limits_announced(now, waiting),
             Received::Root(root) => self.on_root(now, &root)?,
             Received::Statfs(numbers) => self.space.statfs.update(now, &numbers),
             Received::Verdict(verdict) => self.on_verdict(now, Ok(verdict)),
@@ -258,6 +268,10 @@ impl<'m> Mount<'m> {
         let answer = match answer {
             Answer::Recall(blocks) => ClientAnswer::Recall(*blocks),
             Answer::InUse(used) => ClientAnswer::InUse(*used),
+            Answer::LimitsChanged(root) => {
+                self.on_limits_changed(root)?;
+                ClientAnswer::LimitsChanged
+            }
             Answer::Compact(Ok(())) => ClientAnswer::Compact,
             Answer::FileLockNotify => ClientAnswer::FileLockNotify,
             Answer::RetainedFiles => ClientAnswer::RetainedFiles,
@@ -310,6 +324,7 @@ impl<'m> Mount<'m> {
         self.items.note_root(root.commit);
         self.root = self.root.max(root.commit);
         self.ops.feed.note_root(root);
+        self.note_quota_root();
         Ok(())
     }
 
@@ -331,6 +346,8 @@ impl<'m> Mount<'m> {
             }
             Kind::Statfs => self.space.statfs.on_failed(later),
             Kind::Registered => self.on_registered(now, false),
+            Kind::Shard => self.on_shard_refused(now, error),
+            Kind::AnnounceLimits => self.on_limits_announced(now, 0),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
                 self.on_loan_refused(now, error);
@@ -365,6 +382,7 @@ impl<'m> Mount<'m> {
         self.send_registration(now);
         self.request_root(now);
         self.request_statfs(now);
+        self.send_quota_requests(now);
         self.send_orphan_query(now);
         self.send_bad_block_report(now);
     }

@@ -37,7 +37,7 @@ impl Locking<'_> {
 
 impl Mount<'_> {
     /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
-    /// time limit; a test gets [`Reply::FileLock`]. It counts against the quotas of the user that
+    /// time limit; a test gets [`Reply::FileLock`]. It counts against the shares of the user that
     /// opened the file.
     pub fn submit_file_lock(
         &mut self,

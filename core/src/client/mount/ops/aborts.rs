@@ -3,7 +3,7 @@
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::fs::Context;
 use crate::client::mount::{Mount, context};
-use crate::client::op::OpError;
+use crate::client::op::{Op, OpError, Reply};
 use crate::lock::client::{Class, OpId};
 use outrider_hal::Instant;
 
@@ -23,7 +23,11 @@ impl Mount<'_> {
             let mut cx = context!(self, now, at as u32);
             let body = self.ops.slots.body(at);
             let ending = body.task.abort_result(&body.request.op, is_stalled);
-            let result = ending.expect("overdue checked this");
+            let result = match body.request.op {
+                // Its wait for the figures of a project has a time limit.
+                Op::Statfs { .. } if body.unleased => Ok(Reply::Statfs(cx.volume)),
+                _ => ending.expect("overdue checked this"),
+            };
             self.fs.end_task(&mut cx, &mut body.task);
             body.unleased = true;
             self.wake_busy(at, None);

@@ -5,6 +5,7 @@ use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::fs::{Context, Step, Wait};
 use crate::client::mount::{Mount, context};
 use crate::client::op::query::Query;
+use crate::client::op::quota::QuotaOp;
 use crate::client::op::{self, Op, OpError};
 use crate::format::Ino;
 use crate::lock::client::{Class, OpId};
@@ -35,6 +36,7 @@ impl Ops<'_> {
             Wait::Busy(ino) => return self.slots.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,
+            Wait::Account => Park::Account,
             Wait::Declared => Park::Declared,
             Wait::Fence => Park::Fence,
             Wait::Space(_) => unreachable!("handled by await_space"),
@@ -75,6 +77,9 @@ impl Mount<'_> {
         let body = self.ops.slots.body(at);
         if let (None, Op::Query(Query::Walk { .. })) = (body.deletes, &body.request.op) {
             return self.run_walk(at);
+        }
+        if let Op::Quota(QuotaOp::List { .. }) = body.request.op {
+            return self.run_listing(at);
         }
         if body.deletes.is_none() && self.config.read_only && body.request.op.writes() {
             return self.finish(at, Err(OpError::ReadOnly));

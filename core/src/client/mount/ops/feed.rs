@@ -37,6 +37,7 @@ use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
 use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::query::{Feed, PageWriter, Position, Query};
+use crate::client::op::quota::QuotaOp;
 use crate::client::op::{Op, OpError, Reply};
 use crate::error::Error;
 use crate::format::key::{Key, KeyBytes};
@@ -55,6 +56,8 @@ pub(in crate::client::mount) struct FeedState {
     /// Number of root requests sent, and the last one answered.
     requested: u64,
     answered: u64,
+    /// The last root request that quotas wait for.
+    wanted: u64,
     /// Changes up to this number are all in the newest root.
     stable: Seq,
     /// The slot of the request that the reader is serving, and the bounds of its page.
@@ -99,6 +102,17 @@ impl FeedState {
         self.answered = self.requested;
     }
 
+    /// Makes a new root request due, and returns its number.
+    pub(in crate::client::mount) fn ask_for_root(&mut self) -> u64 {
+        self.wanted = self.requested + 1;
+        self.wanted
+    }
+
+    /// Whether the root request with this number, or a later one, was answered.
+    pub(in crate::client::mount) fn has_root(&self, request: u64) -> bool {
+        self.answered >= request
+    }
+
     /// Records a root.
     pub(in crate::client::mount) fn note_root(&mut self, root: &ManifestRoot) {
         if root.commit < self.root {
@@ -131,7 +145,7 @@ impl FeedState {
 impl Ops<'_> {
     /// The wait of a walk that must show the first `edits` edits of this client, of which
     /// `committed` are committed.
-    fn walk_waits_for(&self, edits: u64, committed: u64) -> Park {
+    pub(super) fn walk_waits_for(&self, edits: u64, committed: u64) -> Park {
         match edits > committed {
             true => Park::Committed { edits },
             false => Park::Feed { question: self.feed.requested + 1 },
@@ -147,10 +161,11 @@ impl Ops<'_> {
         }
     }
 
-    /// Whether a walk waits for a root that has not been requested yet.
+    /// Whether a walk or a quota waits for a root that has not been requested yet.
     pub(in crate::client::mount) fn wants_feed(&self) -> bool {
         let asked = self.feed.requested;
-        self.slots.waits(|park| matches!(park, Park::Feed { question } if *question > asked))
+        self.feed.wanted > asked
+            || self.slots.waits(|park| matches!(park, Park::Feed { question } if *question > asked))
     }
 }
 
@@ -185,6 +200,9 @@ impl Mount<'_> {
         let is_answered =
             |park: &Park| matches!(park, Park::Feed { question } if *question <= answered);
         while let Some(at) = self.ops.slots.oldest_parked(is_answered) {
+            if let Op::Quota(QuotaOp::List { first, last }) = self.ops.slots.body(at).request.op {
+                return self.read_listing(at, &first, &last);
+            }
             let request = &mut self.ops.slots.body(at).request;
             let (Op::Query(Query::Walk { feed, first, last }), Some(op_buffer)) =
                 (&request.op, &mut request.buffer)

@@ -58,7 +58,11 @@ impl Mount<'_> {
             }
             ReaderEvent::RootWanted => self.link.lease.want_root(),
             ReaderEvent::Searched(found) => self.on_searched(now, found),
-            ReaderEvent::Scanned(result) => self.on_scanned(result),
+            ReaderEvent::Scanned(result) => {
+                self.on_view_scanned(now, result);
+                self.on_listing_scanned(result);
+                self.on_scanned(result);
+            }
         }
     }
 }

@@ -22,7 +22,7 @@
 //!   order.
 //! * No query scans the operations that wait for a lock, an inode or a commit: each [`Park`]
 //!   without parameters has its own queue.
-//! * One user cannot take all slots: see [`Quota`].
+//! * One user cannot take all slots: see [`FairShare`].
 
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::fs::Task;
@@ -31,12 +31,12 @@ use crate::client::mount::MountLimits;
 use crate::client::op::{
     self, Caller, IoRange, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, Transfer,
 };
+use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached};
 use crate::file_locks::client::CloseBarrier;
 use crate::format::Ino;
 use crate::format::item::Time;
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
-use crate::quota::{Limit, LimitLog, LimitReached, Quota};
 use core::ops::RangeInclusive;
 use outrider_hal::Instant;
 
@@ -69,6 +69,8 @@ pub(in crate::client::mount) enum Park {
     Fence,
     /// The end of a freeze.
     Frozen,
+    /// Something that quotas need.
+    Account,
     /// Fresh statfs figures.
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
@@ -86,7 +88,7 @@ pub(in crate::client::mount) enum Park {
 }
 
 /// The reasons to wait that have a queue of their own. All others share one, which is searched.
-const QUEUED: [Park; 12] = [
+const QUEUED: [Park; 13] = [
     Park::Lock,
     Park::Busy,
     Park::Durable,
@@ -99,6 +101,7 @@ const QUEUED: [Park; 12] = [
     Park::Fence,
     Park::Frozen,
     Park::Statfs,
+    Park::Account,
 ];
 const LOCK: Queue = Queue::Parked(0);
 const BUSY: Queue = Queue::Parked(1);
@@ -271,7 +274,7 @@ pub(in crate::client::mount) struct Body<'m> {
 impl Body<'_> {
     fn idle() -> Self {
         let (caller, now) = (Caller::new(0, 0, 0), Time::default());
-        let request = Request { caller, now, op: Op::Statfs, buffer: None };
+        let request = Request { caller, now, op: Op::Statfs { ino: Ino(0) }, buffer: None };
         Body {
             request,
             task: Task::for_request(),
@@ -334,7 +337,7 @@ impl<'m> Slots<'m> {
         self.requests_max + self.deletions_max
     }
 
-    /// Accepts a request if its user's quota allows. An urgent request may take any slot, including
+    /// Accepts a request if its user's share allows. An urgent request may take any slot, including
     /// the last, which is reserved for it.
     #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
     pub(in crate::client::mount) fn begin(
@@ -345,8 +348,8 @@ impl<'m> Slots<'m> {
     ) -> Result<usize, Request<&'m mut [u8]>> {
         let (user, used) = (request.caller.uid, self.states.len() - self.deletions);
         let of_user = || self.states.count(Lookup::User(user)..=Lookup::User(user));
-        let quota = Quota { total: self.requests_max - 1 };
-        if let Err(reached) = quota.check(Limit::Requests, user, used, of_user)
+        let share = FairShare { total: self.requests_max - 1 };
+        if let Err(reached) = share.check(Limit::Requests, user, used, of_user)
             && !(is_urgent && used < self.requests_max)
         {
             self.reached.note(reached);

@@ -173,7 +173,9 @@ impl Mount<'_> {
         self.space.statfs.waiting_since = None;
         while let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Statfs) {
             self.ops.slots.body(at).unleased = true;
-            self.finish(at, Ok(op::Reply::Statfs(self.space.statfs.volume)));
+            if !self.continue_statfs(now, at) {
+                self.finish(at, Ok(op::Reply::Statfs(self.space.statfs.volume)));
+            }
         }
     }
 }

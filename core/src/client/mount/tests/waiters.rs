@@ -3,10 +3,10 @@
 use super::{Rig, STEP};
 use crate::client::mount::MountLimits;
 use crate::client::op::{Caller, Op, Request, RequestId, Resume, SetAttr};
+use crate::fair_share::{Limit, LimitReached};
 use crate::format::Ino;
 use crate::format::item::Time;
 use crate::mutant::{Mutant, activate};
-use crate::quota::{Limit, LimitReached};
 use core::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -35,6 +35,7 @@ fn file(size: u64, changed: i64) -> Attr {
         size,
         sectors: 8,
         protection: Protection::NONE,
+        project: 0,
         atime: at(2),
         mtime: at(changed),
         ctime: at(changed),

@@ -11,12 +11,12 @@ const ROOT: u32 = 0;
 
 /// The size of a table, and the shares of it that follow. Tables below 80 entries have no reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quota {
+pub struct FairShare {
     /// Entries of all users together.
     pub total: u32,
 }
 
-impl Quota {
+impl FairShare {
     /// The most entries that one user may have.
     #[must_use]
     pub const fn per_user(self) -> u32 {
@@ -38,7 +38,7 @@ impl Quota {
         used: u32,
         used_by_user: impl FnOnce() -> u32,
     ) -> Result<(), LimitReached> {
-        let has_reserve = !is_active(Mutant::QuotaWithoutReserve);
+        let has_reserve = !is_active(Mutant::ShareWithoutReserve);
         let shared = self.total - if user != ROOT && has_reserve { self.root_reserve() } else { 0 };
         if used >= shared {
             return Err(LimitReached { limit, user: None, max: shared });
@@ -119,8 +119,8 @@ pub(crate) struct Usage<'m>(Indexed<'m, Share, 1>);
 
 impl<'m> Usage<'m> {
     /// Reserves room for a table in which each entry may belong to another user.
-    pub(crate) fn carve(arena: &mut Arena<'m>, quota: Quota) -> Result<Usage<'m>, ArenaFull> {
-        Indexed::carve(arena, quota.total).map(Usage)
+    pub(crate) fn carve(arena: &mut Arena<'m>, share: FairShare) -> Result<Usage<'m>, ArenaFull> {
+        Indexed::carve(arena, share.total).map(Usage)
     }
 
     pub(crate) fn of(&self, user: u32) -> u32 {
@@ -129,30 +129,30 @@ impl<'m> Usage<'m> {
 
     pub(crate) fn add(&mut self, user: u32) {
         let slot = self.0.find(user).or_else(|| self.0.insert(Share { user, entries: 0 }));
-        self.0.update(slot.expect("no more users than entries"), |share| share.entries += 1);
+        self.0.update(slot.expect("no more users than entries"), |held| held.entries += 1);
     }
 
     pub(crate) fn remove(&mut self, user: u32) {
         let slot = self.0.find(user).expect("the user has an entry");
         match self.0[slot].entries {
             1 => _ = self.0.remove(slot),
-            _ => self.0.update(slot, |share| share.entries -= 1),
+            _ => self.0.update(slot, |held| held.entries -= 1),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Limit, Quota, Usage};
+    use super::{FairShare, Limit, Usage};
     use crate::arena::tests::carved;
     use crate::mutant::{Mutant, activate};
 
     /// The share of 160 entries that each of these users gets, taking all that it can in turn.
     fn shares(users: [u32; 3]) -> [u32; 3] {
-        let quota = Quota { total: 160 };
-        let (mut usage, mut used) = (carved(|arena| Usage::carve(arena, quota)), 0);
+        let share = FairShare { total: 160 };
+        let (mut usage, mut used) = (carved(|arena| Usage::carve(arena, share)), 0);
         users.map(|user| {
-            while quota.check(Limit::OpenFiles, user, used, || usage.of(user)).is_ok() {
+            while share.check(Limit::OpenFiles, user, used, || usage.of(user)).is_ok() {
                 usage.add(user);
                 used += 1;
             }
@@ -164,7 +164,7 @@ mod tests {
     fn each_user_leaves_a_reserve_for_other_users_and_for_root() {
         assert_eq!(shares([7, 8, 0]), [128, 30, 2]);
         assert_eq!(shares([0, 7, 8]), [128, 30, 0]);
-        activate(Some(Mutant::QuotaWithoutReserve));
+        activate(Some(Mutant::ShareWithoutReserve));
         let mutated = shares([7, 8, 0]);
         activate(None);
         assert_eq!(mutated, [160, 0, 0]);

@@ -1,0 +1,112 @@
+//! Counting: the usage counters that a change writes along with an inode.
+//!
+//! # Invariants
+//!
+//! * A change of a counted inode's charge or accounts writes the counters in the same change. The
+//!   inode's flag decides that, even on a client that has not yet heard that the volume has quotas.
+//! * An inode that is not counted is never credited. It becomes counted, with its whole charge,
+//!   when it grows, when its accounts change, or by a scan.
+//! * One change alters the charge of at most one inode.
+
+use super::accounts::{Need, Unavailable};
+use super::{OpAttempt, Stop, Wait};
+use crate::client::op::OpError;
+use crate::format::account::{Account, QuotaKey};
+use crate::format::item::Inode;
+use crate::format::key::Key;
+use crate::format::quota::{Usage, accounts};
+use crate::mutant::{Mutant, is_active};
+use heapless::Vec;
+use zerocopy::IntoBytes;
+
+/// The accounts of one inode, before and after a change.
+const ACCOUNTS_MAX: usize = 6;
+
+/// The changes of accounts in one change.
+#[derive(Debug, Default)]
+pub(super) struct Charges(Vec<(Account, Usage), ACCOUNTS_MAX>);
+
+impl Charges {
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    fn add(&mut self, inode: &Inode, change: Usage) {
+        for account in accounts(inode) {
+            match self.0.iter_mut().find(|(known, _)| *known == account) {
+                Some((_, sum)) => *sum = sum.plus(change),
+                None => self.0.push((account, change)).expect("one inode's charge changes"),
+            }
+        }
+        self.0.retain(|(_, change)| *change != Usage::ZERO);
+    }
+}
+
+impl From<Unavailable> for Stop {
+    fn from(why: Unavailable) -> Stop {
+        match why {
+            Unavailable::Pending => Wait::Account.into(),
+            Unavailable::Failed => OpError::Io.into(),
+        }
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Notes the change of charge from `old`, which is `None` for a new inode, to `new`. Returns
+    /// the inode to write.
+    pub(super) fn charge(&mut self, old: Option<&Inode>, mut new: Inode) -> Inode {
+        let is_moved =
+            |old: &Inode| (old.uid, old.gid, old.project) != (new.uid, new.gid, new.project);
+        let grows = old.is_none_or(|old| is_moved(old) || new.blocks() > old.blocks());
+        let is_same = old.is_some_and(|old| !is_moved(old) && Usage::of(old) == Usage::of(&new));
+        new.counted |= grows && self.fs.accounts.is_enabled();
+        if new.counted && !(is_same && old.is_some_and(|old| old.counted)) {
+            old.into_iter().for_each(|old| self.credit(old));
+            self.fs.changes.charges.add(&new, Usage::of(&new));
+        }
+        new
+    }
+
+    /// Notes that an inode is deleted or replaced.
+    pub(super) fn credit(&mut self, old: &Inode) {
+        if old.counted || (is_active(Mutant::UncountedCredited) && self.fs.accounts.is_enabled()) {
+            self.fs.changes.charges.add(old, Usage::ZERO.minus(Usage::of(old)));
+        }
+    }
+
+    /// Adds the edits of the counters that the noted charges change.
+    pub(super) fn put_counters(&mut self) -> Result<(), Stop> {
+        if self.fs.changes.charges.0.is_empty() {
+            return Ok(());
+        }
+        let (table, changes) = (&mut self.fs.accounts, &mut self.fs.changes);
+        let charges = changes.charges.0.clone();
+        table.enable();
+        let needed: Vec<_, ACCOUNTS_MAX> = charges.iter().map(|(account, _)| *account).collect();
+        table.require(self.cx.now, &needed, Need::Counters)?;
+        let (shard, _) = table.shard().ok_or(Wait::Account)?;
+        for (account, change) in charges {
+            let (key, own) =
+                (Key::quota(QuotaKey::Usage(account, shard)), table.entry(account).own);
+            // The mutant leaves each change to the next write of the counter.
+            match if is_active(Mutant::ChargedApart) { own } else { own.plus(change) } {
+                Usage::ZERO => changes.delete_blind(key),
+                counter => changes.put_blind(key, counter.emit().as_bytes()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the charges of the change that has just been applied.
+    pub(super) fn record_charges(&mut self) {
+        let edits = self.cx.items.edits();
+        while let Some((account, change)) = self.fs.changes.charges.0.pop() {
+            self.fs.accounts.record(account, change, edits);
+        }
+    }
+
+    /// Whether the inode's count of unwritten blocks is maintained.
+    pub(super) fn counts_unwritten(&self, inode: &Inode) -> bool {
+        self.fs.acls || inode.counted || self.fs.accounts.is_enabled()
+    }
+}

@@ -1,0 +1,278 @@
+//! Enforcing quotas: the admission of operations that add inodes or blocks to an account.
+//!
+//! # Invariants
+//!
+//! * Growth is admitted in the attempt that applies it. The exception is a write, which is admitted
+//!   before it reserves blocks, and *holds* its amount until its data is on the device.
+//! * Nothing else is refused: no change that frees, and no change of owner or project by root.
+//! * A task is refused only after a *recheck*: the mount has waited briefly for its own deletions,
+//!   and the views are from the leader's newest root. Without a leader the known root must do.
+//! * A task that waits for blocks that others hold has no index lock, which those may need.
+
+use super::accounts::{Need, Resource};
+use super::data::BLOCK;
+use super::{Fs, OpAttempt, Stop, Task, Wait};
+use crate::client::op::{IoRange, OpError, Place, Reply, SetAttr, Statfs};
+use crate::format::account::Account;
+use crate::format::item::{Inode, Mapping};
+use crate::format::key::FileBlock;
+use crate::format::quota::{Owners, accounts};
+use crate::format::{CommitNo, Ino};
+use crate::lock::Mode;
+
+/// The progress of a task's recheck.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Recheck {
+    #[default]
+    None,
+    /// It waits for the request with this ticket.
+    Asked(u64),
+    /// It uses views from this root on.
+    Done(CommitNo),
+}
+
+/// What a task keeps for quotas between attempts.
+#[derive(Debug, Default)]
+pub(super) struct QuotaTask {
+    /// The accounts and the blocks that its write in flight holds.
+    hold: Option<(Owners, u64)>,
+    recheck: Recheck,
+    /// The ticket of its announcement of new limits.
+    pub(super) announcement: Option<u64>,
+    /// Its scan has found an inode to count, so it needs the write lock.
+    pub(super) is_counting: bool,
+}
+
+impl Fs<'_> {
+    /// Releases the blocks that a task holds.
+    pub(super) fn release_hold(&mut self, task: &mut Task) {
+        if let Some((owners, blocks)) = task.quota.hold.take() {
+            self.accounts.release(&owners, blocks);
+        }
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Waits for current views of these accounts.
+    fn view(&mut self, owners: &[Account]) -> Result<(), Stop> {
+        let (table, recheck) = (&mut self.fs.accounts, &mut self.task.quota.recheck);
+        let root_min = match *recheck {
+            Recheck::None => CommitNo(0),
+            Recheck::Asked(ticket) if table.rechecks.done < ticket => {
+                return Err(Wait::Account.into());
+            }
+            Recheck::Asked(_) => {
+                *recheck = Recheck::Done(table.root());
+                table.root()
+            }
+            Recheck::Done(root) => root,
+        };
+        Ok(table.require(self.cx.now, owners, Need::Views(root_min))?)
+    }
+
+    /// Begins the task's recheck, unless it has had one.
+    fn recheck(&mut self, after_deletions: bool) -> Result<(), Stop> {
+        if self.task.quota.recheck != Recheck::None {
+            return Ok(());
+        }
+        let ticket = self.fs.accounts.rechecks.ask();
+        if after_deletions {
+            self.fs.accounts.recheck_after_deletions = ticket;
+        }
+        self.task.quota.recheck = Recheck::Asked(ticket);
+        Err(Wait::Account.into())
+    }
+
+    /// The least that these accounts have left, if any has a limit.
+    fn left(&mut self, owners: &[Account], resource: Resource) -> Result<Option<u64>, Stop> {
+        if !self.fs.accounts.is_enabled() {
+            return Ok(None);
+        }
+        self.view(owners)?;
+        Ok(owners.iter().filter_map(|it| self.fs.accounts.entry(*it).left(resource)).min())
+    }
+
+    /// Admits between `least` and `most` of a resource, and returns the amount.
+    fn admit(
+        &mut self,
+        owners: &[Account],
+        resource: Resource,
+        (least, most): (u64, u64),
+    ) -> Result<u64, Stop> {
+        let Some(left) = self.left(owners, resource)? else { return Ok(most) };
+        if left < least {
+            self.recheck(true)?;
+            return Err(OpError::Quota.into());
+        }
+        let mut amount = most.min(left);
+        for account in owners {
+            let entry = self.fs.accounts.entry(*account);
+            let Some((whole, unused)) = entry.allowance(resource) else { continue };
+            // Waiting for half of the allowance is faster than going on in small pieces.
+            if unused < amount.min(whole.div_ceil(2)).max(least.min(whole)) {
+                self.fs.accounts.refresh(*account);
+                self.release_indices();
+                return Err(Wait::Account.into());
+            }
+            amount = amount.min(unused).max(least);
+        }
+        Ok(amount)
+    }
+
+    /// Admits a new inode.
+    pub(super) fn admit_inode(&mut self, inode: &Inode) -> Result<(), Stop> {
+        self.admit(&accounts(inode), Resource::Inodes, (1, 1)).map(drop)
+    }
+
+    /// Admits an inode to the owner and group that a caller other than root gives it.
+    pub(super) fn admit_chown(&mut self, inode: &Inode, set: &SetAttr) -> Result<(), Stop> {
+        let user = set.uid.filter(|uid| *uid != inode.uid).map(Account::user);
+        let group = set.gid.filter(|gid| *gid != inode.gid).map(Account::group);
+        let owners: Owners = user.into_iter().chain(group).collect();
+        if owners.is_empty() || self.is_root() {
+            return Ok(());
+        }
+        self.admit(&owners, Resource::Inodes, (1, 1))?;
+        match inode.blocks() {
+            0 => Ok(()),
+            blocks => self.admit(&owners, Resource::Blocks, (blocks, blocks)).map(drop),
+        }
+    }
+
+    /// Checks that a file's accounts have room for a whole fallocate(2), before it begins.
+    pub(super) fn check_room(&mut self, ino: Ino, blocks: u64) -> Result<(), Stop> {
+        let inode = self.file(ino)?;
+        if self.left(&accounts(&inode), Resource::Blocks)?.is_some_and(|left| left < blocks) {
+            self.recheck(true)?;
+            return Err(OpError::Quota.into());
+        }
+        Ok(())
+    }
+
+    /// Admits up to `blocks` blocks of one step of fallocate(2), and returns their number.
+    pub(super) fn admit_unwritten(&mut self, inode: &Inode, blocks: u64) -> Result<u64, Stop> {
+        let is_uncountable = u64::from(inode.unwritten_blocks) + blocks > u32::MAX.into();
+        if is_uncountable && self.fs.accounts.is_enabled() {
+            return Err(OpError::FileTooBig.into());
+        }
+        self.admit(&accounts(inode), Resource::Blocks, (1, blocks))
+    }
+
+    /// Admits a write of the bytes `from..end`. Returns `None` if no limit applies, and otherwise
+    /// the offset up to which it may write now.
+    pub(super) fn admit_write(
+        &mut self,
+        ino: Ino,
+        from: u64,
+        end: u64,
+    ) -> Result<Option<u64>, Stop> {
+        self.fs.release_hold(self.task);
+        if !self.fs.accounts.is_enabled() {
+            return Ok(None);
+        }
+        let inode = self.file(ino)?;
+        let owners = accounts(&inode);
+        if self.left(&owners, Resource::Blocks)?.is_none() {
+            return Ok(None);
+        }
+        let blocks = from / BLOCK..end.div_ceil(BLOCK);
+        let (needed, _) = self.growth(ino, &inode, blocks.clone(), u64::MAX)?;
+        if needed == 0 {
+            return Ok(Some(end));
+        }
+        let admitted = match self.admit(&owners, Resource::Blocks, (1, needed)) {
+            // The write may still begin with blocks that the file has.
+            Err(Stop::Fail(OpError::Quota)) => 0,
+            result => result?,
+        };
+        let (_, reached) = self.growth(ino, &inode, blocks, admitted)?;
+        match end.min(reached * BLOCK) {
+            end if end > from => Ok(Some(end)),
+            _ => Err(OpError::Quota.into()),
+        }
+    }
+
+    /// By how much a write of these blocks raises a file's charge, up to `budget`, and the first
+    /// block that it does not reach with that.
+    fn growth(
+        &mut self,
+        ino: Ino,
+        inode: &Inode,
+        blocks: core::ops::Range<u64>,
+        budget: u64,
+    ) -> Result<(u64, u64), Stop> {
+        let (mut at, mut growth) = (blocks.start, 0);
+        let mut charged_unwritten = u64::from(inode.unwritten_blocks);
+        while at < blocks.end {
+            let (to, mapping) = match self.extent(ino, FileBlock(at))? {
+                Some(extent) if extent.first().0 <= at => (extent.last.0 + 1, Some(extent.mapping)),
+                Some(extent) => (extent.first().0, None),
+                None => (blocks.end, None),
+            };
+            let len = to.min(blocks.end) - at;
+            let charged = match mapping {
+                None => 0,
+                Some(Mapping::Reserved(_)) => {
+                    let charged = len.min(charged_unwritten);
+                    charged_unwritten -= charged;
+                    charged
+                }
+                Some(Mapping::Data(_) | Mapping::Offline | Mapping::OfflineReserved(_)) => len,
+            };
+            let added = (len - charged).min(budget - growth);
+            (at, growth) = (at + charged + added, growth + added);
+            if charged + added < len {
+                break;
+            }
+        }
+        Ok((growth, at))
+    }
+
+    /// Holds the blocks by which the admitted transfer of these ranges will raise a file's charge.
+    pub(super) fn hold_blocks(&mut self, ino: Ino, ranges: &[IoRange]) -> Result<(), Stop> {
+        let inode = self.file(ino)?;
+        let unwritten = ranges.iter().filter(|range| matches!(range.place, Place::Unwritten(_)));
+        let blocks = |it: &IoRange| (it.at + u64::from(it.len)).div_ceil(BLOCK) - it.at / BLOCK;
+        let blocks =
+            unwritten.map(blocks).sum::<u64>().saturating_sub(inode.unwritten_blocks.into());
+        if blocks > 0 {
+            let owners = accounts(&inode);
+            self.fs.accounts.hold(&owners, blocks);
+            self.task.quota.hold = Some((owners, blocks));
+        }
+        Ok(())
+    }
+
+    /// The volume's figures, with the limits of the inode's project in place of its size.
+    pub(super) fn statfs(&mut self, ino: Ino) -> Result<Reply, Stop> {
+        match self.project_figures(ino) {
+            Ok(figures) => Ok(Reply::Statfs(figures)),
+            Err(Stop::Fail(_)) => Ok(Reply::Statfs(self.cx.volume)),
+            Err(stop) => Err(stop),
+        }
+    }
+
+    fn project_figures(&mut self, ino: Ino) -> Result<Statfs, Stop> {
+        let mut figures = self.cx.volume;
+        if !self.fs.accounts.is_enabled() {
+            return Ok(figures);
+        }
+        self.lock_inodes(&[(ino, Mode::Read)])?;
+        let project = Account::project(self.inode(ino)?.project);
+        if project.id == 0 {
+            return Ok(figures);
+        }
+        self.recheck(false)?;
+        self.view(&[project])?;
+        let entry = self.fs.accounts.entry(project);
+        let limited = |resource| entry.limit(resource).zip(entry.left(resource));
+        if let Some((limit, left)) = limited(Resource::Blocks) {
+            (figures.blocks, figures.blocks_free) = (limit, left);
+            figures.blocks_available = figures.blocks_available.min(left);
+        }
+        if let Some((limit, left)) = limited(Resource::Inodes) {
+            (figures.inodes, figures.inodes_free) = (limit, left);
+        }
+        Ok(figures)
+    }
+}

@@ -1,0 +1,215 @@
+//! Projects, and the operations that administer quotas.
+//!
+//! # Invariants
+//!
+//! * A new inode gets its directory's project. Only root changes a project.
+//! * No link or rename takes an inode into a directory of another project, except the top directory
+//!   of a project, whose parent has another project already.
+//! * The mark that every inode is counted follows a scan of all inodes by one client, which began
+//!   after the volume got quotas. Its lock requests tell the other clients of that, if nothing has.
+
+use super::read::value_buf;
+use super::{OpAttempt, ROOT, Stop, Wait};
+use crate::client::fs::pools::admission::Effect;
+use crate::client::op::quota::{
+    LIMITS_PER_CHANGE, NewLimitsRecord, ProgressRecord, ProjectRecord, QuotaOp,
+};
+use crate::client::op::{OpError, Reply};
+use crate::format::Ino;
+use crate::format::account::{Account, QuotaKey};
+use crate::format::item::{FileKind, Inode};
+use crate::format::key::{ItemKey, Key};
+use crate::format::quota::Limits;
+use crate::lock::{GROUP_KEYS, LockName, Mode};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+/// Checks that a rename may take an inode from the directory `source` to `target`.
+pub(super) fn may_move(inode: &Inode, source: &Inode, target: &Inode) -> Result<(), OpError> {
+    let is_top = inode.kind == FileKind::Directory && inode.project != source.project;
+    let stays = [source.project, inode.project].contains(&target.project);
+    if stays || is_top { Ok(()) } else { Err(OpError::CrossDevice) }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    pub(super) fn quota(&mut self, op: &QuotaOp) -> Result<Reply, Stop> {
+        if !self.fs.accounts.is_enabled() {
+            return Err(OpError::NotSupported.into());
+        }
+        if op.writes() && !self.is_root() {
+            return Err(OpError::NotPermitted.into());
+        }
+        match op {
+            // The mount handles listings, which need no lock.
+            QuotaOp::List { .. } => Err(OpError::NotSupported.into()),
+            QuotaOp::Project { ino } => self.project(*ino),
+            QuotaOp::SetLimits => self.set_limits(),
+            QuotaOp::Assign { ino, dir, project } => self.assign(*ino, *dir, *project),
+            QuotaOp::Count => self.count(),
+        }
+    }
+
+    /// Checks that the caller may give an inode this project.
+    pub(super) fn check_project(&self, inode: &Inode, project: Option<u32>) -> Result<(), Stop> {
+        match project {
+            None => Ok(()),
+            Some(project) if project == inode.project => Ok(()),
+            Some(_) if !self.fs.accounts.is_enabled() => Err(OpError::NotSupported.into()),
+            Some(_) if !self.is_root() => Err(OpError::NotPermitted.into()),
+            Some(_) => Ok(()),
+        }
+    }
+
+    fn reply_with(&mut self, record: &(impl IntoBytes + Immutable)) -> Result<Reply, Stop> {
+        let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
+        record.write_to_prefix(buffer.buf).map_err(|_| OpError::Range)?;
+        buffer.len = record.as_bytes().len();
+        Ok(Reply::Bytes)
+    }
+
+    fn reply_progress(&mut self, next: u64, end: u64) -> Result<Reply, Stop> {
+        let changed = u64::from(self.task.progress).into();
+        self.reply_with(&ProgressRecord { changed, next: next.into(), end: end.into() })
+    }
+
+    fn project(&mut self, ino: Ino) -> Result<Reply, Stop> {
+        loop {
+            let guess = self.task.last_found.unwrap_or(ino);
+            self.lock_only(&[(ino, Mode::Read), (guess, Mode::Read)])?;
+            let inode = self.inode(ino)?;
+            let has_parent = inode.kind == FileKind::Directory && ino != ROOT;
+            let parent_project = match if has_parent { self.parent(ino)? } else { None } {
+                None => 0,
+                Some(parent) if parent == guess => self.inode(parent)?.project,
+                Some(parent) => {
+                    self.task.last_found = Some(parent);
+                    continue;
+                }
+            };
+            let (project, parent_project) = (inode.project.into(), parent_project.into());
+            return self.reply_with(&ProjectRecord { project, parent_project });
+        }
+    }
+
+    fn assign(&mut self, ino: Ino, dir: Ino, project: u32) -> Result<Reply, Stop> {
+        // A buffer that is too small fails the operation before its change.
+        self.reply_progress(0, 0)?;
+        self.lock_inodes(&[(ino, Mode::Write)])?;
+        let inode = self.inode(ino)?;
+        let (first, last) = (Key::backref(ino, dir, 0), Key::backref(ino, dir, u64::MAX));
+        if inode.project != project
+            && (dir == Ino(0) || self.next(first, last, &mut value_buf())?.is_some())
+        {
+            self.lock_indices(&[(Some(&inode), false)])?;
+            self.fs.changes.clear();
+            self.rewrite_inode(ino, &inode, Inode { project, ..inode }, false);
+            self.apply()?;
+            self.task.progress = 1;
+        }
+        self.reply_progress(0, 0)
+    }
+
+    fn set_limits(&mut self) -> Result<Reply, Stop> {
+        if self.task.sync.is_none() {
+            self.put_limits()?;
+            self.apply_quota_items()?;
+        }
+        self.await_commit()?;
+        let table = &mut self.fs.accounts;
+        let ticket = *self.task.quota.announcement.get_or_insert_with(|| {
+            table.note_new_limits();
+            table.announcements.ask()
+        });
+        if table.announcements.done < ticket { Err(Wait::Account.into()) } else { Ok(Reply::Empty) }
+    }
+
+    fn put_limits(&mut self) -> Result<(), Stop> {
+        let buffer = self.buffer.as_ref().ok_or(OpError::Invalid)?;
+        let bytes = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
+        let records = <[NewLimitsRecord]>::ref_from_bytes(bytes).map_err(|_| OpError::Invalid)?;
+        if !(1..=LIMITS_PER_CHANGE).contains(&records.len()) {
+            return Err(OpError::Invalid.into());
+        }
+        self.fs.changes.clear();
+        for (at, record) in records.iter().enumerate() {
+            let account = Account::parse(record.account.get()).map_err(|_| OpError::Invalid)?;
+            let limits = Limits::parse(record.limits.as_bytes()).map_err(|_| OpError::Invalid)?;
+            if account.id == 0 || records[..at].iter().any(|it| it.account == record.account) {
+                return Err(OpError::Invalid.into());
+            }
+            let key = Key::quota(QuotaKey::Limits(account));
+            match limits == Limits::default() {
+                true => self.fs.changes.delete_blind(key),
+                false => self.fs.changes.put_blind(key, record.limits.as_bytes()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a change of limits or of the mark, which is possible even on a full volume.
+    fn apply_quota_items(&mut self) -> Result<(), Stop> {
+        self.apply_as(Some(Effect::Frees))?;
+        let edits = self.cx.items.edits();
+        self.fs.accounts.note_changed(edits);
+        // The change is whole and can be repeated, so the wait for its commit may be interrupted.
+        (self.task.sync, self.task.changed) = (Some(edits), false);
+        Ok(())
+    }
+
+    fn await_commit(&mut self) -> Result<(), Stop> {
+        match self.fs.accounts.commit(self.task.sync.unwrap_or(0)) {
+            true => Ok(()),
+            false => Err(Wait::Account.into()),
+        }
+    }
+
+    fn count(&mut self) -> Result<Reply, Stop> {
+        let (_, Ino(end)) = self.fs.accounts.shard().ok_or(Wait::Account)?;
+        let from = *self.task.at.get_or_insert(self.fs.accounts.counted_below.max(ROOT.0));
+        self.reply_progress(from, end)?;
+        if self.task.sync.is_none() {
+            if from < end {
+                self.count_group(Ino(from))?;
+            }
+            let next = self.fs.accounts.counted_below.max((from | (GROUP_KEYS - 1)) + 1);
+            self.fs.accounts.counted_below = next.min(end);
+            if next < end {
+                return self.reply_progress(next, end);
+            }
+            self.fs.release_locks(self.cx, self.task);
+            self.fs.changes.clear();
+            self.fs.changes.create_blind(Key::quota(QuotaKey::Complete));
+            self.apply_quota_items()?;
+        }
+        self.await_commit()?;
+        self.reply_progress(end, end)
+    }
+
+    /// Counts the inodes from this one to the end of its lock group. They keep their place in the
+    /// change feeds.
+    fn count_group(&mut self, from: Ino) -> Result<(), Stop> {
+        let last = LockName::inode(from).range().last();
+        loop {
+            let mode = if self.task.quota.is_counting { Mode::Write } else { Mode::Read };
+            self.lock_inodes(&[(from, mode)])?;
+            let (first, mut room) = (self.task.cursor.unwrap_or(Key::inode(from)), value_buf());
+            if first > last {
+                return Ok(());
+            }
+            let Some(item) = self.next(first, last, &mut room)? else { return Ok(()) };
+            if let ItemKey::Inode(ino) = item.key
+                && let inode @ Inode { counted: false, .. } = Inode::parse(item.value)?
+            {
+                if !core::mem::replace(&mut self.task.quota.is_counting, true) {
+                    continue;
+                }
+                self.fs.changes.clear();
+                let new = self.charge(Some(&inode), Inode { counted: true, ..inode });
+                self.fs.changes.replace(Key::inode(ino), &new.emit());
+                self.apply()?;
+                // Each inode is counted whole, so the scan may be interrupted.
+                (self.task.progress, self.task.changed) = (self.task.progress + 1, false);
+            }
+            self.task.cursor = Some(Key::inode(Ino(item.key.key().first + 1)));
+        }
+    }
+}
