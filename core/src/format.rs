@@ -14,6 +14,7 @@
 //!   that cannot hold an invalid value.
 
 pub mod account;
+pub mod address;
 pub mod bad_block;
 pub mod block;
 pub mod btree;

@@ -434,6 +434,16 @@ mutants! {
     RepairAdoptsDeadRun,
     /// Without a client's record, repair replays journal entries that are already committed.
     RepairReplaysCommittedEntry,
+    /// A voter claims although the confirmed set lacks its slot.
+    ClaimBeforeConfirmed,
+    /// A commit is confirmed by a scan that has read only the commit's own set of voters.
+    ConfirmByNewSetOnly,
+    /// A new leader does not check the root's set of voters.
+    RootSetUnchecked,
+    /// The set of voters changes again before the last change is in a quorum block.
+    TwoChangesAtOnce,
+    /// A voter is removed although it has not stopped.
+    RemovedWhileRunning,
     /// The leader lets a mount discard free extents without lending them.
     DiscardWithoutLoan,
     /// A mount returns its trim loan while a discard is in flight.

@@ -172,15 +172,19 @@
 //! succeed: it cannot acknowledge commits, and it blocks the election of a voter that could. A
 //! leader that reads a corrupt block stays, because every other voter would read the same.
 //!
+//! The set of configured slots can change while the volume is in use: see `voter/members.rs`.
+//!
 //! This module does not access roots or connections, and never imports `block`, `btree`, `net` or
 //! `lock`.
 
 mod scan;
+mod servers;
 mod timing;
 mod voter;
 mod watcher;
 
 pub use scan::SlotView;
+pub use servers::{choose_address, folded_voters, published_voters, slot_address};
 pub use timing::{DRIFT_PERCENT, Timing, TimingError};
 pub use voter::{
     CheckToken, Config, ConfigError, DeviceProblem, Exclusion, Identity, Loss, ManualFence, Notice,

@@ -66,6 +66,7 @@ pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::Term;
+use crate::format::address::Address;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
@@ -118,6 +119,8 @@ pub struct Server<'m> {
     is_stopping: bool,
     /// The device was last reported to be smaller than the volume.
     has_small_device: bool,
+    /// The slot was last reported to be outside the set of voters.
+    is_outside: bool,
     events: Events,
     trace: ServerTrace<'m>,
     counters: Counters,
@@ -137,8 +140,9 @@ impl<'m> Server<'m> {
         if !volume.is_writable() {
             return Err(StartError::ReadOnly);
         }
-        let endpoint = volume.voter(config.slot.number());
-        let endpoint = endpoint.ok_or(StartError::Voter(quorum::ConfigError::NotAVoter))?;
+        let given = config.address.filter(|_| volume.has_settings());
+        let address = given.or(volume.voter(config.slot.number()).map(Address::from));
+        let address = address.ok_or(StartError::Voter(quorum::ConfigError::NotAVoter))?;
         let voter = quorum::Config {
             volume: volume.volume(),
             base: QUORUM_BLKNO,
@@ -163,6 +167,7 @@ impl<'m> Server<'m> {
 
         let mut voter = Voter::new(voter, config.identity, blocks).map_err(StartError::Voter)?;
         voter.learn_settings(volume.settings());
+        voter.set_address(address);
 
         Ok(Server {
             config: *config,
@@ -177,9 +182,10 @@ impl<'m> Server<'m> {
             registration: RegistrationCheck::default(),
 
             actions: Deque::new(),
-            net: Network::carve(arena, limits, config, endpoint)?,
+            net: Network::carve(arena, limits, config, address.endpoint)?,
             is_stopping: false,
             has_small_device: false,
+            is_outside: false,
 
             events: Events::default(),
             trace: ServerTrace::default(),
@@ -307,6 +313,7 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn step(&mut self, now: Instant) -> More {
         self.follow_voter();
+        self.report_membership();
         self.trace_election(now);
         self.step_notices(now);
         self.step_ending(now);

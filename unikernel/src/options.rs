@@ -7,6 +7,7 @@
 //!                     what makes a write durable: the disk's FLUSH (default), or the write itself,
 //!                     on a disk without a volatile cache
 //! slot=NR             serve the volume on the disk, in this quorum slot
+//! address=ADDR:PORT   server: the slot's address from now on, if it is new or has moved
 //! listen=PORT         server: listen at this port on all addresses instead of the slot's address
 //!                     in the volume; for when connections to that address are forwarded
 //! host=ID             server: the id of the host, 32 hexadecimal digits. The launcher guarantees
@@ -37,9 +38,11 @@
 use core::fmt;
 use core::net::{IpAddr, SocketAddr};
 use heapless::Vec;
+use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::quorum::{Exclusion, ManualFence};
 use outrider_core::trace::{Directives, Filter, Level};
+use outrider_hal::Endpoint;
 
 /// The maximum number of addresses.
 pub const ADDRESSES_MAX: usize = 3;
@@ -94,6 +97,8 @@ pub struct Options {
     pub gateways: Vec<IpAddr, 2>,
     /// The disk needs no flush.
     pub write_through: bool,
+    /// The new address of the slot.
+    pub address: Option<SocketAddr>,
     /// Port the server listens at, on every own address.
     pub listen: Option<u16>,
     /// The id of the host.
@@ -166,6 +171,7 @@ impl Options {
             gateways: Vec::new(),
             write_through: false,
             listen: None,
+            address: None,
             host: None,
             boot: None,
             alone: None,
@@ -211,6 +217,11 @@ impl Options {
                 ("slot", Some(value)) => {
                     let slot = value.parse().ok().and_then(Slot::new).ok_or(malformed)?;
                     once(&mut mode, Mode::Server(slot), repeated)?;
+                }
+                ("address", Some(value)) => {
+                    let is_valid = |at: &SocketAddr| Address::from(Endpoint::from(*at)).is_valid();
+                    let address = value.parse().ok().filter(is_valid).ok_or(malformed)?;
+                    once(&mut options.address, address, repeated)?;
                 }
                 ("listen", Some(value)) => {
                     once(&mut options.listen, parse_port(value).ok_or(malformed)?, repeated)?;
@@ -273,6 +284,7 @@ impl Options {
         let self_test = self.mode == Mode::SelfTest;
         let given = [
             ("listen", self.listen.is_some(), server),
+            ("address", self.address.is_some(), server),
             ("host", self.host.is_some(), server),
             ("boot", self.boot.is_some(), server && self.host.is_some()),
             ("alone", self.alone.is_some(), server),

@@ -21,16 +21,17 @@ use crate::virtio::Disk;
 use core::net::Ipv6Addr;
 use core::time::Duration;
 use outrider_core::arena::Arena;
+use outrider_core::format::address::Address;
 use outrider_core::format::head::{HEAD_BLKNOS, label, remnant};
 use outrider_core::format::layout::{
     MARKER_BLKNO, QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, spare_blkno,
 };
 use outrider_core::format::marker;
-use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
+use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot, parse};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::net;
 use outrider_core::pump::{Pump, PumpLimits, Wake};
-use outrider_core::quorum::{Exclusion, Identity, ManualFence, Refusal, Timing};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Refusal, Timing, slot_address};
 use outrider_core::server::{
     Server, ServerConfig, ServerEvent, ServerLimits, ServerTiming, StartError,
 };
@@ -54,7 +55,8 @@ const CACHE_FRAMES: u32 = 1536;
 /// Serves until a shutdown is requested.
 pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     let mut arena = take_arena(&mut platform);
-    let (disk, volume) = find_volume(&mut platform, &mut arena);
+    let (mut disk, volume, mut buffer) = find_volume(&mut platform, &mut arena);
+    let address = find_address(&mut platform, &mut disk, &mut buffer, &volume, slot);
     if disk.read_only() {
         refuse!("the disk is read-only; a server needs write access");
     }
@@ -64,12 +66,14 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
     let connections = sessions.clients_max + sessions.admins_max + sessions.half_open_max;
     let net_limits = NetLimits::serving(connections.into());
     let network = open_network(&mut platform, net_limits, &mut arena);
-    let config = configure(&mut platform, volume, slot);
+    let config = configure(&mut platform, volume, slot, address);
     let before = arena.bytes_used();
     let mut server = match Server::carve(&mut arena, &limits, &config) {
         Ok(server) => server,
         Err(StartError::Memory) => refuse_memory(&limits, &config),
-        Err(StartError::Voter(_)) => refuse!("the volume has no server in slot {}", slot.number()),
+        Err(StartError::Voter(_)) => {
+            refuse!("the volume has no server in slot {slot}; address= gives a new one its address")
+        }
         Err(StartError::ReadOnly) => refuse!("the volume has features that this server lacks"),
         Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error:?}"),
     };
@@ -96,14 +100,14 @@ pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
 }
 
 /// The first disk with an Outrider super block, valid or not.
-fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Super) {
+fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Super, Buffer) {
     let (mut examined, mut has_remains) = (0, false);
     let mut buffer = arena.slice(1, |_| Block::ZERO).ok().and_then(<[Block]>::first_mut);
     loop {
         let mut disk = open_disk(platform, arena);
         examined += 1;
         if let Some(volume) = read_super(&mut disk, &mut platform.clock, &mut buffer) {
-            return (disk, volume);
+            return (disk, volume, buffer);
         }
         has_remains |= find_remains(&mut disk, &mut platform.clock, &mut buffer);
         match (platform.devices.disks.is_empty(), examined) {
@@ -117,6 +121,25 @@ fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Su
             }
         }
     }
+}
+
+/// The slot's address: the given one, or else its last.
+fn find_address(
+    platform: &mut Platform,
+    disk: &mut Disk,
+    buffer: &mut Buffer,
+    volume: &Super,
+    slot: Slot,
+) -> Option<Address> {
+    let block = read(disk, &mut platform.clock, buffer, slot.blkno(QUORUM_BLKNO)).ok();
+    // The voter reports a block that is unreadable or corrupt.
+    let record = block.and_then(|block| parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()?);
+    let last = slot_address(volume, slot, record.as_ref());
+    let Some(given) = platform.options.address.map(Endpoint::from) else { return last };
+    if !volume.has_settings() && last.is_none_or(|last| last.endpoint != given) {
+        refuse!("address= needs the feature settings; run outrider enable settings");
+    }
+    Some(given.into())
 }
 
 /// The buffer for reads at startup; `None` while one is in flight.
@@ -199,7 +222,12 @@ fn read_super(disk: &mut Disk, clock: &mut MachineClock, buffer: &mut Buffer) ->
 }
 
 /// Builds the server's configuration.
-fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig {
+fn configure(
+    platform: &mut Platform,
+    volume: Super,
+    slot: Slot,
+    address: Option<Address>,
+) -> ServerConfig {
     let Platform { options, entropy, .. } = platform;
     let mut id = || {
         let mut bytes = [0; 16];
@@ -231,6 +259,7 @@ fn configure(platform: &mut Platform, volume: Super, slot: Slot) -> ServerConfig
     ServerConfig {
         volume,
         slot,
+        address,
         listen,
         identity,
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),

@@ -14,6 +14,7 @@
 //!
 //! [`QuorumBlock`] is the raw record; [`SlotRecord`] is its verified contents.
 
+use super::address::{Address, HOST_NAME_BYTES_MAX, HostName};
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::settings::{Settings, SettingsRecord};
 use super::{Block, BlockNo, CommitNo, Term};
@@ -90,8 +91,14 @@ record! {
         device_blocks: U64,
         /// The incompatible features that the writer supports.
         features_known: U64,
+        /// The IPv6 or IPv4-mapped address to which clients connect; zero if none is published.
+        voter_addr: [u8; 16],
+        /// Its TCP port; 0 if none is published.
+        voter_port: U16,
+        /// The host name that was resolved to that address, zero-padded; zero if none.
+        voter_name: [u8; HOST_NAME_BYTES_MAX],
         /// Zero.
-        reserved_end: [u8; 296],
+        reserved_end: [u8; 150],
     }
 }
 
@@ -240,6 +247,8 @@ pub struct Published {
     pub device_blocks: Option<u64>,
     /// The incompatible features that the voter supports.
     pub features_known: u64,
+    /// The voter's address, in every state.
+    pub address: Option<Address>,
 }
 
 /// The sequence number of the next write to a slot. After a forged [`SEQ_MAX`] it wraps to 1,
@@ -276,6 +285,11 @@ impl SlotRecord {
             record.settings = SettingsRecord::new(Some(&published.settings));
             record.device_blocks = published.device_blocks.unwrap_or(0).into();
             record.features_known = published.features_known.into();
+            if let Some(Address { endpoint, name }) = published.address {
+                (record.voter_addr, record.voter_port) =
+                    (endpoint.addr.octets(), endpoint.port.into());
+                record.voter_name = name.map_or([0; _], |name| name.bytes());
+            }
         }
         seal(&record, block, volume, self.slot.blkno(base), self.seq);
     }
@@ -350,10 +364,23 @@ fn parse_blank(record: &QuorumBlock) -> Result<Option<SlotRecord>, Corruption> {
 fn parse_published(record: &QuorumBlock) -> Result<Option<Published>, Corruption> {
     let device_blocks = Some(record.device_blocks.get()).filter(|blocks| *blocks != 0);
     let features_known = record.features_known.get();
+    let address = parse_address(record)?;
     match record.settings.parse()? {
-        Some(settings) => Ok(Some(Published { settings, device_blocks, features_known })),
-        None if device_blocks.is_none() && features_known == 0 => Ok(None),
+        Some(settings) => Ok(Some(Published { settings, device_blocks, features_known, address })),
+        None if device_blocks.is_none() && features_known == 0 && address.is_none() => Ok(None),
         None => Err(Corruption::Reserved),
+    }
+}
+
+fn parse_address(record: &QuorumBlock) -> Result<Option<Address>, Corruption> {
+    let endpoint = Endpoint { addr: record.voter_addr.into(), port: record.voter_port.get() };
+    match (Address { endpoint, name: HostName::parse(&record.voter_name)? }) {
+        Address { name: None, .. } if endpoint.addr.is_unspecified() && endpoint.port == 0 => {
+            Ok(None)
+        }
+        // A super block may have addresses that `Address::is_valid` rejects.
+        address if endpoint.port != 0 => Ok(Some(address)),
+        _ => Err(Corruption::Value),
     }
 }
 

@@ -26,6 +26,7 @@ use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, I
 
 /// The result of the last read of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "there is no heap, and most slots are valid")]
 pub enum SlotView {
     /// The slot has not been read yet.
     Unread,
@@ -92,7 +93,7 @@ impl<'m> ScanBlocks<'m> {
 pub(super) struct Scan<'m> {
     volume: Volume,
     base: BlockNo,
-    /// The configured slots.
+    /// The slots whose reads never time out: the configured ones.
     voters: Slots,
     /// Timeout for reads of unconfigured slots.
     timeout: Duration,
@@ -102,6 +103,8 @@ pub(super) struct Scan<'m> {
     seen: [Seen; SLOTS],
     /// Slots whose result the current scan still needs.
     left: Slots,
+    /// Slots that the last scan has itself found blank or valid.
+    known: Slots,
     /// Number of the last scan started; 0 before the first.
     number: u64,
     began: Instant,
@@ -126,6 +129,7 @@ impl<'m> Scan<'m> {
             blocks: blocks.0,
             seen: [Seen { view: SlotView::Unread, fingerprint: None }; SLOTS],
             left: Slots::NONE,
+            known: Slots::NONE,
             number: 0,
             began: Instant::default(),
         }
@@ -155,11 +159,23 @@ impl<'m> Scan<'m> {
         &self.seen[slot.index()].view
     }
 
+    /// Returns the slots that the last scan has found blank or valid. Unlike a view, this excludes
+    /// the late result of an earlier scan.
+    pub(super) fn known(&self) -> Slots {
+        self.known
+    }
+
+    /// Replaces the configured slots.
+    pub(super) fn set_awaited(&mut self, voters: Slots) {
+        self.voters = voters;
+    }
+
     pub(super) fn begin(&mut self, now: Instant) {
         assert!(self.is_idle(), "a scan is already in progress");
         let returned = Slot::ALL.into_iter().filter(|slot| self.blocks[slot.index()].is_some());
         self.left = returned.fold(Slots::NONE, Slots::with);
         self.number += 1;
+        self.known = Slots::NONE;
         self.began = now;
     }
 
@@ -185,6 +201,9 @@ impl<'m> Scan<'m> {
             Ok(()) => self.classify(block, slot),
             Err(error) => (SlotView::Unreadable(error), None),
         };
+        if !is_late && view.is_known() {
+            self.known = self.known.with(slot);
+        }
         let seen = &mut self.seen[slot.index()];
         seen.view = view;
         if let Some(fingerprint) = fingerprint

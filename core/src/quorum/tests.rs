@@ -4,6 +4,7 @@
 extern crate std;
 
 mod corruption;
+mod members;
 mod random;
 mod scripted;
 mod sim;

@@ -44,6 +44,7 @@
 
 mod device_check;
 mod judge;
+mod members;
 mod settings;
 mod super_copies;
 mod write;
@@ -74,11 +75,27 @@ impl Slots {
     /// The empty set.
     pub const NONE: Slots = Slots(0);
 
-    /// Returns the slots configured in a volume's super block.
+    /// Returns the voters according to a volume's settings in effect.
     #[must_use]
     pub fn of(volume: &Super) -> Slots {
-        let voters = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
-        voters.fold(Slots::NONE, Slots::with)
+        Slots(volume.settings().voters)
+    }
+
+    /// Returns the slots whose bits are set.
+    #[must_use]
+    pub const fn from_mask(mask: u8) -> Slots {
+        Slots(mask)
+    }
+
+    /// Returns one bit for each slot in the set.
+    #[must_use]
+    pub const fn mask(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the slots in the set, in order.
+    pub fn iter(self) -> impl Iterator<Item = Slot> {
+        Slot::ALL.into_iter().filter(move |slot| self.contains(*slot))
     }
 
     /// Returns this set with `slot` added.
@@ -117,7 +134,7 @@ pub struct Config {
     pub spare: BlockNo,
     /// The voter's slot.
     pub slot: Slot,
-    /// All configured slots, including `slot`.
+    /// All configured slots. If `slot` is not among them, the voter waits to be added.
     pub voters: Slots,
     /// Generation of this configuration.
     pub config_gen: u64,
@@ -170,7 +187,7 @@ pub struct Identity {
 /// An invalid voter configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The voter's slot is not configured.
+    /// The voter's slot is not configured and cannot be added, or has no address.
     NotAVoter,
     /// The timing parameters are inconsistent.
     Timing(TimingError),
@@ -428,6 +445,7 @@ pub struct Voter<'m> {
     /// before that claim.
     floor: (Term, CommitNo),
     known: settings::Known,
+    membership: members::Membership,
     claims_failed: u32,
     reads_failed: u32,
     writes_failed: u32,
@@ -447,10 +465,8 @@ impl<'m> Voter<'m> {
         blocks: VoterBlocks<'m>,
     ) -> Result<Voter<'m>, ConfigError> {
         config.timing.validate().map_err(ConfigError::Timing)?;
-        if !config.voters.contains(config.slot) {
-            return Err(ConfigError::NotAVoter);
-        }
-        let Config { volume, base, voters, timing, tag_base, .. } = config;
+        let Config { volume, base, timing, tag_base, .. } = config;
+        let voters = config.voters.with(config.slot);
         Ok(Voter {
             config,
             identity,
@@ -481,6 +497,7 @@ impl<'m> Voter<'m> {
             confirmed: (Term::NONE, CommitNo(0)),
             floor: (Term::NONE, CommitNo(0)),
             known: settings::Known::default(),
+            membership: members::Membership::NEW,
             claims_failed: 0,
             reads_failed: 0,
             writes_failed: 0,

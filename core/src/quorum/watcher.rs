@@ -16,6 +16,7 @@
 
 use super::Slots;
 use super::scan::{Scan, ScanBlocks, SlotView};
+use super::servers::published_voters;
 use super::timing::{FAST_POLL_DOUBLINGS, Timing, TimingError, ms};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
@@ -208,6 +209,10 @@ impl<'m> Watcher<'m> {
         let failing = Slot::ALL.iter().all(failed);
         self.failures = if failing { self.failures.saturating_add(1) } else { 0 };
         self.leader = self.newest();
+        let records = Slot::ALL.iter().filter_map(|slot| self.scan.view(*slot).record());
+        if let Some(voters) = published_voters(0, records) {
+            self.scan.set_awaited(voters);
+        }
     }
 
     /// Returns the next request to submit: at most [`SLOTS`] reads per interval.

@@ -2,6 +2,7 @@
 
 use super::LimitsError;
 use crate::arena::ArenaFull;
+use crate::format::address::Address;
 use crate::format::quorum::Slot;
 use crate::format::super_block::Super;
 use crate::{net, quorum};
@@ -68,6 +69,8 @@ pub struct ServerConfig {
     pub volume: Super,
     /// The server's quorum slot.
     pub slot: Slot,
+    /// The slot's address, in place of the super block's. Ignored without the feature `settings`.
+    pub address: Option<Address>,
     /// The address to listen on, if it differs from the slot's address because connections are
     /// forwarded.
     pub listen: Option<Endpoint>,

@@ -6,6 +6,7 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
+use crate::format::quorum::Slot;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::Preempt;
@@ -103,6 +104,13 @@ pub enum ServerEvent {
     },
     /// The server's device is large enough again.
     DeviceGrown,
+    /// The server's slot, this one, is not in the set of voters.
+    Outside(Slot),
+    /// The server's slot has been added to the set of voters.
+    Added,
+    /// The server gave up a term, because the newest root has voters that its election did not
+    /// cover.
+    VotersChanged,
     /// The server lost its term.
     Deposed(Term, Loss),
     /// The end of the server's term is durable.
@@ -144,6 +152,9 @@ impl ServerEvent {
             | ServerEvent::Resigned(_)
             | ServerEvent::Configured(_)
             | ServerEvent::DeviceGrown
+            | ServerEvent::Outside(_)
+            | ServerEvent::Added
+            | ServerEvent::VotersChanged
             | ServerEvent::Stopped(Ok(())) => Level::Notice,
             ServerEvent::Evicted(_)
             | ServerEvent::DuplicateMachineId(..)
@@ -270,6 +281,12 @@ impl fmt::Display for ServerEvent {
                 "standing by: the volume has {volume} blocks, but the device has only {device} \
                  here; rescan the device on this host"
             ),
+            ServerEvent::Outside(slot) => write!(
+                f,
+                "not one of the volume's servers, so it cannot lead; run outrider servers add {slot}"
+            ),
+            ServerEvent::Added => f.write_str("is now one of the volume's servers"),
+            ServerEvent::VotersChanged => f.write_str("resigns: the set of servers has changed"),
             ServerEvent::DeviceGrown => f.write_str("the device is large enough for the volume"),
             ServerEvent::Deposed(term, loss) => {
                 write!(f, "deposed from term {term}: ")?;

@@ -10,6 +10,7 @@
 //! * `rules`: what prevents a change, and what follows from one.
 //! * `notices`: the messages to the mounts.
 //! * `super_writer`: the I/O on the super block and its spare.
+//! * `voters`: changes of the set of voters.
 //!
 //! # Invariants
 //!
@@ -29,6 +30,7 @@
 mod notices;
 mod rules;
 mod super_writer;
+mod voters;
 
 use super::Server;
 use super::events::ServerEvent;

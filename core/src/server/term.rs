@@ -153,6 +153,10 @@ impl<'m> Server<'m> {
         if self.voter.check_root_lost(now, root.rank()) || !self.can_follow_root(now) {
             return self.end_term();
         }
+        if self.voter.check_root_voters(now, newest, self.root_voters()) {
+            self.events.push(ServerEvent::VotersChanged);
+            return self.end_term();
+        }
         match self.store.take_over(term, &self.fenced_leaders()) {
             Ok(()) => self.phase = Phase::TakingOver(term),
             Err(error) => {
@@ -230,10 +234,7 @@ impl<'m> Server<'m> {
     /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
     /// slots. A configured slot with unknown contents could belong to any of them.
     pub(super) fn fenced_leaders(&self) -> FencedLeaders {
-        let is_unknown = |slot: &Slot| {
-            self.config.volume.voter(slot.number()).is_some() && !self.voter.view(*slot).is_known()
-        };
-        if Slot::ALL.iter().any(is_unknown) {
+        if self.voter.has_unknown_leader() {
             return FencedLeaders::NONE;
         }
         let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());

@@ -81,6 +81,7 @@ impl ServerProgram {
         ServerConfig {
             volume: self.volume,
             slot: Slot::new(0).expect("a slot"),
+            address: None,
             listen: None,
             identity: Identity {
                 incarnation: Incarnation(incarnation),

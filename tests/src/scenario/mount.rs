@@ -357,6 +357,7 @@ impl ServerProgram {
         ServerConfig {
             volume: self.volume,
             slot: Slot::new(self.me as u8).expect("a slot"),
+            address: None,
             listen: self.is_elsewhere.then_some(EVERYWHERE),
             identity: Identity {
                 incarnation: Incarnation(incarnation),

@@ -345,6 +345,11 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RepairReplaysCommittedEntry => {
             (None, Detector::Test("replayed_committed_entry_is_caught"))
         }
+        Mutant::ClaimBeforeConfirmed
+        | Mutant::ConfirmByNewSetOnly
+        | Mutant::RootSetUnchecked
+        | Mutant::TwoChangesAtOnce
+        | Mutant::RemovedWhileRunning => (None, Detector::Core("membership_mutants_are_caught")),
         Mutant::DiscardWithoutLoan
         | Mutant::ReturnedWhileDiscarding
         | Mutant::EvictionFreesTrim

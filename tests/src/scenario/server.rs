@@ -310,6 +310,7 @@ impl ServerProgram {
         ServerConfig {
             volume: self.volume,
             slot: Slot::new(self.me as u8).expect("a slot"),
+            address: None,
             listen: None,
             identity: Identity {
                 incarnation: Incarnation(incarnation),

@@ -21,7 +21,7 @@ struct Outcome {
 }
 
 /// Injects one fault, more often than not into the leader.
-fn fault(sim: &mut Sim<'_>) {
+pub(super) fn fault(sim: &mut Sim<'_>) {
     let mut node = sim.rng.below(sim.nodes.len() as u64) as usize;
     if let Some(leader) = sim.leader()
         && sim.rng.one_in(2)
@@ -59,7 +59,7 @@ fn fault(sim: &mut Sim<'_>) {
     }
 }
 
-fn is_over(sim: &Sim<'_>, node: usize) -> bool {
+pub(super) fn is_over(sim: &Sim<'_>, node: usize) -> bool {
     let voter = sim.nodes[node].voter.as_ref();
     voter.is_some_and(|voter| {
         matches!(voter.role(), super::super::Role::Stopped) && voter.is_quiescent()

@@ -13,6 +13,8 @@
 
 extern crate std;
 
+mod changes;
+
 use super::super::*;
 use crate::arena::Arena;
 use crate::format::block::{Magic, Volume, seal};
@@ -323,6 +325,7 @@ pub(super) struct Sim<'m> {
     starts: Vec<(Term, usize)>,
     answered: Vec<(Term, usize)>,
     pub(super) violations: Vec<String>,
+    pub(super) changes: changes::Changes,
 }
 
 impl<'m> Sim<'m> {
@@ -397,6 +400,7 @@ impl<'m> Sim<'m> {
             starts: Vec::new(),
             answered: Vec::new(),
             violations: Vec::new(),
+            changes: changes::Changes::default(),
         }
     }
 
@@ -441,6 +445,7 @@ impl<'m> Sim<'m> {
         let blocks = VoterBlocks::carve(&mut arena).unwrap();
         let mut voter = Voter::new(config, identity, blocks).unwrap();
         voter.mounts_reaching(it.mounts);
+        self.changes.on_start(&mut voter);
         it.voter = Some(voter);
         it.listening = None;
         it.stopping = false;
@@ -708,6 +713,7 @@ impl<'m> Sim<'m> {
         let (is_faulty, how) = (is_read && it.reads_until.0 > self.now, it.reads_until.1);
         let fails = it.errors_until > self.now && self.rng.one_in(it.errors_one_in)
             || is_faulty && how == Reads::Fail
+            || read.is_some_and(|slot| self.changes.is_unreadable(node, slot, self.now))
             || is_stuck;
         let hangs = if is_faulty && how == Reads::Hang { it.reads_until.0 - self.now } else { 0 };
         let hangs = if is_stuck { 30 * SECOND } else { hangs };
@@ -894,6 +900,9 @@ impl<'m> Sim<'m> {
         while self.nodes[node].paused_until <= self.now {
             let now = self.nodes[node].local(self.now);
             let Some(voter) = self.nodes[node].voter.as_mut() else { return };
+            if voter.wants_device_size() {
+                voter.set_device_size(changes::BLOCKS);
+            }
             if let Some(notice) = voter.poll_notice(now) {
                 self.on_notice(node, notice);
                 continue;
@@ -974,7 +983,8 @@ impl<'m> Sim<'m> {
         if let Some(before) = self.elected.insert(term, (node, start)) {
             self.violation(&format!("term {term} of node {node} was already held by {before:?}"));
         }
-        if self.clocks_count_pauses {
+        self.check_elected(node);
+        if self.clocks_count_pauses && !self.changes.is_enabled() {
             for other in 0..self.nodes.len() {
                 if other != node && self.may_act(other) {
                     let theirs = self.term(other);
@@ -1033,9 +1043,11 @@ impl<'m> Sim<'m> {
             }
             Step::Flushing if may_act => {
                 owner.flushed = true;
-                let token = CheckToken(owner.new.id as u64);
+                let owner_root = owner.new.id;
+                let token = CheckToken(owner_root as u64);
                 owner.step = Step::Checking(token);
                 let voter = self.nodes[node].voter.as_mut().unwrap();
+                self.changes.on_durable(voter, now, owner_root);
                 voter.check_claims(now, token);
             }
             Step::Writing | Step::Flushing => {}
@@ -1048,6 +1060,9 @@ impl<'m> Sim<'m> {
         let term = self.nodes[node].owner.as_ref().unwrap().term;
         if best.term >= term {
             self.nodes[node].voter.as_mut().unwrap().outranked(now, best.term);
+            return;
+        }
+        if !self.may_lead_from(node, best) {
             return;
         }
         let history = self.history(best.id);
@@ -1088,6 +1103,7 @@ impl<'m> Sim<'m> {
         if self.confirms {
             self.nodes[node].voter.as_mut().unwrap().commit_confirmed(commit);
         }
+        self.confirm_settings(node, id);
         self.counts.answers += 1;
         if self.clocks_count_pauses
             && let Some((later, _)) = self.answered.iter().find(|(by, _)| *by > term).copied()
@@ -1175,6 +1191,7 @@ impl<'m> Sim<'m> {
                 owner.step = Step::Writing;
                 owner.flushed = false;
                 self.submit_owned(node, write);
+                self.choose_settings(node, id);
             }
             Step::Reading { .. }
             | Step::Idle { .. }

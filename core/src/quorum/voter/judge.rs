@@ -84,21 +84,20 @@ impl Voter<'_> {
 
     /// Returns a configured slot, possibly the own one, whose state is unknown.
     fn unknown_slot(&self) -> Option<Slot> {
-        let unknown =
-            |slot: &Slot| self.config.voters.contains(*slot) && !self.scan.view(*slot).is_known();
-        Slot::ALL.into_iter().find(unknown)
+        self.required().iter().find(|slot| !self.scan.known().contains(*slot))
     }
 
     /// Returns true if the read of a configured voter's block failed.
     fn has_read_error(&self) -> bool {
-        let configured = Slot::ALL.into_iter().filter(|slot| self.config.voters.contains(*slot));
-        let mut views = configured.map(|slot| self.scan.view(slot));
+        let mut views = self.required().iter().map(|slot| self.scan.view(slot));
         views.any(|view| matches!(view, SlotView::Unreadable(_)))
     }
 
     pub(super) fn on_scan(&mut self, now: Instant) {
         self.record_scan();
         self.record_settings();
+        self.record_members();
+        self.record_unknown();
         if let Some(refusal) = self.refusal().or_else(|| self.settings_refusal()) {
             self.refuse(now, refusal);
             return;
@@ -121,7 +120,7 @@ impl Voter<'_> {
         }
     }
 
-    /// Updates `highest_round`, `confirmed` and the read failure state from the last scan.
+    /// Updates `highest_round` and `confirmed` from the last scan.
     fn record_scan(&mut self) {
         for slot in Slot::ALL {
             if let Some(record) = self.scan.view(slot).record() {
@@ -129,6 +128,10 @@ impl Voter<'_> {
                 self.confirmed = self.confirmed.max(record.confirmed);
             }
         }
+    }
+
+    /// Updates the read failure state from the last scan.
+    fn record_unknown(&mut self) {
         match self.unknown_slot() {
             Some(slot) => {
                 self.reads_failed = self.reads_failed.saturating_add(1);
@@ -359,11 +362,12 @@ impl Voter<'_> {
         let own = self.scan.view(self.config.slot).record();
         let is_claim_intact = own.is_some_and(|record| record.seq == self.seq);
         let has_rival = self.others().any(|record| record.term.round() >= term.round());
-        if !is_claim_intact || has_rival || self.has_live_leader() || self.unknown_slot().is_some()
-        {
+        let is_unfit = !is_claim_intact || !self.is_member();
+        if is_unfit || has_rival || self.has_live_leader() || self.unknown_slot().is_some() {
             self.withdraw(now);
         } else {
             self.floor = self.confirmed;
+            self.membership.electors = self.scan.known();
             self.phase = Phase::Taking { term, lease_end };
         }
     }

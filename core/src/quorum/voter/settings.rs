@@ -12,7 +12,7 @@
 //!   elected beside one. To let it end with a clear message instead, no block has the settings
 //!   while it may be running, until the first change.
 
-use super::{Refusal, Voter};
+use super::{Refusal, Slots, Voter};
 use crate::format::Term;
 use crate::format::features::{INCOMPAT_KNOWN, INCOMPAT_SETTINGS};
 use crate::format::layout::spare_blkno;
@@ -56,6 +56,7 @@ impl Voter<'_> {
         if self.settings().is_none_or(|known| known.rank() < settings.rank()) {
             self.known.settings = Some(*settings);
             self.config.spare = spare_blkno(settings.blocks);
+            self.adopt_voters(Slots::from_mask(settings.voters));
         }
     }
 
@@ -153,13 +154,16 @@ impl Voter<'_> {
 
     /// Whether the settings allow this voter to claim.
     pub(super) fn may_claim(&self) -> bool {
-        self.small_device().is_none()
+        self.small_device().is_none() && self.is_member()
     }
 
     /// Whether the settings allow the writer of this record to claim.
     pub(super) fn may_succeed(&self, record: &SlotRecord) -> bool {
         let device = record.published.and_then(|published| published.device_blocks);
-        device.zip(self.settings()).is_none_or(|(device, settings)| device >= settings.blocks)
+        self.config.voters.contains(record.slot)
+            && device
+                .zip(self.settings())
+                .is_none_or(|(device, settings)| device >= settings.blocks)
     }
 
     /// The part of the own record that only a volume with the feature `settings` has.
@@ -171,7 +175,7 @@ impl Voter<'_> {
         if settings.sequence == 0 && self.others().any(is_behind) {
             return None;
         }
-        let device_blocks = self.known.device_blocks;
-        Some(Published { settings, device_blocks, features_known: INCOMPAT_KNOWN })
+        let (device_blocks, address) = (self.known.device_blocks, self.membership.address);
+        Some(Published { settings, device_blocks, features_known: INCOMPAT_KNOWN, address })
     }
 }

@@ -7,6 +7,7 @@
 //!   failure to listen is retried after a delay.
 //! * A client counts as reaching the server if it is connected or has recently sent a probe.
 
+use crate::format::address::Address;
 use crate::node::Action;
 use crate::quorum::Role;
 use crate::server::Server;
@@ -29,6 +30,20 @@ impl<'m> Server<'m> {
     #[must_use]
     pub fn is_listening(&self) -> bool {
         self.net.is_listening
+    }
+
+    /// Moves a server that has failed to listen to another address. Has no effect on one that
+    /// listens, or on a volume without the feature `settings`.
+    pub fn set_address(&mut self, address: Address) {
+        if self.net.is_listening || !self.voter.has_settings() {
+            return;
+        }
+        self.net.endpoint = address.endpoint;
+        self.net.listen_address = self.config.listen.unwrap_or(address.endpoint);
+        self.voter.set_address(address);
+        if self.serving().is_some() {
+            self.voter.accepting(address.endpoint);
+        }
     }
 
     /// Whether the server should listen: its voter takes part in elections.

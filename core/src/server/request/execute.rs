@@ -549,6 +549,7 @@ impl Server<'_> {
                 Some(StoreEvent::Loaded) => self.take_over(now),
                 Some(StoreEvent::Durable(commit)) => {
                     self.emit(now, TraceEvent::CommitDurable { commit });
+                    self.voter.committing(now, self.root_voters());
                     self.begin_claim_check(now);
                     self.leader.requests.claims.commit =
                         Some((commit, self.leader.requests.claims.begun));

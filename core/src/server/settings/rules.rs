@@ -1,12 +1,14 @@
 //! The rules of each setting: which changes are valid, which nodes prevent one, and what the leader
 //! does after one.
 
+use super::voters::is_valid_step;
 use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
 use crate::format::quorum::Slot;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{NodeId, Obstacle, Reason};
 use crate::mutant::{Mutant, is_active};
+use crate::quorum::Slots;
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
 use outrider_hal::Instant;
@@ -19,7 +21,7 @@ pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), Erro
     let is_valid = new.features & INCOMPAT_SETTINGS != 0
         && old.features & !new.features == 0
         && new.blocks >= old.blocks
-        && new.voters == old.voters;
+        && is_valid_step(old, new);
     if is_valid { Ok(()) } else { Err(ErrorCode::Invalid) }
 }
 
@@ -36,6 +38,7 @@ impl Server<'_> {
     /// The reason why this client prevents the change, if it does.
     pub(super) fn mount_obstacle(&self, member: &Member, proposed: &Settings) -> Option<Obstacle> {
         match member.state {
+            _ if self.changed_slot(proposed).is_some() => return None,
             MemberState::Greeting | MemberState::Mounted => {}
             // It gets no further root, lock or loan.
             MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => return None,
@@ -56,6 +59,9 @@ impl Server<'_> {
         if !self.config.volume.has_settings() {
             return None;
         }
+        if let Some(changed) = self.changed_slot(proposed) {
+            return self.member_obstacle(changed, proposed).filter(|_| changed == slot);
+        }
         let is_own = slot == self.config.slot;
         let record = if is_own { self.voter.view(slot).record() } else { self.voter.running(slot) };
         let (reason, detail) = match record?.published {
@@ -67,6 +73,20 @@ impl Server<'_> {
                 shortfall(proposed, blocks, published.features_known)?
             }
         };
+        Some(Obstacle { node: NodeId::Voter(slot), reason, detail })
+    }
+
+    /// The reason why this slot cannot be added or removed, if there is one.
+    fn member_obstacle(&self, slot: Slot, proposed: &Settings) -> Option<Obstacle> {
+        let (reason, detail) = self.slot_obstacle(slot).or_else(|| {
+            let is_added = Slots::from_mask(proposed.voters).contains(slot);
+            let published = self.voter.view(slot).record().filter(|_| is_added)?.published?;
+            shortfall(
+                proposed,
+                published.device_blocks.unwrap_or(u64::MAX),
+                published.features_known,
+            )
+        })?;
         Some(Obstacle { node: NodeId::Voter(slot), reason, detail })
     }
 

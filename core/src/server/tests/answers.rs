@@ -18,6 +18,7 @@ fn serving(store: Store<'static>) -> Server<'static> {
     let config = ServerConfig {
         volume: volume(),
         slot: Slot::new(2).unwrap(),
+        address: None,
         listen: None,
         identity: quorum::Identity {
             incarnation: Incarnation([1; 16]),

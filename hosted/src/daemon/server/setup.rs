@@ -86,6 +86,7 @@ pub(super) fn node_config(
     Ok(ServerConfig {
         volume: *volume,
         slot: config.slot,
+        address: None,
         listen: config.listen.map(Endpoint::from),
         identity,
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),

@@ -389,6 +389,7 @@ fn server_config(volume: Super, rng: &mut Rng) -> ServerConfig {
     ServerConfig {
         volume,
         slot: Slot::new(0).expect("every volume has it"),
+        address: None,
         listen: None,
         identity: Identity {
             incarnation: Incarnation(incarnation),

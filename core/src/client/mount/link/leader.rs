@@ -303,6 +303,9 @@ impl<'m> LeaderLink<'m> {
         let is_lost = !self.is_ended && !self.session.is_up();
         let unseen = self.watcher.leader().filter(|leader| !self.watcher.has_written(leader));
         let unseen = unseen.and_then(|leader| Slot::new(leader.term.slot()));
+        if is_lost {
+            self.probes.follow(&self.watcher);
+        }
         self.probes.step(now, is_lost, self.session.client().is_some(), unseen);
         if let Some(stream) = self.closes.pop_front().or_else(|| self.probes.poll_close(now)) {
             return Some(Action::Close(stream));

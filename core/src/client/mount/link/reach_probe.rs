@@ -15,13 +15,18 @@ use crate::format::Term;
 use crate::format::quorum::{SLOTS, Slot};
 use crate::format::wire::greeting::RANDOM_BYTES;
 use crate::net::{Cluster, ClusterKey, ReachProbe, ReachProbeConfig};
+use crate::quorum::{Watcher, choose_address, published_voters};
 use core::time::Duration;
+use heapless::Vec;
 use outrider_hal::{Endpoint, Instant, StreamId};
 
 /// A voter's address, and the state of its probe.
 struct Target<'m> {
     slot: Slot,
-    at: Endpoint,
+    /// The slot's address in the super block.
+    configured: Option<Endpoint>,
+    /// The address to probe; `None` if the slot has no voter.
+    at: Option<Endpoint>,
     probe: ReachProbe<'m>,
     /// The outstanding connection attempt.
     attempt: Option<u32>,
@@ -48,7 +53,9 @@ pub(super) struct Claim {
 
 /// The probes of all voters.
 pub(super) struct ReachProbes<'m> {
-    targets: [Option<Target<'m>>; SLOTS],
+    targets: Vec<Target<'m>, SLOTS>,
+    /// The generation of the super block.
+    generation: u64,
     period: Duration,
     /// The start time of probing; `None` while no probe is needed.
     from: Option<Instant>,
@@ -57,7 +64,7 @@ pub(super) struct ReachProbes<'m> {
 }
 
 impl<'m> ReachProbes<'m> {
-    /// Allocates a probe for each of the volume's voters.
+    /// Allocates a probe for each slot, since any may get a voter.
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         config: &MountConfig,
@@ -69,22 +76,25 @@ impl<'m> ReachProbes<'m> {
             nonce: config.nonce,
             machine: config.machine,
         };
-        let mut targets = [const { None }; SLOTS];
+        let mut targets = Vec::new();
         for slot in Slot::ALL {
-            let Some(at) = volume.voter(slot.number()) else { continue };
+            let at = volume.voter(slot.number());
             let probe = ReachProbe::carve(arena, probe_config)?;
-            targets[slot.index()] = Some(Target {
+            let target = Target {
                 slot,
+                configured: at,
                 at,
                 probe,
                 attempt: None,
                 due: Instant(0),
                 probed_at: Instant(0),
                 claim: None,
-            });
+            };
+            assert!(targets.push(target).is_ok(), "there is one for each slot");
         }
         Ok(ReachProbes {
             targets,
+            generation: volume.generation(),
             period: config.quorum.probe_interval(),
             from: None,
             unseen: None,
@@ -107,7 +117,7 @@ impl<'m> ReachProbes<'m> {
             None if was_admitted => Some(now),
             None => Some(now.plus(self.period)),
         };
-        for target in self.targets.iter_mut().flatten() {
+        for target in &mut self.targets {
             if !is_lost {
                 // A hung attempt must not block the probe after the next lost server.
                 (target.attempt, target.claim) = (None, None);
@@ -116,10 +126,25 @@ impl<'m> ReachProbes<'m> {
         }
     }
 
+    /// Takes the voters and their addresses from the quorum blocks, where these have them.
+    pub(super) fn follow(&mut self, watcher: &Watcher<'_>) {
+        let records = Slot::ALL.iter().filter_map(|slot| watcher.view(*slot).record());
+        let Some(voters) = published_voters(self.generation, records) else { return };
+        for target in &mut self.targets {
+            let record = watcher.view(target.slot).record();
+            let address = choose_address(self.generation, target.configured, record);
+            let at = address.filter(|_| voters.contains(target.slot)).map(|it| it.endpoint);
+            // An unreadable block says nothing about the address.
+            if at != target.at && (record.is_some() || at.is_none() || target.at.is_none()) {
+                (target.at, target.attempt, target.due) = (at, None, Instant(0));
+            }
+        }
+    }
+
     /// Cancels all probes.
     pub(super) fn end(&mut self) {
         (self.from, self.unseen) = (None, None);
-        for target in self.targets.iter_mut().flatten() {
+        for target in &mut self.targets {
             target.attempt = None;
             target.probe.disconnect();
         }
@@ -150,54 +175,53 @@ impl<'m> ReachProbes<'m> {
     }
 
     fn attempted(&mut self, attempt: u32) -> Option<&mut Target<'m>> {
-        self.targets.iter_mut().flatten().find(|target| target.attempt == Some(attempt))
+        self.targets.iter_mut().find(|target| target.attempt == Some(attempt))
     }
 
     /// The probe that owns this connection.
     pub(super) fn find(&self, stream: StreamId) -> Option<&ReachProbe<'m>> {
-        self.targets.iter().flatten().map(|target| &target.probe).find(|probe| probe.has(stream))
+        self.targets.iter().map(|target| &target.probe).find(|probe| probe.has(stream))
     }
 
     /// Like `find`, mutably.
     pub(super) fn find_mut(&mut self, stream: StreamId) -> Option<&mut ReachProbe<'m>> {
-        self.targets
-            .iter_mut()
-            .flatten()
-            .map(|target| &mut target.probe)
-            .find(|probe| probe.has(stream))
+        self.targets.iter_mut().map(|target| &mut target.probe).find(|probe| probe.has(stream))
     }
 
     /// A connection to be closed.
     pub(super) fn poll_close(&mut self, now: Instant) -> Option<StreamId> {
-        self.targets.iter_mut().flatten().find_map(|target| {
+        self.targets.iter_mut().find_map(|target| {
             let (stream, _) = target.probe.poll_close()?;
             let slot = target.probe.leader_term().and_then(|term| Slot::new(term.slot()));
-            let (at, since) = (target.at, target.probed_at);
-            target.claim = slot.map(|slot| Claim { slot, at, since, until: now });
+            let since = target.probed_at;
+            target.claim =
+                slot.zip(target.at).map(|(slot, at)| Claim { slot, at, since, until: now });
             Some(stream)
         })
     }
 
     /// The claims in the latest answers.
     pub(super) fn claims(&self) -> impl Iterator<Item = Claim> + '_ {
-        self.targets.iter().flatten().filter_map(|target| target.claim)
+        self.targets.iter().filter_map(|target| target.claim)
     }
 
     /// The next address to connect to, as attempt `number`.
     pub(super) fn poll_connect(&mut self, now: Instant, number: u32) -> Option<Endpoint> {
         let (from, unseen) = (self.from?, self.unseen);
-        let due = |target: &&mut Target<'_>| target.is_free() && target.due_at(from, unseen) <= now;
-        let target = self.targets.iter_mut().flatten().find(due)?;
+        let due = |target: &&mut Target<'_>| {
+            target.at.is_some() && target.is_free() && target.due_at(from, unseen) <= now
+        };
+        let target = self.targets.iter_mut().find(due)?;
         target.attempt = Some(number);
         target.due = now.plus(self.period);
-        Some(target.at)
+        target.at
     }
 
     /// The next timer.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let targets = self.targets.iter().flatten();
+        let targets = self.targets.iter();
         let times = targets.filter_map(|target| match (self.from, target.is_free()) {
-            (Some(from), true) => Some(target.due_at(from, self.unseen)),
+            (Some(from), true) => target.at.map(|_| target.due_at(from, self.unseen)),
             (None, true) => None,
             (_, false) => target.probe.poll_timeout(),
         });

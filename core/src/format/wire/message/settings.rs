@@ -81,6 +81,12 @@ impl Reason {
     pub const SMALL_DEVICE: Reason = Reason(3);
     /// It cannot read or write block `detail`.
     pub const IO: Reason = Reason(4);
+    /// It is to be added, but is not running.
+    pub const NOT_RUNNING: Reason = Reason(16);
+    /// It is to be removed, but is running.
+    pub const RUNNING: Reason = Reason(17);
+    /// It is to be removed, but was not shut down cleanly.
+    pub const NOT_STOPPED: Reason = Reason(18);
 }
 
 /// A node of the cluster.
