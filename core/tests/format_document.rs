@@ -73,6 +73,7 @@ structures! { fixed_blocks:
     quorum::QuorumBlock,
     root::RootBlock,
     extent::Extent,
+    outrider_core::format::settings::SettingsRecord,
 }
 
 structures! { trees:

@@ -13,7 +13,7 @@ use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_for,
 use crate::sim::disk::recording::Step;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
-use crate::sim::time::{MINUTE, SECOND};
+use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::check::Id;
@@ -29,12 +29,11 @@ use outrider_core::quorum::{self, Role};
 use outrider_core::server::{Server, ServerLimits};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 const SERVERS: [HostId; 2] = [HostId(0), HostId(1)];
 /// The size of the device. The hosts see only [`BLOCKS`] at first.
 const LARGE: u64 = 2 * BLOCKS;
-/// The smallest grow of a full volume.
-const STEP: u64 = 4096;
 const GROW: Wanted = Wanted { blocks: LARGE, features: 0 };
 const ENABLE: Wanted = Wanted { blocks: 0, features: INCOMPAT_SETTINGS };
 
@@ -201,34 +200,41 @@ fn allocate(world: &mut World, File { host, ino, handle }: File, at: u64, blocks
 }
 
 fn full() -> Result<(), Violation> {
+    // A run is deterministic, so the second can stop the leader just before it grows the volume.
+    let grown_at = fill_and_grow(None)?;
+    fill_and_grow(Some(grown_at)).map(drop)
+}
+
+/// Returns the time at which the grow joins a commit. With `pause_at`, a loan joins the same one.
+fn fill_and_grow(pause_at: Option<Time>) -> Result<Time, Violation> {
     let mut cluster = Cluster::before_rescan(image(true))?;
-    let (file, mut end) = (create_named(&mut cluster.stage.world, WRITER, "large")?, 0);
+    let file = create_named(&mut cluster.stage.world, WRITER, "large")?;
     cluster.rescan(LARGE, None);
-    for blocks in (1..=4).map(|nth| BLOCKS + nth * STEP) {
-        let world = &mut cluster.stage.world;
-        let id = allocate(world, file, end, LARGE);
-        let filled = outcome(world, WRITER, id, MINUTE)?;
-        cluster
-            .stage
-            .require("the volume is full", matches!(filled, Some(Err(OpError::NoSpace))))?;
-        end += LARGE;
-        cluster.ask(Wanted { blocks, features: 0 });
-        // The loan may join the commit of the grow.
-        let leader = cluster.stage.leader();
-        let has_grown = |it: &Server<'_>| it.store().volume().blocks() == blocks;
+    let id = allocate(&mut cluster.stage.world, file, 0, LARGE);
+    let filled = outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?;
+    cluster.stage.require("the volume is full", matches!(filled, Some(Err(OpError::NoSpace))))?;
+    run(&mut cluster.stage.world, SECOND * 5)?;
+    cluster.ask(GROW);
+    let leader = cluster.stage.leader();
+    if let Some(at) = pause_at {
+        let left = at.since(cluster.stage.world.now()).saturating_sub(Duration::from_nanos(1));
+        run(&mut cluster.stage.world, left)?;
+        cluster.stage.world.pause(leader, MILLI * 50);
+    } else {
+        let has_grown = |it: &Server<'_>| it.store().volume().blocks() == LARGE;
         cluster.stage.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
-        let world = &mut cluster.stage.world;
-        let id = allocate(world, file, end, STEP / 2);
-        let allocated = outcome(world, WRITER, id, MINUTE)?;
-        cluster.stage.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
-        let obstacles = cluster.answer()?;
-        cluster.stage.require("the grow is answered", obstacles.is_empty())?;
     }
+    let grown_at = cluster.stage.world.now();
+    let id = allocate(&mut cluster.stage.world, file, LARGE, BLOCKS * 7 / 8);
+    let allocated = outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?;
+    cluster.stage.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
+    let obstacles = cluster.answer()?;
+    cluster.stage.require("the grow is answered", obstacles.is_empty())?;
     cluster.stage.sync("after")?;
     call(&mut cluster.stage.world, WRITER, Op::Release { ino: file.ino, handle: file.handle })?;
     let violations = [WRITER, OTHER].map(|host| cluster.mount(host).counters().violations);
     cluster.stage.require("no mount rejects a message", violations == [0; 2])?;
-    cluster.audit()
+    cluster.audit().map(|()| grown_at)
 }
 
 /// A server and a mount were away during a grow, and come back with the old size.

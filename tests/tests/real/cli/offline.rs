@@ -218,7 +218,7 @@ fn usage_errors_have_one_line_and_right_exit_code() {
     let dir = dir.path();
     refused(dir, &[], 2, "a command is missing");
     refused(dir, &["mkfs"], 2, "<DEVICE>");
-    refused(dir, &["resize", "v"], 2, "unrecognized subcommand 'resize'");
+    refused(dir, &["shrink", "v"], 2, "unrecognized subcommand 'shrink'");
     refused(dir, &["mkfs", "-s", "12X", "v"], 2, "not a size");
     refused(dir, &["mkfs", "-U", "12", "v"], 2, "hexadecimal");
     refused(dir, &["mkfs", "-L", &"x".repeat(65), "v"], 2, "the maximum is 64");
@@ -398,7 +398,8 @@ fn program_aliases_help_and_version_work() {
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
     let version = env!("CARGO_PKG_VERSION");
-    let expected = format!("outrider {version}\nvolume features: acls, journals, redundancy\n");
+    let features = "acls, journals, settings, redundancy, quotas, declarations";
+    let expected = format!("outrider {version}\nvolume features: {features}\n");
     assert_eq!(succeed(dir, &["--version"]), expected);
 }
 

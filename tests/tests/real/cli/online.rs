@@ -87,7 +87,8 @@ fn full_volume_grows_under_two_mounts() {
         let _stop = Stop(&is_done);
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                assert_filled(&there.join("first"), 2);
+                assert_filled(&there.join("first"), 1);
+                std::thread::sleep(std::time::Duration::from_millis(20));
             }
         });
         let grown = json(&here, &["resize", "--json", "PATH", "96M"]);
