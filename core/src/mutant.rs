@@ -116,6 +116,32 @@ mutants! {
     RejoinRestartsEpochs,
     /// A request that waited while its mount was evicted fails.
     AbortedNotRepeated,
+    /// A silent client is evicted after the recovery window although nothing needs that.
+    CourtesyWithoutConflict,
+    /// A courtesy client stays although another waits for its cluster lock.
+    CourtesyIgnoresLocks,
+    /// A courtesy client stays although another waits for lock recovery.
+    CourtesyIgnoresRecovery,
+    /// A courtesy client stays although another waits for its file lock.
+    CourtesyIgnoresFileLocks,
+    /// A courtesy client stays although the volume is full.
+    CourtesyIgnoresSpace,
+    /// A leader whose link is down does not hand over.
+    LinkDownLeaderStays,
+    /// The local mounts of a server whose link is down win its term back.
+    LinkDownMountsCount,
+    /// A standby whose link is down counts as a successor.
+    LinkDownSuccessor,
+    /// A mount reports that it is frozen before it has committed.
+    FreezeBeforeCommit,
+    /// A frozen mount lets writes begin.
+    FrozenMountWrites,
+    /// The leader of a frozen volume runs requests.
+    FrozenLeaderWrites,
+    /// A mount freezes without the write-back of mapped pages.
+    FreezeIgnoresPages,
+    /// A thaw succeeds without the confirmation of the mounts.
+    ThawIgnoresMounts,
     /// A filter block that cannot be read excludes every key.
     BadFilterExcludes,
     /// A run's parity block omits one of its item blocks.

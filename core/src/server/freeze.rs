@@ -29,6 +29,7 @@ use crate::format::wire::message::{
     FreezeReport, FreezeRequest, FreezeResult, Outcome, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
+use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::node::More;
 use crate::quorum::CheckToken;
@@ -87,12 +88,12 @@ impl Freeze {
 
     /// Whether the leader runs no requests.
     pub(super) fn holds_requests(&self) -> bool {
-        matches!(self.phase, Phase::Settling | Phase::Frozen)
+        self.phase == Phase::Settling || self.holds_io()
     }
 
     /// Whether the leader submits no I/O.
     pub(super) fn holds_io(&self) -> bool {
-        self.phase == Phase::Frozen
+        self.phase == Phase::Frozen && !is_active(Mutant::FrozenLeaderWrites)
     }
 
     /// The time at which the freeze ends, or a thaw stops waiting.
@@ -148,7 +149,10 @@ impl Server<'_> {
             Phase::Frozen => {
                 (freeze.waiter, freeze.is_taken_over) = (Some(asked), token == 0);
                 freeze.until = now.plus(CONFIRM_TIMEOUT);
-                let clients = self.leader.clients.members.all().len();
+                let clients = match is_active(Mutant::ThawIgnoresMounts) {
+                    true => 0,
+                    false => self.leader.clients.members.all().len(),
+                };
                 let check = self.begin_claim_check(now);
                 self.leader.freeze.phase = Phase::Thawing { check, clients };
                 return self.release_clients();

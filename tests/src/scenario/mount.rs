@@ -23,6 +23,8 @@ use crate::sim::time::{MINUTE, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
+use freezes::Freezes;
+use links::Links;
 use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::block::Chaos;
 use outrider_core::client::mount::{MountLimits, MountState, SnapshotVolume};
@@ -52,7 +54,9 @@ use users::{Log, MountChecker, Users};
 use vanishing::CompactionCrashes;
 
 pub mod applications;
+pub mod freezes;
 pub mod growth;
+mod links;
 pub mod readers;
 pub mod reloads;
 pub mod users;
@@ -116,6 +120,14 @@ pub fn without_faults(seed: u64) -> World {
     populate(World::fault_free(seed, image), seed, volume, true)
 }
 
+/// The same hosts without faults, and an operator who freezes the volume.
+#[must_use]
+pub fn with_freezes(seed: u64) -> World {
+    let (image, volume) = formatted(SERVERS);
+    let freezes = Box::new(Freezes::new(volume, Rng::new(seed).fork("freeze times")));
+    populate_with(World::fault_free(seed, image), seed, volume, true, Some(freezes))
+}
+
 fn populate(world: World, seed: u64, volume: Super, strict: bool) -> World {
     populate_with(world, seed, volume, strict, None)
 }
@@ -129,8 +141,13 @@ fn populate_with(
     extra: Option<Box<dyn Workload>>,
 ) -> World {
     let recalls = !strict && Rng::new(seed).fork("space").below(2) == 0;
+    let courtesy = [0, 25, 120][Rng::new(seed).fork("courtesy").below(3) as usize];
+    let courtesy = Duration::from_secs(courtesy);
     for host in 0..SERVERS {
-        world.add_host("server", ServerProgram { recalls, ..ServerProgram::new(host, volume) });
+        world.add_host(
+            "server",
+            ServerProgram { recalls, courtesy, ..ServerProgram::new(host, volume) },
+        );
     }
     let mut limits = MountLimits::small();
     if !strict && Rng::new(seed).fork("limits").below(4) == 0 {
@@ -175,6 +192,14 @@ fn populate_with(
     world.add_checker(Linearizable::new(seen, strict));
     let mut workloads =
         Workloads::new(vec![Box::new(users), Box::new(applications), Box::new(reloads)]);
+    if !strict && !is_reserved && Rng::new(seed).fork("freezes").below(3) == 0 {
+        let freezes = Freezes::new(volume, Rng::new(seed).fork("freeze times"));
+        workloads.members.push((Box::new(freezes), Time(0)));
+    }
+    if !strict && Rng::new(seed).fork("links").below(3) == 0 {
+        let links = Links { servers: SERVERS, rng: Rng::new(seed).fork("link reports") };
+        workloads.members.push((Box::new(links), Time(0)));
+    }
     if is_reserved {
         let faults = Some(Rng::new(seed).fork("reservations"));
         let keepers = Keepers::new(&mut world, SERVERS, MOUNTS, faults);

@@ -62,6 +62,13 @@
 //! * [`Mutant::FieldsBeforeBit`], [`Mutant::UnknownRootIsTorn`], [`Mutant::GrowBeforeAllSee`],
 //!   [`Mutant::BoundRaisedLate`], [`Mutant::SpareBeforeCommit`], [`Mutant::OldSpareFreed`],
 //!   [`Mutant::SmallVoterLeads`]: each takes a change of the settings.
+//! * [`Mutant::CourtesyWithoutConflict`], [`Mutant::CourtesyIgnoresLocks`],
+//!   [`Mutant::CourtesyIgnoresRecovery`], [`Mutant::CourtesyIgnoresFileLocks`],
+//!   [`Mutant::CourtesyIgnoresSpace`], [`Mutant::LinkDownLeaderStays`],
+//!   [`Mutant::LinkDownMountsCount`], [`Mutant::LinkDownSuccessor`]: they only change the time of
+//!   an eviction or an election.
+//! * [`Mutant::FreezeBeforeCommit`], [`Mutant::FrozenMountWrites`], [`Mutant::FrozenLeaderWrites`],
+//!   [`Mutant::FreezeIgnoresPages`], [`Mutant::ThawIgnoresMounts`]: no seeds are assigned.
 //! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
 //! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
 //!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
@@ -412,6 +419,24 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RetainedCopiesKept => {
             (None, Detector::Script(scripted::retained::READ_BEFORE_LATE_WRITE))
         }
+        Mutant::CourtesyWithoutConflict => (None, Detector::Script(scripted::courtesy::RETURNS)),
+        Mutant::CourtesyIgnoresLocks => (None, Detector::Script(scripted::courtesy::LOCK_NEEDED)),
+        Mutant::CourtesyIgnoresRecovery => {
+            (None, Detector::Script(scripted::courtesy::RECOVERY_NEEDED))
+        }
+        Mutant::CourtesyIgnoresFileLocks => {
+            (None, Detector::Script(scripted::courtesy::FILE_LOCK_NEEDED))
+        }
+        Mutant::CourtesyIgnoresSpace => (None, Detector::Script(scripted::courtesy::ROOM_NEEDED)),
+        Mutant::LinkDownLeaderStays | Mutant::LinkDownMountsCount => {
+            (None, Detector::Script(scripted::courtesy::LINK_DOWN))
+        }
+        Mutant::LinkDownSuccessor => (None, Detector::Script(scripted::courtesy::SWITCH_FAILS)),
+        Mutant::FreezeBeforeCommit | Mutant::FrozenMountWrites | Mutant::FrozenLeaderWrites => {
+            (None, Detector::Script(scripted::freezes::HOLDS))
+        }
+        Mutant::FreezeIgnoresPages => (None, Detector::Script(scripted::freezes::DIRTY_PAGES)),
+        Mutant::ThawIgnoresMounts => (None, Detector::Script(scripted::freezes::BROKEN)),
         Mutant::CreatedNotDeclared => (None, Detector::Script(scripted::retained::NEW_FILES)),
         Mutant::DeclarationDroppedEarly => (None, Detector::Script(scripted::retained::SLOW_WRITE)),
         Mutant::RetainedFilesNotLoaded => (None, Detector::Script(scripted::retained::LEADERS_DIE)),

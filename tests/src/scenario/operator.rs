@@ -6,8 +6,11 @@ use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::greeting::{Machine, Role};
-use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Verdict};
+use outrider_core::format::wire::message::{
+    ClientRequest, FreezeReport, Outcome, ServerAnswer, Verdict,
+};
 use outrider_core::net::Incoming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Instant, StreamId};
@@ -30,12 +33,15 @@ pub(super) struct Operator {
     pub(super) is_accepted: bool,
     /// The answer, if the request was the report of a bad block.
     pub(super) verdict: Option<Verdict>,
+    /// The answer to a freeze or a thaw.
+    pub(super) report: Option<(Kind, FreezeReport)>,
 }
 
 impl Operator {
     /// Makes another request, once the last has been accepted.
     pub(super) fn ask(&mut self, request: ClientRequest<'static>) {
         (self.request, self.verdict) = (request, None);
+        self.report = None;
         (self.has_asked, self.is_accepted) = (false, false);
     }
 }
@@ -70,6 +76,7 @@ impl Program for AdminRequest {
             actions,
             request,
             verdict: None,
+            report: None,
             has_asked: false,
             is_accepted: false,
         })
@@ -89,6 +96,11 @@ impl Node<'static> for Operator {
             self.is_accepted = matches!(outcome, Outcome::Done(_));
             if let Outcome::Done(ServerAnswer::ReportBadBlock(verdict)) = outcome {
                 self.verdict = Some(verdict);
+            }
+            match outcome {
+                Outcome::Done(ServerAnswer::Freeze(it)) => self.report = Some((Kind::Freeze, it)),
+                Outcome::Done(ServerAnswer::Thaw(it)) => self.report = Some((Kind::Thaw, it)),
+                _ => {}
             }
             self.has_asked = self.is_accepted;
             let ticket = session.take(now).expect("it is at the head");

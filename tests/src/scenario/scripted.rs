@@ -11,7 +11,9 @@
 pub mod bad_blocks;
 mod calls;
 mod copies;
+pub mod courtesy;
 mod feeds;
+pub mod freezes;
 pub mod journals;
 mod kernel_cache;
 mod pages;
@@ -113,6 +115,16 @@ pub const ALL: &[Script] = &[
     settings::ENABLED,
     settings::UNKNOWN_ROOT,
     settings::POWER_CUTS,
+    courtesy::RETURNS,
+    courtesy::LOCK_NEEDED,
+    courtesy::RECOVERY_NEEDED,
+    courtesy::FILE_LOCK_NEEDED,
+    courtesy::ROOM_NEEDED,
+    courtesy::LINK_DOWN,
+    courtesy::SWITCH_FAILS,
+    freezes::HOLDS,
+    freezes::DIRTY_PAGES,
+    freezes::BROKEN,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,
     bad_blocks::TREES_HEALED,

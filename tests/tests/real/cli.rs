@@ -4,6 +4,7 @@ pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
 pub(crate) mod debug_log;
 pub(crate) mod errors;
+pub(crate) mod freeze;
 pub(crate) mod health;
 pub(crate) mod json;
 pub(crate) mod metrics;

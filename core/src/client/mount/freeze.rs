@@ -27,6 +27,7 @@ use crate::client::op::{Op, Reply};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, Outcome};
 use crate::lock::client::{Class, OpId};
+use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::More;
 use core::time::Duration;
@@ -77,7 +78,7 @@ impl Freeze {
 
     /// Whether dirty items are to be committed at once.
     pub(super) fn is_draining(&self) -> bool {
-        self.phase == Phase::Draining
+        self.phase == Phase::Draining && !is_active(Mutant::FreezeBeforeCommit)
     }
 
     /// The time at which the freeze ends by itself.
@@ -141,7 +142,9 @@ impl Mount<'_> {
             _ if self.freeze.until <= now => self.end_freeze(),
             Phase::Pages => {
                 let is_idle = self.hold_back_all(now);
-                if self.locks.write_back_pages(now) || !is_idle {
+                let has_pages =
+                    !is_active(Mutant::FreezeIgnoresPages) && self.locks.write_back_pages(now);
+                if has_pages || !is_idle {
                     return More::No;
                 }
                 self.freeze.phase = Phase::Draining;
@@ -165,7 +168,7 @@ impl Mount<'_> {
     }
 
     fn is_committed(&self) -> bool {
-        self.items.usage().dirty_items == 0
+        (self.items.usage().dirty_items == 0 || is_active(Mutant::FreezeBeforeCommit))
             && self.transactions.is_idle()
             && !self.journal.is_writing()
             && !self.has_write_behind
@@ -198,6 +201,7 @@ impl Mount<'_> {
             _ if self.config.read_only => false,
             _ if matches!(body.request.op, Op::ReadPages { stores: true, .. }) => true,
             Phase::Pages => false,
+            Phase::Quiet if is_active(Mutant::FrozenMountWrites) => false,
             Phase::Draining | Phase::Stopping | Phase::Quiet => {
                 body.deletes.is_some() || self.fs.may_change(&body.request.op)
             }

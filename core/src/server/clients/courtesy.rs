@@ -152,7 +152,9 @@ impl Server<'_> {
         let (clients, locks) = (&self.leader.clients, &self.leader.locks);
         let members = clients.members.all();
         let responds = |other| other != member.client && self.is_connected(other);
-        let cause = if self.eviction_deadline(member).is_some_and(|deadline| deadline <= now) {
+        let cause = if self.eviction_deadline(member).is_some_and(|deadline| deadline <= now)
+            || is_active(Mutant::CourtesyWithoutConflict)
+        {
             EvictionCause::Limit
         } else if member.rebooted_at.is_some() {
             EvictionCause::Reboot
@@ -173,7 +175,14 @@ impl Server<'_> {
         } else {
             return None;
         };
-        Some(cause)
+        let is_ignored = match cause {
+            EvictionCause::Lock => is_active(Mutant::CourtesyIgnoresLocks),
+            EvictionCause::Recovery => is_active(Mutant::CourtesyIgnoresRecovery),
+            EvictionCause::FileLock => is_active(Mutant::CourtesyIgnoresFileLocks),
+            EvictionCause::Space => is_active(Mutant::CourtesyIgnoresSpace),
+            _ => false,
+        };
+        (!is_ignored).then_some(cause)
     }
 
     /// Begins the eviction of a courtesy client.

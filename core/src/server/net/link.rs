@@ -17,6 +17,7 @@
 //! * A server hands over at most once while its link stays down. If it is elected again, no other
 //!   server could serve more mounts.
 
+use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::clients::members::MemberState;
 use crate::server::events::ServerEvent;
@@ -48,7 +49,8 @@ impl Server<'_> {
 
     /// The number of mounts to publish, if `mounts` reach this server.
     pub(super) fn mounts_to_publish(&self, mounts: usize) -> u32 {
-        match self.is_link_down() && self.voter.has_reached_successor() {
+        let defers = self.is_link_down() && !is_active(Mutant::LinkDownMountsCount);
+        match defers && self.voter.has_reached_successor() {
             true => 0,
             false => u32::try_from(mounts).unwrap_or(u32::MAX),
         }
@@ -60,8 +62,12 @@ impl Server<'_> {
             // `step_leaving` sets the flag, and stops the server once it has a successor.
             return;
         }
-        let hands_over = self.net.link == Link::Down && self.has_silent_client(now);
-        self.voter.announce_leaving(hands_over || self.is_link_down() && !self.is_in_term());
+        let hands_over = self.net.link == Link::Down
+            && self.has_silent_client(now)
+            && !is_active(Mutant::LinkDownLeaderStays);
+        let is_unfit =
+            self.is_link_down() && !self.is_in_term() && !is_active(Mutant::LinkDownSuccessor);
+        self.voter.announce_leaving(hands_over || is_unfit);
         if hands_over && self.voter.has_scanned_since_leaving() && self.voter.has_successor() {
             self.net.link = Link::HandedOver;
             self.events.push(ServerEvent::HandingOver);

@@ -1,0 +1,197 @@
+//! Scripts that freeze the volume: it stays unchanged, or the thaw says that it may not have.
+
+use super::calls::{File, begin, begin_with, call, outcome};
+use super::courtesy::{add_mount, ends, evictions, start_for};
+use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
+use super::{Script, run};
+use crate::check::Violation;
+use crate::scenario::mount::{MountProgram, snapshot_volume};
+use crate::scenario::operator::{AdminRequest, Operator};
+use crate::sim::platform::Platform;
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
+use outrider_core::format::ClientId;
+use outrider_core::format::layout::ROOT_BLKNO;
+use outrider_core::format::wire::message::{
+    ClientRequest, FreezeReport, FreezeRequest, FreezeResult,
+};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const TOKEN: u64 = 7;
+
+/// Starts an operator who sends a request.
+fn ask(stage: &mut Fixture, request: ClientRequest<'static>) -> HostId {
+    stage.world.add_host("operator", AdminRequest { volume: stage.volume, request })
+}
+
+fn ask_freeze(stage: &mut Fixture, timeout: Duration) -> HostId {
+    let timeout_ms = timeout.as_millis() as u32;
+    ask(stage, ClientRequest::Freeze(FreezeRequest { token: TOKEN, timeout_ms }))
+}
+
+/// Waits for an operator's report, which must have this result and name these clients.
+fn expect(
+    stage: &mut Fixture,
+    operator: HostId,
+    result: FreezeResult,
+    clients: &[ClientId],
+) -> Result<(), Violation> {
+    let report = |world: &World| world.guest(operator).and_then(|at: &Operator| at.report);
+    stage.until("the operator has a report", |world| report(world).is_some())?;
+    let (_, report) = report(&stage.world).expect("it was awaited");
+    stage.world.crash(operator);
+    let expected = FreezeReport::new(result, clients.iter().copied());
+    stage.require(&format!("the result is {result:?}, not {report:?}"), report == expected)
+}
+
+fn freeze(stage: &mut Fixture, timeout: Duration) -> Result<(), Violation> {
+    let operator = ask_freeze(stage, timeout);
+    expect(stage, operator, FreezeResult::Done, &[])
+}
+
+fn thaw(stage: &mut Fixture, result: FreezeResult, clients: &[ClientId]) -> Result<(), Violation> {
+    let operator = ask(stage, ClientRequest::Thaw(TOKEN));
+    expect(stage, operator, result, clients)
+}
+
+fn begin_write(stage: &mut Fixture, file: File, at: WriteAt, data: &[u8]) -> u64 {
+    let File { host, ino, handle } = file;
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    begin_with(&mut stage.world, host, op, data)
+}
+
+/// Requires that a snapshot mount of a copy of the device finds the expected files.
+fn audit_copy(stage: &Fixture) -> Result<(), Violation> {
+    let (image, volume) = (stage.world.disk().durable().clone(), stage.volume);
+    let snapshot = snapshot_volume(&image, &volume);
+    let mut copy = Fixture { world: World::fault_free(1, image), volume, synced: BTreeMap::new() };
+    // The audit uses the last of these.
+    for _ in 0..=OTHER.0 {
+        let program = MountProgram { snapshot, ..MountProgram::new(volume, MountLimits::small()) };
+        copy.world.add_host("snapshot", program);
+    }
+    copy.await_state(OTHER, MountState::Mounted)?;
+    for (file, data) in &stage.synced {
+        let lookup = begin(&mut copy.world, OTHER, Op::Lookup { dir: ROOT, name: name(file) });
+        let found = outcome(&mut copy.world, OTHER, lookup, MINUTE)?;
+        let size = match found.and_then(Result::ok).map(|found| found.reply) {
+            Some(Reply::Entry(attr)) => Some(attr.size),
+            _ => None,
+        };
+        let expected = data.as_ref().map(|data| data.len() as u64);
+        stage.require(&format!("the copy has all of {file:?}"), size == expected)?;
+    }
+    copy.audit_volume()
+}
+
+/// A freeze commits unsynced changes. Reads go on, writers wait, and the device does not change.
+pub const HOLDS: Script = Script { name: "a freeze holds", run: holds };
+
+fn holds() -> Result<(), Violation> {
+    let mut stage = start_for(8)?;
+    let file = stage.put("unsynced")?;
+    stage.expect_file("unsynced", b"unsynced");
+    let from = stage.world.now();
+    freeze(&mut stage, MINUTE)?;
+    stage.require("it is reached within a second", stage.world.now().since(from) < SECOND)?;
+    let changes = |world: &World| world.disk().changes(ROOT_BLKNO.0..world.disk().blocks());
+    let before = changes(&stage.world);
+    audit_copy(&stage)?;
+
+    let overwrite = begin_write(&mut stage, file, WriteAt::Offset(0), b"overwritten");
+    let unlink = begin(&mut stage.world, OTHER, Op::Unlink { dir: ROOT, name: name("unsynced") });
+    let third = add_mount(&mut stage);
+    run(&mut stage.world, SECOND)?;
+    // The waiting changes hold no lock.
+    let from = stage.world.now();
+    stage.audit_files()?;
+    call(&mut stage.world, OTHER, Op::UpdateAtime { ino: file.ino })?;
+    stage.require("reads go on", stage.world.now().since(from) < SECOND)?;
+    stage.world.with(OTHER, |at: &mut Platform, now| at.interrupt(now, unlink));
+    let ended = outcome(&mut stage.world, OTHER, unlink, SECOND * 2)?;
+    stage.require("a signal ends a wait", matches!(ended, Some(Err(OpError::Interrupted))))?;
+    stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
+    let second = ask_freeze(&mut stage, MINUTE);
+    expect(&mut stage, second, FreezeResult::AlreadyFrozen, &[])?;
+    let ended = outcome(&mut stage.world, WRITER, overwrite, SECOND * 12)?;
+    stage.require("a write waits", ended.is_none())?;
+    stage.require("the device is unchanged", changes(&stage.world) == before)?;
+
+    thaw(&mut stage, FreezeResult::Done, &[])?;
+    ends(&mut stage, WRITER, overwrite, SECOND)?;
+    stage.await_state(third, MountState::Mounted)?;
+    stage.await_state(OTHER, MountState::Left)?;
+    thaw(&mut stage, FreezeResult::Done, &[])
+}
+
+/// A freeze waits until the kernel has written back its pages. The script acts as that kernel.
+pub const DIRTY_PAGES: Script = Script { name: "a freeze writes pages back", run: dirty_pages };
+
+fn dirty_pages() -> Result<(), Violation> {
+    let mut stage = start_for(8)?;
+    let file @ File { ino, handle, .. } = stage.put("mapped")?;
+    let fault = || Op::ReadPages { ino, handle, at: 0, len: 4096, stores: true };
+    call(&mut stage.world, WRITER, fault())?;
+    let operator = ask_freeze(&mut stage, MINUTE);
+    run(&mut stage.world, SECOND)?;
+    let again = begin(&mut stage.world, WRITER, fault());
+    let stored = begin_write(&mut stage, file, WriteAt::Mapped(0), b"stored");
+    ends(&mut stage, WRITER, stored, SECOND)?;
+    stage.world.with(WRITER, |at: &mut Platform, now| {
+        while let Some(invalidation) = at.invalidations.pop_front() {
+            at.mount.invalidated(now, &invalidation);
+        }
+    });
+    expect(&mut stage, operator, FreezeResult::Done, &[])?;
+    stage.expect_file("mapped", b"stored");
+    stage.audit_files()?;
+    let ended = outcome(&mut stage.world, WRITER, again, SECOND)?;
+    stage.require("no page can be dirtied", ended.is_none())?;
+    thaw(&mut stage, FreezeResult::Done, &[])?;
+    ends(&mut stage, WRITER, again, SECOND)
+}
+
+/// A freeze ends by a timeout, a failover, a crash, an eviction or another command.
+pub const BROKEN: Script = Script { name: "a freeze is broken", run: broken };
+
+fn broken() -> Result<(), Violation> {
+    let mut stage = start_for(8)?;
+    let (file, client) = (stage.put("file")?, writer(&stage.world).client().expect("mounted"));
+
+    freeze(&mut stage, SECOND * 2)?;
+    stage.partition(SECOND * 3);
+    run(&mut stage.world, SECOND * 2 + MILLI * 500)?;
+    stage.require("a mount thaws by its own clock", !writer(&stage.world).is_freezing())?;
+    thaw(&mut stage, FreezeResult::Expired, &[])?;
+    run(&mut stage.world, SECOND * 3)?;
+
+    freeze(&mut stage, MINUTE)?;
+    let other = ask(&mut stage, ClientRequest::Thaw(0));
+    expect(&mut stage, other, FreezeResult::Done, &[])?;
+    thaw(&mut stage, FreezeResult::Interrupted, &[])?;
+
+    freeze(&mut stage, MINUTE)?;
+    let written = begin_write(&mut stage, file, WriteAt::End, b"more");
+    stage.world.crash(stage.leader());
+    ends(&mut stage, WRITER, written, SECOND * 8)?;
+    thaw(&mut stage, FreezeResult::NotFrozen, &[])?;
+
+    freeze(&mut stage, MINUTE)?;
+    stage.world.crash(WRITER);
+    thaw(&mut stage, FreezeResult::Unconfirmed, &[client])?;
+    let refused = ask_freeze(&mut stage, SECOND * 3);
+    expect(&mut stage, refused, FreezeResult::Silent, &[client])?;
+
+    stage.open(OTHER, "file")?;
+    stage.require("the conflict has evicted it", evictions(&stage.world) == 1)?;
+    let refused = ask_freeze(&mut stage, SECOND * 3);
+    expect(&mut stage, refused, FreezeResult::Evicted, &[client])?;
+    stage.fence_manually(client)?;
+    freeze(&mut stage, MINUTE)?;
+    thaw(&mut stage, FreezeResult::Done, &[])
+}
