@@ -1,5 +1,6 @@
 //! Direct access to a volume's device, without a server: finding, opening and reading it.
 
+pub(crate) mod address;
 pub(crate) mod declarations;
 pub(crate) mod device;
 pub(crate) mod direct_device;
@@ -13,6 +14,7 @@ pub(crate) mod reservation;
 pub(crate) mod run_cursor;
 pub(crate) mod servers;
 pub(crate) mod signature;
+pub(crate) mod slot_writer;
 mod spare;
 pub(crate) mod tag;
 pub(crate) mod tune;

@@ -29,6 +29,7 @@ use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::RUNS_MAX;
 use outrider_core::format::{Block, BlockNo, CommitNo};
+use outrider_core::quorum::folded_voters;
 use std::collections::BTreeSet;
 use zerocopy::IntoBytes;
 
@@ -86,7 +87,8 @@ impl Build<'_> {
         owned.union_with(&state.metadata);
         plan.released.iter().for_each(|extent| blocked.insert(*extent));
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
-        let volume = cx.volume.changed(&Changes::default(), self.cluster_key);
+        let voters = folded_voters(&cx.volume, &self.fixed.slots.map(|slot| slot.ok().flatten()));
+        let volume = cx.volume.changed(&Changes { voters, ..Changes::default() }, self.cluster_key);
         let mut volume = volume.map_err(|_| Error::NoNumbers)?;
         let mut runs_converted = 0;
         match self.goal {
@@ -115,7 +117,8 @@ impl Build<'_> {
 
         let mut root = RootBlock::empty();
         // The new super block has the size and the features, but not the other settings.
-        let settings = Settings { generation: volume.generation(), ..*cx.volume.settings() };
+        let (generation, voters) = (volume.generation(), volume.settings().voters);
+        let settings = Settings { generation, voters, ..*cx.volume.settings() };
         root.settings = SettingsRecord::new(Some(&settings).filter(|it| it.sequence > 0));
         root.term = self.fixed.next_term(commit, self.unwritable)?.into();
         (root.next_client, root.next_ino) = (next.client.into(), plan.next_ino.into());

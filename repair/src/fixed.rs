@@ -299,6 +299,12 @@ impl Fixed {
         let first = Slot::ALL.into_iter().find(|slot| volume.voter(slot.number()).is_some());
         let last = self.slots[slot.index()].ok().flatten();
         let held = last.map_or(Term::NONE, |last| last.held);
+        let published = |last: Published| {
+            // An address that the super block overrides must not come back into effect.
+            let address =
+                last.address.filter(|it| Some(it.endpoint) == volume.voter(slot.number()));
+            Published { settings, address, ..last }
+        };
         (last.is_some() || Some(slot) == first).then(|| SlotRecord {
             slot,
             seq: seq_after(last.map_or(0, |last| last.seq)),
@@ -316,7 +322,7 @@ impl Fixed {
             endpoint: None,
             leaving: false,
             vacant: false,
-            published: last.and_then(|last| Some(Published { settings, ..last.published? })),
+            published: last.and_then(|last| last.published).map(published),
         })
     }
 }

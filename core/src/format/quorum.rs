@@ -259,6 +259,31 @@ pub const fn seq_after(seq: u64) -> u64 {
 }
 
 impl SlotRecord {
+    /// The stopped record of a slot that no voter has used. Unlike a blank block, it can have an
+    /// address.
+    #[must_use]
+    pub fn unused(slot: Slot, lease_ms: u32) -> SlotRecord {
+        SlotRecord {
+            slot,
+            seq: 1,
+            state: State::Stopped,
+            term: Term::NONE,
+            held: Term::NONE,
+            highest_round: 0,
+            config_gen: 1,
+            confirmed: (Term::NONE, CommitNo(0)),
+            lease_ms,
+            mounts: 0,
+            incarnation: Incarnation::default(),
+            host: HostId::default(),
+            boot: BootId::default(),
+            endpoint: None,
+            leaving: false,
+            vacant: false,
+            published: None,
+        }
+    }
+
     /// Writes the slot record into a block and seals it for its address.
     pub fn emit(&self, block: &mut Block, volume: &Volume, base: BlockNo) {
         let endpoint = self.endpoint.unwrap_or(Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 });

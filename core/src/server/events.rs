@@ -283,7 +283,7 @@ impl fmt::Display for ServerEvent {
             ),
             ServerEvent::Outside(slot) => write!(
                 f,
-                "not one of the volume's servers, so it cannot lead; run outrider servers add {slot}"
+                "not one of the volume's servers; to let it lead, run outrider servers add {slot}"
             ),
             ServerEvent::Added => f.write_str("is now one of the volume's servers"),
             ServerEvent::VotersChanged => f.write_str("resigns: the set of servers has changed"),

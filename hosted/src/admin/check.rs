@@ -21,6 +21,7 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
+use outrider_core::quorum::Slots;
 use outrider_hal::IoError;
 use outrider_hal::{Block, BlockNo};
 use outrider_hosted::platform::disk::Access;
@@ -65,6 +66,7 @@ impl Checked {
     pub(crate) fn remedy(&self, finding: &Finding) -> Remedy {
         let is_redundant = self.volume.is_redundant();
         let slot = u8::try_from(finding.blkno.0.wrapping_sub(QUORUM_BLKNO.0)).ok();
+        let voters = Slots::of(&self.volume);
         let is_mismatch = finding.wrong == Problem::Corrupt(Corruption::Mismatch);
         match finding.id {
             // No server starts without the primary, but a running one rewrites it.
@@ -72,7 +74,7 @@ impl Checked {
             // A valid spare that differs may be newer, and is left alone.
             Id::Spare if is_redundant && !is_mismatch => Remedy::Rewrite,
             Id::Quorum if self.rewritten.contains(&finding.blkno) => Remedy::Rewrite,
-            Id::Quorum if slot.is_some_and(|slot| self.volume.voter(slot).is_none()) => {
+            Id::Quorum if slot.and_then(Slot::new).is_some_and(|slot| !voters.contains(slot)) => {
                 Remedy::Unneeded
             }
             // If the block held a confirmed commit, there is also an `Id::Root`.

@@ -178,8 +178,10 @@ impl Change<'_> {
         }
         let mut old = Vec::new();
         for server in servers::watch(self.reader, self.volume, Some(leader_slot(leader)))? {
-            let at = self.volume.voter(server.slot.number());
-            let Some(at) = at.filter(|_| server.state == SlotState::Running) else { continue };
+            if server.state != SlotState::Running {
+                continue;
+            }
+            let at = server.at;
             let knows = connection::supports(self.volume, at, FEATURE_SETTINGS).map_err(|why| {
                 let server = self.server(server.slot);
                 Failure::new(format!(
@@ -200,7 +202,8 @@ impl Change<'_> {
     }
 
     fn server(&self, slot: Slot) -> String {
-        let at = self.volume.voter(slot.number()).map(|at| format!(" at {at}"));
+        let at = QuorumBlocks::read_or_zero(self.reader).address(self.volume, slot);
+        let at = at.map(|at| format!(" at {at}"));
         format!("the server of slot {slot}{}", at.unwrap_or_default())
     }
 
@@ -269,6 +272,12 @@ fn explain(obstacle: &Obstacle) -> (String, String) {
         Reason::IO => {
             (format!("cannot access block {detail}"), "see the system log of its host".to_owned())
         }
+        Reason::NOT_RUNNING => ("is not running".to_owned(), "start it".to_owned()),
+        Reason::RUNNING => ("is running".to_owned(), "stop it".to_owned()),
+        Reason::NOT_STOPPED => (
+            "was not shut down cleanly".to_owned(),
+            "wait until outrider servers list shows it down".to_owned(),
+        ),
         Reason(other) => (format!("objects (reason {other})"), "see its log".to_owned()),
     }
 }

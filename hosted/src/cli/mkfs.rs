@@ -2,11 +2,14 @@
 
 use crate::failure::{Failure, USAGE};
 use crate::size;
+use crate::volume::address::GivenAddress;
 use crate::volume::features::Choice;
 use crate::volume::mkfs::{Config, create};
+use crate::volume::slot_writer::record_names;
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgAction, Args};
-use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};
+use outrider_core::format::address::Address;
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS};
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
@@ -14,7 +17,7 @@ use outrider_core::format::super_block::{
 };
 use outrider_hal::{BLOCK_BYTES, Endpoint};
 use outrider_hosted::sys::escape::plain;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use uuid::Uuid;
 
@@ -25,8 +28,8 @@ pub(crate) struct Options {
     /// running; that server then exits, and its clients fail.
     #[arg(short, action = ArgAction::Count)]
     force: u8,
-    /// A quorum slot: its number (0 to 6), and the address and TCP port on which its server listens
-    /// as leader. Repeat for each server. Default: 0,127.0.0.1,12345.
+    /// A quorum slot: its number (0 to 6), and the address or host name and the TCP port on which
+    /// its server listens. Repeat for each server. Default: 0,127.0.0.1,12345.
     #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter)]
     voters: Vec<Voter>,
     /// The volume label, at most 64 bytes.
@@ -78,7 +81,7 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Voter {
     slot: usize,
-    endpoint: Endpoint,
+    address: GivenAddress,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -96,15 +99,7 @@ pub(crate) fn parse_voter(text: &str) -> Result<Voter, String> {
     if slot >= SLOTS {
         return Err(wrong("NR must be at most 6"));
     }
-    let addr: IpAddr = addr.parse().map_err(|_| wrong("ADDR is not an IP address"))?;
-    if addr.is_unspecified() || addr.is_multicast() {
-        return Err(wrong("clients cannot connect to this ADDR"));
-    }
-    let port: u16 = port.parse().map_err(|_| wrong("PORT is not a number up to 65535"))?;
-    if port == 0 {
-        return Err(wrong("PORT must be at least 1"));
-    }
-    Ok(Voter { slot, endpoint: SocketAddr::new(addr, port).into() })
+    Ok(Voter { slot, address: GivenAddress::from_parts(addr, port).map_err(wrong)? })
 }
 
 pub(crate) fn parse_label(text: &str) -> Result<Label, String> {
@@ -127,7 +122,7 @@ fn parse_uuid(text: &str) -> Result<Uuid, String> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let (voters, limits) = (voters(&options.voters)?, limits(options)?);
+    let (addresses, limits) = (addresses(&options.voters)?, limits(options)?);
     let path = &options.device;
     let (label, size, force) =
         (options.label.map_or([0; 64], |label| label.0), options.size, options.force);
@@ -136,8 +131,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let omitted = options.no_redundancy.then_some(Choice::Without(INCOMPAT_REDUNDANCY));
     let choices = options.features.iter().copied().chain(omitted);
     let features = choices.fold(features, |features, choice| choice.apply(features));
+    let voters = endpoints(&addresses, features)?;
     let config = Config { voters, limits, label, uuid: options.uuid, size, force, features };
     let (uuid, blocks) = create(path, &config)?;
+    record_names(path, &addresses)?;
     let name = plain(path.display());
     let bytes = size::show(blocks * BLOCK_BYTES as u64);
     let mut lines = format!("{name}: volume {uuid} of {bytes} ({blocks} blocks)\n");
@@ -148,29 +145,44 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     super::output::put(lines.as_bytes())
 }
 
-/// The servers' endpoints by slot. The default is one server on the loopback address.
-pub(crate) fn voters(given: &[Voter]) -> Result<[Option<Endpoint>; SLOTS], Failure> {
-    let mut voters = [None; SLOTS];
-    for voter in given {
-        if voters[voter.slot].replace(voter.endpoint).is_some() {
-            let what = format!("slot {} is given twice; each -Q needs its own NR", voter.slot);
-            return Err(Failure { status: USAGE, what });
+/// The servers' addresses by slot. The default is one server on the loopback address.
+pub(crate) fn addresses(given: &[Voter]) -> Result<[Option<Address>; SLOTS], Failure> {
+    let mut addresses: [Option<Address>; SLOTS] = [None; SLOTS];
+    let wrong = |what| Err(Failure { status: USAGE, what });
+    for &Voter { slot, address } in given {
+        if addresses[slot].is_some() {
+            return wrong(format!("slot {slot} is given twice; each -Q needs its own NR"));
         }
-    }
-    for (at, voter) in given.iter().enumerate() {
-        if let Some(other) = given[..at].iter().find(|other| other.endpoint == voter.endpoint) {
-            let (slots, both) = ([other.slot, voter.slot], voter.endpoint);
-            let what = format!(
-                "slots {} and {} both have {both}; each server needs its own address or port",
-                slots[0], slots[1]
-            );
-            return Err(Failure { status: USAGE, what });
+        let address = address.resolve(None)?;
+        let both = address.endpoint;
+        if let Some(other) =
+            addresses.iter().position(|it| it.is_some_and(|it| it.endpoint == both))
+        {
+            return wrong(format!(
+                "slots {other} and {slot} both have {both}; each server needs its own address or \
+                 port"
+            ));
         }
+        addresses[slot] = Some(address);
     }
     if given.is_empty() {
-        voters[0] = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 12345)).into());
+        addresses[0] = Some(Endpoint::from(SocketAddr::from((Ipv4Addr::LOCALHOST, 12345))).into());
     }
-    Ok(voters)
+    Ok(addresses)
+}
+
+/// The endpoints for the super block of a volume with these features.
+pub(crate) fn endpoints(
+    addresses: &[Option<Address>; SLOTS],
+    features: u64,
+) -> Result<[Option<Endpoint>; SLOTS], Failure> {
+    match addresses.iter().flatten().find_map(|address| address.name) {
+        Some(name) if features & INCOMPAT_SETTINGS == 0 => Err(Failure {
+            status: USAGE,
+            what: format!("{name}: a host name needs -O settings; add that, or give a number"),
+        }),
+        Some(_) | None => Ok(addresses.map(|address| Some(address?.endpoint))),
+    }
 }
 
 /// The limits that apply to all nodes of the volume.

@@ -4,6 +4,7 @@ use super::log_options::LogOptions;
 use super::metrics::parse_address;
 use crate::daemon::server::{self, Config};
 use crate::failure::Failure;
+use crate::volume::address::GivenAddress;
 use clap::Args;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};
 use outrider_core::quorum::ManualFence;
@@ -21,12 +22,17 @@ use std::path::PathBuf;
 /// Have a service manager restart it (systemd: Restart=on-failure).
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Quorum slot, one of those configured with mkfs -Q.
+    /// Quorum slot, 0 to 6. outrider servers list shows those in use.
     #[arg(long, value_name = "NR", value_parser = parse_slot)]
     slot: Slot,
-    /// Listen on this address instead of the slot's configured address.
+    /// The slot's address or host name from now on, for a server that is new or has moved.
     ///
-    /// Clients still connect to the configured address, so it must lead here: another address of
+    /// A server in a new slot cannot lead until outrider servers add has added it.
+    #[arg(long, value_name = "ADDR:PORT", value_parser = GivenAddress::parse)]
+    address: Option<GivenAddress>,
+    /// Listen on this address instead of the slot's. A slot without an address gets this one.
+    ///
+    /// Clients still connect to the slot's address, so it must lead here: another address of
     /// this host, or a forwarded port. `0.0.0.0` or `[::]` means all addresses.
     #[arg(long, value_name = "ADDR:PORT")]
     listen: Option<SocketAddr>,
@@ -73,7 +79,7 @@ pub(crate) struct Options {
     pub(crate) device: PathBuf,
 }
 
-fn parse_slot(text: &str) -> Result<Slot, String> {
+pub(super) fn parse_slot(text: &str) -> Result<Slot, String> {
     let slot = text.parse().ok().and_then(Slot::new);
     slot.ok_or_else(|| format!("slots are numbered from 0 to {}", SLOTS - 1))
 }
@@ -97,6 +103,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     server::run(&Config {
         device: &options.device,
         slot: options.slot,
+        address: options.address,
         listen: options.listen,
         fenced: options.fenced,
         fence: options.fence.as_deref(),

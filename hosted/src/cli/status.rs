@@ -189,8 +189,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
 
 /// The slots whose servers run as processes on this host, including embedded servers.
 fn slots_here(device: &Path, volume: &Super) -> Result<Vec<u8>, Failure> {
-    let configured = Slot::ALL.into_iter().filter(|slot| volume.voter(slot.number()).is_some());
-    let held = host::slots_held(device, volume, configured);
+    let held = host::slots_held(device, volume, Slot::ALL.into_iter());
     let held = held.map_err(|error| Failure::new(format!("cannot list sockets: {error}")))?;
     Ok(held.into_iter().map(Slot::number).collect())
 }

@@ -10,9 +10,11 @@ use crate::volume::features;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
 use clap::Args;
+use outrider_core::format::address::Address;
 use outrider_core::format::features::{
     Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY,
 };
+use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
@@ -26,7 +28,7 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// A quorum slot, as for mkfs. The given slots replace all existing ones, so to add or change
-    /// one, repeat the others.
+    /// one, repeat the others. outrider servers changes them while the volume is in use.
     #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter)]
     voters: Vec<Voter>,
     /// The volume label, at most 64 bytes. An empty string removes it.
@@ -108,7 +110,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             "{name} has features that this version can only read; use a newer outrider"
         )));
     }
-    let changes = changes(options, &super_block)?;
+    let addresses = (!options.voters.is_empty()).then(|| mkfs::addresses(&options.voters));
+    let addresses = addresses.transpose()?;
+    let changes = changes(options, addresses.as_ref(), &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
     let mut unused = Unused::prove(path, Volume { device, super_block }, &overrides)?;
     if options.adds_redundancy() {
@@ -117,17 +121,19 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let generation = match options.adds_redundancy() && changes == Changes::default() {
         true => unused.generation(),
-        false => unused.change(&changes)?,
+        false => unused.change(&changes, addresses.as_ref())?,
     };
     output::put(format!("{}: configuration {generation}\n", plain(name)).as_bytes())
 }
 
 /// Validates the options and returns the requested changes.
-fn changes(options: &Options, found: &Super) -> Result<Changes, Failure> {
-    let voters = match options.voters.is_empty() {
-        true => None,
-        false => Some(mkfs::voters(&options.voters)?),
-    };
+fn changes(
+    options: &Options,
+    addresses: Option<&[Option<Address>; SLOTS]>,
+    found: &Super,
+) -> Result<Changes, Failure> {
+    let enabled = found.settings().features | options.features();
+    let voters = addresses.map(|addresses| mkfs::endpoints(addresses, enabled)).transpose()?;
     let Options { lease_ms, recovery_ms, io_lifetime_ms, .. } = *options;
     let label = options.label.map(|label| label.0);
     let features = options.features() & !INCOMPAT_REDUNDANCY;

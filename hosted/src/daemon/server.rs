@@ -6,30 +6,32 @@
 //! # Invariants
 //!
 //! * Nothing is written to the device unless it holds a volume that this program may write, `slot`
-//!   is configured, and no other server on this host holds the slot.
+//!   has an address, and no other server on this host holds the slot.
 //! * All memory is allocated before the node's first step.
 //! * The exit code is 0 only if a shutdown was requested and the quorum block records it.
 
+mod address;
 mod driver;
 mod event_log;
 pub(crate) mod io_lifetime;
 mod link;
 mod main_loop;
-mod setup;
+pub(crate) mod setup;
 
 use super::embedded_server::FAILED;
 use super::fence::{fencer, is_program};
 use super::metrics_exporter::MetricsExporter;
 use super::watchdog::{Watchdog, server_grace};
 use crate::failure::Failure;
+use crate::volume::address::GivenAddress;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::{check_writable, hold};
 use crate::volume::reservation::start_keeper;
+pub(crate) use address::check_slot;
 use driver::ServerDriver;
 use event_log::EventLog;
 use io_lifetime::IoLifetime;
 use outrider_core::format::quorum::Slot;
-use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
 use outrider_core::reservation::Duty;
 use outrider_core::server::Server;
@@ -55,6 +57,8 @@ type Outcome = Result<(), String>;
 pub(crate) struct Config<'a> {
     pub(crate) device: &'a Path,
     pub(crate) slot: Slot,
+    /// The slot's new address.
+    pub(crate) address: Option<GivenAddress>,
     /// The address to listen on, if it is not the slot's.
     pub(crate) listen: Option<SocketAddr>,
     /// The operator's confirmation that the slot's previous server is fenced.
@@ -84,26 +88,14 @@ pub(crate) fn run(config: &Config<'_>) -> Result<u8, Failure> {
     }
 }
 
-/// The configured address of a slot. Fails if the volume has no such slot.
-pub(crate) fn check_slot(device: &Path, volume: &Super, slot: Slot) -> Result<Endpoint, Failure> {
-    volume.voter(slot.number()).ok_or_else(|| {
-        let is_configured = |slot: &&Slot| volume.voter(slot.number()).is_some();
-        let slots: Vec<_> = Slot::ALL.iter().filter(is_configured).map(Slot::to_string).collect();
-        Failure::new(format!(
-            "{} has no server in slot {slot}; configured slots: {}",
-            device.display(),
-            slots.join(", ")
-        ))
-    })
-}
-
 fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let Config { device, slot, .. } = *config;
     let failed = |error| system_error(device, "serve", &error);
     priority::raise();
     priority::exempt_from_oom_killer();
     let volume = DeviceReader::open(device)?.volume_to_serve()?;
-    let configured = check_slot(device, &volume, slot)?;
+    let address = address::choose(config, &volume)?;
+    let configured = address.endpoint;
     if let Some(program) = config.fence.filter(|program| !is_program(program)) {
         let program = program.display();
         return Err(Failure::new(format!("--fence: {program} is not an executable file")));
@@ -111,9 +103,10 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     check_writable(device, "")?;
     let metrics = config.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, &volume)?;
-    let slot_locks = setup::lock_slot(config, &volume)?;
+    let slot_locks = setup::lock_slot(device, &volume, slot, config.embedded)?;
     let lifetime = IoLifetime::of(device, &volume);
-    let node_config = setup::node_config(config, &volume, slot_locks.exclusion(), &lifetime)?;
+    let identity = slot_locks.identity(device, &volume, config.fenced)?;
+    let node_config = setup::node_config(config, &volume, address, identity, &lifetime)?;
     lifetime.log(device, slot);
     let (node_waker, main_waker) = (Waker::new().map_err(failed)?, Waker::new().map_err(failed)?);
     let role = control::Role::Server(slot.number().into());
@@ -138,6 +131,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     if let Some(metrics) = metrics {
         metrics.serve(device.to_owned(), || None).map_err(failed)?;
     }
+    address::follow_name(runner.handle(), slot, address).map_err(failed)?;
     let node = runner.handle();
     let on_result = move |client, is_fenced| {
         node.with(|server, now| server.fenced(now, client, is_fenced));

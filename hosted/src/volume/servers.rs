@@ -8,14 +8,18 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{Slot, State, parse};
+use outrider_core::format::quorum::{Incarnation, Slot, State, parse};
 use outrider_core::format::super_block::Super;
+use outrider_core::quorum::Slots;
 use outrider_hal::Endpoint;
+use std::net::Ipv6Addr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// Poll interval for the quorum blocks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Stands for an address that was lost with its quorum block.
+const UNKNOWN: Endpoint = Endpoint { addr: Ipv6Addr::UNSPECIFIED, port: 0 };
 
 /// A configured server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,16 +51,27 @@ pub(crate) fn watch(
     volume: &Super,
     runs: Option<Slot>,
 ) -> Result<Vec<ServerSlot>, Failure> {
+    watch_slots(reader, volume, Slots::of(volume), runs)
+}
+
+/// Like [`watch`], for slots that need not be those of the volume's servers.
+pub(crate) fn watch_slots(
+    reader: &DeviceReader,
+    volume: &Super,
+    slots: Slots,
+    runs: Option<Slot>,
+) -> Result<Vec<ServerSlot>, Failure> {
     let began = Instant::now();
     let first = QuorumBlocks::read(reader)?;
     // A running server writes every half lease; a whole lease allows for delays.
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
     let mut voters = Vec::new();
-    for (slot, block) in first.iter() {
-        let Some(at) = volume.voter(slot.number()) else { continue };
+    for (slot, block) in first.iter().filter(|(slot, _)| slots.contains(*slot)) {
+        let at = first.address(volume, slot).map_or(UNKNOWN, |address| address.endpoint);
         let state = match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
             _ if runs == Some(slot) => SlotState::Running,
             Ok(None) => SlotState::New,
+            Ok(Some(record)) if record.incarnation == Incarnation::default() => SlotState::New,
             Ok(Some(record)) if record.state == State::Stopped => SlotState::Stopped,
             Ok(Some(_)) => SlotState::Down,
             // A running server may still rewrite it.

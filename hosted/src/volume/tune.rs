@@ -13,10 +13,12 @@ use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::offline::{Offline, StoppedSlot};
 use crate::volume::reader::Volume;
 use crate::volume::repair::{self, cluster_key, explain, scratch_file};
+use crate::volume::slot_writer::record_names;
 use outrider_core::error::Error;
+use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::super_block::{Changes, Super};
-use outrider_core::quorum::ManualFence;
+use outrider_core::quorum::{ManualFence, folded_voters};
 use outrider_core::tune::{Tune, forget_commits};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
@@ -77,14 +79,24 @@ impl<'a> Unused<'a> {
         Ok(enabled)
     }
 
-    /// Applies `changes`, and returns the new configuration generation.
-    pub(crate) fn change(self, changes: &Changes) -> Result<u64, Failure> {
+    /// Applies `changes`, and returns the new configuration generation. `addresses` has the host
+    /// names of new voters.
+    pub(crate) fn change(
+        self,
+        changes: &Changes,
+        addresses: Option<&[Option<Address>; SLOTS]>,
+    ) -> Result<u64, Failure> {
         let records =
             self.slots.map(|StoppedSlot { last, new }| match self.overrides.forget_commits {
                 true => new.or(last).map(forget_commits),
                 false => new,
             });
-        apply(self.path, &self.volume.super_block, changes, records)
+        let found = &self.volume.super_block;
+        let current = || folded_voters(found, &self.slots.map(|slot| slot.last));
+        let changes = Changes { voters: changes.voters.or_else(current), ..*changes };
+        let generation = apply(self.path, found, &changes, records)?;
+        addresses.map_or(Ok(()), |addresses| record_names(self.path, addresses))?;
+        Ok(generation)
     }
 }
 

@@ -182,5 +182,5 @@ fn turn_off(
         }
     })?;
     clear()?;
-    unused.change(&Changes { switches, ..Changes::default() }).map(drop)
+    unused.change(&Changes { switches, ..Changes::default() }, None).map(drop)
 }

@@ -135,10 +135,11 @@ pub(super) fn describe_role(role: Role) -> String {
 fn listen_failure(at: Endpoint) -> String {
     let why = match TcpListener::bind(SocketAddr::from(at)).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => {
-            "the port is in use; stop the other program, or set another port with outrider tune -Q"
+            "the port is in use; stop the other program, or set another port with --address"
         }
         Err(ErrorKind::AddrNotAvailable) => {
-            "this host does not have that address; start the slot's server on the host that has it"
+            "this host does not have that address; start the server on the host that has it, \
+             or move it with --address"
         }
         Ok(_) | Err(_) => "check that this host has the address and that the port is free",
     };

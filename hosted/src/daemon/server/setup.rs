@@ -7,10 +7,12 @@ use crate::size;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::format::address::Address;
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::net;
 use outrider_core::pump::PumpLimits;
-use outrider_core::quorum::{Exclusion, ManualFence, Timing};
+use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming, StartError};
 use outrider_hal::{Clock, Endpoint, Entropy};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
@@ -29,20 +31,40 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The locks that keep other servers out of the slot, for as long as this exists.
-pub(super) struct SlotLocks {
+pub(crate) struct SlotLocks {
+    slot: Slot,
     file: FileLock,
     _host: SlotLock,
 }
 
 impl SlotLocks {
-    /// The servers that these locks exclude.
-    pub(super) fn exclusion(&self) -> Exclusion {
-        if matches!(self.file, FileLock::Held(_)) { Exclusion::Volume } else { Exclusion::Host }
+    /// The identity of a voter that holds these locks. `fenced` is the operator's confirmation.
+    pub(crate) fn identity(
+        &self,
+        device: &Path,
+        volume: &Super,
+        fenced: Option<ManualFence>,
+    ) -> Result<Identity, Failure> {
+        let is_held = matches!(self.file, FileLock::Held(_));
+        let exclusion = if is_held { Exclusion::Volume } else { Exclusion::Host };
+        let exited_here = || {
+            let blocks = DeviceReader::open(device).and_then(|reader| QuorumBlocks::read(&reader));
+            blocks.ok()?.exited_here(volume, self.slot)
+        };
+        let fenced = fenced.or_else(exited_here).unwrap_or(ManualFence::None);
+        SystemEntropy::open()
+            .and_then(|mut entropy| host::identity(volume, &mut entropy, fenced, exclusion))
+            .map_err(|error| Failure::new(format!("cannot identify this host: {error}")))
     }
 }
 
-pub(super) fn lock_slot(config: &Config<'_>, volume: &Super) -> Result<SlotLocks, Failure> {
-    let Config { device, slot, .. } = *config;
+/// Takes a slot's locks. `waits` allows for a server that is exiting.
+pub(crate) fn lock_slot(
+    device: &Path,
+    volume: &Super,
+    slot: Slot,
+    waits: bool,
+) -> Result<SlotLocks, Failure> {
     let failed = |error| system_error(device, "serve", &error);
     let in_use = || {
         let name = device.display();
@@ -54,31 +76,27 @@ pub(super) fn lock_slot(config: &Config<'_>, volume: &Super) -> Result<SlotLocks
     let host = loop {
         match SlotLock::take(device, volume, slot).map_err(failed)? {
             Some(lock) => break lock,
-            None if !config.embedded || BootClock.now() >= deadline => return Err(in_use()),
+            None if !waits || BootClock.now() >= deadline => return Err(in_use()),
             None => std::thread::sleep(SLOT_POLL_INTERVAL),
         }
     };
     match lock_in_file(device, slot).map_err(failed)? {
         FileLock::InUse => Err(in_use()),
-        file @ (FileLock::Held(_) | FileLock::Unproven) => Ok(SlotLocks { file, _host: host }),
+        file @ (FileLock::Held(_) | FileLock::Unproven) => {
+            Ok(SlotLocks { slot, file, _host: host })
+        }
     }
 }
 
 pub(super) fn node_config(
     config: &Config<'_>,
     volume: &Super,
-    exclusion: Exclusion,
+    address: Address,
+    identity: Identity,
     lifetime: &IoLifetime,
 ) -> Result<ServerConfig, Failure> {
-    let failed = |error| Failure::new(format!("cannot identify this host: {error}"));
+    let failed = |error| Failure::new(format!("cannot open /dev/urandom: {error}"));
     let mut entropy = SystemEntropy::open().map_err(failed)?;
-    let exited_here = || {
-        let blocks =
-            DeviceReader::open(config.device).and_then(|reader| QuorumBlocks::read(&reader));
-        blocks.ok()?.exited_here(volume, config.slot)
-    };
-    let fenced = config.fenced.or_else(exited_here).unwrap_or(ManualFence::None);
-    let identity = host::identity(volume, &mut entropy, fenced, exclusion).map_err(failed)?;
     let mut secret = [0; 32];
     entropy.fill(&mut secret);
     let courtesy = config.courtesy_ms.map(|ms| Duration::from_millis(ms.into()));
@@ -86,7 +104,7 @@ pub(super) fn node_config(
     Ok(ServerConfig {
         volume: *volume,
         slot: config.slot,
-        address: None,
+        address: Some(address),
         listen: config.listen.map(Endpoint::from),
         identity,
         quorum: Timing::of_lease(volume.fields().limits.lease_ms.get()),

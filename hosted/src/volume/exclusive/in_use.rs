@@ -6,11 +6,12 @@
 
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use outrider_core::format::address::Address;
 use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{SLOTS, Slot, State, parse};
+use outrider_core::format::quorum::{SLOTS, Slot, SlotRecord, State, parse};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{CommitNo, Term};
-use outrider_core::quorum::ManualFence;
+use outrider_core::quorum::{ManualFence, slot_address};
 use outrider_hal::Block;
 use outrider_hosted::sys::host::legacy_host_id;
 use std::time::Duration;
@@ -35,6 +36,18 @@ impl QuorumBlocks {
     /// Each slot with its block.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &Block)> {
         Slot::ALL.into_iter().zip(self.0.iter().map(Box::as_ref))
+    }
+
+    /// The record of each slot whose block is valid and not blank.
+    pub(crate) fn records(&self, volume: &Super) -> [Option<SlotRecord>; SLOTS] {
+        let record =
+            |slot: Slot| parse(&self.0[slot.index()], &volume.volume(), QUORUM_BLKNO, slot);
+        Slot::ALL.map(|slot| record(slot).ok().flatten())
+    }
+
+    /// The last address of a slot.
+    pub(crate) fn address(&self, volume: &Super, slot: Slot) -> Option<Address> {
+        slot_address(volume, slot, self.records(volume)[slot.index()].as_ref())
     }
 
     /// The slot's last server, if it ran on this host under the host ID of version 0.1. The caller

@@ -222,7 +222,7 @@ fn usage_errors_have_one_line_and_right_exit_code() {
     refused(dir, &["mkfs", "-s", "12X", "v"], 2, "not a size");
     refused(dir, &["mkfs", "-U", "12", "v"], 2, "hexadecimal");
     refused(dir, &["mkfs", "-L", &"x".repeat(65), "v"], 2, "the maximum is 64");
-    for voter in ["7,1.2.3.4,5", "0,host,5", "0,1.2.3.4,0", "0,0.0.0.0,5", "0,224.0.0.1,5", "0,1"] {
+    for voter in ["7,1.2.3.4,5", "0,a b,5", "0,1.2.3.4,0", "0,0.0.0.0,5", "0,224.0.0.1,5", "0,1"] {
         refused(dir, &["mkfs", "-Q", voter, "v"], 2, "0,10.0.0.1,12345");
     }
     refused(dir, &["mkfs", "-Q", "1,::1,5", "-Q", "1,::1,6", "v"], 2, "slot 1 is given twice");
