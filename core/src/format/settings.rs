@@ -10,8 +10,8 @@
 //!   is not zero. Its roots have one from the first change on.
 //! * Each change increases `sequence` by one. `blocks` never decreases, and no bit of `features` is
 //!   cleared.
-//! * A super block of a later generation overrides `voters` and `switches`. It includes `blocks` and
-//!   `features`.
+//! * A super block of a later generation overrides `voters` and `switches`. It includes `blocks`
+//!   and `features`.
 
 use super::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS};
 use crate::error::Corruption;

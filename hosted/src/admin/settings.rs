@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 /// Timeout for the leader's answer. It waits up to 10 s for the other nodes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The least time for which a change is repeated once a leader was reached.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Leases for which a first leader is awaited: enough for a failover.
 const LEADER_LEASES: u32 = 5;
 /// Pause before a repetition.
@@ -85,8 +85,9 @@ pub(crate) fn change(
             Err(Setback::Final(failure)) => return Err(failure),
             Err(Setback::Retry(why)) => why,
         };
-        let patience = change.before.map_or(Duration::ZERO, |_| PATIENCE) + lease * LEADER_LEASES;
-        if began.elapsed() >= patience {
+        let timeout =
+            change.before.map_or(Duration::ZERO, |_| RETRY_TIMEOUT) + lease * LEADER_LEASES;
+        if began.elapsed() >= timeout {
             let name = reader.name();
             return Err(Failure::new(format!(
                 "the leader of {name} did not confirm the change: {why}; see outrider status, then \

@@ -65,6 +65,10 @@ impl Server<'_> {
         let is_own = slot == self.config.slot;
         let record = if is_own { self.voter.view(slot).record() } else { self.voter.running(slot) };
         let (reason, detail) = match record?.published {
+            // Before the first change, a current voter may withhold its settings too.
+            None if !is_own && self.config.volume.settings().sequence > 0 => {
+                (Reason::TOO_OLD, INCOMPAT_SETTINGS)
+            }
             None => (Reason::NO_ANSWER, 0),
             Some(published) => {
                 // Only a larger size depends on the device: a voter with a small one stands by.

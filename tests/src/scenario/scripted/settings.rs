@@ -232,8 +232,9 @@ fn fill_and_grow(pause_at: Option<Time>) -> Result<Time, Violation> {
     cluster.stage.require("the grow is answered", obstacles.is_empty())?;
     cluster.stage.sync("after")?;
     call(&mut cluster.stage.world, WRITER, Op::Release { ino: file.ino, handle: file.handle })?;
-    let violations = [WRITER, OTHER].map(|host| cluster.mount(host).counters().violations);
-    cluster.stage.require("no mount rejects a message", violations == [0; 2])?;
+    let rejected = |mount: &Mount<'_>| mount.counters().violations + mount.loan_counters().unusable;
+    let rejected = [WRITER, OTHER].map(|host| rejected(cluster.mount(host)));
+    cluster.stage.require("no mount rejects a root or a loan", rejected == [0; 2])?;
     cluster.audit().map(|()| grown_at)
 }
 
