@@ -66,6 +66,7 @@ pub const ALL: &[Scenario] = &[
     register::SCENARIO,
     copies::SCENARIO,
     coherence::SCENARIO,
+    coherence::rejoin::SCENARIO,
     full::SCENARIO,
 ];
 

@@ -26,8 +26,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountHealth {
     /// It responds, or this user may not query it. The fields count its held and awaited file
-    /// locks.
-    Responsive { held: u64, awaited: u64 },
+    /// locks, and its open files that were lost in an eviction.
+    Responsive { held: u64, awaited: u64, lost: u64 },
     /// The client was evicted or refused, and fails every request.
     Evicted,
     /// Its process has exited.
@@ -92,9 +92,10 @@ fn health(at: &Path) -> MountHealth {
             let counters = String::from_utf8(counters.unwrap_or_default()).unwrap_or_default();
             let count =
                 |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-            let [held, awaited] =
-                ["file_locks.held ", "file_locks.awaited "].map(|name| count(name).unwrap_or(0));
-            MountHealth::Responsive { held, awaited }
+            let [held, awaited, lost] =
+                ["file_locks.held ", "file_locks.awaited ", "lost_files.open "]
+                    .map(|name| count(name).unwrap_or(0));
+            MountHealth::Responsive { held, awaited, lost }
         }
     }
 }

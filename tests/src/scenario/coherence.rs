@@ -30,6 +30,7 @@ use std::time::Duration;
 
 mod calls;
 mod host;
+pub mod rejoin;
 
 const HOSTS: u16 = 3;
 /// How long threads start new calls.

@@ -31,10 +31,12 @@ use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
 };
+use outrider_hosted::mount::rejoin::{Rejoin, Task};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+mod rejoin;
 pub mod reload;
 
 /// Size of a request buffer.
@@ -137,6 +139,13 @@ pub struct Platform {
     ids: u64,
     /// New calls are held back, as during a reload.
     pub holds_calls: bool,
+    /// The state that outlives the mount, if it [rejoins](Self::allow_rejoins).
+    pub rejoin: Option<Rejoin<'static>>,
+    /// Pending tasks of a rejoin.
+    pub rejoin_tasks: VecDeque<Task>,
+    next_mounts: Vec<Mount<'static>>,
+    /// Number of block requests in flight.
+    block_requests: u32,
     /// Number of upcoming flushes that fail.
     pub flushes_to_fail: u32,
     /// The calling thread of each kernel-checked call.
@@ -182,6 +191,10 @@ impl Platform {
             block_cache: BTreeMap::new(),
             ids: 0,
             holds_calls: false,
+            rejoin: None,
+            rejoin_tasks: VecDeque::new(),
+            next_mounts: Vec::new(),
+            block_requests: 0,
             flushes_to_fail: 0,
             threads: BTreeMap::new(),
             visibility: Visibility::Full,
@@ -310,7 +323,7 @@ impl Platform {
             });
             let caller = self.caller(id, &call);
             let request = Request { caller, now: call.now, op: call.op.clone(), buffer };
-            if let Err(request) = self.mount.submit(now, RequestId(id), request) {
+            if let Err(request) = self.submit_to_core(now, RequestId(id), request) {
                 self.request_buffers.extend(request.buffer.map(|op_buffer| op_buffer.buf));
                 match self.mount.state() {
                     MountState::Joining | MountState::Mounted | MountState::Suspended => {
@@ -343,7 +356,7 @@ impl Platform {
 
     fn take_answers(&mut self, now: Instant) -> bool {
         let mut any = false;
-        while let Some((RequestId(id), answer)) = self.mount.poll_answer() {
+        while let Some((RequestId(id), answer)) = self.poll_core() {
             any = true;
             let running = self.running.get_mut(&id).expect("the request is running");
             match answer {
@@ -391,7 +404,7 @@ impl Platform {
                 }
             }
         }
-        self.invalidations.extend(std::iter::from_fn(|| self.mount.poll_invalidation()));
+        self.take_invalidations();
         any
     }
 
@@ -583,6 +596,7 @@ fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
 
 impl Node<'static> for Platform {
     fn handle(&mut self, now: Instant, event: Event<'static>) {
+        self.block_requests -= u32::from(matches!(event, Event::Completed(_)));
         match event {
             Event::Completed(done) if done.tag == TAG_WRITE_BEHIND => self.on_write_behind(done),
             Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(done),
@@ -601,6 +615,7 @@ impl Node<'static> for Platform {
     }
 
     fn step(&mut self, now: Instant) -> More {
+        self.step_rejoin(now);
         self.submit_waiting(now);
         let mut more = self.mount.step(now);
         if self.take_answers(now) | self.drive_transfers(now) {
@@ -620,6 +635,7 @@ impl Node<'static> for Platform {
         }
         let action = action.or_else(|| self.actions.pop_front());
         if let Some(Action::Block(BlockRequest { op, .. })) = &action {
+            self.block_requests += 1;
             let writes = !matches!(op, BlockOp::Read(..));
             assert!(!writes || !self.mount.config().read_only, "a read-only mount writes");
         }
@@ -627,7 +643,8 @@ impl Node<'static> for Platform {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        self.mount.poll_timeout()
+        let rejoin = self.rejoin.as_ref().and_then(Rejoin::poll_timeout);
+        [rejoin, self.mount.poll_timeout()].into_iter().flatten().min()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {

@@ -12,6 +12,7 @@ pub(crate) mod mount_ops;
 pub(crate) mod outage;
 pub(crate) mod permission_races;
 pub(crate) mod pitfalls;
+mod rejoin;
 pub(crate) mod scale;
 pub(crate) mod scripted;
 pub(crate) mod server;

@@ -119,6 +119,10 @@ impl MountMetrics {
             let help = "Requests that wait because an evicted client may still write their file";
             page.gauge("outrider_mount_awaiting_fence", help, &[(&[], *value)]);
         }
+        for (.., value) in groups.iter().filter(|(of, ..)| *of == "lost_files") {
+            let help = "Open files that fail with EIO since an eviction";
+            page.gauge("outrider_mount_lost_files_open", help, &[(&[], *value)]);
+        }
         let took = self.latencies.lines().filter_map(|line| {
             let mut words = line.split(' ');
             let operation = words.next()?;

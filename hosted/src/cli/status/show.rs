@@ -158,7 +158,7 @@ fn journals(text: &mut String, journals: &[Journal], observations: &Observations
 fn file_locks(text: &mut String, mounts: &[LocalMount]) {
     let mut rows = vec![heading(["FILE LOCKS AT", "HELD", "AWAITED"])];
     for LocalMount { at, health } in mounts {
-        if let MountHealth::Responsive { held, awaited } = health
+        if let MountHealth::Responsive { held, awaited, .. } = health
             && held + awaited > 0
         {
             let at = plain(at.as_os_str().as_encoded_bytes());

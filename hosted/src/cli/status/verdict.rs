@@ -225,12 +225,20 @@ fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<St
     Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
 }
 
-/// Local mounts that are dead, evicted or hung.
+/// Local mounts that are dead, evicted or hung, or have lost files.
 fn broken(observations: &Observations<'_>) -> Vec<String> {
     let describe = |mount: &LocalMount| {
         let at = mount.at.display();
         Some(match &mount.health {
-            MountHealth::Responsive { .. } => return None,
+            MountHealth::Responsive { lost: 0, .. } => return None,
+            MountHealth::Responsive { lost, .. } => format!(
+                "the mount at {at} was evicted, and {} with EIO until closed; restart the \
+                 programs that were writing or held locks, which `fuser -vm {at}` lists",
+                match lost {
+                    1 => "1 open file there fails".to_owned(),
+                    _ => format!("{lost} open files there fail"),
+                }
+            ),
             MountHealth::Dead => format!(
                 "the mount at {at} is dead; remove it with `umount -l {at}` and mount it again"
             ),

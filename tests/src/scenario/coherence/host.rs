@@ -64,6 +64,8 @@ pub(super) struct Host {
     pub(super) idle: RefCell<BTreeSet<u32>>,
     /// Threads that sleep until a reply of this mount is written.
     waiting: RefCell<BTreeSet<u32>>,
+    /// Its mount can be evicted, so a write-back can fail.
+    pub(super) is_evictable: Cell<bool>,
     coherence: Coherence,
     connection: RefCell<Connection>,
     clock: Cell<Instant>,
@@ -87,6 +89,7 @@ impl Host {
             moves,
             idle: RefCell::default(),
             waiting: RefCell::default(),
+            is_evictable: Cell::new(false),
             coherence: Coherence::default(),
             connection: RefCell::default(),
             clock: Cell::default(),
@@ -169,11 +172,15 @@ impl Host {
                     request.submitted = Some(platform.call_checked(call, caller.pid));
                 }
                 Action::Run(task) => connection.tasks.push(task),
+                Action::RepliesApplied(invalidation) | Action::Invalidated(invalidation)
+                    if !platform.is_current(&invalidation) => {}
                 Action::RepliesApplied(invalidation) => {
                     platform.mount.replies_applied(now, &invalidation);
                 }
                 Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
-                Action::AllInvalidated => unreachable!("no mount rejoins"),
+                Action::AllInvalidated => {
+                    platform.rejoin.as_mut().expect("it rejoins").all_invalidated()
+                }
             }
         }
     }
@@ -209,6 +216,20 @@ impl Host {
                 self.coherence.reply(self, POLICY, (RequestId(id), &tracked), outcome, write);
             connection.actions.extend(actions);
         }
+    }
+
+    /// The mount's lease has expired.
+    pub(super) fn lose_lease(&self, is_permanent: bool) {
+        self.connection.borrow_mut().actions.extend(self.coherence.lose_lease(is_permanent));
+    }
+
+    /// Starts to invalidate everything. `held` has the platform's numbers of requests.
+    pub(super) fn invalidate_all(&self, held: &[RequestId], number: u64) {
+        let connection = &mut *self.connection.borrow_mut();
+        let is_held = |at: &InFlight| at.submitted.is_some_and(|id| held.contains(&RequestId(id)));
+        let held = connection.in_flight.iter().filter(|(_, request)| is_held(request));
+        let held: Vec<RequestId> = held.map(|(id, _)| RequestId(*id)).collect();
+        connection.actions.push_back(self.coherence.invalidate_all(&held, number));
     }
 
     pub(super) fn take_tasks(&self) -> Vec<Task> {

@@ -16,6 +16,7 @@ use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::handover::Tag;
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_hal::Instant;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
@@ -59,7 +60,12 @@ impl Platform {
             io_in_flight: false,
         };
         self.running.insert(self.ids, running);
-        self.mount.submit_file_lock(RequestId(self.ids), want, lock).expect("there is room");
+        let id = RequestId(self.ids);
+        match &mut self.rejoin {
+            // The time is used only to submit an open, which waits for no timer.
+            Some(rejoin) => rejoin.submit_file_lock(&mut self.mount, Instant(0), id, (want, *lock)),
+            None => self.mount.submit_file_lock(id, want, lock).expect("there is room"),
+        }
         self.ids
     }
 

@@ -10,6 +10,7 @@
 //! * An ACL has no TTL. It is dropped by an invalidation, before GETATTR and by a revalidation, but
 //!   not when a new name leads to the inode.
 //! * A page is locked while it is read or written back. A new `mtime` drops all pages.
+//! * A page is written back through the handle of its file's newest writable mapping.
 
 use super::Host;
 use crate::model::OpOutput;
@@ -33,6 +34,9 @@ use std::time::Duration;
 
 /// The kernel rounds a TTL up to ticks of its clock.
 const TICKS: Duration = Duration::from_millis(8);
+
+/// The first bytes of a page that must not be written back.
+pub(in crate::scenario::coherence) const POISON: &[u8] = b"lost";
 
 /// A directory and a name in it.
 pub(in crate::scenario::coherence) type Place = (Ino, NameBuf);
@@ -77,6 +81,8 @@ pub(in crate::scenario::coherence) struct Caches {
     inodes: BTreeMap<Ino, Inode>,
     /// By inode and offset.
     pages: BTreeMap<(Ino, u64), Page>,
+    /// The writable mappings that are known, oldest first.
+    mappings: Vec<(Ino, Handle)>,
     dir_locks: BTreeMap<Ino, RwSem>,
     /// Counts attribute versions and places in a lock's queue.
     counter: u64,
@@ -135,6 +141,14 @@ impl Caches {
 
     pub(in crate::scenario::coherence) fn has_inode(&self, ino: Ino) -> bool {
         self.inodes.contains_key(&ino)
+    }
+
+    pub(in crate::scenario::coherence) fn map(&mut self, ino: Ino, handle: Handle) {
+        self.mappings.push((ino, handle));
+    }
+
+    pub(in crate::scenario::coherence) fn unmap(&mut self, ino: Ino, handle: Handle) {
+        self.mappings.retain(|mapping| *mapping != (ino, handle));
     }
 
     fn next(&mut self) -> u64 {
@@ -389,9 +403,19 @@ impl Host {
     pub(in crate::scenario::coherence) async fn touch_page(
         &self,
         thread: u32,
-        (ino, handle, at): (Ino, Handle, u64),
+        page: (Ino, Handle, u64),
         store: Option<(usize, &[u8])>,
     ) -> Vec<u8> {
+        self.try_touch_page(thread, page, store).await.expect("a read succeeds")
+    }
+
+    /// The same. An error is a SIGBUS.
+    pub(in crate::scenario::coherence) async fn try_touch_page(
+        &self,
+        thread: u32,
+        (ino, handle, at): (Ino, Handle, u64),
+        store: Option<(usize, &[u8])>,
+    ) -> Result<Vec<u8>, OpError> {
         let is_unlocked =
             || self.caches.borrow().pages.get(&(ino, at)).is_none_or(|at| !at.is_locked);
         until(|| is_unlocked().then_some(())).await;
@@ -401,9 +425,10 @@ impl Host {
             let page = |data, is_locked| Page { data, is_locked, dirtied_by: None };
             self.caches.borrow_mut().pages.insert((ino, at), page(Vec::new(), true));
             let op = Op::ReadPages { ino, handle, at, len: page_bytes() as u32, stores: false };
-            let data = self.request(thread, op, Vec::new()).await.0.expect("a read succeeds").data;
-            self.caches.borrow_mut().pages.insert((ino, at), page(data, false));
+            let read = self.request(thread, op, Vec::new()).await.0;
+            self.caches.borrow_mut().pages.remove(&(ino, at));
             self.moves.note();
+            self.caches.borrow_mut().pages.insert((ino, at), page(read?.data, false));
         }
         let mut caches = self.caches.borrow_mut();
         let page = caches.pages.get_mut(&(ino, at)).expect("it is cached");
@@ -411,7 +436,7 @@ impl Host {
             page.data[offset..][..bytes.len()].copy_from_slice(bytes);
             page.dirtied_by = Some(handle);
         }
-        page.data.clone()
+        Ok(page.data.clone())
     }
 
     /// Drops the pages of a range in ascending order, after writing back the dirty ones.
@@ -436,9 +461,16 @@ impl Host {
                 None => Some(None),
             });
             if let Some((handle, data)) = dirty.await {
+                let newest = self.caches.borrow().mappings.iter().rfind(|at| at.0 == ino).copied();
+                let handle = newest.map_or(handle, |(_, handle)| handle);
+                let is_poisoned = data.starts_with(POISON);
                 let (at, len) = (WriteAt::Mapped(key.1), data.len() as u32);
                 let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
-                self.request(thread, op, data).await.0.expect("a write-back succeeds");
+                let written = self.request(thread, op, data).await.0;
+                assert!(written.is_ok() || self.is_evictable.get(), "{written:?}");
+                if written.is_ok() && is_poisoned {
+                    self.log.borrow_mut().fail("a lost mapping's page is written".to_owned());
+                }
             }
             self.caches.borrow_mut().pages.remove(&key);
             self.moves.note();

@@ -1,0 +1,91 @@
+//! Rejoins of a simulated mount, by the real [`Rejoin`].
+//!
+//! # Invariants
+//!
+//! * The cores that follow the first are carved at boot, each with an identity of its own.
+//! * A core is replaced only while no block request is in flight. The block cache stays.
+
+use super::Platform;
+use crate::sim::rng::Rng;
+use outrider_core::arena::Arena;
+use outrider_core::client::mount::{Mount, MountLimits, StartError};
+use outrider_core::client::op::{Answer, Request, RequestId};
+use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_hal::Instant;
+use outrider_hosted::mount::rejoin::handles::Handles;
+use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy, Task};
+
+type Buffer = &'static mut [u8];
+
+impl Platform {
+    /// Lets the mount rejoin `times` times.
+    ///
+    /// # Errors
+    ///
+    /// Those of starting a mount.
+    pub fn allow_rejoins(
+        &mut self,
+        arena: &mut Arena<'static>,
+        limits: &MountLimits,
+        (policy, times): (RejoinPolicy, usize),
+        entropy: &mut Rng,
+    ) -> Result<(), StartError> {
+        for _ in 0..times {
+            let config = Platform::config(self.mount.config().volume, entropy);
+            self.next_mounts.push(Mount::carve(arena, limits, &config)?);
+        }
+        self.rejoin = Some(Rejoin::new(policy, Handles::default()));
+        Ok(())
+    }
+
+    /// Whether an invalidation is the current core's.
+    #[must_use]
+    pub fn is_current(&self, invalidation: &Invalidation) -> bool {
+        self.rejoin.as_ref().is_none_or(|rejoin| rejoin.is_current(invalidation))
+    }
+
+    #[expect(clippy::result_large_err, reason = "a rejected request is returned whole")]
+    pub(super) fn submit_to_core(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        request: Request<Buffer>,
+    ) -> Result<(), Request<Buffer>> {
+        match &mut self.rejoin {
+            Some(rejoin) => rejoin.submit(&mut self.mount, now, id, request),
+            None => self.mount.submit(now, id, request),
+        }
+    }
+
+    pub(super) fn poll_core(&mut self) -> Option<(RequestId, Answer<Buffer>)> {
+        match &mut self.rejoin {
+            Some(rejoin) => rejoin.poll_answer(&mut self.mount),
+            None => self.mount.poll_answer(),
+        }
+    }
+
+    /// Takes the core's invalidations, and the tasks of a rejoin.
+    pub(super) fn take_invalidations(&mut self) {
+        let Some(rejoin) = &mut self.rejoin else {
+            return self
+                .invalidations
+                .extend(std::iter::from_fn(|| self.mount.poll_invalidation()));
+        };
+        self.invalidations.extend(std::iter::from_fn(|| rejoin.poll_invalidation(&mut self.mount)));
+        let tasks: Vec<Task> = std::iter::from_fn(|| rejoin.poll_task(&self.mount)).collect();
+        self.rejoin_tasks.extend(tasks);
+    }
+
+    /// Replaces an evicted core as soon as that is possible.
+    pub(super) fn step_rejoin(&mut self, now: Instant) {
+        let Some(rejoin) = &mut self.rejoin else { return };
+        if rejoin.is_ready(&self.mount) && self.block_requests == 0 && self.blocked.is_empty() {
+            let new = self.next_mounts.pop().expect("the scenario limits the evictions");
+            rejoin.replace(&mut self.mount, new, now);
+            self.is_lost = false;
+            // Reads start again.
+            self.running.values_mut().for_each(|running| running.read.clear());
+        }
+        rejoin.step(&mut self.mount, now);
+    }
+}
