@@ -20,6 +20,7 @@ pub(crate) mod output;
 mod print;
 mod probe;
 mod progress;
+mod reload;
 mod repair;
 mod reserve;
 mod resize;
@@ -75,6 +76,7 @@ pub(crate) enum Command {
     Server(server::Options),
     Mount(mount::Options),
     Umount(umount::Options),
+    Reload(reload::Options),
     Fenced(fenced::Options),
     Reserve(reserve::Options),
     Freeze(freeze::FreezeOptions),
@@ -122,6 +124,7 @@ impl Command {
             Command::LogLevel(options) => Some(&mut options.path),
             Command::Metrics(options) => Some(&mut options.path),
             Command::Umount(_)
+            | Command::Reload(_)
             | Command::Trim(_)
             | Command::Stat(_)
             | Command::Statfs(_)
@@ -169,6 +172,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Server(options) => server::run(&options),
         Command::Mount(options) => mount::run(&options),
         Command::Umount(options) => umount::run(&options).map(|()| 0),
+        Command::Reload(options) => reload::run(&options).map(|()| 0),
         Command::Fenced(options) => fenced::run(&options).map(|()| 0),
         Command::Freeze(options) => freeze::freeze(&options),
         Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),

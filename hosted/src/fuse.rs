@@ -53,6 +53,7 @@
 //! | CACHE_SYMLINKS | a symlink is read once: its target never changes, and inode numbers are never reused |
 //! | EXPORT_SUPPORT | NFS file handles are valid on every host, and after mounting again |
 //! | HAS_EXPIRE_ONLY | an entry can be expired without unmounting what is mounted on it |
+//! | HAS_RESEND | after a crash, the kernel can send the unanswered requests again |
 //! | ABORT_ERROR | distinguishes an aborted connection from an unmount |
 //! | DIRECT_IO_ALLOW_MMAP | shared mappings of files that are opened for direct I/O |
 //! | `default_permissions` | the kernel checks permissions before it sends a LOOKUP; a failed LOOKUP would unmount what is mounted on the name |

@@ -69,8 +69,10 @@ mod interrupts;
 mod io;
 mod limit_log;
 mod lock_holders;
+mod mirror;
 mod options;
 pub mod rejoin;
+mod state;
 
 pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
@@ -81,8 +83,10 @@ pub use control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,
     SNAPSHOT_XATTR, STATFS_XATTR, VolumeStatus,
 };
-pub use dispatch::Dispatcher;
+pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
+pub use mirror::Mirror;
 pub use options::{MountOptions, NoServer, OptionError, metrics_address};
+pub use state::State;

@@ -117,6 +117,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/platform/disk/discard.rs",
     "hosted/src/sys/fitrim.rs",
     "hosted/src/platform/disk/ring.rs",
+    "hosted/src/fuse/device/clone.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
     "hosted/src/platform/memory.rs",

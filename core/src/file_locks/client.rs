@@ -45,6 +45,8 @@ use requests::{Next, Request, Requests, Stage};
 mod handover;
 mod requests;
 
+pub use handover::{command_fields, parse_command};
+
 /// The delay before a refused flock is retried, to let another host's release reach the leader.
 pub const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
 

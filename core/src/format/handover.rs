@@ -95,12 +95,12 @@ tags! {
     Retained = 23,
     /// The first and the last of a range of retained files that had no blocks, and the epoch.
     RetainedEmpty = 24,
-    /// An open file of the kernel: its handle, inode, user, whether it has locked, its state, and
-    /// the core's handle.
+    /// An open file of the kernel: its handle, inode, user, whether it has locked, its state
+    /// (open, detached, lost, or lost with a lock), the core's handle, and whether fsync fails.
     OpenFile = 64,
-    /// A file lock request that awaits its reply: its id, its thread, and its signal.
+    /// A file lock request that awaits its reply: its id, its thread, and whether that has a signal.
     LockCall = 65,
-    /// The longest TTL of any reply.
+    /// The longest TTL of any reply, and when the last expires.
     LongestTtl = 66,
     /// A cached directory entry: the directory, its expiry, and the name as [bytes](byte_fields).
     Entry = 67,
@@ -112,11 +112,17 @@ tags! {
     Pages = 70,
     /// An open file that may have pages: its inode, its handle, and its access.
     PageUser = 71,
-    /// A reply that its thread may not have applied: the thread, the deadline, its inode, whether
-    /// it has an entry, and the first inode of one of its locks. Each lock has a record.
+    /// A reply that its thread may not have applied: the thread, the deadline, its inode or 0, the
+    /// first inode of one of its locks, and whether that covers its entry. Each lock has a record.
     Unapplied = 72,
     /// A handle and a thread whose write has failed.
     FailedWrite = 73,
+    /// The epoch of the kernel's handles, and the last serial number. It precedes the open files.
+    KernelHandles = 74,
+    /// Lost changes that no fsync has reported: the first of 64 inodes, and a bit for each.
+    Unreported = 75,
+    /// A file lock request that is repeated after an eviction: the lock, the command, and its id.
+    RepeatableLock = 76,
 }
 
 /// The receiver of exported records.

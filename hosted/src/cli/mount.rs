@@ -2,6 +2,8 @@
 
 use super::log_options::LogOptions;
 use crate::admin::remount::remount;
+use crate::daemon::mount::follow::follow;
+use crate::daemon::mount::lineage::{self, Lineage};
 use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
 use crate::failure::Failure;
@@ -41,7 +43,8 @@ Mount options:
                          process that has lost a lock, and its children, can change nothing
   rejoin=strict          The same, but no process can change anything until then
   rejoin=always          The same, but only those files fail
-  rejoin=never           After an eviction, fail every request with EIO
+  rejoin=never           After an eviction, fail every request with EIO. After a crash, start no
+                         new process
   sync_timeout=SECONDS   Time limit for sync, syncfs and umount(2). Default: 30
   fuseblk, nofuseblk     Fail without a loop device, or use none. Default: use one if possible
   nojournal              Make each fsync wait for the server instead of writing to a journal
@@ -72,7 +75,8 @@ Mount options:
 /// them. The mount logs a warning if the kernel does not. Other mounts have the type fuse.outrider.
 ///
 /// A second process, the watchdog, kills the client if it stays paused (by SIGSTOP or a debugger)
-/// for so long that its locks could be granted to other clients.
+/// for so long that its locks could be granted to other clients. If the client dies, the watchdog
+/// starts another under the same mount, with the effects of a rejoin.
 ///
 /// With -o snapshot, the device holds a copy of a volume from a snapshot or a backup. It is read
 /// without a server and never written. If a server uses the device, the mount is refused, or fails
@@ -87,7 +91,8 @@ pub(crate) struct Options {
     /// Mount options, separated by commas; --help lists them.
     #[arg(short = 'o', value_name = "OPTS")]
     options: Vec<String>,
-    /// Stay in the foreground, for use as a service. Replaces a mount whose process has died.
+    /// Stay in the foreground, for use as a service. Replaces a dead mount, and stands in for a
+    /// process that the watchdog has restarted.
     #[arg(short)]
     foreground: bool,
     /// Mount in this mount namespace: a pid, or a file such as /proc/PID/ns/mnt.
@@ -104,6 +109,9 @@ pub(crate) struct Options {
     /// Be the background process: report readiness on standard output, then detach.
     #[arg(long, hide = true)]
     background: bool,
+    /// Take over a mounted file system from the state on standard input.
+    #[arg(long, hide = true)]
+    resume: bool,
     /// Block device (path, LABEL=... or UUID=...) or file.
     pub(super) device: PathBuf,
     /// Mount point.
@@ -112,6 +120,9 @@ pub(crate) struct Options {
 
 /// Mounts the volume, and returns the exit code.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    if options.resume {
+        return resume(options).map(|()| 0).map_err(lineage::fall_back);
+    }
     let Options { device, dir, .. } = options;
     let list = options.options.join(",");
     let parsed = MountOptions::parse(&list, options.sloppy);
@@ -124,6 +135,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         log::apply(directives);
     }
     let is_daemon = options.foreground || options.background;
+    let lineage = is_daemon.then(|| Lineage::first(options.namespace.is_some())).transpose()?;
     if let Some(namespace) = &options.namespace {
         // The daemon starts here, where this program's file can be found, and enters by itself.
         if !(is_daemon || options.fake || parsed.remount) {
@@ -142,9 +154,19 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         true => DeviceReader::volume_or_spare,
     };
     let volume = open(&DeviceReader::open(device)?)?;
+    let arguments =
+        successor_arguments(options).map_err(|it| system_error(dir, "mount at", &it))?;
     // A service manager restarts the process without unmounting first.
-    if options.foreground && !options.fake && fuse::remove_dead_mount(dir, &mount::source(device)) {
-        log::warn(&format!("replacing the dead mount at {}", dir.display()));
+    if options.foreground && !options.fake {
+        if follow(device, dir, &arguments)? {
+            return Ok(0);
+        }
+        // This waits for a restart that is in progress.
+        if fuse::remove_dead_mount(dir, &mount::source(device)) {
+            log::warn(&format!("replacing the dead mount at {}", dir.display()));
+        } else if follow(device, dir, &arguments)? {
+            return Ok(0);
+        }
     }
     fuse::mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
     // `mount -a` does not recognize the fstab line of such a mount, and repeats it.
@@ -162,12 +184,45 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.fake {
         return Ok(0);
     }
-    if !is_daemon {
+    let Some(mut lineage) = lineage else {
         return background::spawn(&daemon_arguments(options));
-    }
+    };
+    lineage.set_arguments(arguments);
     let background = options.background;
     let (volume, overlay) = (&volume, None);
-    mount::run(&Config { device, dir, options: &parsed, volume, overlay, background }).map(|()| 0)
+    let config = Config { device, dir, options: &parsed, volume, overlay, background };
+    mount::run(&config, lineage).map(|()| 0)
+}
+
+/// Runs as the successor of a mount's process. Its mount point is not examined: that could wait for
+/// this process. Its log filter is in the environment.
+fn resume(options: &Options) -> Result<(), Failure> {
+    let Options { device, dir, background, .. } = options;
+    let lineage = Lineage::inherit()?;
+    if *background && !lineage.is_trial() {
+        log::to_system_log();
+    }
+    let parsed = MountOptions::parse(&options.options.join(","), options.sloppy);
+    let parsed = parsed.map_err(|error| Failure::new(error.to_string()))?;
+    let volume = DeviceReader::open(device)?.volume_to_use()?;
+    let (volume, overlay, background) = (&volume, None, *background);
+    let config = Config { device, dir, options: &parsed, volume, overlay, background };
+    if lineage.is_trial() {
+        lineage::run_trial(&config, lineage)
+    } else {
+        mount::run(&config, lineage)
+    }
+}
+
+/// The command line of a successor. Later releases accept it too.
+fn successor_arguments(options: &Options) -> std::io::Result<Vec<OsString>> {
+    let mode = if options.background { "--background" } else { "-f" };
+    let mut arguments: Vec<OsString> = vec!["mount".into(), "--resume".into(), mode.into()];
+    arguments.extend(options.options.iter().flat_map(|list| ["-o".into(), list.into()]));
+    arguments.extend(options.sloppy.then(|| "--sloppy".into()));
+    let (device, dir) = (std::path::absolute(&options.device)?, std::path::absolute(&options.dir)?);
+    arguments.extend(["--".into(), device.into(), dir.into()]);
+    Ok(arguments)
 }
 
 /// Whether the topmost mount at `dir` is this directory of the volume on `device`.

@@ -78,7 +78,8 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let _held = hold(device, &target.volume)?;
     let overlay = Arc::new(plan(options, &mut target)?);
     let (volume, overlay, background) = (&target.volume, Some(&overlay), options.background);
-    mount::run(&Config { device, dir, options: &parsed, volume, overlay, background }).map(|()| 0)
+    let config = Config { device, dir, options: &parsed, volume, overlay, background };
+    mount::run(&config, mount::lineage::Lineage::first(false)?).map(|()| 0)
 }
 
 /// Plans the repair, prints its report, and returns the blocks that it would write.

@@ -36,11 +36,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     priority::raise();
     let grace = Duration::from_millis(options.grace_ms);
     let reports = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
-    let name = reports
-        .and_then(|reports| monitor(options.pid, grace, reports))
-        .map_err(|error| Failure::new(format!("cannot watch process {}: {error}", options.pid)))?;
-    if let (Some(name), Some(device)) = (name, &options.device) {
-        report_exit(device, name, Duration::from_millis(options.cache_expiry_ms));
-    }
-    Ok(())
+    let report = |name| {
+        if let Some(device) = &options.device {
+            report_exit(device, name, Duration::from_millis(options.cache_expiry_ms));
+        }
+    };
+    reports
+        .and_then(|reports| monitor(options.pid, grace, reports, report))
+        .map_err(|error| Failure::new(format!("cannot watch process {}: {error}", options.pid)))
 }

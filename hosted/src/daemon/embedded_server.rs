@@ -17,6 +17,7 @@
 //!
 //! * The server is a separate process. If it is killed, for example by its watchdog when it is
 //!   starved of CPU time, the mount and its unsynced changes survive.
+//! * A reload of the mount leaves the server running, with the program that it has.
 //! * However the mount ends, the server sees the end of its standard input, and exits.
 //! * A server that exits by itself is restarted, with exponential backoff. If the first one exits
 //!   before it has joined the quorum, the mount fails.
@@ -25,10 +26,14 @@ use outrider_core::format::quorum::Slot;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::{locked, unpoisoned};
 use outrider_hosted::sys::log::{pass_filter_to, warn};
-use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::process::CommandExt;
+use outrider_hosted::sys::parcel::Parcel;
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitOptions, waitpid};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
@@ -72,10 +77,17 @@ pub(crate) enum ServerState {
     Exited,
 }
 
+/// A server's process, which is a child of this one.
+struct Child {
+    pid: Pid,
+    stdout: PipeReader,
+}
+
 struct State {
     server: ServerState,
     /// Open until the server is released.
-    stdin: Option<ChildStdin>,
+    stdin: Option<PipeWriter>,
+    child: Arc<Child>,
     /// The mount has left or has failed, so the server is not restarted.
     released: bool,
 }
@@ -101,7 +113,7 @@ impl Shared {
     }
 
     /// Starts a new server after the delay. Returns `None` once the server is released.
-    fn restart(&self, delay: Duration) -> Option<(Child, ChildStdout)> {
+    fn restart(&self, delay: Duration) -> Option<Arc<Child>> {
         let slot = self.settings.slot;
         let mut state = locked(&self.state);
         state.stdin = None;
@@ -113,9 +125,9 @@ impl Shared {
                 break;
             }
             match spawn(&self.device, &self.settings) {
-                Ok((child, stdin, stdout)) => {
-                    state.stdin = Some(stdin);
-                    return Some((child, stdout));
+                Ok((child, stdin)) => {
+                    (state.stdin, state.child) = (Some(stdin), Arc::new(child));
+                    return Some(Arc::clone(&state.child));
                 }
                 Err(error) => warn(&format!("slot {slot}: cannot restart the server: {error}")),
             }
@@ -137,13 +149,52 @@ impl EmbeddedServer {
         waker: Waker,
     ) -> io::Result<EmbeddedServer> {
         let device = std::path::absolute(device)?;
-        let (child, stdin, stdout) = spawn(&device, &settings)?;
-        let state = State { server: ServerState::Starting, stdin: Some(stdin), released: false };
+        let started = spawn(&device, &settings)?;
+        EmbeddedServer::supervise(device, settings, waker, started, ServerState::Starting)
+    }
+
+    /// Takes over the server in a predecessor's parcel, or starts one. It counts as ready, so it is
+    /// restarted after any failure.
+    pub(crate) fn inherit(
+        device: &Path,
+        settings: Settings,
+        waker: Waker,
+        parcel: &mut Parcel,
+    ) -> io::Result<EmbeddedServer> {
+        let pid = parcel.number("server").ok().and_then(Pid::from_raw);
+        let running = match pid.zip(parcel.take("server_output")).zip(parcel.take("server_input")) {
+            Some(((pid, stdout), stdin)) => (Child { pid, stdout: stdout.into() }, stdin.into()),
+            None => spawn(device, &settings)?,
+        };
+        EmbeddedServer::supervise(device.to_owned(), settings, waker, running, ServerState::Ready)
+    }
+
+    /// Adds the server to the parcel of a reload. It is not restarted until the guard is dropped.
+    pub(crate) fn pack<'s>(&'s self, parcel: &mut Parcel) -> io::Result<impl Sized + use<'s>> {
+        let state = locked(&self.shared.state);
+        if let Some(stdin) = &state.stdin {
+            parcel.values["server"] = state.child.pid.as_raw_pid().into();
+            parcel.add("server_input", stdin)?;
+            parcel.add("server_output", &state.child.stdout)?;
+        }
+        Ok(state)
+    }
+
+    fn supervise(
+        device: PathBuf,
+        settings: Settings,
+        waker: Waker,
+        (child, stdin): (Child, PipeWriter),
+        server: ServerState,
+    ) -> io::Result<EmbeddedServer> {
+        let child = Arc::new(child);
+        let state =
+            State { server, stdin: Some(stdin), child: Arc::clone(&child), released: false };
         let (state, on_release) = (Mutex::new(state), Condvar::new());
         let shared = Arc::new(Shared { device, settings, state, on_release, waker });
         let thread = std::thread::Builder::new().name("supervisor".to_owned());
         let supervised = Arc::clone(&shared);
-        thread.spawn(move || supervise(&supervised, child, stdout))?;
+        thread.spawn(move || supervise(&supervised, child))?;
         Ok(EmbeddedServer { shared })
     }
 
@@ -174,7 +225,7 @@ impl Drop for EmbeddedServer {
     }
 }
 
-fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, ChildStdin, ChildStdout)> {
+fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, PipeWriter)> {
     let Settings { slot, watchdog, system_log, fence, courtesy_ms } = settings;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("outrider").args(["server", "--attached"]);
@@ -197,15 +248,17 @@ fn spawn(device: &Path, settings: &Settings) -> io::Result<(Child, ChildStdin, C
     let mut child = command.process_group(0).spawn()?;
     let stdin = child.stdin.take().expect("standard input is piped");
     let stdout = child.stdout.take().expect("standard output is piped");
-    Ok((child, stdin, stdout))
+    let child = Child { pid: Pid::from_child(&child), stdout: OwnedFd::from(stdout).into() };
+    Ok((child, OwnedFd::from(stdin).into()))
 }
 
 /// Reads each server's output and restarts it, until it is released and has exited.
-fn supervise(shared: &Shared, mut child: Child, mut stdout: ChildStdout) {
+fn supervise(shared: &Shared, mut child: Arc<Child>) {
     let mut delay = RESTART_DELAY_MIN;
     loop {
-        let was_ready = read_output(shared, stdout);
-        let status = child.wait();
+        let was_ready = read_output(shared, &child.stdout);
+        let status = retry_on_intr(|| waitpid(Some(child.pid), WaitOptions::empty()));
+        let status = status.ok().flatten().map(|(_, status)| ExitStatus::from_raw(status.as_raw()));
         match shared.server_state() {
             ServerState::Starting => {
                 let status = status.map_or("unknown".to_owned(), |status| status.to_string());
@@ -217,14 +270,14 @@ fn supervise(shared: &Shared, mut child: Child, mut stdout: ChildStdout) {
         }
         delay = if was_ready { RESTART_DELAY_MIN } else { (delay * 2).min(RESTART_DELAY_MAX) };
         match shared.restart(delay) {
-            Some(next) => (child, stdout) = next,
+            Some(next) => child = next,
             None => return shared.set_server_state(ServerState::Exited),
         }
     }
 }
 
 /// Reads until the server closes its standard output. Returns whether it joined the quorum.
-fn read_output(shared: &Shared, stdout: ChildStdout) -> bool {
+fn read_output(shared: &Shared, stdout: &PipeReader) -> bool {
     let mut was_ready = false;
     for line in BufReader::new(stdout).lines().map_while(Result::ok) {
         if line == READY {

@@ -10,6 +10,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// The name of the memfd. Other versions of `outrider umount` search for it.
 const NAME: &str = "outrider-last-word";
@@ -20,6 +21,18 @@ pub(crate) const LEFT: &str = "left";
 /// The exit report of this process or of another one.
 #[derive(Debug)]
 pub(crate) struct ExitReport(File);
+
+impl From<OwnedFd> for ExitReport {
+    fn from(inherited: OwnedFd) -> ExitReport {
+        ExitReport(inherited.into())
+    }
+}
+
+impl AsFd for ExitReport {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
 
 impl ExitReport {
     /// Creates this process's report, which is empty.

@@ -19,14 +19,20 @@
 //!   signal. A client with nothing to lose waits only a bounded time for the answer to its
 //!   farewell: it was evicted or refused, or it has no server and nothing to commit.
 //! * After an eviction the main thread replaces the core ([`rejoin`]), while it serves.
+//! * After a [`reload`] or a crash, the process takes over a mounted file system ([`lineage`]).
+//!   It serves at once, and its requests wait for a server like any others.
 //! * A snapshot mount uses no server, no watchdog and no network.
 //! * If changes were lost, the exit report records that, and `outrider umount` shows it.
 
 pub(crate) mod background;
 mod driver;
+pub(crate) mod follow;
+pub(crate) mod lineage;
 mod messages;
 mod phases;
+mod program;
 mod rejoin;
+mod reload;
 mod setup;
 mod status;
 mod watchdog_feed;
@@ -39,21 +45,26 @@ use super::syncfs::SyncQueue;
 use crate::admin::metrics::MountMetrics;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use crate::volume::exclusive::acquire::hold;
+use crate::volume::exclusive::acquire::{Held, hold};
 use crate::volume::reservation::start_keeper;
 use driver::MountDriver;
+use lineage::{Lineage, Purpose};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::Duty;
+use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::{Client, Dispatcher, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log::{control, warn};
 use outrider_hosted::sys::priority;
+use outrider_hosted::sys::reload_channel::Listener;
 use outrider_hosted::sys::signals::Signals;
+use reload::Reloader;
 use status::Shared;
 use std::io;
 use std::os::fd::AsFd;
@@ -97,7 +108,7 @@ pub(crate) fn source(device: &Path) -> String {
 }
 
 /// Mounts the volume, and serves it until it is unmounted and the client has left.
-pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
+pub(crate) fn run(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failure> {
     let Config { device, options, .. } = *config;
     let failed = |error| system_error(device, "mount", &error);
     if config.background {
@@ -108,27 +119,36 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     priority::exempt_from_oom_killer();
     share_heap();
     let metrics = options.metrics.map(MetricsExporter::listen).transpose()?;
-    let _exclusive = hold(device, config.volume)?;
+    let inherited = Held::unpack(&mut lineage.inherited).map_err(failed)?;
+    let held = inherited.map_or_else(|| hold(device, config.volume), Ok)?;
     let mut signals = Signals::catch().map_err(failed)?;
-    if config.background {
+    if config.background && !lineage.is_successor() {
         signals.watch_reader(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
     }
     // Resolved now: once the volume is mounted there, a lookup could block on this process.
-    let at = config.dir.canonicalize().map_err(failed)?;
+    let inherited = lineage.inherited.string("mount_point");
+    let at = inherited.map(Into::into).or_else(|_| config.dir.canonicalize()).map_err(failed)?;
     let node_waker = Waker::new().map_err(failed)?;
     let role = control::Role::Mount(at.display().to_string());
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
-    let mut exit_report = ExitReport::new().map_err(failed)?;
+    let inherited = lineage.take("exit_report").map(ExitReport::from);
+    let mut exit_report = inherited.map_or_else(ExitReport::new, Ok).map_err(failed)?;
+    let mut listener = Listener::new(lineage.take("reload_channel")).map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
-    let (mut pump, data) = priority::with_raised(|| setup::build_node(config, &node_waker))?;
-    let watchdog = WatchdogFeed::start(config)?;
-    let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals);
+    let build = || setup::build_node(config, &node_waker, lineage.nonce());
+    let (mut pump, data) = priority::with_raised(build)?;
+    lineage.import(config, pump.node_mut())?;
+    let watchdog = WatchdogFeed::start(config, &shared)?;
+    lineage.commit().map_err(failed)?;
+    let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals, &mut lineage);
     let server = options.quorum_slot.map(start).transpose()?;
     let (sync_sender, syncs) = channel();
     let (main_waker, timeout) = (shared.main_waker.clone(), options.sync_timeout);
     let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
-    let syncs = SyncQueue::new(syncs, timeout);
+    let mut syncs = SyncQueue::new(syncs, timeout);
+    let has_loss = lineage.purpose == Purpose::Restart || lineage.inherited.flag("sync_fails");
+    syncs.inherit(pump.node_mut(), has_loss);
     let mut driver =
         MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
     if !options.snapshot {
@@ -141,28 +161,43 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
         priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;
     let node = runner.handle();
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
-    keep_resident();
-    let _ = requests_slot.set(Arc::clone(&requests));
+    // A successor's node has output at once, for which the connection must be there.
+    let connect = || drop(requests_slot.set(Arc::clone(&requests)));
+    if !lineage.is_successor() {
+        keep_resident();
+        connect();
+    }
     if let Some(metrics) = metrics {
         serve_metrics(metrics, device, &requests).map_err(failed)?;
     }
 
-    let served = phases::join(config, &shared, &mut signals)
-        .and_then(|()| setup::mount_fuse(config, &requests, &handler))
-        .and_then(|mount| {
-            let _ = shared.connection.set(mount.connection());
-            node.wake();
-            if !options.read_only && !mount.receives_syncfs() {
-                node.with(|node, _| node.sync_when_idle());
-                warn(&messages::without_syncfs(&at, &mount));
-            }
-            if !options.snapshot {
-                start_detection().map_err(failed)?;
-            }
-            phases::serve(config, mount, &at, &node, &shared, &mut signals, &mut exit_report)
-                .map_err(failed)
-        });
+    let mut serve = || {
+        if !lineage.is_successor() {
+            phases::join(config, &shared, &mut signals)?;
+        }
+        let state = std::mem::take(&mut lineage.state);
+        let inherited = lineage.is_successor().then_some(&mut lineage.inherited);
+        let mount =
+            setup::mount_fuse(config, &requests, &handler, inherited, (&state, &lineage.mirror))?;
+        drop(state);
+        connect();
+        take_charge(config, &mut lineage, &mount, &requests, &shared).map_err(failed)?;
+        let (lineage, server, held, listener) = (&lineage, server.as_ref(), &held, &mut listener);
+        let mut parts = Reloader {
+            config,
+            lineage,
+            requests: &requests,
+            shared: &shared,
+            held,
+            server,
+            listener,
+        };
+        parts.start().map_err(failed)?;
+        phases::serve(&parts, mount, &at, &shared, &mut signals, &mut exit_report).map_err(failed)
+    };
+    let served = serve();
 
+    shared.begin_stop();
     *handler.marker() = None;
     node.with(|node, now| node.leave(now));
     let left = phases::leave(device, &shared, &mut signals);
@@ -179,6 +214,40 @@ pub(crate) fn run(config: &Config<'_>) -> Result<(), Failure> {
     served.and(left)
 }
 
+/// Does what remains once requests are read: prepares the watchdog, and adapts to the kernel.
+fn take_charge(
+    config: &Config<'_>,
+    lineage: &mut Lineage,
+    mount: &Mount,
+    requests: &Requests,
+    shared: &Shared,
+) -> io::Result<()> {
+    let (options, node) = (config.options, requests.core());
+    let receives_syncfs = lineage.inherited.flag("receives_syncfs");
+    let _ = shared.connection.set(mount.connection());
+    node.wake();
+    if lineage.purpose == Purpose::Restart {
+        requests.drop_inherited_pages();
+    }
+    let probes = || !lineage.is_successor() && mount.receives_syncfs();
+    if !options.read_only && !receives_syncfs && !probes() {
+        node.with(|node, _| node.sync_when_idle());
+        if !lineage.is_successor() {
+            warn(&messages::without_syncfs(mount.path(), mount));
+        }
+    }
+    let mut restart = lineage.restart_parcel(config)?.filter(|_| mount.is_restartable());
+    restart.iter_mut().try_for_each(|parcel| mount.pack(parcel))?;
+    lineage.end_previous_children();
+    *locked(&shared.restart) = restart;
+    node.wake();
+    lineage.inherited.close_files();
+    if lineage.is_successor() {
+        keep_resident();
+    }
+    if options.snapshot { Ok(()) } else { start_detection() }
+}
+
 fn serve_metrics(
     metrics: MetricsExporter,
     device: &Path,
@@ -191,12 +260,14 @@ fn serve_metrics(
     })
 }
 
-/// Starts the embedded server, and waits until it has joined the quorum.
+/// Starts the embedded server, and waits until it has joined the quorum. A successor takes it over,
+/// and does not wait.
 fn start_server(
     config: &Config<'_>,
     slot: Slot,
     waker: &Waker,
     signals: &mut Signals,
+    lineage: &mut Lineage,
 ) -> Result<EmbeddedServer, Failure> {
     let Config { device, options, .. } = *config;
     let settings = Settings {
@@ -206,7 +277,10 @@ fn start_server(
         fence: options.fence.clone(),
         courtesy_ms: options.courtesy_ms,
     };
-    let server = EmbeddedServer::start(device, settings, waker.clone());
+    let server = match lineage.is_successor() {
+        true => EmbeddedServer::inherit(device, settings, waker.clone(), &mut lineage.inherited),
+        false => EmbeddedServer::start(device, settings, waker.clone()),
+    };
     let server = server.map_err(|error| system_error(device, "start a server of", &error))?;
     loop {
         match server.state() {

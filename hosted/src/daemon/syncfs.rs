@@ -8,8 +8,8 @@
 //! * A request succeeds only if every change that was acknowledged before it is durable.
 //! * A request fails with EIO after the timeout. It fails at once if it would have to wait and the
 //!   mount has already been without a lease for that long. The changes are kept either way.
-//! * After a device flush has failed, or an eviction has lost changes, the next request to complete
-//!   fails with EIO.
+//! * After a device flush has failed, or an eviction or a crash has lost changes, the next request
+//!   to complete fails with EIO.
 
 use outrider_core::client::mount::Mount;
 use outrider_hal::Instant;
@@ -42,11 +42,26 @@ pub(crate) struct SyncQueue {
     logged: bool,
 }
 
+fn losses(node: &Mount<'static>) -> u64 {
+    let counters = node.counters();
+    counters.flushes_failed + counters.items_lost
+}
+
 impl SyncQueue {
     pub(crate) fn new(incoming: Receiver<PendingReply>, timeout: Duration) -> SyncQueue {
         let (waiting, done) = (Vec::new(), Vec::new());
         let (timed_out, logged) = (false, false);
         SyncQueue { incoming, timeout, waiting, done, losses: 0, timed_out, logged }
+    }
+
+    /// Takes over from an earlier process, which has or has not left a loss to report.
+    pub(crate) fn inherit(&mut self, node: &Mount<'static>, has_loss: bool) {
+        self.losses = if has_loss { u64::MAX } else { losses(node) };
+    }
+
+    /// Whether the next request fails because of a loss.
+    pub(crate) fn has_loss(&self, node: &Mount<'static>) -> bool {
+        self.losses != losses(node)
     }
 
     /// Starts new syncs and collects finished ones. `outage` is when the mount lost its lease.
@@ -70,8 +85,7 @@ impl SyncQueue {
             let since = outage.map_or(waiting.since, |outage| outage.min(waiting.since));
             let is_durable = match node.poll_sync(waiting.ticket) {
                 Some(result) => {
-                    let counters = node.counters();
-                    self.losses = counters.flushes_failed + counters.items_lost;
+                    self.losses = losses(node);
                     self.timed_out = false;
                     result.is_ok() && self.losses == reported
                 }

@@ -1,4 +1,4 @@
-//! Shutdown of a dead mount's FUSE connection by another process.
+//! A dead mount's FUSE connection in another process, which shuts it down or keeps it for a restart.
 //!
 //! When a connection is closed, Linux fails the calls in flight with ECONNABORTED, which programs
 //! expect only from sockets, and later calls with ENOTCONN. This module fails all with ENOTCONN.
@@ -12,7 +12,8 @@
 
 use super::buffer::BUFFER_BYTES;
 use super::mounting::{NamespacePin, open_abort_file};
-use super::wire::{InHeader, OutHeader, notify};
+use super::wire::{InHeader, OutHeader, notify, opcode};
+use crate::sys::parcel::Parcel;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{OwnedFd, RawFd};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -55,9 +56,38 @@ impl SpareConnection {
         SpareConnection { device, abort, _pin }
     }
 
+    /// Takes the handles from a parcel that [`Mount::pack`](super::Mount::pack) has filled.
+    pub fn unpack(parcel: &Parcel) -> std::io::Result<SpareConnection> {
+        let (device, abort) = (parcel.file("fuse")?, parcel.file("abort").ok().map(File::from));
+        Ok(SpareConnection { device: Some(device), abort, _pin: NamespacePin::new().ok() })
+    }
+
+    /// Whether the file system is gone, or the connection was aborted.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.device.as_ref().is_none_or(has_ended)
+    }
+
+    /// Requeues the requests that a dead process had read. Returns false before Linux 6.9.
+    pub fn resend(&self) -> bool {
+        self.device.as_ref().is_some_and(|device| send(device, 0, notify::RESEND))
+    }
+
+    /// Fails the requests for which a dying process may be waiting, and keeps the connection.
+    pub fn unblock(&self) {
+        let error = |code| match code {
+            // The kernel would not repeat these. The next resend brings them back.
+            opcode::RELEASE | opcode::RELEASEDIR | opcode::DESTROY => None,
+            // Any other error would unmount what is mounted on the name.
+            opcode::LOOKUP => Some(Errno::INTR),
+            _ => Some(Errno::IO),
+        };
+        self.device.iter().for_each(|device| refuse_all(device, error));
+    }
+
     /// Fails all requests to a dead or dying mount, and aborts the connection.
     pub fn shut_down(&self) {
-        self.device.iter().for_each(refuse_all);
+        self.device.iter().for_each(|device| refuse_all(device, |_| Some(Errno::NOTCONN)));
         if let Some(abort) = &self.abort {
             // The connection may have ended already.
             let _ = write(abort, b"1");
@@ -71,25 +101,30 @@ fn has_ended(connection: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(connection, PollFlags::empty())], Some(&at_once)) == Ok(1)
 }
 
-fn refuse_all(connection: &OwnedFd) {
-    let send = |unique, error| {
-        let header = OutHeader { len: size_of::<OutHeader>() as u32, error, unique };
-        // Some requests take no reply, and the abort fails any that is missed here.
-        let _ = write(connection, header.as_bytes());
-    };
+/// Writes a message without a body. Returns whether the kernel has accepted it.
+fn send(connection: &OwnedFd, unique: u64, error: i32) -> bool {
+    let header = OutHeader { len: size_of::<OutHeader>() as u32, error, unique };
+    write(connection, header.as_bytes()).is_ok()
+}
+
+/// Answers requests with the error for their opcode, until none arrives or the time is up.
+fn refuse_all(connection: &OwnedFd, error: impl Fn(u32) -> Option<Errno>) {
     if fcntl_setfl(connection, OFlags::NONBLOCK).is_err() {
         return;
     }
     // From Linux 6.9, this requeues the requests that the dead process had read.
-    send(0, notify::RESEND);
+    send(connection, 0, notify::RESEND);
     let (began, mut message) = (Instant::now(), vec![0; 2 * BUFFER_BYTES]);
     let has_request =
         || poll(&mut [PollFd::new(connection, PollFlags::IN)], Some(&IDLE_TIMEOUT)) == Ok(1);
     while began.elapsed() < DRAIN_TIMEOUT && has_request() {
         match read(connection, &mut message) {
             Ok(len) => {
-                if let Ok((header, _)) = InHeader::read_from_prefix(&message[..len]) {
-                    send(header.unique, -Errno::NOTCONN.raw_os_error());
+                if let Ok((header, _)) = InHeader::read_from_prefix(&message[..len])
+                    && let Some(error) = error(header.opcode)
+                {
+                    // This fails for the requests that take no reply.
+                    send(connection, header.unique, -error.raw_os_error());
                 }
             }
             Err(Errno::NOENT | Errno::INTR | Errno::AGAIN) => {}

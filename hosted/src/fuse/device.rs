@@ -20,6 +20,7 @@ use super::reader_token::ReaderToken;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
 use crate::sync::locked;
+use gate::Gate;
 use negotiate::{LOCKS, WANTED, negotiate_init};
 use outrider_core::client::op::{OpError, Reply, ReplyTtl, RequestId};
 use outrider_core::lock::client::kernel_cache::BRIEF;
@@ -35,6 +36,9 @@ use std::thread::JoinHandle;
 use superblock::Superblock;
 use zerocopy::IntoBytes;
 
+mod clone;
+mod gate;
+mod handover;
 mod negotiate;
 mod reader;
 mod superblock;
@@ -43,6 +47,8 @@ pub use superblock::{PendingReply, SuperblockHandler};
 
 /// Number of reader threads. One reads at a time.
 const READERS: usize = 4;
+/// The environment variable that makes a debug build ignore [`init::HAS_RESEND`].
+const NO_RESEND: &str = "OUTRIDER_TEST_NO_RESEND";
 
 /// `/dev/fuse`, and the requests in flight.
 #[derive(Debug)]
@@ -58,6 +64,7 @@ pub(super) struct Device {
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
     writes_back_copies: AtomicBool,
     token: ReaderToken,
+    gate: Gate,
     /// A program has requested an fcntl(2) lock, which any close by its process releases. Until
     /// then, closing a read-only descriptor needs no FLUSH.
     has_locked: AtomicBool,
@@ -135,6 +142,7 @@ impl Replies {
         op_buffer: &[u8],
         ttl: &ReplyTtl,
     ) -> Delivery {
+        let _busy = self.0.gate.busy();
         let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
         let mut body = Vec::new();
         match result {
@@ -184,6 +192,7 @@ impl Replies {
 
     /// Replies to a read. Fewer bytes than requested mean EOF.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
+        let _busy = self.0.gate.busy();
         if self.0.in_flight().remove(&id.0).is_none() {
             return Delivery::Gone;
         }
@@ -224,10 +233,10 @@ impl Replies {
 pub struct Mount {
     pub(super) device: Arc<Device>,
     point: MountPoint,
-    /// The kernel allows shared mappings of its files.
-    maps_shared: bool,
-    /// The kernel forwards file lock requests.
-    has_locks: bool,
+    /// The negotiated flags.
+    flags: u64,
+    /// The connection's first open file, if requests are read from [another](clone).
+    anchor: Option<OwnedFd>,
     readers: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -251,24 +260,9 @@ impl Mount {
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
-        let token = ReaderToken::new(READERS)?;
         let relatime = Relatime::new(options)?;
         let (fd, point) = mounting::attach(at, options)?;
-        let device = Arc::new(Device {
-            fd,
-            in_flight: Mutex::default(),
-            can_expire: AtomicBool::new(false),
-            caching: options.caching,
-            caches_mutable_files: options.caches_mutable_files,
-            aborted: AtomicBool::new(false),
-            writes_back_copies: AtomicBool::new(false),
-            token,
-            has_locked: AtomicBool::new(false),
-            relatime: relatime.map(|relatime| relatime.with_device(point.device())),
-            superblock: Superblock::default(),
-        });
-        let (maps_shared, has_locks, readers) = (false, false, Mutex::default());
-        let mut mount = Mount { device, point, maps_shared, has_locks, readers };
+        let mut mount = Mount::assemble(fd, point, options, relatime)?;
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
@@ -283,15 +277,57 @@ impl Mount {
             // A failure only makes reads slower.
             let _ = mount.point.set_readahead(BUFFER_BYTES);
         }
-        mount.maps_shared = agreed & init::DIRECT_IO_ALLOW_MMAP != 0;
-        let has_locks = agreed & LOCKS != 0;
-        mount.has_locks = has_locks;
-        mount.device.can_expire.store(agreed & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
-        let filesystem = filesystem(Replies(Arc::clone(&mount.device)));
+        // Tests run as on a kernel before Linux 6.9.
+        let hides_resend = cfg!(debug_assertions) && std::env::var_os(NO_RESEND).is_some();
+        let flags = if hides_resend { agreed & !init::HAS_RESEND } else { agreed };
+        mount.start(flags, options, filesystem).map(|()| mount)
+    }
+
+    /// A mount without readers. If that fails, it is unmounted.
+    fn assemble(
+        fd: OwnedFd,
+        point: MountPoint,
+        options: &Options,
+        relatime: Option<Relatime>,
+    ) -> io::Result<Mount> {
+        let token = ReaderToken::new(READERS).inspect_err(|_| {
+            let _ = point.abort().and(point.detach(Detach::Lazily));
+        })?;
+        let device = Arc::new(Device {
+            fd,
+            in_flight: Mutex::default(),
+            can_expire: AtomicBool::new(false),
+            caching: options.caching,
+            caches_mutable_files: options.caches_mutable_files,
+            aborted: AtomicBool::new(false),
+            writes_back_copies: AtomicBool::new(false),
+            token,
+            gate: Gate::default(),
+            has_locked: AtomicBool::new(false),
+            relatime: relatime.map(|relatime| relatime.with_device(point.device())),
+            superblock: Superblock::default(),
+        });
+        Ok(Mount { device, point, flags: 0, anchor: None, readers: Mutex::default() })
+    }
+
+    /// Builds the file system, and starts the readers. `flags` are the negotiated ones.
+    fn start<F: Filesystem>(
+        &mut self,
+        flags: u64,
+        options: &Options,
+        filesystem: impl FnOnce(Replies) -> Arc<F>,
+    ) -> io::Result<()> {
+        self.flags = flags;
+        if options.is_restartable {
+            self.prepare_for_crash();
+        }
+        let has_locks = self.has_locks();
+        self.device.can_expire.store(flags & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
+        let filesystem = filesystem(Replies(Arc::clone(&self.device)));
         let pool = Arc::new(Pool::default());
-        ioctl_fionbio(&mount.device.fd, true)?;
+        ioctl_fionbio(&self.device.fd, true)?;
         for index in 0..READERS {
-            let device = Arc::clone(&mount.device);
+            let device = Arc::clone(&self.device);
             let filesystem = Arc::clone(&filesystem);
             let reader = Reader {
                 device,
@@ -303,9 +339,9 @@ impl Mount {
             let thread = std::thread::Builder::new()
                 .name(format!("fuse-{index}"))
                 .spawn(move || reader.run())?;
-            mount.readers().push(thread);
+            self.readers().push(thread);
         }
-        Ok(mount)
+        Ok(())
     }
 
     fn readers(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
@@ -316,7 +352,7 @@ impl Mount {
     /// with ENODEV.
     #[must_use]
     pub fn maps_shared(&self) -> bool {
-        self.maps_shared
+        self.flags & init::DIRECT_IO_ALLOW_MMAP != 0
     }
 
     /// Whether the connection was aborted while the file system was mounted. The kernel then keeps
@@ -329,20 +365,27 @@ impl Mount {
     /// Whether flock(2) and fcntl(2) locks reach this mount instead of being local to the kernel.
     #[must_use]
     pub fn has_locks(&self) -> bool {
-        self.has_locks
+        self.flags & LOCKS != 0
     }
 
     /// Identifies the connection to a process that may have to [shut it
     /// down](super::SpareConnection::shut_down).
     #[must_use]
     pub fn connection(&self) -> Connection {
-        Connection { fd: self.device.fd.as_raw_fd(), number: self.point.number() }
+        let fd = self.anchor.as_ref().unwrap_or(&self.device.fd).as_raw_fd();
+        Connection { fd, number: self.point.number() }
     }
 
     /// A handle for replying to requests.
     #[must_use]
     pub fn replies(&self) -> Replies {
         Replies(Arc::clone(&self.device))
+    }
+
+    /// The mount point.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.point.path()
     }
 
     /// The mount's `major:minor`.

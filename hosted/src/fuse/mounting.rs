@@ -5,11 +5,12 @@
 //! * The only live mount that is ever unmounted is our own. It is identified by its device number,
 //!   because another can be mounted at or over the same path.
 //!
-//! After its process has died (even by SIGKILL), a mount fails every call with ENOTCONN.
+//! If its process dies and none takes over, a mount fails every call with ENOTCONN.
 //! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`remove_dead_mount`] remove it.
 
 use super::Caching;
 use crate::sys::mountinfo::mounts;
+use crate::sys::parcel::Parcel;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
@@ -81,6 +82,8 @@ pub struct Options {
     /// [`Caching::ReadThrough`] applies also to files that are neither immutable nor opened to be
     /// run.
     pub caches_mutable_files: bool,
+    /// Another process may take over the connection after a crash.
+    pub is_restartable: bool,
 }
 
 impl Default for Options {
@@ -102,6 +105,7 @@ impl Default for Options {
             idmap: false,
             caching: Caching::DropAndBypass,
             caches_mutable_files: false,
+            is_restartable: false,
         }
     }
 }
@@ -292,6 +296,27 @@ impl MountPoint {
     fn new(path: PathBuf, device: String, by_helper: bool) -> MountPoint {
         let (is_fuseblk, fallback_reason) = (false, None);
         MountPoint { path, device, by_helper, is_fuseblk, fallback_reason, abort: None, _pin: None }
+    }
+
+    pub(super) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
+        parcel.set_strings("mount_point", &[&self.path]);
+        parcel.set_strings("device_number", &[&self.device]);
+        parcel.values["by_helper"] = self.by_helper.into();
+        parcel.values["is_fuseblk"] = self.is_fuseblk.into();
+        self.abort.iter().try_for_each(|abort| parcel.add("abort", abort))
+    }
+
+    pub(super) fn unpack(parcel: &mut Parcel) -> io::Result<MountPoint> {
+        let (path, device) = (parcel.string("mount_point")?, parcel.string("device_number")?);
+        let device = device.to_string_lossy().into_owned();
+        let point = MountPoint::new(path.into(), device, parcel.flag("by_helper"));
+        let (is_fuseblk, abort) = (parcel.flag("is_fuseblk"), parcel.take("abort").map(File::from));
+        let _pin = is_fuseblk.then(NamespacePin::new).transpose()?;
+        Ok(MountPoint { is_fuseblk, abort, _pin, ..point })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(super) fn device(&self) -> &str {

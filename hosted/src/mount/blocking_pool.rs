@@ -27,6 +27,7 @@ struct Shared {
 struct Jobs {
     waiting: VecDeque<Job>,
     idle: usize,
+    running: usize,
     closed: bool,
 }
 
@@ -50,10 +51,21 @@ impl BlockingPool {
         }
     }
 
+    /// If there is no job, a guard that keeps any from being added.
+    pub(super) fn hold(&self) -> Option<impl Sized> {
+        Some(self.0.jobs()).filter(|jobs| jobs.running == 0 && jobs.waiting.is_empty())
+    }
+
     fn grow(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.0);
         let thread = std::thread::Builder::new().name(shared.name.to_owned());
-        thread.spawn(move || std::iter::from_fn(|| shared.next()).for_each(|job| job())).map(drop)
+        let run = move || {
+            while let Some(job) = shared.next() {
+                job();
+                shared.jobs().running -= 1;
+            }
+        };
+        thread.spawn(run).map(drop)
     }
 }
 
@@ -76,6 +88,6 @@ impl Shared {
             jobs = unpoisoned(self.changed.wait(jobs));
             jobs.idle -= 1;
         }
-        jobs.waiting.pop_front()
+        jobs.waiting.pop_front().inspect(|_| jobs.running += 1)
     }
 }

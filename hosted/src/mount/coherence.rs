@@ -20,18 +20,20 @@
 //!   that reads requests never calls it, and every task gets a thread of its own.
 //! * No mutex is held across a call into [`Kernel`] that can block.
 
+use super::mirror::Mirror;
 use crate::fuse::{Buffer, Caching, Notified};
 use crate::sync::locked;
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, Sink, Tag};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
 use records::EntryKey;
 use std::io;
 use std::ops::Range;
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 mod barrier;
@@ -144,6 +146,7 @@ pub struct Tracked {
     subject: Subject,
     role: Role,
     changed_dirs: [Option<Ino>; 2],
+    changed_file: Option<Ino>,
 }
 
 /// The result of a request, as the core gave it.
@@ -171,6 +174,7 @@ pub struct PagePolicy {
 pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
+    mirror: OnceLock<Mirror>,
 }
 
 impl Coherence {
@@ -191,7 +195,16 @@ impl Coherence {
         if let Role::WritesBack(ino) = role {
             locked(&self.pages).begin_write_back(id, ino);
         }
-        Tracked { thread, subject, role, changed_dirs: op.changed_dirs() }
+        let changed_file = match *op {
+            Op::Open { ino, how } => how.truncate.then_some(ino),
+            Op::Write { ino, .. }
+            | Op::Setattr { ino, .. }
+            | Op::Fallocate { ino, .. }
+            | Op::Setxattr { ino, .. }
+            | Op::Removexattr { ino, .. } => Some(ino),
+            _ => None,
+        };
+        Tracked { thread, subject, role, changed_dirs: op.changed_dirs(), changed_file }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
@@ -256,6 +269,10 @@ impl Coherence {
             (Role::WritesBack(_), _) => locked(&self.pages).end_write_back(id),
             (Role::None | Role::Opens(..), _) => {}
         }
+        if let Some(mirror) = self.mirror.get().filter(|_| outcome.result.is_ok()) {
+            let changed = tracked.changed_dirs.into_iter().chain([tracked.changed_file]);
+            changed.flatten().for_each(|ino| mirror.note_change(ino));
+        }
         if *outcome.result == Err(OpError::Stale) {
             // The retried call then sends a GETATTR before it locks the directory again, and the
             // core can hold that request until the invalidation is over. An error means that the
@@ -302,6 +319,30 @@ impl Coherence {
         self.metadata.outdate_replies(number);
         locked(&self.pages).forget_core(held);
         Work::InvalidateAll.into()
+    }
+
+    /// Exports the records. No request or task is in progress, and `now` is the kernel's time.
+    pub fn export(&self, now: Instant, sink: &mut Sink<'_>) {
+        self.metadata.export(now, sink);
+        locked(&self.pages).export(sink);
+    }
+
+    /// Imports one of those records. Returns whether the tag is one of them.
+    pub fn import(&self, tag: Tag, fields: &[u64]) -> Result<bool, ImportError> {
+        match tag {
+            Tag::LongestTtl | Tag::Entry | Tag::Attributes | Tag::Acls | Tag::Unapplied => {
+                self.metadata.import(tag, fields)?;
+            }
+            Tag::Pages | Tag::PageUser => locked(&self.pages).import(tag, fields)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Keeps the inodes with pages or changes in this mirror. Call it once, before any record.
+    pub fn set_mirror(&self, mirror: &Mirror) {
+        locked(&self.pages).set_mirror(mirror.clone());
+        let _ = self.mirror.set(mirror.clone());
     }
 
     /// Runs a task to its end, and passes what follows from it to `perform`.

@@ -55,12 +55,15 @@ use std::thread::JoinHandle;
 mod admission;
 mod cancel;
 mod errno;
+mod handover;
 mod invalidation;
 mod pending;
 mod reply;
 mod transfers;
 mod trim;
 mod virtual_xattrs;
+
+pub use handover::Busy;
 
 /// Number of I/O workers. Further transfers wait in their queue.
 const IO_WORKERS: usize = 8;

@@ -40,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 pub mod handles;
+mod handover;
 mod routing;
 
 /// The least time between two rejoins. It doubles with each, up to [`PAUSE_MAX`].

@@ -16,7 +16,7 @@ pub fn paused_time() -> Duration {
 }
 
 /// Advances [`BootClock`] by the length of a pause.
-pub(super) fn add_paused_time(pause: Duration) {
+pub fn add_paused_time(pause: Duration) {
     let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
     PAUSED_NANOS.fetch_add(nanos, Ordering::Relaxed);
 }

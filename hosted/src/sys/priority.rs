@@ -32,6 +32,17 @@ pub fn with_raised<T>(start: impl FnOnce() -> T) -> T {
     started
 }
 
+/// Undoes [`raise`] while `start` runs, so that a process that it starts has the usual priority.
+pub fn with_lowered<T>(start: impl FnOnce() -> T) -> T {
+    let was_raised =
+        getpriority_process(None) == Ok(LEASE_NICE) && setpriority_process(None, 0).is_ok();
+    let started = start();
+    if was_raised {
+        raise();
+    }
+    started
+}
+
 /// Exempts this process from the OOM killer. Its memory is bounded, and killing it would fail every
 /// program that uses the volume.
 pub fn exempt_from_oom_killer() {

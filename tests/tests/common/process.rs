@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+use outrider_hosted::sys::procfs;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -130,7 +131,22 @@ impl Process {
         self.child.id()
     }
 
+    /// Keeps its watchdog from restarting it, as a service manager does that stops the service.
+    fn prevent_restart(&self) {
+        for (pid, process) in procfs::Process::all(Path::new("/proc")) {
+            if process.status().is_ok_and(|status| status.parent() == Some(self.id()))
+                && process.arguments().iter().any(|argument| argument == "watchdog")
+            {
+                let _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), Signal::TERM);
+            }
+        }
+    }
+
+    /// Sends it a signal. After SIGKILL it is not restarted.
     pub(crate) fn signal(&self, signal: Signal) {
+        if signal == Signal::KILL {
+            self.prevent_restart();
+        }
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
@@ -144,10 +160,17 @@ impl Process {
         until("the process exits", || child.try_wait().unwrap())
     }
 
-    /// Kills it, unless it has exited.
+    /// Kills it for good, unless it has exited.
     pub(crate) fn kill(&mut self) {
-        let _ = self.child.kill();
+        self.begin_kill();
         let _ = self.child.wait();
+    }
+
+    fn begin_kill(&mut self) {
+        if matches!(self.child.try_wait(), Ok(None)) {
+            self.prevent_restart();
+            let _ = self.child.kill();
+        }
     }
 
     /// Shuts it down cleanly with SIGTERM.
@@ -162,7 +185,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
+        self.begin_kill();
         // A process blocked in a mount may exit only with that mount, which is dropped later.
         let deadline = Instant::now() + TIMEOUT / 10;
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {

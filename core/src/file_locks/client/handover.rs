@@ -49,6 +49,18 @@ fn parse_lock<const N: usize>(fields: &[u64]) -> Result<(FileLock, [u64; N]), Im
     if first <= last { Ok((lock, known(rest)?)) } else { Err(ImportError::Invalid) }
 }
 
+/// A lock and a command as the fields of a record.
+#[must_use]
+pub fn command_fields(want: LockCommand, lock: &FileLock) -> [u64; 9] {
+    joined(&[&lock_fields(lock), &[number_of(&COMMANDS, &want)]])
+}
+
+/// The inverse of [`command_fields`].
+pub fn parse_command(fields: &[u64]) -> Result<(LockCommand, FileLock), ImportError> {
+    let (lock, [want]) = parse_lock(fields)?;
+    Ok((value_of(&COMMANDS, want)?, lock))
+}
+
 impl FileLockClient<'_> {
     /// Whether the locks are reported to the leader, and no answer waits to be polled.
     #[must_use]

@@ -117,6 +117,7 @@ impl Owner<Client> for MountDriver {
             return Next::End;
         }
         let sync_poll_at = self.syncs.collect(now, node, self.no_server_since);
+        self.shared.next_sync_fails.store(self.syncs.has_loss(node), Ordering::SeqCst);
         match [node.rejoin().poll_timeout(), heartbeat_at, sync_poll_at].into_iter().flatten().min()
         {
             Some(at) if at <= now => Next::Again,
@@ -126,7 +127,7 @@ impl Owner<Client> for MountDriver {
     }
 
     fn deliver(&mut self) {
-        self.watchdog.deliver(self.shared.connection.get().copied());
+        self.watchdog.deliver(&self.shared);
         self.syncs.deliver();
         self.warnings.drain(..).for_each(|line| warn(&line));
         let Some(requests) = self.requests.get() else { return };
@@ -152,6 +153,7 @@ impl Drop for MountDriver {
     /// The node has stopped. Unless the client has left, the watchdog reports the process's exit to
     /// the leader.
     fn drop(&mut self) {
+        self.watchdog.cancel_restart();
         let status = self.shared.status();
         if status.farewell_acknowledged || status.state == MountState::Left {
             self.watchdog.client_left();

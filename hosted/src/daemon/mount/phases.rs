@@ -1,17 +1,19 @@
 //! The three waits of a mount's main thread: for a server, for the unmount, and for the farewell.
 
 use super::rejoin::{Progress, Rejoiner};
+use super::reload::Reloader;
 use super::status::{Shared, Status};
-use super::{Config, NodeHandle, background, messages};
+use super::{Config, background, messages};
 use crate::admin::connection::diagnose_no_server;
 use crate::daemon::exit_report::ExitReport;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_core::client::mount::MountState;
+use outrider_core::format::Ino;
 use outrider_core::format::wire::message::ClientInfo;
 use outrider_hal::Clock;
 use outrider_hosted::fuse::Mount;
-use outrider_hosted::mount::NoServer;
+use outrider_hosted::mount::{Client, NoServer};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
@@ -27,6 +29,8 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the client's info is sent again: it includes the clock, which may be set.
 const CLIENT_INFO_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the mirror forgets the changes that have become durable.
+const MIRROR_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a client with nothing to lose waits for the answer to its farewell.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -69,18 +73,19 @@ pub(super) fn join(
     }
 }
 
-/// Reports that the mount at the absolute path `at` is usable. Then handles signals and logs
-/// changes of state until it is unmounted, by this process or another.
+/// Reports that the mount at the absolute path `at` is usable. Then handles signals and reloads,
+/// and logs changes of state, until it is unmounted, by this process or another.
 pub(super) fn serve(
-    config: &Config<'_>,
+    parts: &Reloader<'_>,
     mount: Mount,
     at: &Path,
-    node: &NodeHandle,
     shared: &Arc<Shared>,
     signals: &mut Signals,
     exit_report: &mut ExitReport,
 ) -> io::Result<()> {
-    if let Some(limitation) = messages::mmap_limitation(&mount) {
+    let (config, lineage, node) = (parts.config, parts.lineage, parts.requests.core());
+    if let Some(limitation) = messages::mmap_limitation(&mount).filter(|_| !lineage.is_successor())
+    {
         log::notice(limitation);
     }
     let mount = Arc::new(mount);
@@ -94,7 +99,9 @@ pub(super) fn serve(
             shared.main_waker.wake();
         })?
     };
-    let reported = if config.background {
+    let reported = if lineage.is_successor() {
+        Ok(())
+    } else if config.background {
         background::detach()
     } else {
         log::notice(&format!("{} is mounted at {}", config.device.display(), config.dir.display()));
@@ -105,10 +112,20 @@ pub(super) fn serve(
     let mut request = reported.is_err().then_some(Request::First);
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
     let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
+    let mut mirror_due = info_due.plus(MIRROR_INTERVAL);
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
             node.with(|node, now| node.set_client_info(now, &client_info(at)));
             info_due = BootClock.now().plus(CLIENT_INFO_INTERVAL);
+        }
+        if mirror_due <= BootClock.now() {
+            lineage.mirror.retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
+            mirror_due = BootClock.now().plus(MIRROR_INTERVAL);
+        }
+        request = request.or_else(|| parts.step(&mount, exit_report, signals));
+        if request.is_some() {
+            shared.begin_stop();
+            node.wake();
         }
         match request {
             Some(Request::First) if mount.unmount().is_err() => mount.detach()?,
@@ -121,7 +138,9 @@ pub(super) fn serve(
             has_file_locks = status.has_file_locks;
             log::notice(messages::file_lock_scope(has_file_locks));
         }
-        if status.state != logged_state && !status.will_rejoin {
+        // A successor starts without a server.
+        let is_starting = status.state == MountState::Joining && lineage.is_successor();
+        if status.state != logged_state && !status.will_rejoin && !is_starting {
             logged_state = status.state;
             log_state(config.dir, status, exit_report);
         }
@@ -132,7 +151,7 @@ pub(super) fn serve(
                 info_due
             }
         };
-        request = signals.wait(&shared.main_waker, Some(until))?;
+        request = signals.wait(&shared.main_waker, Some(until.min(mirror_due)))?;
     }
     if !mount.is_destroyed() {
         // The connection has ended, so this does not block.
@@ -143,6 +162,12 @@ pub(super) fn serve(
         node.with(|node, now| node.all_invalidated(now));
     }
     reported
+}
+
+/// The inodes whose first fsync must fail after a crash.
+fn inodes_at_risk(client: &mut Client) -> Vec<Ino> {
+    let unreported: Vec<Ino> = client.rejoin().unreported().collect();
+    client.unsynced_inodes().chain(unreported).collect()
 }
 
 fn log_state(dir: &Path, status: Status, exit_report: &mut ExitReport) {

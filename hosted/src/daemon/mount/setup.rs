@@ -11,9 +11,9 @@ use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
 use outrider_hal::{Clock, Entropy};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
-use outrider_hosted::mount::rejoin::Rejoin;
 use outrider_hosted::mount::rejoin::handles::Handles;
-use outrider_hosted::mount::{Client, DataDevice, NewCore};
+use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
+use outrider_hosted::mount::{Client, DataDevice, Mirror, NewCore, State};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
@@ -24,6 +24,7 @@ use outrider_hosted::platform::write_behind::WriteBehind;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
+use outrider_hosted::sys::parcel::Parcel;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,10 +46,19 @@ pub(super) fn cache_ttl(config: &Config<'_>) -> Duration {
     if config.options.cache { timing(config).lease / TTLS_PER_LEASE } else { Duration::ZERO }
 }
 
-/// Opens the device and builds the node. Also returns the device handle for file data.
+/// Whether the watchdog starts another process after a crash.
+pub(super) fn is_restartable(config: &Config<'_>) -> bool {
+    let options = config.options;
+    options.watchdog && !options.snapshot && options.rejoin != RejoinPolicy::Never
+}
+
+/// Opens the device and builds the node, with a predecessor's `nonce` if it continues that client.
+/// Also returns the device handle for file data. The trial of a reload calls this beside the running
+/// mount, so it changes nothing outside the process.
 pub(super) fn build_node(
     config: &Config<'_>,
     waker: &Waker,
+    nonce: Option<[u8; 16]>,
 ) -> Result<(Pump, DataDevice), Failure> {
     let path = config.device;
     let failed = |error| system_error(path, "mount", &error);
@@ -59,7 +69,7 @@ pub(super) fn build_node(
     let device = device.map_err(failed)?.with_overlay(config.overlay.cloned());
     let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
     let data = data.with_overlay(config.overlay.cloned()).with_gate(device.gate());
-    let mut pump = allocate_node(config, &node_config(config)?, device)?;
+    let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
     if config.options.snapshot {
         let snapshot = snapshot::read(path, config.volume, config.overlay)?;
         if !pump.node_mut().mount_snapshot(BootClock.now(), &snapshot) {
@@ -83,9 +93,10 @@ pub(super) fn draw_identity() -> Result<([u8; 16], [u8; 32]), Failure> {
     Ok((nonce, secret))
 }
 
-fn node_config(config: &Config<'_>) -> Result<MountConfig, Failure> {
+fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<MountConfig, Failure> {
     let volume = config.volume;
     let (nonce, secret) = draw_identity()?;
+    let nonce = inherited.unwrap_or(nonce);
     let machine = machine(volume)
         .map_err(|error| Failure::new(format!("cannot identify this host: {error}")))?;
     Ok(MountConfig {
@@ -141,11 +152,14 @@ fn allocate_node(
     pump.map_err(|_| full(ArenaFull))
 }
 
-/// Mounts the file system in the kernel, and publishes the marker for `outrider umount`.
+/// Mounts the file system in the kernel, or takes over the one in a predecessor's parcel. Publishes
+/// the marker for `outrider umount`.
 pub(super) fn mount_fuse(
     config: &Config<'_>,
     requests: &Arc<Requests>,
     handler: &Arc<Handler>,
+    inherited: Option<&mut Parcel>,
+    (state, mirror): (&State, &Mirror),
 ) -> Result<Mount, Failure> {
     if config.options.discard && !config.volume.has_settings() {
         warn("-o discard has no effect until you run outrider enable settings");
@@ -153,11 +167,22 @@ pub(super) fn mount_fuse(
     if config.options.acl && !config.volume.has_acls() {
         warn("-o acl has no effect: this volume was made without access control lists");
     }
-    let mount = Mount::new(config.dir, &fuse_options(config), |replies| {
+    let filesystem = |replies: fuse::Replies| {
         replies.handle_superblock_with(Arc::<Handler>::clone(handler));
         requests.attach(replies);
+        requests.import(state, mirror);
         Arc::clone(requests)
-    });
+    };
+    let mount = match inherited {
+        Some(parcel) => {
+            // Requests are waiting, and the first may need this.
+            requests.set_device_number(
+                &parcel.string("device_number").unwrap_or_default().to_string_lossy(),
+            );
+            Mount::adopt(parcel, &fuse_options(config), filesystem)
+        }
+        None => Mount::new(config.dir, &fuse_options(config), filesystem),
+    };
     let marked = mount.and_then(|mount| {
         requests.set_device_number(mount.device_number());
         *handler.marker() = Some(Marker::new(mount.device_number())?);
@@ -188,6 +213,7 @@ fn fuse_options(config: &Config<'_>) -> fuse::Options {
         file_locks: options.cluster_locks && !options.snapshot,
         acls: config.volume.has_acls(),
         idmap: options.idmap,
+        is_restartable: is_restartable(config),
         caches_mutable_files: options.page_cache == Some(true) || options.snapshot,
         caching: match (options.cache, options.page_cache.unwrap_or(true)) {
             (false, _) => fuse::Caching::DropAndBypass,

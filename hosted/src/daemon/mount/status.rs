@@ -6,8 +6,9 @@ use outrider_hosted::fuse::Connection;
 use outrider_hosted::mount::Client;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
+use outrider_hosted::sys::parcel::Parcel;
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 /// A copy of the node's state, which can be read without the node's lock.
@@ -63,6 +64,14 @@ pub(super) struct Shared {
     pub(super) stop: AtomicBool,
     /// The FUSE connection, once the file system is mounted.
     pub(super) connection: OnceLock<Connection>,
+    /// What the watchdog needs to restart the mount, while that is wanted.
+    pub(super) restart: Mutex<Option<Parcel>>,
+    /// The mount is ending, so it is neither reloaded nor restarted.
+    pub(super) is_stopping: AtomicBool,
+    /// The watchdog's pid. Locked while that process is replaced.
+    pub(super) watchdog: Mutex<Option<u32>>,
+    /// The next SYNCFS reports a loss.
+    pub(super) next_sync_fails: AtomicBool,
     /// Wakes the main thread.
     pub(super) main_waker: Waker,
 }
@@ -73,8 +82,18 @@ impl Shared {
             status: Mutex::new(Status::JOINING),
             stop: AtomicBool::new(false),
             connection: OnceLock::new(),
+            restart: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            watchdog: Mutex::default(),
+            next_sync_fails: AtomicBool::new(false),
             main_waker: Waker::new()?,
         })
+    }
+
+    /// Records that the mount is ending. The watchdog learns that at the node's next turn.
+    pub(super) fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+        *locked(&self.restart) = None;
     }
 
     pub(super) fn status(&self) -> Status {

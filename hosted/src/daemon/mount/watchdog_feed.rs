@@ -2,13 +2,14 @@
 
 use super::Config;
 use super::setup::{cache_ttl, timing};
+use super::status::Shared;
 use crate::daemon::watchdog::{ClientName, Report, Watchdog, WatchedMount, mount_grace};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_core::client::mount::Mount as Node;
 use outrider_core::lock::client::kernel_cache::cache_lifetime;
 use outrider_hal::Instant;
-use outrider_hosted::fuse::Connection;
+use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log::warn;
 use std::io;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(super) struct WatchdogFeed {
 
 impl WatchdogFeed {
     /// Starts the watchdog, if the mount has one.
-    pub(super) fn start(config: &Config<'_>) -> Result<WatchdogFeed, Failure> {
+    pub(super) fn start(config: &Config<'_>, shared: &Shared) -> Result<WatchdogFeed, Failure> {
         let device = std::path::absolute(config.device);
         let device = device.map_err(|error| system_error(config.device, "mount", &error))?;
         let recovery = config.volume.fields().limits.recovery();
@@ -47,6 +48,7 @@ impl WatchdogFeed {
                 Failure::new(format!("cannot start a watchdog: {error}; {remedy}"))
             })?);
         }
+        *locked(&shared.watchdog) = feed.watchdog.as_ref().map(Watchdog::pid);
         Ok(feed)
     }
 
@@ -73,14 +75,17 @@ impl WatchdogFeed {
     }
 
     /// Sends what has changed. Called without the node's lock.
-    pub(super) fn deliver(&mut self, connection: Option<Connection>) {
+    pub(super) fn deliver(&mut self, shared: &Shared) {
         let Some(watchdog) = &mut self.watchdog else { return };
         let named = self.name.map_or(Ok(()), |name| watchdog.send_name(name));
-        let shared = connection.map_or(Ok(()), |connection| watchdog.send_connection(connection));
-        if named.and(shared).and_then(|()| watchdog.report(self.report)).is_ok() {
+        let connected = shared.connection.get().map_or(Ok(()), |it| watchdog.send_connection(*it));
+        let restartable = watchdog.send_restart(locked(&shared.restart).as_ref());
+        if named.and(connected).and(restartable).and_then(|()| watchdog.report(self.report)).is_ok()
+        {
             return;
         }
         // Exiting would harm the mount's users more than a moment without a watchdog.
+        let mut pid = locked(&shared.watchdog);
         self.watchdog.take().into_iter().for_each(Watchdog::reap);
         match self.spawn() {
             Ok(mut watchdog) => {
@@ -91,6 +96,15 @@ impl WatchdogFeed {
                 self.watchdog = Some(watchdog);
             }
             Err(error) => warn(&format!("watchdog exited, and cannot be restarted: {error}")),
+        }
+        *pid = self.watchdog.as_ref().map(Watchdog::pid);
+    }
+
+    /// Cancels a restart, because the process is about to exit by itself.
+    pub(super) fn cancel_restart(&mut self) {
+        if let Some(watchdog) = &mut self.watchdog {
+            // A watchdog that has exited restarts nothing either.
+            let _ = watchdog.send_restart(None);
         }
     }
 

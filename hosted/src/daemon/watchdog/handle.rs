@@ -4,8 +4,11 @@ use super::protocol::{ClientName, Message, Report};
 use outrider_hosted::fuse::Connection;
 use outrider_hosted::platform::clock::paused_time;
 use outrider_hosted::sys::log::pass_filter_to;
+use outrider_hosted::sys::parcel::Parcel;
 use rustix::fs::OFlags;
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -26,10 +29,13 @@ pub(crate) struct WatchedMount {
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     pipe: ChildStdin,
+    /// The socket for a mount's parcel.
+    socket: UnixStream,
     child: Child,
     last_report: Report,
     sent_name: Option<ClientName>,
     sent_connection: bool,
+    sent_restart: bool,
 }
 
 impl Watchdog {
@@ -49,11 +55,12 @@ impl Watchdog {
             command.arg("--device").arg(device);
             command.arg("--cache-expiry-ms").arg(cache_expiry.as_millis().to_string());
         }
+        let (socket, theirs) = UnixStream::pair()?;
         let mut child = command
             .arg(std::process::id().to_string())
             .arg(grace.as_millis().to_string())
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(OwnedFd::from(theirs))
             // Keeps no file system busy.
             .current_dir("/")
             // Signals from the terminal are for the node. The watchdog exits after it.
@@ -62,7 +69,31 @@ impl Watchdog {
         let pipe = child.stdin.take().expect("standard input is piped");
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
         let last_report = Report::Idle;
-        Ok(Watchdog { pipe, child, last_report, sent_name: None, sent_connection: false })
+        let (sent_connection, sent_restart) = (false, false);
+        Ok(Watchdog {
+            pipe,
+            socket,
+            child,
+            last_report,
+            sent_name: None,
+            sent_connection,
+            sent_restart,
+        })
+    }
+
+    /// Its process id.
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Enables a restart of the mount with this parcel, or disables it, if that is a change.
+    pub(crate) fn send_restart(&mut self, parcel: Option<&Parcel>) -> io::Result<()> {
+        if self.sent_restart != parcel.is_some() {
+            parcel.map_or(Ok(()), |parcel| parcel.send(&self.socket))?;
+            self.send(Message::Restart(parcel.is_some()))?;
+            self.sent_restart = parcel.is_some();
+        }
+        Ok(())
     }
 
     /// Sends the node's state, if it has changed.

@@ -1,10 +1,12 @@
 //! The watchdog process: reads the node's reports, and kills the node when one is overdue.
 
 use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
+use super::restart::Restart;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::SpareConnection;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::log::warn;
+use outrider_hosted::sys::parcel::Parcel;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::Signals;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -33,6 +35,11 @@ const RESUME_GRACE: Duration = Duration::from_secs(3);
 /// for this.
 const ZOMBIE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
+/// After this long, a mount that cannot exit may be waiting for a request to itself.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
+/// Before Linux 6.9 that request may be out of reach. The connection is then aborted after this long.
+const ABORT_AFTER: Duration = Duration::from_secs(5);
+
 struct WatchdogState {
     /// A pidfd of the node's process.
     node: OwnedFd,
@@ -46,13 +53,16 @@ struct WatchdogState {
     name: Option<ClientName>,
     /// A mount's FUSE connection.
     fuse: Option<SpareConnection>,
+    restart: Option<Restart>,
+    /// When the node's main thread was first seen to have exited.
+    zombie_since: Option<Instant>,
     /// The node still holds the other end of the pipe.
     connected: bool,
     killed: bool,
 }
 
-/// Monitors the parent process `pid` until it has exited. Returns the name of a client that exited
-/// without leaving the volume.
+/// Monitors the parent process `pid` until it has exited, and restarts it if it is a mount that wants
+/// that. Meanwhile `report` gets the name of a client that has exited without leaving the volume.
 ///
 /// # Errors
 ///
@@ -62,9 +72,10 @@ pub(crate) fn monitor(
     pid: u32,
     grace: Duration,
     mut reports: impl Read + AsFd,
-) -> io::Result<Option<ClientName>> {
+    report: impl FnOnce(ClientName),
+) -> io::Result<()> {
     // A signal to all processes of a service is meant for the node. The watchdog exits after it.
-    let _signals = Signals::catch()?;
+    let mut signals = Signals::catch()?;
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(ErrorKind::InvalidInput)?;
     let node = pidfd_open(raw, PidfdFlags::empty())?;
     if getppid() != Some(raw) {
@@ -82,21 +93,40 @@ pub(crate) fn monitor(
         checked_at: BootClock.now(),
         name: None,
         fuse: None,
+        restart: None,
+        zombie_since: None,
         connected: true,
         killed: false,
     };
     while state.wait(&reports)? {
         state.read(&mut reports)?;
         state.kill_if_overdue(pid)?;
-        state.fuse.iter().filter(|_| is_zombie(&state.node)).for_each(SpareConnection::shut_down);
-    }
-    state.fuse.take().iter().for_each(SpareConnection::shut_down);
-    if state.killed {
-        warn(&format!("process {pid} has exited, and has no I/O in flight"));
+        if state.fuse.is_some() && is_zombie(&state.node) {
+            state.help_to_exit();
+        }
     }
     // The node's last messages may still be in the pipe.
     state.read(&mut reports)?;
-    Ok(state.name)
+    state
+        .fuse
+        .take()
+        .iter()
+        .filter(|_| state.restart.is_none())
+        .for_each(SpareConnection::shut_down);
+    if state.killed {
+        warn(&format!("process {pid} has exited, and has no I/O in flight"));
+    }
+    let WatchdogState { name, restart, .. } = state;
+    // The report may need the new process's embedded server, and that process needs the report.
+    std::thread::scope(|scope| {
+        let restart = restart.map(|restart| {
+            std::thread::Builder::new().spawn_scoped(scope, move || restart.run(&mut signals))
+        });
+        if let Some(name) = name {
+            report(name);
+        }
+        restart.transpose().map(drop)
+    })
 }
 
 /// Whether the main thread of the process has exited.
@@ -129,6 +159,18 @@ impl WatchdogState {
         }
     }
 
+    /// Ends the waits of a killed mount's threads for their own file system.
+    fn help_to_exit(&mut self) {
+        let now = BootClock.now();
+        let stuck = now.since(*self.zombie_since.get_or_insert(now));
+        self.restart.take_if(|restart| stuck >= ABORT_AFTER && !restart.connection.resend());
+        match &self.restart {
+            None => self.fuse.iter().for_each(SpareConnection::shut_down),
+            Some(restart) if stuck >= STUCK_AFTER => restart.connection.unblock(),
+            Some(_) => {}
+        }
+    }
+
     /// Applies all messages that have arrived.
     fn read(&mut self, reports: &mut impl Read) -> io::Result<()> {
         let mut bytes = [0; 64 * MESSAGE_BYTES];
@@ -156,6 +198,12 @@ impl WatchdogState {
             }
             Message::Named(name) => self.name = Some(name),
             Message::Left => self.name = None,
+            Message::Restart(false) => self.restart = None,
+            Message::Restart(true) => {
+                let restart = Parcel::receive(io::stdout()).and_then(Restart::new);
+                let log = |error: &_| warn(&format!("a crash will end this mount: {error}"));
+                self.restart = restart.inspect_err(log).ok();
+            }
             Message::Mounted(connection) => {
                 self.fuse = Some(SpareConnection::take(&self.node, connection));
             }

@@ -64,6 +64,9 @@ pub(super) enum Message {
     Left,
     /// The file system is mounted.
     Mounted(Connection),
+    /// Whether the mount is to be restarted. If so, the parcel for that is in the socket that is
+    /// the watchdog's standard output.
+    Restart(bool),
 }
 
 impl Message {
@@ -74,6 +77,7 @@ impl Message {
             Message::Report(Report::Suspended(since)) => (2, since.0, [0; 16]),
             Message::Named(ClientName { client, nonce }) => (3, client.0, nonce),
             Message::Left => (4, 0, [0; 16]),
+            Message::Restart(is_wanted) => (6, is_wanted.into(), [0; 16]),
             Message::Mounted(Connection { fd, number }) => {
                 (5, fd as u64, u128::from(number).to_le_bytes())
             }
@@ -104,6 +108,7 @@ impl Message {
                     (number.try_into().ok()?, u32::from_le_bytes(*nonce.first_chunk()?));
                 Some(Message::Mounted(Connection { fd, number }))
             }
+            6 => Some(Message::Restart(number != 0)),
             _ => None,
         }
     }
@@ -121,6 +126,7 @@ mod tests {
             Message::Report(Report::Suspended(Instant(1))),
             Message::Named(ClientName { client: ClientId(3), nonce: *b"drawn at random!" }),
             Message::Left,
+            Message::Restart(true),
             Message::Mounted(Connection { fd: 9, number: 40 }),
         ] {
             assert_eq!(Message::from_bytes(&message.to_bytes()), Some(message));

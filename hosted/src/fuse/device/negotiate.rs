@@ -42,6 +42,7 @@ pub(super) const WANTED: u64 = NEEDED
     | init::ABORT_ERROR
     | init::INIT_EXT
     | init::HAS_EXPIRE_ONLY
+    | init::HAS_RESEND
     | init::DIRECT_IO_ALLOW_MMAP;
 
 /// Additional flags for cluster-wide file locks.

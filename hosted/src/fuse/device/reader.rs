@@ -25,6 +25,9 @@ use zerocopy::FromBytes;
 /// each hold a large buffer.
 const COPIED_BYTES_MAX: usize = 32 * 1024;
 
+/// Marks the id of a request that a crashed process had read, and may have executed.
+const RESENT: u64 = 1 << 63;
+
 /// The state of one reader thread.
 pub(super) struct Reader<F> {
     pub(super) device: Arc<Device>,
@@ -50,6 +53,7 @@ impl<F: Filesystem> Reader<F> {
         let end = loop {
             device.token.acquire(&device.fd);
             let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.receive_buffer)];
+            let busy = device.gate.pass();
             device.token.begin();
             let read = readv(&device.fd, &mut parts);
             if let Ok(len) = read {
@@ -58,6 +62,7 @@ impl<F: Filesystem> Reader<F> {
                 self.on_bytes(&head[..len - received], received, &mut message);
             }
             device.token.end();
+            drop(busy);
             match read {
                 // ENOENT: the request was interrupted before it was read. EINTR: this thread was.
                 Ok(_) | Err(Errno::NOENT | Errno::INTR) => {}
@@ -96,6 +101,9 @@ impl<F: Filesystem> Reader<F> {
 
     fn on_message(&mut self, header: &InHeader, message: Message) {
         match message {
+            Message::Operation(op, ..) if header.unique & RESENT != 0 && op.writes() => {
+                let _ = self.device.refuse(header.unique, Errno::IO);
+            }
             Message::Operation(op, memory, format) => {
                 let needs_flush = self.device.has_locked.load(Ordering::Relaxed);
                 let format = if needs_flush { format.with_flush_on_close() } else { format };

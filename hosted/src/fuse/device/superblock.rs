@@ -26,7 +26,18 @@ pub struct PendingReply {
     unique: u64,
 }
 
+impl Drop for PendingReply {
+    fn drop(&mut self) {
+        self.device.gate.end();
+    }
+}
+
 impl PendingReply {
+    fn new(device: &Arc<Device>, unique: u64) -> PendingReply {
+        device.gate.begin();
+        PendingReply { device: Arc::clone(device), unique }
+    }
+
     /// Replies with success or an errno. Does nothing if the connection has ended.
     pub fn send(self, result: Result<(), Errno>) {
         let error = result.err().map_or(0, |errno| -errno.raw_os_error());
@@ -59,7 +70,7 @@ impl Superblock {
 impl Device {
     pub(super) fn on_syncfs(self: &Arc<Self>, unique: u64) {
         self.superblock.has_synced.store(true, SeqCst);
-        let reply = PendingReply { device: Arc::clone(self), unique };
+        let reply = PendingReply::new(self, unique);
         match self.superblock.handler.get() {
             Some(handler) => handler.handle_syncfs(reply),
             None => reply.send(Err(Errno::NOSYS)),
@@ -68,7 +79,7 @@ impl Device {
 
     pub(super) fn on_destroy(self: &Arc<Self>, unique: u64) {
         self.superblock.is_destroyed.store(true, SeqCst);
-        let reply = PendingReply { device: Arc::clone(self), unique };
+        let reply = PendingReply::new(self, unique);
         match self.superblock.handler.get().filter(|_| !self.superblock.in_own_call.load(SeqCst)) {
             Some(handler) => handler.handle_destroy(reply),
             None => reply.send(Ok(())),

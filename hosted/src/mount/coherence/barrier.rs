@@ -22,9 +22,10 @@ use super::records::EntryKey;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Op, WriteAt};
 use outrider_core::format::Ino;
-use outrider_core::lock::LockName;
+use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::client::epochs::Epoch;
 use outrider_core::lock::client::kernel_cache::REPLY_DELAY_MAX;
+use outrider_core::lock::{LockName, Scope};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
@@ -185,6 +186,42 @@ impl Barrier {
     /// Drops the records whose deadline has passed.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.threads.retain(|_, last| now < last.deadline);
+    }
+
+    /// Exports the records. All their replies have been written.
+    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
+        for (thread, last) in self.threads.iter().filter(|(_, last)| now < last.deadline) {
+            let ino = last.sent.inode.map_or(0, |inode| inode.ino.0);
+            for (is_entry, locks) in (0..).zip([&last.sent.locks, &last.entry_locks]) {
+                for lock in locks {
+                    let Scope::Group(first) = lock.scope() else { continue };
+                    sink(
+                        Tag::Unapplied,
+                        &[(*thread).into(), last.deadline.0, ino, first.0, is_entry],
+                    );
+                }
+            }
+        }
+    }
+
+    /// Imports one of them. Its reply is never taken to be discardable.
+    pub(super) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
+        let [thread, deadline, ino, first, is_entry] = known(fields)?;
+        let (ino, grant, deadline) = (Ino(ino), Epoch(0), Instant(deadline));
+        let inode = SentInode { ino, grant, is_prompt: false, is_discardable: false };
+        let sent = Sent { inode: (ino != Ino(0)).then_some(inode), ..Sent::default() };
+        let new = Unapplied {
+            sent,
+            entry_locks: Vec::new(),
+            serial: 0,
+            deadline,
+            unanswered: 0,
+            nested: 0,
+        };
+        let last = self.threads.entry(narrow(thread)?).or_insert(new);
+        let locks = if is_entry == 0 { &mut last.sent.locks } else { &mut last.entry_locks };
+        locks.push(LockName::inode(Ino(first)));
+        Ok(())
     }
 
     fn find(&self, Awaited { thread, serial }: Awaited) -> Option<&Unapplied> {

@@ -13,6 +13,7 @@
 use crate::fuse::is_truncating;
 use crate::sync::locked;
 use outrider_core::client::op::{Handle, Op, SetAttr, WriteAt};
+use outrider_core::format::handover::{Sink, Tag};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 
@@ -29,6 +30,12 @@ impl FailedWrites {
     /// Records a failed write, before its reply is sent.
     pub(in crate::mount) fn add(&self, handle: Handle, pid: u32) {
         self.threads().insert((handle, pid));
+    }
+
+    pub(in crate::mount) fn export(&self, sink: &mut Sink<'_>) {
+        self.threads()
+            .iter()
+            .for_each(|(handle, pid)| sink(Tag::FailedWrite, &[handle.0, (*pid).into()]));
     }
 
     /// Whether an incoming request is the kernel's truncation after a failed write. Must see every

@@ -22,6 +22,7 @@ use crate::sync::locked;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, ReplyTtl};
 use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, Sink, Tag};
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
@@ -242,6 +243,19 @@ impl Metadata {
     pub(super) async fn await_expiry(&self, kernel: &impl Kernel) {
         let expiry = locked(&self.0).records.expires_by();
         kernel.sleep(expiry.since(kernel.now())).await;
+    }
+
+    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
+        let state = locked(&self.0);
+        state.records.export(now, sink);
+        state.barrier.export(now, sink);
+    }
+
+    pub(super) fn import(&self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
+        match tag {
+            Tag::Unapplied => locked(&self.0).barrier.import(fields),
+            _ => locked(&self.0).records.import(tag, fields),
+        }
     }
 
     /// Whether observing a reply's thread proves that it has applied the reply.

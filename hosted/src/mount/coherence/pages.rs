@@ -22,9 +22,11 @@
 
 use super::{Action, Work};
 use crate::fuse::{Buffer, Caching};
+use crate::mount::mirror::Mirror;
 use cached_inodes::CachedInodes;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
@@ -37,6 +39,16 @@ mod tests;
 
 /// All bytes that a file can have.
 const ALL: Range<u64> = 0..u64::MAX;
+
+/// The kinds of access, at the positions that are their numbers in a handover.
+const ACCESSES: [OpenAccess; 6] = [
+    OpenAccess::Read,
+    OpenAccess::Execute,
+    OpenAccess::Write,
+    OpenAccess::Append,
+    OpenAccess::ReadWrite,
+    OpenAccess::ReadAppend,
+];
 
 /// A request's effect on the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -186,6 +198,32 @@ impl Pages {
         file.counts(access).for_each(|count| *count -= 1);
         self.remove_if_unused(ino);
         Some(access)
+    }
+
+    pub(super) fn set_mirror(&mut self, mirror: Mirror) {
+        self.cached.mirror = mirror;
+    }
+
+    /// Exports the files with pages, and then the open ones: their pages may be padded anywhere.
+    pub(super) fn export(&self, sink: &mut Sink<'_>) {
+        self.cached.export(sink);
+        for (ino, file) in &self.files {
+            for (handle, access) in &file.handles {
+                let access = ACCESSES.iter().take_while(|other| *other != access).count();
+                sink(Tag::PageUser, &[ino.0, handle.0, access as u64]);
+            }
+        }
+    }
+
+    pub(super) fn import(&mut self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
+        let [ino, second, third] = known(fields)?;
+        if tag == Tag::Pages {
+            self.cached.import(Ino(ino), second, third);
+        } else {
+            let access = ACCESSES.get(narrow::<usize>(third)?).ok_or(ImportError::Unknown)?;
+            self.open((Ino(ino), Handle(second)), *access, Caching::Bypass);
+        }
+        Ok(())
     }
 
     /// Appends a page read or a write to its file's queue.

@@ -7,6 +7,7 @@
 //!   they get a short TTL, and at the limit none.
 
 use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, Sink, Tag, byte_fields, field_bytes, known};
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::mutant::{Mutant, is_active};
@@ -209,6 +210,48 @@ impl Records {
         cached.drop_expired(now);
         let inodes = cached.inodes().chain(acls.inodes()).collect();
         Taken { entries: cached.entries.into_keys().collect(), inodes }
+    }
+
+    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
+        sink(Tag::LongestTtl, &[self.longest_ttl.as_nanos() as u64, self.expires_by.0]);
+        for cached in self.locks.values() {
+            for ((dir, name), expiry) in &cached.entries {
+                let at = if let Expiry::At(at) = expiry { *at } else { self.last_expiry(now) };
+                let fields: Vec<_> = [dir.0, at.0].into_iter().chain(byte_fields(name)).collect();
+                sink(Tag::Entry, &fields);
+            }
+            for (word, (bits, expiry)) in &cached.attributes {
+                sink(Tag::Attributes, &[word * WORD, *bits, expiry.0]);
+            }
+        }
+        for (word, bits) in self.acls.values().flat_map(|acls| &acls.words) {
+            sink(Tag::Acls, &[word * WORD, *bits]);
+        }
+    }
+
+    pub(super) fn import(&mut self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
+        match (tag, fields) {
+            (Tag::LongestTtl, _) => {
+                let [ttl, last] = known(fields)?;
+                (self.longest_ttl, self.expires_by) = (Duration::from_nanos(ttl), Instant(last));
+            }
+            (Tag::Entry, [dir, expiry, name @ ..]) => {
+                let name = field_bytes(name).take_while(|byte| *byte != 0).collect();
+                self.insert_entry((Ino(*dir), name), Expiry::At(Instant(*expiry)));
+            }
+            (Tag::Attributes, _) => {
+                let [first, bits, expiry] = known(fields)?;
+                let cached = self.locks.entry(LockName::inode(Ino(first))).or_default();
+                cached.attributes.insert(first / WORD, (bits, Instant(expiry)));
+            }
+            (Tag::Acls, _) => {
+                let [first, bits] = known(fields)?;
+                let acls = self.acls.entry(LockName::inode(Ino(first))).or_default();
+                acls.words.insert(first / WORD, bits);
+            }
+            _ => return Err(ImportError::Invalid),
+        }
+        Ok(())
     }
 
     fn insert_entry(&mut self, place: EntryKey, expiry: Expiry) {

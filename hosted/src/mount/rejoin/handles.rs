@@ -14,6 +14,7 @@
 //!   number, so a process can classify a handle of its predecessor without having its table.
 //! * A lost file stays lost until the kernel releases it.
 
+use crate::mount::mirror::Mirror;
 use outrider_core::client::op::{Handle, OpenAccess};
 use outrider_core::format::Ino;
 use outrider_core::mutant::{Mutant, is_active};
@@ -116,6 +117,8 @@ pub struct Handles {
     /// For each inode, its lost files that can be mapped writable, and those that held a lock.
     mappable: Counts,
     locked: Counts,
+    /// Has the files that a successor could not classify by their handles alone.
+    mirror: Mirror,
 }
 
 #[derive(Debug, Default)]
@@ -139,6 +142,27 @@ impl Handles {
         Handles { epoch, ..Handles::default() }
     }
 
+    /// An empty table whose handles follow a predecessor's last [`serial`](Self::serial).
+    pub(super) fn continuing(epoch: u16, serial: u64) -> Handles {
+        Handles { serial, ..Handles::new(epoch) }
+    }
+
+    pub(super) fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    pub(super) fn set_mirror(&mut self, mirror: Mirror) {
+        self.mirror = mirror;
+        self.files.iter().for_each(|(handle, file)| self.reflect(*handle, file, true));
+    }
+
+    /// Updates the mirror, if the file belongs there.
+    fn reflect(&self, handle: Handle, file: &OpenFile, is_open: bool) {
+        if file.has_locked || Usage::of(handle) == Usage::ReadWrite {
+            self.mirror.set_file(handle, is_open.then_some((file.ino, file.user, file.has_locked)));
+        }
+    }
+
     /// The epoch of new handles.
     #[must_use]
     pub fn epoch(&self) -> u16 {
@@ -155,6 +179,7 @@ impl Handles {
         if self.is_own(handle) {
             self.serial = self.serial.max(handle.0 & SERIAL_MASK);
         }
+        self.reflect(handle, &file, true);
         self.count(handle, &file, 1);
         if let Some(old) = self.files.insert(handle, file) {
             self.count(handle, &old, -1);
@@ -171,6 +196,7 @@ impl Handles {
 
     pub(super) fn remove(&mut self, handle: Handle) {
         if let Some(file) = self.files.remove(&handle) {
+            self.reflect(handle, &file, false);
             self.count(handle, &file, -1);
         }
     }

@@ -185,17 +185,21 @@ fn is_memfd(link: &Path) -> bool {
 }
 
 /// The link of a file with a name begins with a slash.
-fn is_pipe(link: &Path) -> bool {
+pub(in crate::sys) fn is_pipe(link: &Path) -> bool {
     link.to_str().is_some_and(|link| link.starts_with("pipe:["))
 }
 
 /// Opens another process's descriptor if its link passes the check. `O_PATH` pins the file first,
 /// so the process cannot replace it between the check and the open.
-fn open_checked(path: &Path, access: OFlags, check: fn(&Path) -> bool) -> io::Result<File> {
+pub(in crate::sys) fn open_checked(
+    path: &Path,
+    access: OFlags,
+    check: fn(&Path) -> bool,
+) -> io::Result<File> {
     let pinned = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let own = Process::current().path(&format!("fd/{}", pinned.as_raw_fd()));
     if !check(&fs::read_link(&own)?) {
-        return Err(io::Error::new(ErrorKind::InvalidData, "not a log control descriptor"));
+        return Err(io::Error::new(ErrorKind::InvalidData, "not a control descriptor"));
     }
     let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
     Ok(File::from(rustix::fs::open(own, flags, Mode::empty())?))

@@ -16,6 +16,7 @@ use outrider_hal::Clock;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::host::exclusive_open_name;
 use outrider_hosted::sys::log;
+use outrider_hosted::sys::parcel::Parcel;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -32,8 +33,23 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A device that is shared with the volume's other processes until this process exits.
 pub(crate) struct Held {
-    _lock: File,
-    _claim: Option<Claim>,
+    lock: File,
+    claim: Option<Claim>,
+}
+
+impl Held {
+    /// Adds its descriptors to the parcel of a reload.
+    pub(crate) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
+        parcel.add("device", &self.lock)?;
+        self.claim.iter().try_for_each(|claim| parcel.add("claim", claim.listener()))
+    }
+
+    /// Takes over the share in a parcel, if that has one.
+    pub(crate) fn unpack(parcel: &mut Parcel) -> io::Result<Option<Held>> {
+        let Some(lock) = parcel.take("device").map(File::from) else { return Ok(None) };
+        let claim = parcel.take("claim").map(|socket| Claim::of(lock.try_clone()?, socket.into()));
+        Ok(Some(Held { claim: claim.transpose()?, lock }))
+    }
 }
 
 /// Shares a device with the volume's other processes on this host, so that it cannot be
@@ -49,7 +65,7 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
     };
     let file = file.map_err(|error| system_error(path, "open", &error))?;
     lock(path, &file, FlockOperation::NonBlockingLockShared)?;
-    Ok(Held { _lock: file, _claim: claim })
+    Ok(Held { lock: file, claim })
 }
 
 /// Joins or creates the exclusive open of a block device. Returns `None` if the device is one path

@@ -92,10 +92,25 @@ impl Claim {
             }
             Err(error) => return Err(error),
         };
-        let shared = Arc::new(shared);
+        Claim::of(shared.device, shared.listener).map(ClaimResult::Taken)
+    }
+
+    /// The share of a process that has both descriptors.
+    ///
+    /// # Errors
+    ///
+    /// If no thread can be started.
+    pub(crate) fn of(device: File, listener: UnixListener) -> io::Result<Claim> {
+        let shared = Arc::new(Shared { device, listener });
         let served = Arc::clone(&shared);
         std::thread::Builder::new().name("claim".to_owned()).spawn(move || serve(&served))?;
-        Ok(ClaimResult::Taken(Claim(shared)))
+        Ok(Claim(shared))
+    }
+
+    /// The socket on which later processes get their shares.
+    #[must_use]
+    pub(crate) fn listener(&self) -> &UnixListener {
+        &self.0.listener
     }
 
     /// The device, open for reading.

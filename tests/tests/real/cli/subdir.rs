@@ -16,9 +16,10 @@ fn subdirectory_mount_works_with_every_command_and_from_fstab() {
         namespace.sh(&format!("$OUTRIDER mount -o {options} $D/volume $D/at"));
         assert_eq!(namespace.sh("ls $D/at; cat $D/at/file"), "file\none", "{options}");
         assert_eq!(namespace.sh("grep -c \" $D/volume \" /proc/self/mountinfo"), "2");
-        namespace
-            .sh("for command in status df stat statfs counters locks metrics log-level changes
-             do $OUTRIDER $command $D/at; done; df $D/at");
+        namespace.sh(
+            "for command in status df stat statfs counters locks metrics log-level changes reload
+             do $OUTRIDER $command $D/at; done; df $D/at",
+        );
         let path = namespace.sh("$OUTRIDER ino-path $(stat -c %i $D/at/file) $D/at");
         assert_eq!(path, "claims/a/file");
         namespace.sh("mount -o remount,ro $D/at; ! touch $D/at/new; $OUTRIDER umount $D/at");

@@ -1,7 +1,9 @@
 //! The set of files of which the kernel may have pages, by covering lock.
 
 use crate::mount::coherence::records::{WORD, bit, inodes};
+use crate::mount::mirror::Mirror;
 use outrider_core::format::Ino;
+use outrider_core::format::handover::{Sink, Tag};
 use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeMap;
@@ -15,41 +17,56 @@ struct Bits {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct CachedInodes(BTreeMap<u64, Bits>);
+pub(super) struct CachedInodes {
+    words: BTreeMap<u64, Bits>,
+    pub(super) mirror: Mirror,
+}
 
 impl CachedInodes {
     pub(super) fn add(&mut self, ino: Ino, is_writable: bool) {
         if is_active(Mutant::PagesNotRecorded) {
             return;
         }
-        let bits = self.0.entry(ino.0 / WORD).or_default();
+        let bits = self.words.entry(ino.0 / WORD).or_default();
         bits.cached |= bit(ino);
         if is_writable && !is_active(Mutant::DirtyPagesKept) {
             bits.writable |= bit(ino);
         }
+        self.mirror.set_pages(ino.0 / WORD, bits.cached, bits.writable);
     }
 
     pub(super) fn remove(&mut self, ino: Ino) {
-        let Some(bits) = self.0.get_mut(&(ino.0 / WORD)) else { return };
+        let Some(bits) = self.words.get_mut(&(ino.0 / WORD)) else { return };
         bits.cached &= !bit(ino);
         bits.writable &= !bit(ino);
+        self.mirror.set_pages(ino.0 / WORD, bits.cached, bits.writable);
         if bits.cached == 0 {
-            self.0.remove(&(ino.0 / WORD));
+            self.words.remove(&(ino.0 / WORD));
         }
     }
 
+    pub(super) fn export(&self, sink: &mut Sink<'_>) {
+        self.words
+            .iter()
+            .for_each(|(word, it)| sink(Tag::Pages, &[word * WORD, it.cached, it.writable]));
+    }
+
+    pub(super) fn import(&mut self, first: Ino, cached: u64, writable: u64) {
+        inodes(first.0 / WORD, cached).for_each(|ino| self.add(ino, writable & bit(ino) != 0));
+    }
+
     pub(super) fn has(&self, ino: Ino) -> bool {
-        self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.cached & bit(ino) != 0)
+        self.words.get(&(ino.0 / WORD)).is_some_and(|bits| bits.cached & bit(ino) != 0)
     }
 
     pub(super) fn may_be_dirty(&self, ino: Ino) -> bool {
-        self.0.get(&(ino.0 / WORD)).is_some_and(|bits| bits.writable & bit(ino) != 0)
+        self.words.get(&(ino.0 / WORD)).is_some_and(|bits| bits.writable & bit(ino) != 0)
     }
 
     /// The files under a lock whose pages the mode `kept` does not cover.
     pub(super) fn under(&self, name: &LockName, kept: Mode) -> Vec<Ino> {
         let Scope::Group(first) = name.scope() else { return Vec::new() };
-        let words = self.0.range(first.0 / WORD..first.0 / WORD + GROUP_KEYS / WORD);
+        let words = self.words.range(first.0 / WORD..first.0 / WORD + GROUP_KEYS / WORD);
         let beyond = |bits: &Bits| if kept.reads() { bits.writable } else { bits.cached };
         words.flat_map(|(word, bits)| inodes(*word, beyond(bits))).collect()
     }
@@ -57,6 +74,6 @@ impl CachedInodes {
     /// All files, with or without those whose pages may be dirty.
     pub(super) fn all(&self, with_dirty: bool) -> Vec<Ino> {
         let selected = |at: &Bits| if with_dirty { at.cached } else { at.cached & !at.writable };
-        self.0.iter().flat_map(|(word, bits)| inodes(*word, selected(bits))).collect()
+        self.words.iter().flat_map(|(word, bits)| inodes(*word, selected(bits))).collect()
     }
 }

@@ -1,0 +1,259 @@
+//! What a mount's process inherits from the previous one, and leaves to the next.
+//!
+//! A successor is started as `outrider mount --resume`, with the mount's other arguments. Its
+//! standard input is a socket with a [`Parcel`], which names one of three purposes:
+//!
+//! | purpose | started by | inherits |
+//! |---|---|---|
+//! | `trial` | the mount, as a child | a copy of the state, which it only checks |
+//! | `reload` | the mount, by execve(2) | the connection and the client |
+//! | `restart` | the watchdog, after a crash | the connection and the [`Mirror`] |
+//!
+//! # Invariants
+//!
+//! * The parcel of a reload stays in the socket until the new program [commits](Lineage::commit).
+//!   If it fails before that, it [runs the previous program](fall_back), which finds it there.
+//! * The core is not stepped before that point.
+//! * Later releases read every [`VERSION`] that an earlier one writes. Values and files can be added
+//!   without a new version if ignoring them is harmless.
+
+use super::program::{self, FAILURE_VARIABLE, Program};
+use super::{Config, setup};
+use crate::failure::Failure;
+use outrider_hal::{Clock, Instant};
+use outrider_hosted::mount::{Client, Mirror, State};
+use outrider_hosted::platform::clock::{BootClock, add_paused_time};
+use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sys::parcel::Parcel;
+use outrider_hosted::sys::procfs::Process;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use serde_json::json;
+use std::ffi::{CString, OsString};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::time::Duration;
+
+/// The version of the parcel's format.
+const VERSION: u64 = 1;
+/// The line that a successor writes to its socket when it has done what was asked.
+pub(super) const READY: &[u8] = b"ready\n";
+
+/// Why a process runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Mount,
+    Trial,
+    Reload,
+    Restart,
+}
+
+impl Purpose {
+    fn name(self) -> &'static str {
+        match self {
+            Purpose::Mount => "mount",
+            Purpose::Trial => "trial",
+            Purpose::Reload => "reload",
+            Purpose::Restart => "restart",
+        }
+    }
+}
+
+/// A process's place among those of one mount.
+#[derive(Debug)]
+pub(crate) struct Lineage {
+    pub(super) purpose: Purpose,
+    pub(super) program: Program,
+    /// The command line of a successor.
+    pub(super) arguments: Vec<OsString>,
+    /// Empty in the first process.
+    pub(super) inherited: Parcel,
+    /// The inherited records, until they are imported.
+    pub(super) state: State,
+    pub(super) mirror: Mirror,
+    /// Present if the mount is to be restarted after a crash.
+    mirror_file: Option<File>,
+    /// The number of crashes in quick succession, and the time of the last restart.
+    crashes: Option<(u64, u64)>,
+}
+
+fn invalid(error: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("cannot take over the mount: {error}"))
+}
+
+impl Lineage {
+    /// The lineage of a mount's first process. Call it before the process enters a namespace.
+    pub(crate) fn first(enters_namespace: bool) -> Result<Lineage, Failure> {
+        let program = Program::current(enters_namespace)
+            .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
+        Ok(Lineage::new(Purpose::Mount, program, Parcel::new(json!({}))))
+    }
+
+    fn new(purpose: Purpose, program: Program, inherited: Parcel) -> Lineage {
+        let (state, mirror, mirror_file) = Default::default();
+        let arguments = inherited.strings("arguments").unwrap_or_default();
+        let crashes = inherited.number("crashes").ok().zip(inherited.number("restarted_at").ok());
+        Lineage { purpose, program, arguments, inherited, state, mirror, mirror_file, crashes }
+    }
+
+    /// Sets the command line of successors, in the first process.
+    pub(crate) fn set_arguments(&mut self, arguments: Vec<OsString>) {
+        self.arguments = arguments;
+    }
+
+    /// The lineage of a successor, from its standard input.
+    pub(crate) fn inherit() -> Result<Lineage, Failure> {
+        let mut parcel = Parcel::peek(io::stdin()).map_err(invalid)?;
+        let version: u64 = parcel.number("version").map_err(invalid)?;
+        let purposes = [Purpose::Trial, Purpose::Reload, Purpose::Restart];
+        let purpose = purposes.into_iter().find(|it| parcel.values["purpose"] == it.name());
+        let purpose = purpose.filter(|_| version == VERSION).ok_or_else(|| {
+            invalid(format!("its state has format {version}, which this version cannot read"))
+        })?;
+        // The kernel has named the process after the link in `/proc`.
+        if let Some(name) = parcel.values["name"].as_str().and_then(|it| CString::new(it).ok()) {
+            let _ = rustix::thread::set_name(&name);
+        }
+        add_paused_time(Duration::from_nanos(parcel.number("paused_ns").unwrap_or(0)));
+        Ok(Lineage::new(purpose, Program::unpack(&mut parcel).map_err(invalid)?, parcel))
+    }
+
+    /// Whether the process only checks that it could take over.
+    pub(crate) fn is_trial(&self) -> bool {
+        self.purpose == Purpose::Trial
+    }
+
+    /// Whether the file system is mounted already.
+    pub(super) fn is_successor(&self) -> bool {
+        self.purpose != Purpose::Mount
+    }
+
+    /// The nonce of the client that this process continues.
+    pub(super) fn nonce(&self) -> Option<[u8; 16]> {
+        serde_json::from_value(self.inherited.values["nonce"].clone()).ok()
+    }
+
+    /// The mount's arguments as one string, if a watchdog has started this process.
+    pub(super) fn restarted_with(&self) -> Option<String> {
+        self.crashes.map(|_| identify(&self.arguments))
+    }
+
+    /// Passes the inherited state to a new node, and starts the mirror.
+    pub(super) fn import(&mut self, config: &Config<'_>, node: &mut Client) -> Result<(), Failure> {
+        if self.is_successor() && self.inherited.values["volume"] != config.volume.fsid() {
+            return Err(invalid(format!("{} holds another volume now", config.device.display())));
+        }
+        let epoch;
+        (epoch, self.state) = match self.purpose {
+            Purpose::Mount => (0, State::default()),
+            Purpose::Trial | Purpose::Reload => {
+                let bytes = self.inherited.bytes("state").map_err(invalid)?;
+                (self.inherited.number("epoch").map_err(invalid)?, State::of_bytes(&bytes))
+            }
+            Purpose::Restart => Mirror::read(&self.inherited.bytes("mirror").map_err(invalid)?)
+                .ok_or_else(|| invalid("the record of its open files is incomplete"))?,
+        };
+        if setup::is_restartable(config) {
+            let (mirror, file) = Mirror::new(epoch).map_err(invalid)?;
+            (self.mirror, self.mirror_file) = (mirror, Some(file));
+        }
+        node.import(BootClock.now(), &self.state, &self.mirror).map_err(invalid)
+    }
+
+    /// Takes over for good: there is no way back to the previous program, or to another restart by
+    /// the previous watchdog.
+    pub(super) fn commit(&self) -> io::Result<()> {
+        if !self.is_successor() {
+            return Ok(());
+        }
+        if self.purpose == Purpose::Restart {
+            // If that watchdog has died, this process goes on without it.
+            let _ = rustix::io::write(io::stdin(), READY);
+        }
+        release_standard_input()
+    }
+
+    /// Ends the watchdog that this process had before a reload, and the trial.
+    pub(super) fn end_previous_children(&self) {
+        let pid = |name| self.inherited.number(name).ok().and_then(Pid::from_raw);
+        for pid in ["watchdog", "trial"].into_iter().filter_map(pid) {
+            // It is a child that has not been reaped, so the pid is still its own.
+            let _ = kill_process(pid, Signal::KILL);
+            let _ = waitpid(Some(pid), WaitOptions::empty());
+        }
+    }
+
+    /// The parcel for a successor, with the values that all purposes share.
+    pub(super) fn parcel(&self, config: &Config<'_>, purpose: Purpose) -> io::Result<Parcel> {
+        let mut parcel = Parcel::new(json!({
+            "version": VERSION,
+            "purpose": purpose.name(),
+            "name": Process::current().name(),
+            "volume": config.volume.fsid(),
+            "crashes": self.crashes.map(|(count, _)| count),
+            "restarted_at": self.crashes.map(|(_, at)| at),
+        }));
+        parcel.set_strings("arguments", &self.arguments);
+        self.program.pack(&mut parcel).map(|()| parcel)
+    }
+
+    /// The parcel that the watchdog needs for a restart, but for the connection. `None` if there is
+    /// to be none.
+    pub(super) fn restart_parcel(&self, config: &Config<'_>) -> io::Result<Option<Parcel>> {
+        let Some(mirror) = &self.mirror_file else { return Ok(None) };
+        let mut parcel = self.parcel(config, Purpose::Restart)?;
+        parcel.add("mirror", mirror).map(|()| Some(parcel))
+    }
+
+    /// The request that this process has yet to answer: the time for which it was paused, or the
+    /// reason why the previous program runs again.
+    pub(super) fn pending_answer(&self) -> Option<(u64, Result<Duration, String>)> {
+        let request = self.inherited.number("request").ok()?;
+        let pause = BootClock.now().since(Instant(self.inherited.number("paused_at").ok()?));
+        Some((request, std::env::var(FAILURE_VARIABLE).map_or(Ok(pause), Err)))
+    }
+
+    /// Removes and returns an inherited file.
+    pub(super) fn take(&mut self, name: &str) -> Option<OwnedFd> {
+        self.inherited.take(name)
+    }
+}
+
+/// A string that is the same for two mounts with the same device, mount point and options.
+pub(crate) fn identify(arguments: &[OsString]) -> String {
+    let essential = arguments.iter().filter(|it| *it != "-f" && *it != "--background");
+    essential.map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(" ")
+}
+
+/// Closes the socket on standard input, and with it the files of a parcel in it.
+pub(super) fn release_standard_input() -> io::Result<()> {
+    Ok(rustix::stdio::dup2_stdin(File::open("/dev/null")?)?)
+}
+
+/// Proves to the mount that this program could take over: builds a node, and imports the state.
+pub(crate) fn run_trial(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failure> {
+    let report = || rustix::io::write(io::stdin(), READY).map(drop).map_err(invalid);
+    drop(Parcel::receive(io::stdin()).map_err(invalid)?);
+    let waker = Waker::new().map_err(invalid)?;
+    let (mut pump, ..) = setup::build_node(config, &waker, lineage.nonce())?;
+    report()?;
+    lineage.inherited = Parcel::receive(io::stdin()).map_err(invalid)?;
+    lineage.import(config, pump.node_mut())?;
+    report()
+}
+
+/// Runs the previous program again, if this one has failed in a reload before it committed.
+/// Otherwise returns the failure.
+pub(crate) fn fall_back(failure: Failure) -> Failure {
+    if let Ok(parcel) = Parcel::peek(io::stdin())
+        && std::env::var_os(FAILURE_VARIABLE).is_none()
+        && let (Ok(previous), Ok(arguments)) =
+            (parcel.file("previous"), parcel.strings("arguments"))
+    {
+        let reason = format!("the new program has failed: {}", failure.what);
+        let error = program::command(&previous, &arguments).env(FAILURE_VARIABLE, &reason).exec();
+        return Failure::new(format!("{reason}; and so has the previous one: {error}"));
+    }
+    failure
+}

@@ -1,0 +1,89 @@
+//! The path of a mount's program, and the file that is installed there now.
+//!
+//! # Invariants
+//!
+//! * The path is fixed when the mount first starts. With `--namespace` it is resolved outside that
+//!   namespace.
+//! * A file is run only if no other user than root and the mount's could have written it.
+//! * The file that was checked and tried is the one that is run, even if it is replaced meanwhile.
+
+use outrider_hosted::sys::log::pass_filter_to;
+use outrider_hosted::sys::parcel::Parcel;
+use outrider_hosted::sys::procfs::Process;
+use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::process::{getegid, geteuid};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The environment variable with the reason why a reload has returned to the previous program.
+pub(super) const FAILURE_VARIABLE: &str = "OUTRIDER_RELOAD_FAILURE";
+
+#[derive(Debug)]
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+    /// Its directory, if the process has entered another mount namespace.
+    directory: Option<OwnedFd>,
+}
+
+impl Program {
+    /// This process's program. Call it before the process enters a namespace, if it does.
+    pub(super) fn current(enters_namespace: bool) -> io::Result<Program> {
+        let path = std::env::current_exe()?;
+        let path =
+            path.to_str().and_then(|it| it.strip_suffix(" (deleted)")).map_or(&*path, Path::new);
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let parent = path.parent().filter(|_| enters_namespace);
+        let directory = parent.map(|it| openat(CWD, it, flags, Mode::empty())).transpose()?;
+        Ok(Program { path: path.to_owned(), directory })
+    }
+
+    pub(super) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
+        parcel.set_strings("program", &[&self.path]);
+        self.directory.iter().try_for_each(|it| parcel.add("program_directory", it))
+    }
+
+    pub(super) fn unpack(parcel: &mut Parcel) -> io::Result<Program> {
+        let path = parcel.string("program")?.into();
+        Ok(Program { path, directory: parcel.take("program_directory") })
+    }
+
+    /// Opens the file at the path. An error is the reason, with its remedy.
+    pub(super) fn open(&self) -> Result<File, String> {
+        let (flags, name) = (OFlags::PATH | OFlags::CLOEXEC, self.path.display());
+        let opened = match self.directory.as_ref().zip(self.path.file_name()) {
+            // A symlink would be resolved in the other namespace.
+            Some((directory, file)) => {
+                openat(directory, file, flags | OFlags::NOFOLLOW, Mode::empty())
+            }
+            None => openat(CWD, &self.path, flags, Mode::empty()),
+        };
+        let failed = |error| format!("cannot open {name}: {error}; install the program there");
+        let file = File::from(opened.map_err(|error| failed(io::Error::from(error)))?);
+        let found = file.metadata().map_err(failed)?;
+        let is_trusted = [0, geteuid().as_raw()].contains(&found.uid())
+            && found.mode() & 0o002 == 0
+            && (found.mode() & 0o020 == 0 || found.gid() == getegid().as_raw());
+        match (found.is_file(), is_trusted) {
+            (true, true) => Ok(file),
+            (false, _) => Err(format!("{name} is not a regular file; install the program there")),
+            (true, false) => Err(format!(
+                "another user can change {name}; give it to root, and remove the write permission \
+                 of others"
+            )),
+        }
+    }
+}
+
+/// The command that runs an open program.
+pub(super) fn command(program: &impl AsRawFd, arguments: &[OsString]) -> Command {
+    let mut command = Command::new(Process::current().path(&format!("fd/{}", program.as_raw_fd())));
+    command.arg0("outrider").args(arguments).env_remove(FAILURE_VARIABLE);
+    pass_filter_to(&mut command);
+    command
+}

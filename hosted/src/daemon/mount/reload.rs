@@ -1,0 +1,367 @@
+//! The previous program's side of a reload.
+//!
+//! ```text
+//!   request --> start a trial --> sync --> pause, export --> the trial imports --> execve(2)
+//!                    |                      |     ^ busy          |                   |
+//!                    +------- failure ------+-----+---------------+-------------------+--> go on
+//! ```
+//!
+//! [`lineage`](super::lineage) has the successor's side.
+//!
+//! # Invariants
+//!
+//! * Until execve(2) succeeds, nothing is given up: after any failure the mount goes on as before.
+//! * The process keeps its pid, parent and control group, so its supervisor notices nothing.
+//! * The watchdog runs throughout. If the new program crashes, that is a crash like any other.
+//! * The core is locked from the export on, so the trial's check has less time than the lease.
+//! * Reading is paused for a bounded time. It resumes briefly when an invalidation may be waiting
+//!   for an unread request.
+
+use super::lineage::{Lineage, Purpose, READY, release_standard_input};
+use super::status::Shared;
+use super::{Config, Requests, program, setup};
+use crate::daemon::embedded_server::EmbeddedServer;
+use crate::daemon::exit_report::ExitReport;
+use crate::volume::exclusive::acquire::Held;
+use outrider_core::client::mount::Obstacle;
+use outrider_hal::{Clock, Instant};
+use outrider_hosted::fuse::Mount;
+use outrider_hosted::mount::{Busy, State};
+use outrider_hosted::platform::clock::{BootClock, paused_time};
+use outrider_hosted::sync::locked;
+use outrider_hosted::sys::log;
+use outrider_hosted::sys::parcel::Parcel;
+use outrider_hosted::sys::procfs::Process;
+use outrider_hosted::sys::reload_channel::Listener;
+use outrider_hosted::sys::signals::{Request, Signals};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long a trial may take to start, and at most to check the state.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the mount waits for a leader, and for its earlier changes to become durable.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of pauses. Requests are served for [`PAUSE`] after each.
+const ATTEMPTS: u32 = 4;
+/// The limit on the first pause. If only a commit is missing, later ones are multiples of it.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long an invalidation may run before requests are let through. It doubles each time.
+const INVALIDATION_TIME: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The end of a trial's output that is kept.
+const OUTPUT_MAX: usize = 4096;
+
+/// The parts of a running mount that a successor takes over.
+pub(super) struct Reloader<'a> {
+    pub(super) config: &'a Config<'a>,
+    pub(super) lineage: &'a Lineage,
+    pub(super) requests: &'a Requests,
+    pub(super) shared: &'a Shared,
+    pub(super) held: &'a Held,
+    pub(super) server: Option<&'a EmbeddedServer>,
+    pub(super) listener: &'a mut Listener,
+}
+
+/// One reload.
+struct Attempt<'a> {
+    parts: &'a Reloader<'a>,
+    mount: &'a Mount,
+    exit_report: &'a ExitReport,
+    signals: &'a mut Signals,
+    request: u64,
+    /// A request to shut down that has arrived meanwhile.
+    shutdown: Option<Request>,
+}
+
+impl Reloader<'_> {
+    /// Answers the request that has led to this program, and accepts further ones.
+    pub(super) fn start(&mut self) -> io::Result<()> {
+        if let Some((request, result)) = self.lineage.pending_answer() {
+            self.answer(request, result.as_ref().copied().map_err(String::as_str));
+        }
+        let restarted_with = self.lineage.restarted_with();
+        self.listener.listen(self.shared.main_waker.clone(), restarted_with.as_deref())
+    }
+
+    /// Carries out the requests that have arrived, and returns only if they fail. Returns a request
+    /// to shut down that has interrupted one.
+    pub(super) fn step(
+        &self,
+        mount: &Mount,
+        exit_report: &ExitReport,
+        signals: &mut Signals,
+    ) -> Option<Request> {
+        let request = self.listener.poll()?;
+        let mut attempt =
+            Attempt { parts: self, mount, exit_report, signals, request, shutdown: None };
+        let (Ok(why) | Err(why)) = attempt.run();
+        attempt.resume();
+        self.answer(request, Err(&why));
+        // The attempt may have taken a wake-up that was meant for the caller.
+        self.shared.main_waker.wake();
+        attempt.shutdown
+    }
+
+    fn answer(&self, request: u64, result: Result<Duration, &str>) {
+        let (dir, version) = (self.config.dir.display(), env!("CARGO_PKG_VERSION"));
+        match result {
+            Ok(pause) => log::notice(&format!(
+                "{dir}: reloaded version {version}, with a pause of {} ms",
+                pause.as_millis()
+            )),
+            Err(why) => log::warn(&format!("{dir}: not reloaded: {why}")),
+        }
+        // Without an answer the command times out.
+        let _ = self.listener.answer(request, result);
+    }
+}
+
+impl Attempt<'_> {
+    /// Returns only after a failure, with its reason.
+    fn run(&mut self) -> Result<String, String> {
+        let Reloader { config, lineage, requests, shared, .. } = *self.parts;
+        let node = requests.core();
+        if config.options.snapshot {
+            return Err(explain(Busy::Core(Obstacle::Snapshot)));
+        }
+        if shared.is_stopping.load(Ordering::SeqCst) {
+            return Err(explain(Busy::Core(Obstacle::Ended)));
+        }
+        if node.with(|client, _| client.rejoin().tracks_holders()) {
+            return Err("files that have lost their locks are still open; stop the programs that \
+                        have them open"
+                .to_owned());
+        }
+        let program = lineage.program.open()?;
+        let name = lineage.program.path.display();
+        let refused = |why| format!("{name} cannot take over: {why}");
+        let parcel = self.parcel(Purpose::Trial).map_err(system_error)?;
+        let mut trial = Trial::start(&program, lineage, &parcel).map_err(refused)?;
+        let mut busy = Busy::Core(Obstacle::NoLeader);
+        for attempt in 1..=ATTEMPTS {
+            self.sync()?;
+            let (mut parcel, paused_at) = (self.parcel(Purpose::Reload), BootClock.now());
+            let mut hand_over = |this: &Attempt<'_>, state: &State| {
+                let parcel = parcel.as_mut().map_err(|error| error.to_string())?;
+                parcel.values["paused_at"] = paused_at.0.into();
+                parcel.add_bytes("state", &state.to_bytes()).map_err(system_error)?;
+                let timeout = CHECK_TIMEOUT.min(setup::timing(config).lease / 2);
+                trial.check(parcel, timeout).map_err(refused)?;
+                parcel.values["trial"] = trial.child.as_ref().map(Child::id).into();
+                this.execute(&program, parcel).map_err(|error| refused(error.to_string()))
+            };
+            busy = self.pause(paused_at, attempt, &mut hand_over)?;
+            self.resume();
+            self.sleep(if attempt < ATTEMPTS { PAUSE } else { Duration::ZERO })?;
+        }
+        Ok(explain(busy))
+    }
+
+    /// Waits for a leader, and makes most changes durable while requests are still served.
+    fn sync(&mut self) -> Result<(), String> {
+        let node = self.parts.requests.core();
+        let ticket = node.with(|client, _| client.begin_sync());
+        let deadline = BootClock.now().plus(SYNC_TIMEOUT);
+        loop {
+            let waits_for = node.with(|client, _| match client.handover_obstacle() {
+                Some(obstacle @ (Obstacle::NoLeader | Obstacle::Ended)) => Some(obstacle),
+                _ => client.poll_sync(ticket).is_none().then_some(Obstacle::Commit),
+            });
+            match waits_for {
+                None => return Ok(()),
+                Some(obstacle) if obstacle == Obstacle::Ended || deadline <= BootClock.now() => {
+                    return Err(explain(Busy::Core(obstacle)));
+                }
+                Some(_) => self.sleep(10 * POLL_INTERVAL)?,
+            }
+        }
+    }
+
+    /// Stops reading requests, and hands over when nothing is in progress. Returns what is still in
+    /// progress when the time is up.
+    fn pause(
+        &mut self,
+        began: Instant,
+        attempt: u32,
+        hand_over: &mut impl FnMut(&Attempt<'_>, &State) -> Result<(), String>,
+    ) -> Result<Busy, String> {
+        let (requests, replies) = (self.parts.requests, self.mount.replies());
+        let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
+        requests.core().with(|client, _| client.prepare_handover());
+        loop {
+            replies.pause_reading(true);
+            let busy = match requests.export(|state| hand_over(self, state)) {
+                Ok(result) => return result.map(|()| Busy::Invalidating),
+                Err(busy) => busy,
+            };
+            let now = BootClock.now();
+            let is_own_work = matches!(busy, Busy::Core(Obstacle::Commit | Obstacle::Background));
+            if now.since(began) >= PAUSE * if is_own_work { attempt } else { 1 } {
+                return Ok(busy);
+            }
+            if busy != Busy::Invalidating {
+                idle_at = now;
+            } else if now.since(idle_at) >= allowed {
+                (idle_at, allowed) = (now, 2 * allowed);
+                replies.pause_reading(false);
+            }
+            self.sleep(POLL_INTERVAL)?;
+        }
+    }
+
+    fn resume(&self) {
+        self.parts.requests.core().with(|client, _| client.cancel_handover());
+        self.mount.replies().pause_reading(false);
+    }
+
+    /// Sleeps, unless the mount is ending.
+    fn sleep(&mut self, duration: Duration) -> Result<(), String> {
+        let until = BootClock.now().plus(duration);
+        loop {
+            let waited = self.signals.wait(&self.parts.shared.main_waker, Some(until));
+            self.shutdown = waited.map_err(system_error)?;
+            if self.shutdown.is_some() || self.mount.is_destroyed() {
+                return Err(explain(Busy::Core(Obstacle::Ended)));
+            }
+            if until <= BootClock.now() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// A parcel with the client's identity, and no file but those of the program.
+    fn parcel(&self, purpose: Purpose) -> io::Result<Parcel> {
+        let Reloader { config, lineage, requests, .. } = *self.parts;
+        let mut parcel = lineage.parcel(config, purpose)?;
+        requests.core().with(|client, _| {
+            parcel.values["nonce"] = client.config().nonce.to_vec().into();
+            parcel.values["epoch"] = client.rejoin().handles().epoch().into();
+        });
+        Ok(parcel)
+    }
+
+    /// Replaces this process's program. The core is locked.
+    fn execute(&self, program: &File, parcel: &mut Parcel) -> io::Result<()> {
+        let Reloader { lineage, shared, held, server, .. } = *self.parts;
+        // Neither child may be replaced from here on: the successor would not know of it.
+        let watchdog = locked(&shared.watchdog);
+        let _server = server.map(|server| server.pack(parcel)).transpose()?;
+        parcel.values["watchdog"] = (*watchdog).into();
+        parcel.values["request"] = self.request.into();
+        parcel.values["paused_ns"] = u64::try_from(paused_time().as_nanos()).ok().into();
+        parcel.values["sync_fails"] = shared.next_sync_fails.load(Ordering::SeqCst).into();
+        self.mount.pack_with_requests(parcel)?;
+        held.pack(parcel)?;
+        parcel.add("exit_report", self.exit_report)?;
+        parcel.add("reload_channel", &*self.parts.listener)?;
+        let path = Process::current().path("exe");
+        let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
+        parcel.add("previous", rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)?;
+        let (ours, theirs) = UnixStream::pair()?;
+        parcel.send(&ours)?;
+        let mut command = program::command(program, &lineage.arguments);
+        let error = command.stdin(OwnedFd::from(theirs)).exec();
+        // The failed call has replaced standard input, and has made SIGPIPE fatal.
+        signal_hook::flag::register(signal_hook::consts::SIGPIPE, Arc::default())?;
+        release_standard_input().and(Err(error))
+    }
+}
+
+fn system_error(error: io::Error) -> String {
+    error.to_string()
+}
+
+/// The reason for a refusal, with its remedy.
+fn explain(busy: Busy) -> String {
+    let what = match busy {
+        Busy::Core(Obstacle::Snapshot) => "it is a snapshot mount; unmount it and mount it again",
+        Busy::Core(Obstacle::Ended) => "it is unmounting, or its client has failed; see its log",
+        Busy::Core(Obstacle::NoLeader) => "it reaches no server; see outrider status",
+        Busy::Core(Obstacle::Requests) | Busy::Invalidating => {
+            "its requests keep waiting, for another host or for the device; see outrider locks, \
+             and try again"
+        }
+        Busy::Core(Obstacle::Commit | Obstacle::Background) => {
+            "its changes are not committed in time; see outrider status, and try again"
+        }
+    };
+    what.to_owned()
+}
+
+/// The new program, running as a child. It is killed when this is dropped.
+struct Trial {
+    child: Option<Child>,
+    /// Its standard input, output and error.
+    socket: UnixStream,
+}
+
+impl Trial {
+    /// Starts it, and waits until it has built its node.
+    fn start(program: &File, lineage: &Lineage, parcel: &Parcel) -> Result<Trial, String> {
+        let spawn = || {
+            let (socket, theirs) = UnixStream::pair()?;
+            parcel.send(&socket)?;
+            let end = || theirs.try_clone().map(OwnedFd::from).map(Stdio::from);
+            let mut command = program::command(program, &lineage.arguments);
+            let child = command.stdin(end()?).stdout(end()?).stderr(end()?).spawn()?;
+            Ok(Trial { child: Some(child), socket })
+        };
+        let mut trial = spawn().map_err(system_error)?;
+        trial.await_ready(START_TIMEOUT).map(|()| trial)
+    }
+
+    /// Has it import a state.
+    fn check(&mut self, parcel: &Parcel, timeout: Duration) -> Result<(), String> {
+        // If it has exited, its output explains more than this error.
+        let _ = parcel.send(&self.socket);
+        self.await_ready(timeout)
+    }
+
+    /// Waits for its report.
+    fn await_ready(&mut self, timeout: Duration) -> Result<(), String> {
+        let (deadline, mut output) = (BootClock.now().plus(timeout), Vec::new());
+        while !output.ends_with(READY) {
+            let (left, mut bytes) = (deadline.since(BootClock.now()), [0; OUTPUT_MAX]);
+            if self.socket.set_read_timeout(Some(left)).is_err() {
+                return Err(format!("it has not answered in {} ms", timeout.as_millis()));
+            }
+            output.drain(..output.len().saturating_sub(OUTPUT_MAX));
+            match self.socket.read(&mut bytes) {
+                Ok(len @ 1..) => output.extend(&bytes[..len]),
+                Err(error)
+                    if [ErrorKind::Interrupted, ErrorKind::WouldBlock].contains(&error.kind()) => {}
+                Ok(0) | Err(_) => return Err(last_line(&output)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Trial {
+    fn drop(&mut self) {
+        let Some(mut child) = self.child.take() else { return };
+        let _ = child.kill();
+        // It may be waiting for the device.
+        let _ = std::thread::Builder::new().spawn(move || child.wait());
+    }
+}
+
+/// The error message of a trial that has exited.
+fn last_line(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(output);
+    match text.lines().rfind(|line| !line.trim().is_empty()) {
+        Some(line) if line.contains("'--resume'") => {
+            "its version has no reload; unmount and mount again to use it".to_owned()
+        }
+        Some(line) => line.trim_start_matches("outrider: ").to_owned(),
+        None => "it has exited without a message; check that it is outrider".to_owned(),
+    }
+}

@@ -1,0 +1,101 @@
+//! Passing a connection to another process, in a reload or after a crash.
+//!
+//! # Invariants
+//!
+//! * No request waits for a reply from a process that has died. From Linux 6.9 the watchdog has the
+//!   kernel send such requests again. Before that, the mount reads from a
+//!   [channel of its own](super::clone), so that its exit fails them.
+//! * A request that is sent again may have been executed. It is refused if it changes anything.
+
+use super::clone::clone_channel;
+use super::{Mount, Replies};
+use crate::fuse::Filesystem;
+use crate::fuse::atime::Relatime;
+use crate::fuse::decode::ReplyFormat;
+use crate::fuse::mounting::{MountPoint, Options};
+use crate::fuse::wire::init;
+use crate::sys::parcel::Parcel;
+use outrider_core::client::op::RequestId;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+impl Replies {
+    /// Stops or resumes the reading of requests. They wait in the kernel meanwhile.
+    pub fn pause_reading(&self, is_paused: bool) {
+        self.0.gate.set_closed(is_paused);
+    }
+
+    /// The number of requests without a reply. `None` unless reading is paused, and no thread is
+    /// passing on a request or a reply.
+    #[must_use]
+    pub fn unanswered(&self) -> Option<usize> {
+        let in_flight = self.0.in_flight();
+        self.0.gate.is_quiet().then(|| in_flight.len())
+    }
+
+    /// Allows the reply to a file lock request that a predecessor has read.
+    pub fn expect_reply(&self, id: RequestId) {
+        self.0.in_flight().insert(id.0, ReplyFormat::Plain);
+    }
+}
+
+impl Mount {
+    /// Whether another process could take over after a crash.
+    #[must_use]
+    pub fn is_restartable(&self) -> bool {
+        self.flags & init::HAS_RESEND != 0 || self.anchor.is_some()
+    }
+
+    /// Adds what a process needs to [adopt](Self::adopt) the mount after this one has exited.
+    pub fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
+        let device = &self.device;
+        parcel.values["fuse_flags"] = self.flags.into();
+        parcel.values["writes_back_copies"] = device.writes_back_copies.load(SeqCst).into();
+        parcel.values["receives_syncfs"] = device.superblock.has_synced.load(SeqCst).into();
+        parcel.add("fuse", self.anchor.as_ref().unwrap_or(&device.fd))?;
+        self.point.pack(parcel)
+    }
+
+    /// The same for a reload, in which requests stay in flight.
+    pub fn pack_with_requests(&self, parcel: &mut Parcel) -> io::Result<()> {
+        parcel.values["flushes_on_close"] = self.device.has_locked.load(SeqCst).into();
+        if self.anchor.is_some() {
+            parcel.add("fuse_channel", &self.device.fd)?;
+        }
+        self.pack(parcel)
+    }
+
+    /// Like [`new`](Self::new), for a file system that a predecessor has mounted.
+    pub fn adopt<F: Filesystem>(
+        parcel: &mut Parcel,
+        options: &Options,
+        filesystem: impl FnOnce(Replies) -> Arc<F>,
+    ) -> io::Result<Mount> {
+        let (connection, flags) = (parcel.file("fuse")?, parcel.number("fuse_flags")?);
+        let (fd, anchor) = match parcel.take("fuse_channel") {
+            Some(channel) => (channel, Some(connection)),
+            None => (connection, None),
+        };
+        let relatime = Relatime::new(options)?;
+        let mut mount = Mount::assemble(fd, MountPoint::unpack(parcel)?, options, relatime)?;
+        mount.anchor = anchor;
+        let device = &mount.device;
+        device.writes_back_copies.store(parcel.flag("writes_back_copies"), SeqCst);
+        device.superblock.has_synced.store(parcel.flag("receives_syncfs"), SeqCst);
+        device.has_locked.store(parcel.flag("flushes_on_close"), SeqCst);
+        mount.start(flags, options, filesystem)?;
+        Ok(mount)
+    }
+
+    /// Reads from a channel of its own, if the kernel cannot resend requests. Call it before the
+    /// first is read. After a failure the mount is not restartable.
+    pub(super) fn prepare_for_crash(&mut self) {
+        if !self.is_restartable()
+            && let Some(device) = Arc::get_mut(&mut self.device)
+            && let Ok(channel) = clone_channel(&device.fd)
+        {
+            self.anchor = Some(std::mem::replace(&mut device.fd, channel));
+        }
+    }
+}

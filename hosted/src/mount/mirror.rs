@@ -1,0 +1,183 @@
+//! The mirror: the little that a new process must know after this one has crashed.
+//!
+//! It is a memfd, which the watchdog keeps. It has slots of four words: a kind, a key, and two
+//! values. Only the program that wrote it reads it.
+//!
+//! # Invariants
+//!
+//! * Before the kernel gets a reply, the mirror has its effect: an open file that can be mapped
+//!   writable or may hold a lock, an inode with cached pages, or an inode with a change.
+//! * A changed inode stays until the change is durable, or an fsync has reported its loss.
+//! * A slot is written by one call within one page, so a kill does not tear it. After a failed
+//!   write the mirror is void.
+//! * Its lock is the last in every order.
+
+use super::state::State;
+use crate::sync::locked;
+use outrider_core::client::op::Handle;
+use outrider_core::format::Ino;
+use outrider_core::format::handover::{Tag, byte_fields};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, Mutex};
+use zerocopy::IntoBytes;
+
+/// Inodes in one bitmap.
+const WORD: u64 = u64::BITS as u64;
+
+/// The kinds of slots. In the first, the key is the epoch of the process's handles.
+const HEAD: u64 = 1;
+/// A kernel handle; its inode; its user, and in the high half whether it has locked.
+const FILE: u64 = 2;
+/// The first of 64 inodes; a bit for each that has pages; a bit for each whose pages may be dirty.
+const PAGES: u64 = 3;
+/// The first of 64 inodes; a bit for each that was changed.
+const CHANGED: u64 = 4;
+
+/// A handle on the mirror. The default has none, and records nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Mirror(Option<Arc<Mutex<Table>>>);
+
+#[derive(Debug)]
+struct Table {
+    file: File,
+    /// The position and the values of each slot in use, by kind and key.
+    slots: BTreeMap<(u64, u64), (u64, [u64; 2])>,
+    free: Vec<u64>,
+    /// The inodes changed since the last [`Mirror::retain_changes`] began.
+    recent: BTreeMap<u64, u64>,
+}
+
+impl Mirror {
+    /// An empty mirror for a process whose handles have this epoch, and its file.
+    pub fn new(epoch: u16) -> io::Result<(Mirror, File)> {
+        let file = File::from(memfd_create("outrider-mirror", MemfdFlags::CLOEXEC)?);
+        let (slots, free, recent) = Default::default();
+        let mut table = Table { file: file.try_clone()?, slots, free, recent };
+        table.set((HEAD, epoch.into()), [1, 0]);
+        Ok((Mirror(Some(Arc::new(Mutex::new(table)))), file))
+    }
+
+    /// The state for the successor of a crashed process, from the bytes of its mirror. `None` if
+    /// that is void.
+    #[must_use]
+    pub fn read(bytes: &[u8]) -> Option<(u16, State)> {
+        let words: Vec<u64> = byte_fields(bytes).collect();
+        let ([[HEAD, epoch, ..], slots @ ..], _) = words.as_chunks::<4>() else { return None };
+        let (epoch, mut state) = (u16::try_from(*epoch).ok()?.wrapping_add(1), State::default());
+        state.push(Tag::KernelHandles, &[epoch.into(), 0]);
+        for &[kind, key, first, second] in slots {
+            let (user, has_locked) = (second & u64::from(u32::MAX), second >> 32);
+            match kind {
+                FILE => state.push(Tag::OpenFile, &[key, first, user, has_locked, 2 + has_locked]),
+                PAGES => state.push(Tag::Pages, &[key, first, second]),
+                CHANGED => state.push(Tag::Unreported, &[key, first]),
+                _ => {}
+            }
+        }
+        Some((epoch, state))
+    }
+
+    /// Records an open file's inode and user, and whether it has locked. `None` removes it.
+    pub(super) fn set_file(&self, handle: Handle, file: Option<(Ino, u32, bool)>) {
+        let values = file.map_or([0, 0], |(ino, user, has_locked)| {
+            [ino.0, u64::from(has_locked) << 32 | u64::from(user)]
+        });
+        self.with(|table| table.set((FILE, handle.0), values));
+    }
+
+    /// Records which of 64 inodes have pages, and which may have dirty ones.
+    pub(super) fn set_pages(&self, word: u64, cached: u64, writable: u64) {
+        self.with(|table| table.set((PAGES, word * WORD), [cached, writable]));
+    }
+
+    /// Records a change that has been executed.
+    pub(super) fn note_change(&self, ino: Ino) {
+        self.with(|table| {
+            let (first, bit) = place(ino);
+            *table.recent.entry(first).or_default() |= bit;
+            let before = table.slots.get(&(CHANGED, first)).map_or(0, |(_, [bits, _])| *bits);
+            table.set((CHANGED, first), [before | bit, 0]);
+        });
+    }
+
+    /// Forgets the changed inodes, except those that `at_risk` returns, or that change meanwhile.
+    pub fn retain_changes(&self, at_risk: impl FnOnce() -> Vec<Ino>) {
+        self.with(|table| table.recent.clear());
+        let at_risk = if self.0.is_some() { at_risk() } else { return };
+        self.with(|table| {
+            let old = table.slots.range((CHANGED, 0)..).map(|((_, first), _)| (*first, 0));
+            let mut kept: BTreeMap<u64, u64> = old.chain(table.recent.clone()).collect();
+            for (first, bit) in at_risk.into_iter().map(place) {
+                *kept.entry(first).or_default() |= bit;
+            }
+            kept.into_iter().for_each(|(first, bits)| table.set((CHANGED, first), [bits, 0]));
+        });
+    }
+
+    fn with(&self, change: impl FnOnce(&mut Table)) {
+        if let Some(table) = &self.0 {
+            change(&mut locked(table));
+        }
+    }
+}
+
+/// The first inode of an inode's bitmap, and its bit there.
+fn place(ino: Ino) -> (u64, u64) {
+    (ino.0 - ino.0 % WORD, 1 << (ino.0 % WORD))
+}
+
+impl Table {
+    /// Sets a slot's values. Zeros free it.
+    fn set(&mut self, name: (u64, u64), values: [u64; 2]) {
+        let at = match self.slots.get(&name) {
+            Some((_, old)) if *old == values => return,
+            None if values == [0, 0] => return,
+            Some((at, _)) => *at,
+            None => self.free.pop().unwrap_or(self.slots.len() as u64),
+        };
+        let mut slot = [0; 4];
+        if values == [0, 0] {
+            self.slots.remove(&name);
+            self.free.push(at);
+        } else {
+            self.slots.insert(name, (at, values));
+            slot = [name.0, name.1, values[0], values[1]].map(u64::to_le);
+        }
+        if self.file.write_all_at(slot.as_bytes(), at * size_of_val(&slot) as u64).is_err() {
+            // This needs no memory, and removes the head for good.
+            let _ = self.file.set_len(0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FileExt, Handle, Ino, Mirror, State, Tag};
+
+    #[test]
+    fn successor_learns_what_is_open_cached_and_at_risk() {
+        let (mirror, file) = Mirror::new(u16::MAX).unwrap();
+        mirror.set_file(Handle(1), Some((Ino(5), 7, false)));
+        mirror.set_file(Handle(2), Some((Ino(6), 8, true)));
+        mirror.set_file(Handle(1), None);
+        mirror.set_pages(1, 3, 1);
+        [65, 66, 200].into_iter().for_each(|ino| mirror.note_change(Ino(ino)));
+        mirror.retain_changes(|| {
+            mirror.note_change(Ino(67));
+            vec![Ino(65)]
+        });
+        let mut bytes = [0; 5 * 32];
+        file.read_exact_at(&mut bytes, 0).unwrap();
+        let mut expected = State::default();
+        expected.push(Tag::KernelHandles, &[0, 0]);
+        expected.push(Tag::Pages, &[64, 3, 1]);
+        expected.push(Tag::OpenFile, &[2, 6, 8, 1, 3]);
+        expected.push(Tag::Unreported, &[64, 0b1010]);
+        assert_eq!(Mirror::read(&bytes), Some((0, expected)));
+        assert_eq!(Mirror::read(&[0; 64]), None);
+    }
+}
