@@ -61,7 +61,7 @@ impl Server<'_> {
             self.sessions.answer_probe(now, stream);
         }
         let mounts = self.connected() + self.probing_clients(now);
-        self.voter.mounts_reaching(self.mounts_to_publish(mounts));
+        self.voter.mounts_reaching(self.mounts_to_publish(now, mounts));
     }
 
     fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {

@@ -7,8 +7,8 @@
 //! * A standby sets it at once, so that no other server takes it for a successor.
 //! * A leader sets it when a client has fallen silent. It ends its term if a later scan shows a
 //!   successor. Two servers whose links are both down therefore do not hand over to each other.
-//! * Either publishes that no mount reaches it, while any mount reaches a successor. So its local
-//!   mounts do not win the term back.
+//! * Either publishes that no mount reaches it, while any mount reaches a successor, and briefly
+//!   after a handover. So its local mounts do not win the term back.
 //!
 //! # Invariants
 //!
@@ -29,8 +29,8 @@ pub(super) enum Link {
     /// Up, or unknown.
     Up,
     Down,
-    /// Down, and the server has ended a term because of that.
-    HandedOver,
+    /// Down, and the server has ended a term because of that, at this time.
+    HandedOver(Instant),
 }
 
 impl Server<'_> {
@@ -48,9 +48,12 @@ impl Server<'_> {
     }
 
     /// The number of mounts to publish, if `mounts` reach this server.
-    pub(super) fn mounts_to_publish(&self, mounts: usize) -> u32 {
+    pub(super) fn mounts_to_publish(&self, now: Instant, mounts: usize) -> u32 {
+        // The other mounts need time to notice, and to turn to the successor.
+        let is_recent = |at| now.since(at) < self.config.net.idle_timeout;
+        let is_early = matches!(self.net.link, Link::HandedOver(at) if is_recent(at));
         let defers = self.is_link_down() && !is_active(Mutant::LinkDownMountsCount);
-        match defers && self.voter.has_reached_successor() {
+        match defers && (is_early || self.voter.has_reached_successor()) {
             true => 0,
             false => u32::try_from(mounts).unwrap_or(u32::MAX),
         }
@@ -69,7 +72,7 @@ impl Server<'_> {
             self.is_link_down() && !self.is_in_term() && !is_active(Mutant::LinkDownSuccessor);
         self.voter.announce_leaving(hands_over || is_unfit);
         if hands_over && self.voter.has_scanned_since_leaving() && self.voter.has_successor() {
-            self.net.link = Link::HandedOver;
+            self.net.link = Link::HandedOver(now);
             self.events.push(ServerEvent::HandingOver);
             self.end_term();
         }
