@@ -448,6 +448,8 @@ pub struct MountProgram {
     pub snapshot: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
     pub evicts_at_random: bool,
+    /// How long after a crash its writes can land.
+    pub io_lifetime: Duration,
 }
 
 impl MountProgram {
@@ -463,6 +465,7 @@ impl MountProgram {
             read_only,
             host: None,
             snapshot: None,
+            io_lifetime: TIMING.io_lifetime,
             evicts_at_random,
         }
     }
@@ -470,7 +473,7 @@ impl MountProgram {
 
 impl Program for MountProgram {
     fn io_lifetime(&self) -> Duration {
-        TIMING.io_lifetime
+        self.io_lifetime
     }
 
     fn lease(&self) -> Duration {

@@ -101,6 +101,8 @@ pub const ALL: &[Script] = &[
     retained::READ_BEFORE_LATE_WRITE,
     retained::TWO_HOSTS_DIE,
     retained::NO_IO_TIMEOUT,
+    retained::LATE_REPLY,
+    retained::NO_LEADER,
     retained::WITHOUT_DECLARATIONS,
     retained::FEW_DECLARATIONS,
     retained::ENABLED_IN_USE,

@@ -68,9 +68,15 @@ impl Workload for Kernels {
 }
 
 /// Starts two servers and three mounts.
-fn start_on(
+fn start_on(volume: (DiskImage, Super), is_io_bounded: bool) -> Result<Fixture, Violation> {
+    start_with(volume, is_io_bounded, LIFETIME)
+}
+
+/// As [`start_on`]. The writes of a crashed mount can land for `io_lifetime`.
+fn start_with(
     (image, volume): (DiskImage, Super),
     is_io_bounded: bool,
+    io_lifetime: Duration,
 ) -> Result<Fixture, Violation> {
     let root = Rng::new(44);
     let mut world = World::with_injector(&root, injector(&root), image);
@@ -80,7 +86,8 @@ fn start_on(
         world.add_host("server", program);
     }
     for _ in [WRITER, OTHER, THIRD] {
-        world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
+        let program = MountProgram::new(volume, MountLimits::small());
+        world.add_host("mount", MountProgram { io_lifetime, ..program });
     }
     world.add_checker(LateWriteChecker);
     world.set_workload(Kernels);
@@ -374,6 +381,57 @@ fn no_io_timeout() -> Result<(), Violation> {
     waits(&mut stage, OTHER, written, LIFETIME * 2)?;
     stage.fence_manually(client)?;
     ends(&mut stage, OTHER, written, SECOND)
+}
+
+/// A truncation waits for a fence, and for no lock. The kernel's attributes may be invalidated
+/// meanwhile, so those of its reply must not be cached.
+pub const LATE_REPLY: Script = Script { name: "a truncation waits for a fence", run: late_reply };
+
+fn late_reply() -> Result<(), Violation> {
+    let mut stage = start()?;
+    let shared = share(&mut stage)?;
+    die_writing(&mut stage, shared)?;
+    let shared @ File { ino, .. } = open(&mut stage, OTHER, "shared")?;
+    // These take the locks that the truncation needs.
+    let idle = open(&mut stage, OTHER, "idle")?;
+    write(&mut stage.world, idle, 0, &NEW)?;
+    change(&mut stage.world, shared, 5)?;
+    let set = SetAttr { size: Some(0), ..SetAttr::default() };
+    let id = begin(&mut stage.world, OTHER, Op::Setattr { ino, handle: None, set });
+    waits(&mut stage, OTHER, id, SECOND)?;
+    let has_ended = |at: &Platform| at.has_ended(id);
+    stage.until("it ends", |world| world.guest(OTHER).is_some_and(has_ended))?;
+    let ttl = stage.world.guest::<Platform>(OTHER).expect("it runs").reply_ttl(id);
+    stage.require("its reply is known to be late", !ttl.is_prompt)?;
+    ends(&mut stage, OTHER, id, Duration::ZERO)
+}
+
+/// There is no leader to record a declaration.
+pub const NO_LEADER: Script = Script { name: "a first write has no leader", run: no_leader };
+
+fn no_leader() -> Result<(), Violation> {
+    let mut stage = start()?;
+    let idle = put(&mut stage, WRITER, "idle")?;
+    close(&mut stage, idle)?;
+    let own = put(&mut stage, WRITER, "own")?;
+    run(&mut stage.world, IDLE)?;
+    let idle = open(&mut stage, WRITER, "idle")?;
+    (0..WRITER.0).for_each(|server| stage.world.crash(HostId(server)));
+    let killed = overwrite(&mut stage, idle, &LATE);
+    waits(&mut stage, WRITER, killed, MILLI * 100)?;
+    // A declared file is written and synced meanwhile.
+    let written = overwrite(&mut stage, own, &NEW);
+    ends(&mut stage, WRITER, written, MILLI * 500)?;
+    let synced = begin(&mut stage.world, WRITER, fsync(own));
+    ends(&mut stage, WRITER, synced, MILLI * 500)?;
+    stage.world.with(WRITER, |at: &mut Platform, now| at.interrupt(now, killed));
+    let ended = outcome(&mut stage.world, WRITER, killed, SECOND * 2)?;
+    stage.require("a signal ends it", matches!(ended, Some(Err(OpError::Interrupted))))?;
+    stage.boot()?;
+    write(&mut stage.world, idle, BLOCK_BYTES as u64, &NEW)?;
+    stage.expect_file("own", &NEW);
+    stage.expect_file("idle", &[OLD, NEW].concat());
+    stage.audit()
 }
 
 /// A mount dies on a volume without the feature, and keeps its locks for the I/O lifetime.

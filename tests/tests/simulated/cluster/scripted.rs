@@ -61,3 +61,17 @@ fn mutants_of_scripts_are_caught() {
         assert!(!matches!(result, Ok(Ok(()))), "{mutant:?}: {}", script.name);
     }
 }
+
+/// The random deaths leave writes in flight, and their checker sees another mount's write to the
+/// same block.
+#[cfg(outrider_mutants)]
+#[test]
+fn late_write_mutants_are_caught() {
+    for mutant in [Mutant::WriteUndeclared, Mutant::CreatedNotDeclared, Mutant::RetainedFileWritten]
+    {
+        outrider_core::mutant::activate(Some(mutant));
+        let result = (0..20).try_for_each(scripted::retained::random::hosts_die);
+        outrider_core::mutant::activate(None);
+        assert_eq!(result.map_err(|violation| violation.checker), Err("late writes"), "{mutant:?}");
+    }
+}

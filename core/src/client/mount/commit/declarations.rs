@@ -43,7 +43,10 @@ impl Mount<'_> {
         }
         if schedule.period_ends.take_if(|at| *at <= now).is_some() {
             let is_clean = self.transactions.is_idle() && self.items.usage().dirty_items == 0;
-            self.fs.end_period((!is_clean).then(|| self.transactions.durable()));
+            // A write that failed after its transfer has changed no item, but may be in flight.
+            if !(is_clean && self.has_write_behind) {
+                self.fs.end_period((!is_clean).then(|| self.transactions.durable()));
+            }
         }
         let declared = &mut self.fs.declared;
         if declared.has_files() {

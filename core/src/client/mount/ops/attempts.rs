@@ -24,15 +24,14 @@ impl Ops<'_> {
     }
 
     fn park(&mut self, at: usize, wait: Wait) {
+        // These waits may outlast an invalidation of the kernel's caches.
+        self.slots.body(at).has_awaited_lock |= matches!(wait, Wait::Lock(_) | Wait::Fence);
         let park = match wait {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
             Wait::Synced { data_only } => Park::Synced { data_only },
             Wait::Snapshot => Park::Snapshot,
-            Wait::Lock(_) => {
-                self.slots.body(at).has_awaited_lock = true;
-                Park::Lock
-            }
+            Wait::Lock(_) => Park::Lock,
             Wait::Busy(ino) => return self.slots.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,
             Wait::Blocks => Park::Blocks,

@@ -1,5 +1,5 @@
 //! Mounts write random files, and one after another dies with writes in flight, sometimes together
-//! with the leader. The survivors then write the same blocks, and free and allocate others.
+//! with the leader. The survivors then write or zero the same blocks, or free them.
 //!
 //! # Invariants
 //!
@@ -10,15 +10,18 @@ use super::super::calls::{File, begin, call, fsync, write};
 use super::super::journals::stage::{Fixture, OTHER, WRITER};
 use super::super::{Script, run};
 use super::{
-    LATE, LIFETIME, NEW, RECOVERY, THIRD, close, ends, open, overwrite, put, read, start, within,
+    IDLE, LATE, LIFETIME, NEW, RECOVERY, THIRD, close, ends, open, overwrite, put, read,
+    start_with, within,
 };
 use crate::check::Violation;
+use crate::scenario::mount::formatted;
+use crate::sim::platform::TIMING;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::trials::trials;
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{Op, SetAttr};
+use outrider_core::client::op::{FallocateMode, Op, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
 
 const HOSTS: [HostId; 3] = [WRITER, OTHER, THIRD];
@@ -30,8 +33,16 @@ const DEATHS: u32 = 3;
 pub const HOSTS_DIE: Script =
     Script { name: "mounts die in random writes", run: || (0..trials(2)).try_for_each(hosts_die) };
 
-fn hosts_die(seed: u64) -> Result<(), Violation> {
-    let (mut stage, mut rng) = (start()?, Rng::new(seed));
+/// Runs [`HOSTS_DIE`] with one seed.
+///
+/// # Errors
+///
+/// The first violation.
+pub fn hosts_die(seed: u64) -> Result<(), Violation> {
+    // A write is submitted under the lease, and the servers count the lifetime from the eviction.
+    let io_lifetime = RECOVERY - TIMING.lease + LIFETIME;
+    let (mut stage, mut rng) =
+        (start_with(formatted(WRITER.0), true, io_lifetime)?, Rng::new(seed));
     let mut names = Vec::new();
     for number in 0..FILES {
         let file = put(&mut stage, HOSTS[(3 * number / FILES) as usize], &number.to_string())?;
@@ -90,18 +101,32 @@ fn truncate(File { ino, .. }: File) -> Op {
     Op::Setattr { ino, handle: None, set: SetAttr { size: Some(0), ..SetAttr::default() } }
 }
 
+/// Begins to write the file's first block, with data or by zeroing a part of it.
+fn modify(stage: &mut Fixture, rng: &mut Rng, file: File, data: &[u8]) -> u64 {
+    let (File { host, ino, handle }, mode) = (file, FallocateMode::PunchHole);
+    match rng.below(3) {
+        0 => begin(&mut stage.world, host, Op::Fallocate { ino, handle, at: 8, len: 8, mode }),
+        _ => overwrite(stage, file, data),
+    }
+}
+
 /// A mount dies in its writes to some files, the newest among them, and another changes these.
 fn die(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
     let at = rng.below(3) as usize;
     let (victim, survivor) = (HOSTS[at], HOSTS[(at + 1) % 3]);
     if rng.below(2) == 0 {
+        run(&mut stage.world, IDLE)?;
+    }
+    if rng.below(2) == 0 {
         create(stage, victim, names)?;
     }
-    let targets =
+    let mut targets =
         [&names[names.len() - 1], &pick(rng, names), &pick(rng, names)].map(String::clone);
+    // Often only the first write is in flight at the death.
+    targets.rotate_left(rng.below(2) as usize);
     let files: Result<Vec<_>, _> = targets.iter().map(|name| open(stage, victim, name)).collect();
     for file in files? {
-        overwrite(stage, file, &LATE);
+        modify(stage, rng, file, &LATE);
     }
     // The leader may die with a declaration unanswered.
     let leader = (rng.below(3) == 0).then(|| stage.leader());
@@ -124,7 +149,7 @@ fn die(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<()
         calls.extend(
             (rng.below(3) == 0).then(|| begin(&mut stage.world, survivor, truncate(*file))),
         );
-        calls.push(overwrite(stage, *file, &NEW));
+        calls.push(modify(stage, rng, *file, &NEW));
     }
     // The victim may have held none of these locks. Then it is evicted only later.
     let until = died_at.plus(RECOVERY + LIFETIME + SECOND * 5);
