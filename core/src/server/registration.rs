@@ -38,8 +38,10 @@ impl Server<'_> {
         if serial.is_some() && serial == self.registration.passed {
             return Passage::Open;
         }
-        let is_unchecked = serial.is_some() && is_active(Mutant::DeposedLeaderResumes);
-        if !self.is_in_term() && !is_unchecked {
+        if is_active(Mutant::DeposedLeaderResumes) {
+            return serial.map_or(Passage::Hold, |_| Passage::Open);
+        }
+        if !self.is_in_term() {
             self.registration.begun = None;
             let claims = matches!(self.voter.role(), Role::Candidate(_) | Role::Leading(_));
             let ends = matches!(self.phase, Phase::Ending { .. }) && self.transfers.in_flight > 0;
@@ -48,7 +50,7 @@ impl Server<'_> {
             }
         }
         let Some(serial) = serial else { return Passage::Hold };
-        if self.is_in_term() && !is_unchecked && !self.is_still_leader(now, serial) {
+        if self.is_in_term() && !self.is_still_leader(now, serial) {
             return Passage::Hold;
         }
         self.registration.passed = Some(serial);

@@ -430,6 +430,7 @@ fn show_client(key: &ClientKey, record: &ClientRecord) -> Value {
         "state": state,
         "read_only": record.flags & 1 != 0,
         "voter": record.flags & 2 != 0,
+        "preemptible": record.flags & ClientRecord::PREEMPTIBLE != 0,
         "host": hex::encode(record.host_id),
         "boot": hex::encode(record.boot_id),
         "transaction": record.transaction.get(),
