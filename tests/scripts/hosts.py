@@ -15,7 +15,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, Callable, Optional
+from typing import Any, Callable, Optional, Sequence
 
 OUTRIDER = os.environ.get("OUTRIDER", "outrider")
 LOOP_SET_STATUS64, LOOP_GET_STATUS64, SIZE_LIMIT_AT = 0x4C04, 0x4C05, 32
@@ -60,6 +60,7 @@ class Host:
 
     def __init__(self, cluster: "Cluster", number: int, slot: Optional[int]) -> None:
         self.slot, self.options = slot, "rw"
+        self.server_options: list[str] = []
         self.at, self.log = cluster.dir / f"mnt{number}", cluster.dir / f"log{number}"
         self.at.mkdir()
         self.switch, self.port = cluster.net, f"port{number}"
@@ -86,7 +87,7 @@ class Host:
         if self.slot is None:
             words = self.command("mount", "-f", "-o", self.options, self.device, self.at)
         else:
-            words = self.command("server", "--slot", self.slot, self.device)
+            words = self.command("server", "--slot", self.slot, *self.server_options, self.device)
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(words, stderr=log)
         if self.slot is None:
@@ -132,7 +133,14 @@ class Host:
 class Cluster(contextlib.ExitStack):
     """A new volume of so many MiB with its hosts, all started."""
 
-    def __init__(self, servers: int, mounts: int, mib: int) -> None:
+    def __init__(
+        self,
+        servers: int,
+        mounts: int,
+        mib: int,
+        mkfs: Sequence[str] = (OUTRIDER, "mkfs"),
+        server: type[Host] = Host,
+    ) -> None:
         super().__init__()
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
         try:
@@ -141,11 +149,11 @@ class Cluster(contextlib.ExitStack):
             self.push(self.tell_failure)
             self.disk = self.file("disk", mib)
             voters = [f"-Q{slot},10.77.0.{slot + 1},7000" for slot in range(servers)]
-            run(OUTRIDER, "mkfs", "--recovery-ms", 11000, *voters, self.disk)
+            run(*mkfs, "--recovery-ms", 11000, *voters, self.disk)
             run(OUTRIDER, "tune", "--io-lifetime-ms", 3000, self.disk)
             self.net = self.namespace("switch")
             run("ip", "-n", self.net, "link", "add", "bridge0", "up", "type", "bridge")
-            self.servers = [Host(self, slot, slot) for slot in range(servers)]
+            self.servers = [server(self, slot, slot) for slot in range(servers)]
             self.mounts = [Host(self, servers + at, None) for at in range(mounts)]
             for host in self.servers + self.mounts:
                 host.start()

@@ -1,7 +1,8 @@
 //! The stress scripts in `tests/scripts` that are too slow for the gate or need more tools.
 
 use crate::cluster::{self, Kind};
-use crate::tools::{Failure, IP, PYTHON, Tool, Tools, build_program, root, succeed};
+use crate::image;
+use crate::tools::{Failure, IP, PYTHON, QEMU, Tool, Tools, build_program, root, succeed};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::Command;
@@ -35,6 +36,8 @@ enum Script {
     Databases,
     /// Count the device I/O of fsync, and replay a full journal.
     Syncs,
+    /// Grow, change the servers, set a quota, freeze and trim, under load.
+    Online,
     /// Change one directory from two mounts, and check that no lookup is stale.
     OneDirectory,
     /// Count the FUSE requests of common programs.
@@ -49,6 +52,7 @@ impl Script {
             Script::Deaths => "deaths.py",
             Script::Databases => "databases.py",
             Script::Syncs => "syncs.py",
+            Script::Online => "online.py",
             Script::OneDirectory => "one_directory.py",
             Script::CountRequests => "count_requests.py",
             Script::Sizing => "sizing.sh",
@@ -60,6 +64,7 @@ impl Script {
         match self {
             Script::Deaths | Script::Syncs => &[IP],
             Script::Databases => &[IP, POSTGRES, EXT4],
+            Script::Online => &[IP, QEMU],
             Script::OneDirectory => &[],
             Script::CountRequests => &[RSYNC, GIT],
             Script::Sizing => &[PGREP],
@@ -93,6 +98,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
     let standalone = |arguments: &[String]| {
         let mut python = Command::new(PYTHON.program);
         python.arg("-B").arg(&path).args(arguments).env("OUTRIDER", build_program(*dev)?);
+        if matches!(script, Script::Online) {
+            python.env("IMAGE", image::build()?);
+        }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         succeed(&name, &mut python).map(|()| 0)
     };
@@ -104,7 +112,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
     let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());
     match script {
         Script::Deaths => standalone(&[minutes.to_string(), seed.to_string()]),
-        Script::Databases | Script::Syncs => standalone(&[]),
+        Script::Databases | Script::Syncs | Script::Online => standalone(&[]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Sizing => on_mounts(1, format!("sh '{}'", path.display())),
