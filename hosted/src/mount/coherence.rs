@@ -266,8 +266,11 @@ impl Coherence {
                 actions = locked(&self.pages).dequeue(ino, id, Some(*bytes));
             }
             (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
-            (Role::WritesBack(_), _) => locked(&self.pages).end_write_back(id),
+            (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
             (Role::None | Role::Opens(..), _) => {}
+        }
+        if let Subject::WriterClosed(ino) = tracked.subject {
+            actions.extend(locked(&self.pages).drop_unwritten(ino));
         }
         if let Some(mirror) = self.mirror.get().filter(|_| outcome.result.is_ok()) {
             let changed = tracked.changed_dirs.into_iter().chain([tracked.changed_file]);

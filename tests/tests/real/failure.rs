@@ -11,6 +11,7 @@ pub(crate) mod host_locks;
 pub(crate) mod journals;
 pub(crate) mod mount_process;
 pub(crate) mod no_server;
+mod rejoin;
 mod reload;
 mod restart;
 mod retained;

@@ -30,7 +30,7 @@ use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 mod cached_inodes;
@@ -168,6 +168,8 @@ pub(super) struct Pages {
     invalidations: BTreeMap<InvalidationId, PageInvalidation>,
     invalidations_begun: u64,
     write_backs: BTreeMap<RequestId, Ino>,
+    /// Files with pages that the kernel takes for clean although their write-back has failed.
+    unwritten: BTreeSet<Ino>,
 }
 
 impl Pages {
@@ -374,6 +376,7 @@ impl Pages {
         if then.is_some() {
             if *range == ALL {
                 self.cached.remove(ino);
+                self.unwritten.remove(&ino);
             }
             if let Some(file) = self.files.get_mut(&ino) {
                 file.padding.take_if(|at| range.start <= at.start && at.end <= range.end);
@@ -392,8 +395,14 @@ impl Pages {
         self.write_backs.insert(id, ino);
     }
 
-    pub(super) fn end_write_back(&mut self, id: RequestId) {
-        self.write_backs.remove(&id);
+    pub(super) fn end_write_back(&mut self, id: RequestId, has_succeeded: bool) {
+        let failed = self.write_backs.remove(&id).filter(|_| !has_succeeded);
+        self.unwritten.extend(failed.filter(|ino| self.cached.has(*ino)));
+    }
+
+    /// A writer has closed this file. Drops its pages if some differ from the volume.
+    pub(super) fn drop_unwritten(&mut self, ino: Ino) -> Option<Action> {
+        self.unwritten.remove(&ino).then(|| self.begin(vec![ino], ALL, None))
     }
 
     pub(super) fn is_writing_back(&self, id: RequestId) -> bool {

@@ -343,7 +343,7 @@ impl<'m> Rejoin<'m> {
     ) -> Route {
         let op = &request.op;
         let changes = op.writes() && !matches!(op, Op::UpdateAtime { .. });
-        // A process is examined before it opens such a file, which would make it look like a holder.
+        // A process is examined before it opens such a file, and so looks like a holder.
         let opens = if let Op::Open { ino, .. } = op { Some(*ino) } else { None };
         let opens = opens.filter(|ino| self.handles.has_lost_lock(*ino));
         match (self.policy, *clearance) {

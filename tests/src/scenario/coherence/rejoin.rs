@@ -287,21 +287,25 @@ impl Checker for Losses {
         for machine in &self.machines {
             let platform: &Platform = world.guest(machine.host.id).expect("it runs");
             let in_table = platform.rejoin.iter().flat_map(|it| it.handles().iter()).count();
-            let (in_core, state) = (platform.mount.handles_open(), platform.mount.state());
-            if (in_table, in_core, state) != (0, 0, MountState::Mounted) {
-                return Err(format!("{state:?}, with {in_table} and {in_core} files left open"));
+            let in_core = platform.mount.handles_open();
+            if (in_table, in_core) != (0, 0) {
+                return Err(format!("{in_table} handles are left, and {in_core} in the core"));
             }
         }
         self.log.borrow_mut().violation.take().map_or(Ok(()), Err)
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
-        let waiting = || self.machines.each_ref().map(|machine| machine.host.describe());
+        let describe = |machine: &Rc<Machine>| {
+            (machine.state.get(), machine.counters.get(), machine.host.describe())
+        };
+        let waiting = || self.machines.each_ref().map(describe);
         (!self.is_settled(world)).then(|| format!("threads wait for {:?}", waiting()))
     }
 
     fn is_settled(&self, _: &World) -> bool {
-        self.log.borrow().running == 0
+        let is_mounted = |machine: &Rc<Machine>| machine.state.get() == MountState::Mounted;
+        self.log.borrow().running == 0 && self.machines.iter().all(is_mounted)
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {

@@ -68,8 +68,8 @@ pub(super) fn spawn(machines: &[Rc<Machine>; 2], rng: &mut Rng, threads: &mut Th
         for (id, role) in (1..).zip(ROLES) {
             let (machine, made, rng) = (Rc::clone(machine), Rc::clone(&made), rng.number());
             threads.spawn(async move {
-                let end = machine.host.now().plus(BUSY);
                 let files = until(|| made.get().cloned()).await;
+                let end = machine.host.now().plus(BUSY);
                 let mut program = Program { machine, files, side, id, rng: Rng::new(rng), end };
                 if let Err(what) = program.run(role).await {
                     let host = &program.machine.host;
