@@ -24,5 +24,6 @@ cp --archive '@TREE@/.' %{buildroot}
 if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 if [ -d /run/systemd/system ]; then systemctl start outrider-scrub.timer 2>/dev/null || :; fi
 if [ -d /run/udev ]; then udevadm trigger --subsystem-match=block || :; fi
+if [ -e /proc/self/mountinfo ]; then /usr/bin/outrider reload --all || :; fi
 
 %files -f @FILES@

@@ -103,8 +103,11 @@ class Host:
         return family(self.process.pid) if self.process and is_running else []
 
     def end(self, number: int) -> None:
-        """Signals only the node's process, so that the watchdog sees it exit."""
+        """Ends only the node's process, so that the watchdog sees it exit."""
         if self.process:
+            if number == signal.SIGKILL:
+                # A watchdog that has been signalled reports the exit, and starts no other process.
+                send(self.pids()[:-1], signal.SIGTERM)
             self.process.send_signal(number)
             self.process.wait(90)
 

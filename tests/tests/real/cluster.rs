@@ -135,7 +135,7 @@ fn child_of(pid: u32) -> Option<Pid> {
 fn watchdog_kills_mount_paused_too_long() {
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
-    let (mut mount, at) = volume.mount("mount");
+    let (mut mount, at) = volume.mount_with("mount", "rejoin=never");
     write(&at, 0).unwrap().sync_all().unwrap();
     // The pause outlasts the lease, but ends before the client's locks can be taken away.
     mount.process.signal(Signal::STOP);
