@@ -9,6 +9,7 @@ pub(crate) mod lock_holders;
 pub(crate) mod metrics;
 pub(crate) mod paths;
 pub(crate) mod pin;
+pub(crate) mod quotas;
 pub(crate) mod reachability;
 pub(crate) mod remount;
 pub(crate) mod settings;

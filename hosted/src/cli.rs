@@ -20,6 +20,7 @@ pub(crate) mod output;
 mod print;
 mod probe;
 mod progress;
+mod quota;
 mod reload;
 mod repair;
 mod reserve;
@@ -73,6 +74,7 @@ pub(crate) enum Command {
     Enable(enable::Options),
     Resize(resize::Options),
     Trim(trim::Options),
+    Quota(quota::Options),
     Server(server::Options),
     Mount(mount::Options),
     Umount(umount::Options),
@@ -126,6 +128,7 @@ impl Command {
             Command::Umount(_)
             | Command::Reload(_)
             | Command::Trim(_)
+            | Command::Quota(_)
             | Command::Stat(_)
             | Command::Statfs(_)
             | Command::Counters(_)
@@ -163,6 +166,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
             }),
         },
         Command::Salvage(options) => salvage::run(&options),
+        Command::Quota(options) => quota::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {
             while_registered(&options.device, 1, || tune::run(&options)).map(|()| 0)

@@ -7,6 +7,7 @@
 
 mod mount_metrics;
 mod page;
+mod quota_metrics;
 
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{self, Target};
@@ -48,6 +49,11 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
         &[(&[], reader.slowest_read().as_secs_f64())],
     );
     servers(&mut page, &found, &QuorumBlocks::read(&reader)?);
+    let accounts = mount.and_then(|mount| mount.accounts.as_ref());
+    let accounts = accounts.filter(|_| found.has_quotas() && answer.is_some());
+    if let Some(listing) = accounts.and_then(|list| list()) {
+        quota_metrics::show(&mut page, &listing);
+    }
     if let Some(answer) = answer {
         volume(&mut page, &found, &answer);
         answer.health.iter().for_each(|report| health(&mut page, &answer, report));

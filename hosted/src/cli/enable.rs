@@ -7,7 +7,9 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
-use outrider_core::format::features::{Feature, INCOMPAT_JOURNALS, INCOMPAT_SETTINGS};
+use outrider_core::format::features::{
+    Feature, INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+};
 use outrider_core::format::settings::Settings;
 use serde_json::json;
 use std::path::PathBuf;
@@ -64,6 +66,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let line = match bit {
         _ if !is_new => format!("{name}: {feature} is already enabled\n"),
         INCOMPAT_JOURNALS => format!("{name}: enabled {feature}; later mounts use them\n"),
+        INCOMPAT_QUOTAS => {
+            format!("{name}: enabled {feature}; outrider quota scan counts the existing files\n")
+        }
         _ => format!("{name}: enabled {feature}\n"),
     };
     output::put(line.as_bytes())

@@ -11,6 +11,7 @@ use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
 use clap::Args;
 use outrider_core::format::address::Address;
+use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::features::{
     Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY,
 };
@@ -53,6 +54,10 @@ pub(crate) struct Options {
     /// host must support it: see outrider --version.
     #[arg(long)]
     journals: bool,
+    /// Enable the feature `quotas`. Run outrider quota scan afterwards, to count the existing
+    /// files. Every host must support it: see outrider --version.
+    #[arg(long)]
+    quotas: bool,
     /// Enable the feature `redundancy`, with which one bad metadata block loses nothing. New
     /// volumes have it. Every host must support it: see outrider --version.
     ///
@@ -89,6 +94,7 @@ impl Options {
         let flags = [
             (self.acls, INCOMPAT_ACLS),
             (self.journals, INCOMPAT_JOURNALS),
+            (self.quotas, INCOMPAT_QUOTAS),
             (self.redundancy, INCOMPAT_REDUNDANCY),
         ];
         let flags = flags.into_iter().filter_map(|(is_set, bit)| is_set.then_some(bit));

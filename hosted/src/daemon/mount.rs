@@ -256,7 +256,12 @@ fn serve_metrics(
     let requests = Arc::downgrade(requests);
     metrics.serve(std::path::absolute(device)?, move || {
         let requests = requests.upgrade()?;
-        Some(MountMetrics { counters: requests.counters(), latencies: requests.latencies() })
+        let (counters, latencies) = (requests.counters(), requests.latencies());
+        Some(MountMetrics {
+            counters,
+            latencies,
+            accounts: Some(Box::new(move || requests.accounts())),
+        })
     })
 }
 

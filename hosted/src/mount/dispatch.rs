@@ -27,6 +27,7 @@ use super::buffers::{BufferPool, PoolBuf};
 use super::coherence::failed_writes::{FailedWrites, write_handle};
 use super::coherence::{Action, Coherence, Linux};
 use super::control::queries;
+use super::control::quotas;
 use super::control::status::{RequestStats, RequestTimer};
 use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
@@ -35,6 +36,7 @@ use super::io::workers::IoPool;
 use super::lock_holders::LockHolders;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
+use accounts::OwnListing;
 use admission::Queue;
 use outrider_core::client::op::{
     Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
@@ -52,6 +54,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 
+mod accounts;
 mod admission;
 mod cancel;
 mod errno;
@@ -89,6 +92,7 @@ pub struct Dispatcher<H: CoreHandle> {
     starved: Mutex<VecDeque<Starved>>,
     interrupts: Interrupts,
     atimes: AtimeQueue,
+    own_listing: OwnListing,
     failed_writes: FailedWrites,
     lock_holders: LockHolders,
     coherence: Coherence,
@@ -123,6 +127,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             starved: Mutex::default(),
             interrupts: Interrupts::default(),
             atimes: AtimeQueue::default(),
+            own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
             lock_holders: LockHolders::default(),
             coherence: Coherence::default(),
@@ -280,6 +285,12 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
     fn handle_request(&self, id: RequestId, mut request: Request<Buffer>) {
         if let Err(error) = queries::authorize(&mut request) {
             return self.reply_xattr(id, Err(error), None);
+        }
+        let is_probe = matches!(request.op, Op::Getxattr { .. }) && request.buffer.is_none();
+        match quotas::translate(&mut request) {
+            Err(error) => return self.reply_xattr(id, Err(error), None),
+            Ok(true) if is_probe => return self.reply_query_size(id),
+            Ok(_) => {}
         }
         if let Some(query) = queries::parse(&request.op) {
             request.op = Op::Query(query);

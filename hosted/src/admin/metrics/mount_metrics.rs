@@ -6,8 +6,10 @@
 
 use super::float;
 use super::page::Page;
+use super::quota_metrics;
 use crate::admin::virtual_xattr::{text, try_value};
 use crate::failure::Failure;
+use outrider_hosted::mount::quotas::Listing;
 use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, LATENCY_BUCKETS};
 use outrider_hosted::sys::mountinfo::status_xattr_name;
 use rustix::io::Errno;
@@ -25,10 +27,11 @@ const HANGS: &str = "hangs";
 const DEAD: &str = "dead";
 
 /// The contents of a mount's counter and latency attributes.
-#[derive(Debug)]
 pub(crate) struct MountMetrics {
     pub(crate) counters: String,
     pub(crate) latencies: String,
+    /// Lists the quota accounts, which needs the leader.
+    pub(crate) accounts: Option<Box<dyn Fn() -> Option<Listing> + Send>>,
 }
 
 impl MountMetrics {
@@ -54,7 +57,9 @@ impl MountMetrics {
         if try_value(at, &status_xattr_name(at, COUNTERS_XATTR)) == Err(Errno::NOTCONN) {
             return Ok(MountMetrics::state_only(DEAD));
         }
+        let path = at.to_owned();
         Ok(MountMetrics {
+            accounts: Some(Box::new(move || quota_metrics::query(&path))),
             counters: text(at, COUNTERS_XATTR)?,
             latencies: text(at, LATENCIES_XATTR)?,
         })
@@ -62,7 +67,11 @@ impl MountMetrics {
 
     /// Metrics with only a state, for a mount that cannot reply.
     fn state_only(state: &str) -> MountMetrics {
-        MountMetrics { counters: format!("state.{state} 1\n"), latencies: String::new() }
+        MountMetrics {
+            counters: format!("state.{state} 1\n"),
+            latencies: String::new(),
+            accounts: None,
+        }
     }
 
     pub(super) fn show(&self, page: &mut Page) {

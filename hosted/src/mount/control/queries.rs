@@ -95,7 +95,7 @@ pub(in crate::mount) fn parse(op: &Op) -> Option<Query> {
     Some(Query::Walk { feed, first, last })
 }
 
-fn parse_numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
+pub(super) fn parse_numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
     let numbers: Option<Vec<u64>> = text.split('.').map(|number| number.parse().ok()).collect();
     numbers?.try_into().ok()
 }

@@ -25,6 +25,9 @@ impl<H: CoreHandle> Dispatcher<H> {
         ttl: ReplyTtl,
     ) {
         let pending = locked(&self.pending).remove(&id);
+        if self.finish_listing(id, result, op_buffer.as_ref()) {
+            return op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf));
+        }
         if self.atimes.finish(id) {
             // An access time update has no caller. As on other file systems, its failure fails no
             // read.

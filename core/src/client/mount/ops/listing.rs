@@ -5,6 +5,7 @@ use super::slots::{Park, Stage};
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
 use crate::client::mount::Mount;
+use crate::client::op::query::QUERY_BYTES_MAX;
 use crate::client::op::quota::{AccountRecord, QuotaOp};
 use crate::client::op::{Op, OpBuffer, OpError, Reply};
 use crate::error::{Corruption, Error};
@@ -73,7 +74,8 @@ impl Mount<'_> {
 fn add_item(buffer: &mut OpBuffer<&mut [u8]>, key: &Key, value: &[u8]) -> Result<bool, Corruption> {
     let ItemKey::Quota(quota_key) = ItemKey::parse(key)? else { return Err(Corruption::Value) };
     let value = QuotaValue::parse(quota_key, value)?;
-    let (count, room) = (buffer.len / RECORD_BYTES, buffer.buf.len() / RECORD_BYTES);
+    let (count, room) =
+        (buffer.len / RECORD_BYTES, buffer.buf.len().min(QUERY_BYTES_MAX) / RECORD_BYTES);
     let (records, _) = <[AccountRecord]>::mut_from_prefix_with_elems(buffer.buf, room)
         .map_err(|_| Corruption::Bounds)?;
     let at = count.checked_sub(1).filter(|at| records[*at].account.get() == key.second);

@@ -1,0 +1,64 @@
+//! The usage and limits of quota accounts, as metrics.
+//!
+//! # Invariants
+//!
+//! * A mount that cannot list the accounts, because no leader answers, does not block a scrape.
+
+use super::page::Page;
+use super::{bytes, float};
+use crate::admin::quotas::Quotas;
+use outrider_hosted::mount::quotas::{AccountState, Listing};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+/// Timeout for the listing.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// All accounts, if the volume of the mount at `at` has quotas and the mount lists them in time.
+pub(super) fn query(at: &Path) -> Option<Listing> {
+    /// Set while a listing is in flight, so that at most one thread waits for it.
+    static IN_FLIGHT: AtomicBool = AtomicBool::new(false);
+    if IN_FLIGHT.swap(true, Ordering::SeqCst) {
+        return None;
+    }
+    let ((sender, answer), quotas) = (channel(), Quotas { at: at.to_owned() });
+    std::thread::spawn(move || {
+        let listing = quotas.list(0, u64::MAX).ok();
+        IN_FLIGHT.store(false, Ordering::SeqCst);
+        // The receiver may have timed out.
+        let _ = sender.send(listing);
+    });
+    answer.recv_timeout(TIMEOUT).ok()?
+}
+
+pub(super) fn show(page: &mut Page, listing: &Listing) {
+    page.gauge(
+        "outrider_quota_complete",
+        "Whether every inode is counted in the usage of its user and group",
+        &[(&[], f64::from(u8::from(listing.is_complete)))],
+    );
+    let ids: Vec<String> = listing.accounts.iter().map(|it| it.account.id.to_string()).collect();
+    let named = listing.accounts.iter().zip(&ids);
+    let labels: Vec<_> =
+        named.map(|(it, id)| [("kind", it.account.kind.name()), ("id", id)]).collect();
+    let mut gauge = |name, help, value: fn(&AccountState) -> Option<f64>| {
+        let values = listing.accounts.iter().zip(&labels);
+        let samples: Vec<_> =
+            values.filter_map(|(it, labels)| Some((&labels[..], value(it)?))).collect();
+        page.gauge(name, help, &samples);
+    };
+    gauge("outrider_quota_used_bytes", "Space used by a user, group or project", |it| {
+        Some(bytes(it.usage.blocks.max(0).unsigned_abs()))
+    });
+    gauge("outrider_quota_used_inodes", "Inodes of a user, group or project", |it| {
+        Some(float(it.usage.inodes.max(0).unsigned_abs()))
+    });
+    gauge("outrider_quota_limit_bytes", "Limit on the space of a user, group or project", |it| {
+        (it.limits.blocks > 0).then(|| bytes(it.limits.blocks))
+    });
+    gauge("outrider_quota_limit_inodes", "Limit on the inodes of a user, group or project", |it| {
+        (it.limits.inodes > 0).then(|| float(it.limits.inodes))
+    });
+}

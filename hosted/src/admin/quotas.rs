@@ -1,0 +1,127 @@
+//! Reading and changing quotas through a mount.
+
+pub(crate) mod tree;
+
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};
+use crate::failure::Failure;
+use crate::volume::device::system_error;
+use outrider_core::client::op::quota::{
+    LIMITS_PER_CHANGE, NewLimitsRecord, ProgressRecord, ProjectRecord,
+};
+use outrider_core::format::Ino;
+use outrider_core::format::account::Account;
+use outrider_core::format::quota::{Limits, Usage};
+use outrider_hosted::mount::TRUSTED;
+use outrider_hosted::mount::quotas::{
+    AccountState, COUNT_XATTR, LIMITS_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr,
+};
+use outrider_hosted::sys::mountinfo::status_xattr_name;
+use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use rustix::io::Errno;
+use std::path::{Path, PathBuf};
+use zerocopy::{FromBytes, IntoBytes};
+
+/// The quotas of a mounted volume.
+pub(crate) struct Quotas {
+    /// The mount point.
+    pub(crate) at: PathBuf,
+}
+
+/// Makes a call with an attribute's name, under the prefix for which the kernel checks this
+/// process's capabilities. In a user namespace only the mount can do that, under the bare name.
+fn privileged<T>(name: &str, mut call: impl FnMut(&str) -> Result<T, Errno>) -> Result<T, Errno> {
+    match call(&format!("{TRUSTED}{name}")) {
+        Err(Errno::PERM | Errno::NODATA) => call(name),
+        result => result,
+    }
+}
+
+impl Quotas {
+    /// The quotas of the mount that contains `path`.
+    pub(crate) fn of(path: &Path) -> Result<Quotas, Failure> {
+        Ok(Quotas { at: mount_of(path)? })
+    }
+
+    pub(crate) fn failure(&self, error: Errno) -> Failure {
+        let at = self.at.display();
+        match error {
+            Errno::OPNOTSUPP | Errno::NODATA => Failure::new(format!(
+                "the volume at {at} has no quotas; run outrider enable quotas {at}, and then \
+                 outrider quota scan {at}"
+            )),
+            Errno::PERM | Errno::ACCESS => Failure::new(format!(
+                "only root may change the quotas of {at}, or read those of others; run this as root"
+            )),
+            Errno::ROFS => Failure::new(format!("{at} is read-only; use a mount that can write")),
+            error => system_error(&self.at, "access the quotas of", &error.into()),
+        }
+    }
+
+    /// Waits briefly until the mount has deleted the files that were unlinked through it.
+    pub(crate) fn await_deletions(&self) -> Result<(), Failure> {
+        rustix::fs::statvfs(&self.at).map(drop).map_err(|error| self.failure(error))
+    }
+
+    /// The accounts with these numbers, and those between them.
+    pub(crate) fn list(&self, first: u64, last: u64) -> Result<Listing, Failure> {
+        let prefix = status_xattr_name(&self.at, "");
+        let page = |from| {
+            let name = format!("{prefix}{}", list_xattr(from, last));
+            try_value(&self.at, &name).map_err(|error| self.failure(error))
+        };
+        Listing::read((first, last), page, || malformed_reply(&self.at))
+    }
+
+    /// One account, which need not have limits or usage.
+    pub(crate) fn account(&self, account: Account) -> Result<AccountState, Failure> {
+        let found = self.list(account.number(), account.number())?.accounts.pop();
+        Ok(found.unwrap_or(AccountState { account, limits: Limits::default(), usage: Usage::ZERO }))
+    }
+
+    /// Whether every inode is counted.
+    pub(crate) fn is_complete(&self) -> Result<bool, Failure> {
+        Ok(self.list(0, 0)?.is_complete)
+    }
+
+    /// The project of a path without symbolic links, and that of its parent.
+    pub(crate) fn project(&self, path: &Path) -> Result<ProjectRecord, Failure> {
+        let bytes = try_value(path, PROJECT_XATTR).map_err(|error| match error {
+            Errno::OPNOTSUPP | Errno::NODATA => self.failure(error),
+            error => system_error(path, "read the project of", &error.into()),
+        })?;
+        ProjectRecord::read_from_bytes(&bytes).map_err(|_| malformed_reply(&self.at))
+    }
+
+    /// Sets limits. Each [`LIMITS_PER_CHANGE`] of them change atomically.
+    pub(crate) fn set_limits(&self, new: &[(Account, Limits)]) -> Result<(), Failure> {
+        let record = |(account, limits): &(Account, Limits)| NewLimitsRecord::new(*account, limits);
+        let records: Vec<_> = new.iter().map(record).collect();
+        for change in records.chunks(LIMITS_PER_CHANGE) {
+            let set =
+                |name: &str| lsetxattr(&self.at, name, change.as_bytes(), XattrFlags::empty());
+            privileged(LIMITS_XATTR, set).map_err(|error| self.failure(error))?;
+        }
+        Ok(())
+    }
+
+    fn progress(&self, name: &str) -> Result<ProgressRecord, Errno> {
+        let mut bytes = [0; size_of::<ProgressRecord>()];
+        privileged(name, |name| lgetxattr(&self.at, name, &mut bytes[..]))?;
+        Ok(zerocopy::transmute!(bytes))
+    }
+
+    /// Sets the project of an inode that was found in `dir`, or anywhere if that is 0. Returns
+    /// whether it has changed: it may have that project already, or have been moved or deleted.
+    pub(crate) fn assign(&self, ino: Ino, dir: Ino, project: u32) -> Result<bool, Failure> {
+        match self.progress(&assign_xattr(ino, dir, project)) {
+            Ok(progress) => Ok(progress.changed.get() > 0),
+            Err(Errno::STALE) => Ok(false),
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// Counts the next inodes.
+    pub(crate) fn count(&self) -> Result<ProgressRecord, Failure> {
+        self.progress(COUNT_XATTR).map_err(|error| self.failure(error))
+    }
+}

@@ -1,0 +1,154 @@
+//! The file of `outrider quota set --from`: one account per line.
+//!
+//! ```text
+//! # kind   name         bytes  inodes
+//! user     alice        10G    100000
+//! group    2000         1T     none
+//! project  /data/build  500G   -
+//! ```
+//!
+//! # Invariants
+//!
+//! * A file reads the same with any line endings, a byte order mark, UTF-16, blank lines, a header,
+//!   or fields separated by tabs, commas or semicolons, as spreadsheets save them.
+//! * A line that has any other form is an error, never a guess.
+
+use super::names::{check_limitable, parse_account, parse_blocks, parse_inodes};
+use outrider_core::format::account::{Account, AccountKind};
+use std::collections::BTreeMap;
+
+/// The limits that a line gives an account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Line {
+    /// Its number, from 1.
+    pub(super) number: usize,
+    pub(super) account: Account,
+    pub(super) blocks: u64,
+    pub(super) inodes: u64,
+}
+
+/// Finds the project whose top directory has this path.
+pub(super) type FindProject<'a> = &'a dyn Fn(&str) -> Result<Account, String>;
+
+/// Parses a file. An error has the number of the first bad line.
+pub(super) fn parse(file: &[u8], project: FindProject<'_>) -> Result<Vec<Line>, (usize, String)> {
+    let text = decode(file).replace("\r\n", "\n");
+    let (mut lines, mut seen) = (Vec::new(), BTreeMap::new());
+    for (line, number) in text.split(['\n', '\r']).zip(1..) {
+        let line = line.trim_start_matches('\u{feff}').trim();
+        let fields = split(line);
+        let is_header = fields.first().is_some_and(|first| first.eq_ignore_ascii_case("kind"));
+        if line.starts_with('#') || is_header || fields.iter().all(|field| field.is_empty()) {
+            continue;
+        }
+        let line = parse_line(number, &fields, project).map_err(|why| (number, why))?;
+        if let Some(first) = seen.insert(line.account, number) {
+            return Err((number, format!("{} is also in line {first}; remove one", line.account)));
+        }
+        lines.push(line);
+    }
+    Ok(lines)
+}
+
+fn decode(file: &[u8]) -> String {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = rest.chunks_exact(2).map(|two| unit([two[0], two[1]])).collect();
+        String::from_utf16_lossy(&units)
+    };
+    match file {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8_lossy(file).into_owned(),
+    }
+}
+
+/// Splits a line at the separator that follows its first word. Double quotes protect separators.
+fn split(line: &str) -> Vec<&str> {
+    let rest = line.trim_start_matches(|c: char| c.is_alphabetic() || c == '"').trim_start();
+    let separator = rest.chars().next().filter(|c| matches!(c, ',' | ';'));
+    let mut is_quoted = false;
+    let fields = line.split(|c: char| {
+        is_quoted ^= c == '"';
+        !is_quoted && separator.map_or(c.is_whitespace(), |separator| c == separator)
+    });
+    let fields = fields.filter(|field| separator.is_some() || !field.is_empty());
+    fields.map(|field| field.trim().trim_matches('"')).collect()
+}
+
+fn parse_line(number: usize, fields: &[&str], project: FindProject<'_>) -> Result<Line, String> {
+    let form = || "expected KIND NAME BYTES INODES, as in: user alice 10G none".to_owned();
+    let [kind, name, blocks, inodes, rest @ ..] = fields else { return Err(form()) };
+    let is_comment = rest.first().is_some_and(|first| first.starts_with('#'));
+    if !is_comment && rest.iter().any(|field| !field.is_empty()) {
+        return Err(form());
+    }
+    let known = AccountKind::ALL.into_iter().find(|known| kind.eq_ignore_ascii_case(known.name()));
+    let account = match known.ok_or_else(|| format!("{kind:?} is not user, group or project"))? {
+        AccountKind::Project if name.starts_with('/') => project(name)?,
+        kind => check_limitable(parse_account(kind, name)?)?,
+    };
+    Ok(Line { number, account, blocks: parse_blocks(blocks)?, inodes: parse_inodes(inodes)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Account, parse};
+
+    const CLEAN: &str = "user 1000 10G 500\ngroup 2000 none 7\nproject \"/a b\" 4097 -\n";
+
+    fn limits(file: &[u8]) -> Result<Vec<(Account, u64, u64)>, (usize, String)> {
+        let project = |path: &str| Ok(Account::project(path.len() as u32));
+        let lines = parse(file, &project)?;
+        Ok(lines.iter().map(|line| (line.account, line.blocks, line.inodes)).collect())
+    }
+
+    #[test]
+    fn files_as_editors_and_spreadsheets_save_them_read_like_a_clean_one() {
+        let expected = vec![
+            (Account::user(1000), 10 << 18, 500),
+            (Account::group(2000), 0, 7),
+            (Account::project(4), 2, 0),
+        ];
+        let csv = "Kind,Name,Bytes,Inodes\n\"User\",1000,10G,500,\n,,,\ngroup, 2000, 0, 7\n\
+                   project,/a b,4097,none";
+        let texts = [
+            CLEAN.to_owned(),
+            CLEAN.replace('\n', "\r\n"),
+            CLEAN.replace('\n', "\r"),
+            format!("\u{feff}{CLEAN}"),
+            format!("\n# limits\n{}", CLEAN.replace('\n', "  # note\n \n\n")),
+            CLEAN.replace("00 ", "00\t\t").trim_end().to_owned(),
+            csv.to_owned(),
+            csv.replace(',', ";"),
+        ];
+        for text in texts {
+            assert_eq!(limits(text.as_bytes()).as_ref(), Ok(&expected), "{text:?}");
+            let utf16 = "\u{feff}".encode_utf16().chain(text.encode_utf16());
+            let utf16: Vec<u8> = utf16.flat_map(u16::to_le_bytes).collect();
+            assert_eq!(limits(&utf16).as_ref(), Ok(&expected), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn bad_line_is_refused_with_its_number() {
+        for (line, why) in [
+            ("user 5 1G", "expected KIND"),
+            ("user,5,1G,1,000", "expected KIND"),
+            ("user,5,,7", "not a size"),
+            ("user 5 1G 1,000", "not a number of inodes"),
+            ("user 5 1.5G 0", "not a size"),
+            ("user 5 1GB 0", "ambiguous"),
+            ("user 5 9000P 0", "too large"),
+            ("person 5 1G 0", "not user, group or project"),
+            ("user no-such-user 1G 0", "no user"),
+            ("user 4294967296 1G 0", "no user"),
+            ("user 0 1G 0", "has no limits"),
+            ("project 0 1G 0", "not a project"),
+            ("group 2000 1G 0", "also in line 2"),
+        ] {
+            let file = format!("{CLEAN}\n{line}\n").replace('\n', "\r\n");
+            let error = limits(file.as_bytes()).expect_err(line);
+            assert!(error.0 == 5 && error.1.contains(why), "{line}: {error:?}");
+        }
+    }
+}
