@@ -112,7 +112,13 @@ impl Device {
         match self.reservation()? {
             Reservation::AllRegistrants => Ok(()),
             Reservation::None => {
-                self.on_any(|port| port.execute(Command::Reserve { key: key.number() }))
+                match self.on_any(|port| port.execute(Command::Reserve { key: key.number() })) {
+                    // Another registrant was faster, which Linux's NVMe target reports so.
+                    Err(Error::Conflict) if self.reservation()? == Reservation::AllRegistrants => {
+                        Ok(())
+                    }
+                    result => result,
+                }
             }
             Reservation::Other(kind) => {
                 Err(Error::Failed(format!("another program holds a reservation of type {kind}")))
