@@ -28,7 +28,7 @@ pub const HELD: &str = "freezes that held";
 /// No freeze starts after this time: the fault phase is about to end.
 const UNTIL: Duration = SECOND.saturating_mul(50);
 /// The operator gives up on an answer after this time.
-const PATIENCE: Duration = SECOND.saturating_mul(4);
+const ANSWER_TIMEOUT: Duration = SECOND.saturating_mul(4);
 
 /// What the checker and the workload share.
 #[derive(Default)]
@@ -77,7 +77,7 @@ impl Freezes {
         let kind =
             if matches!(request, ClientRequest::Thaw(_)) { Kind::Thaw } else { Kind::Freeze };
         self.stage = match world.with(operator, |at: &mut Operator, _| at.ask(request)) {
-            Some(()) => Stage::Asked(kind, world.now().plus(PATIENCE)),
+            Some(()) => Stage::Asked(kind, world.now().plus(ANSWER_TIMEOUT)),
             None => Stage::Idle,
         };
     }
@@ -126,7 +126,7 @@ impl Workload for Freezes {
                     self.stage = Stage::Idle;
                     return Some(match report.map(|(_, report)| report.result) {
                         Some(FreezeResult::Done) => self.on_done(world, kind),
-                        _ => self.rng.span(SECOND, 6 * SECOND),
+                        _ => self.rng.span(200 * MILLI, 2 * SECOND),
                     });
                 }
             }

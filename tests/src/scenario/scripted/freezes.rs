@@ -24,7 +24,7 @@ use std::time::Duration;
 
 const TOKEN: u64 = 7;
 
-/// Starts an operator who sends a request.
+/// Starts an operator with a request.
 fn ask(stage: &mut Fixture, request: ClientRequest<'static>) -> HostId {
     stage.world.add_host("operator", AdminRequest { volume: stage.volume, request })
 }
