@@ -484,8 +484,6 @@ mutants! {
     UncountedCredited,
     /// A shard is given to another client before the journal of its last one is replayed.
     ShardBeforeReplay,
-    /// A client reads its counters under a root that is older than its shard.
-    ShardFromOldRoot,
     /// An account is evicted from a client's table before its counter is committed.
     AccountEvictedDirty,
     /// A client grows an account up to the limit without committing and reading it again.

@@ -127,7 +127,8 @@ class Volume:
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
-        demand(incompat & ~0x171 == 0, f"unknown features {incompat:#x}")
+        # Bit 7: quotas.
+        demand(incompat & ~0x1f1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -442,19 +443,24 @@ class Volume:
 KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o120000: 5, 0o140000: 6}
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN = 1, 2
+COUNTED = 32
+USER, GROUP, PROJECT = 1, 2, 3
 
 
 class Inode:
     def __init__(self, ino, value):
-        demand(len(value) == 144, f"inode {ino}: size")
+        demand(len(value) in (144, 148), f"inode {ino}: size")
+        self.project = int.from_bytes(value[144:], "little")
+        demand(bool(self.project) == (len(value) == 148), f"inode {ino}: project")
         (version, zero, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
          self.offline, self.next_pos, self.next_xattr, self.nlink, self.uid, self.gid, self.mode,
          self.rdev, self.unwritten) = struct.unpack_from("<HHI8QIIIIII", value)
         times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
         self.atime, self.ctime, self.mtime, self.crtime = times
-        demand(version == 1 and zero == 0, f"inode {ino}: version or reserved bytes")
+        demand(version == 1 + bool(self.project), f"inode {ino}: version")
+        demand(zero == 0, f"inode {ino}: reserved bytes")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags & ~15 == 0, f"inode {ino}: flags")
+        demand(self.flags & ~(15 | COUNTED) == 0, f"inode {ino}: flags")
         demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
         demand(self.rdev == 0 or self.kind in (1, 3), f"inode {ino}: rdev")
@@ -474,13 +480,44 @@ class Files:
         self.inodes = {key[1]: Inode(key[1], value) for key, value in keys
                        if (key[0], key[2]) == (3, 1)}
         self.changes, self.data_changes, self.orphans = set(), set(), set()
+        self.counters, self.is_all_counted = [], False
         for key, value in keys:
-            if key[0] == 1:
+            if key[:2] == (1, 1):
+                self.take_quota(key, value)
+            elif key[0] == 1:
                 self.take_index(key, value)
             else:
                 demand(key[0] == 3, f"an item of zone {key[0]}")
                 demand(key[1] in self.inodes, f"an item of inode {key[1]}, which there is not")
                 self.take(self.inodes[key[1]], key, value)
+
+    def take_quota(self, key, value):
+        _, _, kind, account, shard, fourth = key
+        demand(kind == fourth == 0 and shard < 1 << 16, f"a quota item {key}")
+        if account == shard == 0:
+            demand(not value, "the mark that every inode is counted")
+            self.is_all_counted = True
+            return
+        demand(account >> 32 in (USER, GROUP, PROJECT) and len(value) == 24, f"a quota item {key}")
+        if shard:
+            self.counters.append((account, struct.unpack("<qqq", value)))
+        else:
+            demand(max(struct.unpack_from("<QQ", value)) <= 1 << 51, f"the limits of {account:#x}")
+
+    def verify_usage(self):
+        changes = list(self.counters)
+        for inode in self.inodes.values():
+            demand(inode.flags & COUNTED or not self.is_all_counted, f"inode {inode.ino}: counted")
+            credit = (-1, -inode.online - inode.offline - inode.unwritten, -inode.offline)
+            owners = [(USER, inode.uid), (GROUP, inode.gid)]
+            owners += [(PROJECT, inode.project)] if inode.project else []
+            if inode.flags & COUNTED:
+                changes += [(kind << 32 | number, credit) for kind, number in owners]
+        sums = {}
+        for account, change in changes:
+            sums[account] = [a + b for a, b in zip(sums.get(account, (0, 0, 0)), change)]
+        for account, rest in sums.items():
+            demand(not any(rest), f"the counters of account {account:#x} differ by {rest}")
 
     def take_index(self, key, value):
         _, first, kind, second, third, fourth = key
@@ -542,6 +579,7 @@ class Files:
         demand(data_seqs == self.data_changes, "the index by data change differs")
         nameless = {inode.ino for inode in self.inodes.values() if inode.nlink == 0}
         demand(nameless == self.orphans, "the orphans differ")
+        self.verify_usage()
 
     def verify_extents(self, inode):
         end, online, offline = 0, 0, 0

@@ -4,6 +4,7 @@ mod boot;
 mod failover;
 mod idle;
 mod mount;
+mod quotas;
 mod repair;
 
 use crate::cluster::{self, Kind};
@@ -20,6 +21,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const IDLE: &str = "idle";
     const LOCKS: &str = "locks";
     const MOUNT: &str = "mount";
+    const QUOTAS: &str = "quotas";
     const REPAIR: &str = "repair";
     const SERVER: &str = "server";
     // Only options may follow these names.
@@ -28,6 +30,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),
         Some((MOUNT, options)) => return mount::run(tools, options),
+        Some((QUOTAS, options)) => return quotas::run(tools, options),
         Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),
         Some((LOCKS, [])) => return lock_cost(tools),

@@ -37,7 +37,9 @@ fn page_lists_all_commands_and_options() {
     assert_eq!(documented, names.iter().copied().collect());
     for (name, command) in names.iter().zip(commands) {
         let there = words(section(name));
-        let args: Vec<&Arg> = command.get_arguments().filter(|arg| !arg.is_hide_set()).collect();
+        let actions = command.get_subcommands().flat_map(|action| action.get_arguments());
+        let args = command.get_arguments().chain(actions);
+        let args: Vec<&Arg> = args.filter(|arg| !arg.is_hide_set()).collect();
         let options: BTreeSet<String> = args.iter().flat_map(|arg| spelled(arg)).collect();
         for option in options.iter().filter(|option| !["-h", "--help"].contains(&option.as_str())) {
             assert!(there.contains(option.as_str()), "{name} {option} is missing");

@@ -29,6 +29,7 @@ use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::block::Chaos;
 use outrider_core::client::mount::{MountLimits, MountState, SnapshotVolume};
 use outrider_core::client::op::OpError;
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_QUOTAS};
 use outrider_core::format::item::Time as FileTime;
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
@@ -108,7 +109,8 @@ fn world(seed: u64) -> World {
         blocks_corrupt_max: 0,
         corruptible: 0..0,
     };
-    let plain = formatted_for(seed, SERVERS, BLOCKS);
+    let quotas = if seed % 3 == 1 { INCOMPAT_QUOTAS } else { 0 };
+    let plain = formatted_with_features(SERVERS, BLOCKS, is_redundant(seed), quotas);
     let (image, volume) = if seed % 5 == 4 { reserved(plain) } else { plain };
     populate(World::new(seed, promise, image), seed, volume, false)
 }
@@ -283,18 +285,39 @@ pub fn formatted_without_redundancy(servers: u16) -> (DiskImage, Super) {
 
 /// As [`formatted`], with this many blocks. One seed in four gets a volume without redundancy.
 pub(super) fn formatted_for(seed: u64, servers: u16, blocks: u64) -> (DiskImage, Super) {
-    formatted_as(servers, blocks, seed % 4 != 3)
+    formatted_as(servers, blocks, is_redundant(seed))
+}
+
+fn is_redundant(seed: u64) -> bool {
+    seed % 4 != 3
+}
+
+/// As [`formatted`], with quotas.
+#[must_use]
+pub fn formatted_with_quotas(servers: u16) -> (DiskImage, Super) {
+    formatted_with_features(servers, BLOCKS, true, INCOMPAT_QUOTAS)
 }
 
 fn formatted_as(servers: u16, blocks: u64, is_redundant: bool) -> (DiskImage, Super) {
-    let recipe = recipe(servers, blocks, is_redundant);
+    formatted_with_features(servers, blocks, is_redundant, 0)
+}
+
+/// Formats a device with the features in `added` besides the default ones.
+fn formatted_with_features(
+    servers: u16,
+    blocks: u64,
+    is_redundant: bool,
+    added: u64,
+) -> (DiskImage, Super) {
+    let (recipe, features) = (recipe(servers, blocks, is_redundant), INCOMPAT_DEFAULT | added);
     let mut image = DiskImage::new(blocks);
     let mut measure = Arena::measuring();
-    drop(Mkfs::carve(&mut measure, &recipe));
+    drop(Mkfs::carve_with_features(&mut measure, &recipe, features));
     let mut region = vec![MaybeUninit::uninit(); measure.bytes_used() + REGION_ALIGN];
     let pad = region.as_ptr().align_offset(REGION_ALIGN);
     let mut arena = Arena::new(&mut region[pad..]).expect("aligned");
-    let mut mkfs = Mkfs::carve(&mut arena, &recipe).expect("measured").expect("a sane volume");
+    let mkfs = Mkfs::carve_with_features(&mut arena, &recipe, features);
+    let mut mkfs = mkfs.expect("measured").expect("a sane volume");
     let now = Instant(1);
     loop {
         let more = mkfs.step(now);

@@ -92,6 +92,8 @@
 //!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
 //! * The reservation mutants: no seeds are assigned, although a fifth of the seeds of `mount` use
 //!   reservations.
+//! * The quota mutants: no seeds are assigned. A third of the seeds of `mount` count usage, but
+//!   none sets a limit.
 //! * [`Mutant::FragmentsUnused`]: sixty seeds of the full volume miss it.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
@@ -361,14 +363,15 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::ReturnedWhileDiscarding
         | Mutant::EvictionFreesTrim
         | Mutant::TrimMarksRegions => (None, Detector::Test("trim_mutants_are_caught")),
-        Mutant::ChargedApart
-        | Mutant::UncountedCredited
-        | Mutant::ShardBeforeReplay
-        | Mutant::ShardFromOldRoot
-        | Mutant::AccountEvictedDirty
-        | Mutant::AllowanceIgnored
-        | Mutant::ViewBeforeCommit
-        | Mutant::AdmittedForgotten => (None, Detector::Test("quota_mutants_caught")),
+        Mutant::ChargedApart | Mutant::AdmittedForgotten => {
+            (None, Detector::Script(scripted::quotas::ONE_MOUNT))
+        }
+        Mutant::UncountedCredited => (None, Detector::Script(scripted::quotas::ENABLED)),
+        Mutant::ShardBeforeReplay => (None, Detector::Script(scripted::quotas::REPLACED)),
+        Mutant::AccountEvictedDirty => (None, Detector::Script(scripted::quotas::MANY_ACCOUNTS)),
+        Mutant::AllowanceIgnored | Mutant::ViewBeforeCommit => {
+            (None, Detector::Script(scripted::quotas::RACE))
+        }
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {
             (None, Detector::Test("duplicate_machine_id_mutant_is_caught"))

@@ -17,6 +17,7 @@ pub mod freezes;
 pub mod journals;
 mod kernel_cache;
 mod pages;
+pub mod quotas;
 pub mod reloads;
 pub mod reservations;
 pub mod retained;
@@ -111,6 +112,14 @@ pub const ALL: &[Script] = &[
     reloads::KEEPS_ORPHANS,
     reloads::KEEPS_FILE_LOCKS,
     reloads::KEEPS_KERNEL_CACHE,
+    quotas::ONE_MOUNT,
+    quotas::RACE,
+    quotas::LOWERED,
+    quotas::REPLACED,
+    quotas::MANY_ACCOUNTS,
+    quotas::ENABLED,
+    quotas::MOVED_AWAY,
+    quotas::FULL_VOLUME,
     settings::RESCANS,
     settings::FULL,
     settings::OLD_SIZE,

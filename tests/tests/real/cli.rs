@@ -13,6 +13,7 @@ pub(crate) mod named_volume;
 pub(crate) mod odd_names;
 pub(crate) mod offline;
 pub(crate) mod online;
+pub(crate) mod quota;
 pub(crate) mod remount;
 pub(crate) mod repair;
 pub(crate) mod reserve;

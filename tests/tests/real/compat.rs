@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::cli::online;
+use crate::cli::quota::{quota, report};
 use crate::failure::journals::has_journal;
 use crate::posix::acls::{ACCESS, shared_with_1234};
 use crate::posix::chattr::chattr;
@@ -226,6 +227,34 @@ fn old_volumes_grow_in_use() {
         volume.check();
         // The mirror ring may lie in the new space.
         outrider(&volume, &["tune", "-O", "redundancy"]);
+        volume.check();
+    }
+}
+
+/// The first volume has the features of 409f197, the second those of ef783b3.
+#[test]
+fn old_volumes_get_quotas() {
+    let _alone = VOLUME.lock();
+    for is_online in [true, false] {
+        let Some(volume) = unpacked("at-rest.xz") else { return };
+        if !is_online {
+            outrider(&volume, &["tune", "-O", "acls,journals"]);
+            outrider(&volume, &["tune", "--quotas"]);
+        }
+        let mut server = volume.serve();
+        let (mount, at) = volume.mount("at");
+        if is_online {
+            assert!(quota(&at, "list", 1).contains("outrider enable quotas"));
+            online::outrider(&at, &["enable", "settings", "PATH"], 0);
+            online::outrider(&at, &["enable", "quotas", "PATH"], 0);
+        }
+        assert_eq!(report(&at, "list")["complete"], false);
+        quota(&at.join("dir"), "set --inodes 1000", 0);
+        quota(&at, "scan", 0);
+        assert_eq!(report(&at, "list")["complete"], true);
+        assert_original_contents(&at);
+        mount.stop();
+        server.stop();
         volume.check();
     }
 }

@@ -55,7 +55,7 @@ fn printed(args: &[&str], at: &Path, more: &[&str]) -> Value {
 }
 
 /// Asserts that the page documents every field that the command prints.
-fn compare(args: &[&str], at: &Path, more: &[&str]) -> Value {
+pub(crate) fn compare(args: &[&str], at: &Path, more: &[&str]) -> Value {
     let printed = printed(args, at, more);
     // Some fields are those of another command, which the section names.
     let mut there = named(section(args[0]));

@@ -3,11 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::check::{ATTEMPTS, Holder, Id};
+use outrider_core::format::account::{QuotaKey, Shard};
 use outrider_core::format::block::{self, Magic, header};
 use outrider_core::format::extent::Extent;
+use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::item::{FileKind, Mapping};
 use outrider_core::format::key::{FileBlock, Key, KeyBytes};
 use outrider_core::format::layout::{QUORUM_BLKNO, ROOT_BLKNO, SUPER_BLKNO, spare_blkno};
+use outrider_core::format::quota::{Usage, accounts};
 use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientState, Length, LengthKey, LoanKey, ManifestEntry,
     ManifestKey, Pool,
@@ -58,6 +61,18 @@ fn flip(image: &mut DiskImage, blkno: BlockNo, byte: usize) {
     let mut block = (**image.block(blkno.0)).clone();
     block.0[byte] ^= 4;
     image.write(blkno.0, Rc::new(block));
+}
+
+/// Enables quotas and counts the root directory, with `error` added to its owner's counter.
+pub(crate) fn count(draft: &mut Draft, error: Usage) {
+    draft.volume = draft.volume.with_features(draft.volume.settings().features | INCOMPAT_QUOTAS);
+    draft.change(1, |root| root.counted = true);
+    let root = draft.get(1);
+    for (account, error) in accounts(&root).into_iter().zip([error, Usage::ZERO]) {
+        let counter = Usage::of(&root).plus(error).emit();
+        let key = Key::quota(QuotaKey::Usage(account, Shard::FIRST));
+        draft.items.insert(key, counter.as_bytes().to_vec());
+    }
 }
 
 /// Removes a key of the draft's items.
@@ -159,6 +174,12 @@ fn blocks() -> Vec<Case> {
             let (_, entry) = runs(layout)[1];
             let at = entry.blkno.get() + u64::from(entry.item_blocks.get());
             reseal(layout, at, Magic::RunIndex, |block| block.0[40 + 26] ^= 1);
+        }),
+        draft(Id::UsageInodes, &[], |draft| count(draft, Usage { inodes: 1, ..Usage::ZERO })),
+        draft(Id::UsageBlocks, &[], |draft| count(draft, Usage { blocks: 1, ..Usage::ZERO })),
+        draft(Id::Uncounted, &[], |draft| {
+            count(draft, Usage::ZERO);
+            draft.items.insert(Key::quota(QuotaKey::Complete), Vec::new());
         }),
         draft(Id::Item, &[Id::DirSize, Id::Backref, Id::DirentTwin], |draft| {
             // A position that isn't that of the key.

@@ -4,7 +4,7 @@
 use outrider_tests::crash::Bounds;
 use outrider_tests::crash::cuts::CrashTester;
 use outrider_tests::crash::workload::{BaseVolume, WorkloadOp, all};
-use outrider_tests::scenario::mount::formatted_without_redundancy;
+use outrider_tests::scenario::mount::{formatted_with_quotas, formatted_without_redundancy};
 
 /// The stride through the workloads of three operations; `cargo xtask crash` tries all. It is
 /// coprime to the number of operations, or some would never come last.
@@ -50,6 +50,19 @@ fn power_cut_between_copies_keeps_durable_data() {
     cuts.of_recoveries(&[WorkloadOp::Create], &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
     print_totals(&cuts);
     assert!(cuts.totals().cuts.subsets > 3000 && cuts.totals().recoveries > 0);
+}
+
+#[test]
+fn power_cut_keeps_quota_counters_exact() {
+    use WorkloadOp::{Append, Create, Fsync, Truncate, Unlink};
+    let mut cuts =
+        CrashTester::on(BaseVolume::on(formatted_with_quotas(1)).expect("nothing fails"));
+    for acts in
+        [&[Create, Append][..], &[Truncate, Unlink], &[Create, Append, Fsync, Unlink, Fsync]]
+    {
+        cuts.of_workload(acts, &FEW_TEARS).unwrap_or_else(|what| panic!("{what}"));
+    }
+    print_totals(&cuts);
 }
 
 #[test]

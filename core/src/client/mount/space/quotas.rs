@@ -15,7 +15,6 @@ use crate::client::mount::{Mount, Violation};
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientRequest, ManifestRoot, ShardGrant};
-use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -206,9 +205,7 @@ impl Mount<'_> {
         grant: &ShardGrant,
     ) -> Result<(), Violation> {
         self.space.quotas.is_shard_requested = false;
-        if !is_active(Mutant::ShardFromOldRoot) {
-            self.note_root(&grant.root)?;
-        }
+        self.note_root(&grant.root)?;
         self.fs.accounts.set_shard(grant.shard, grant.ino_next);
         Ok(())
     }

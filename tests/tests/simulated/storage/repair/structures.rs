@@ -1,13 +1,15 @@
 //! Lost roots and tree nodes, inconsistent volumes, full volumes and failing devices.
 
 use super::disk::{Disk, contents, restores, root, runs, spoiled};
-use crate::storage::check_findings::planted;
+use crate::storage::check_findings::{count, planted};
 use crate::storage::every_block::history::{Sample, mount, write_and_compact};
+use outrider_core::format::account::{Account, QuotaKey};
 use outrider_core::format::block::{Magic, header, seal};
 use outrider_core::format::btree::Node;
 use outrider_core::format::item::{FileKind, Inode, Mapping};
 use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
+use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::super_block::Changes;
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_repair::{Error, Memory, Overlay, revert};
@@ -19,6 +21,7 @@ use outrider_tests::scenario::mount::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::trials::trials;
 use std::rc::Rc;
+use zerocopy::IntoBytes;
 
 fn manifest_nodes(sample: &Sample) -> Vec<u64> {
     let nodes = sample.places.iter().filter(|place| place.part == Part::Node(Tree::Manifest as u8));
@@ -43,6 +46,18 @@ fn each_planted_defect_is_repaired() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn quota_counters_are_rebuilt_and_limits_kept() {
+    let mut draft = Draft::consistent();
+    count(&mut draft, Usage { inodes: 5, blocks: -3, offline_blocks: 0 });
+    let key = Key::quota(QuotaKey::Limits(Account::user(7)));
+    let limits = Limits { blocks: 10, inodes: 20, top: Ino(0) }.emit().as_bytes().to_vec();
+    draft.items.insert(key, limits.clone());
+    let mut disk = Disk::new(&draft.lay_out().image());
+    assert!(!disk.repair_cleanly().unwrap().is_empty());
+    assert_eq!(contents(&disk.image).get(&key), Some(&limits));
 }
 
 #[test]

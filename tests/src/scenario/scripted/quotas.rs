@@ -1,0 +1,234 @@
+//! Scripts in which usage is counted and limits are enforced.
+
+mod cluster;
+
+use super::calls::{File, begin, call, fsync, write};
+use super::journals::stage::{OTHER, WRITER, name, writer};
+use super::{Script, run};
+use crate::check::Violation;
+use crate::scenario::configurer::Configurer;
+use crate::scenario::mount::BLOCKS;
+use crate::scenario::mount::reloads::try_reload;
+use crate::sim::time::{MILLI, SECOND};
+use crate::sim::world::World;
+use cluster::{Cluster, create_op};
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::MountLimits;
+use outrider_core::client::op::quota::QuotaOp;
+use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr};
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::account::Account;
+
+const PROJECT: Account = Account::project(7);
+
+fn chown(cluster: &mut Cluster, file: File, uid: u32) -> Result<(), Violation> {
+    let set = SetAttr { uid: Some(uid), ..SetAttr::default() };
+    call(&mut cluster.world, file.host, Op::Setattr { ino: file.ino, handle: None, set }).map(drop)
+}
+
+fn allocate(File { ino, handle, .. }: File, blocks: u64) -> Op {
+    let len = blocks * BLOCK_BYTES as u64;
+    Op::Fallocate { ino, handle, at: 0, len, mode: FallocateMode::Allocate }
+}
+
+/// Concurrent writes and creates of one mount stop exactly at the limits.
+pub const ONE_MOUNT: Script = Script { name: "one mount reaches a quota", run: one_mount };
+
+fn one_mount() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(1, true)?;
+    let dir = cluster.project(PROJECT)?;
+    cluster.limit(PROJECT, 301, 20)?;
+    let files = (0..4).map(|at| cluster.create(WRITER, dir, &at.to_string()));
+    let files: Vec<File> = files.collect::<Result<_, _>>()?;
+    let refused = cluster.attempt(WRITER, allocate(files[0], 302), &[])?.err();
+    cluster.require("too large a preallocation is refused", refused == Some(OpError::Quota))?;
+    cluster.expect(PROJECT, 5, 0)?;
+    cluster.race(&[WRITER; 4], |cluster, at| cluster.begin_append(files[at], 3), |_, _| ())?;
+    let mut names = 4..;
+    let create = |cluster: &mut Cluster, _| {
+        let op = create_op(dir, &names.next().unwrap_or(0).to_string());
+        begin(&mut cluster.world, WRITER, op)
+    };
+    cluster.race(&[WRITER; 4], create, |_, _| ())?;
+    cluster.expect(PROJECT, 20, 301)?;
+    cluster.verify()
+}
+
+/// Eight mounts write to one project, while some are paused and the leader crashes.
+pub const RACE: Script = Script { name: "eight mounts race to a quota", run: race };
+
+fn race() -> Result<(), Violation> {
+    const LIMIT: i64 = 800;
+    let mut cluster = Cluster::start(8, true)?;
+    let (dir, hosts) = (cluster.project(PROJECT)?, cluster.mounts.clone());
+    cluster.limit(PROJECT, LIMIT as u64, 0)?;
+    let files = hosts.iter().map(|host| cluster.create(*host, dir, &host.to_string()));
+    let files: Vec<File> = files.collect::<Result<_, _>>()?;
+    let fault = |cluster: &mut Cluster, successes: u64| match successes {
+        20 | 150 => cluster.world.pause(hosts[successes as usize % 8], 2 * SECOND),
+        100 => {
+            let leader = cluster.leader();
+            cluster.world.crash(leader);
+            cluster.world.restart_after(leader, SECOND);
+        }
+        _ => {}
+    };
+    cluster.race(&hosts, |cluster, at| cluster.begin_append(files[at], 4), fault)?;
+    let used = cluster.usage(PROJECT)?.blocks;
+    let is_bounded = (LIMIT..=LIMIT + 7 * LIMIT / 100).contains(&used);
+    cluster.require(&format!("{used} blocks exceed {LIMIT} by at most 7 %"), is_bounded)?;
+    cluster.verify()
+}
+
+/// A limit is lowered below the usage, and then another mount frees blocks.
+pub const LOWERED: Script = Script { name: "a quota is lowered and freed", run: lowered };
+
+fn lowered() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, true)?;
+    let dir = cluster.project(PROJECT)?;
+    cluster.limit(PROJECT, 10_000, 0)?;
+    let (large, small) =
+        (cluster.create(WRITER, dir, "large")?, cluster.create(OTHER, dir, "small")?);
+    cluster.append(large, 16)?;
+    cluster.append(small, 2)?;
+    cluster.expect(PROJECT, 3, 18)?;
+    cluster.append(small, 1)?;
+    cluster.limit(PROJECT, 10, 0)?;
+    let refused = cluster.append(small, 1)?;
+    cluster.require("the other mount obeys at once", refused == Some(OpError::Quota))?;
+    write(&mut cluster.world, small, 5, b"an overwrite needs no block")?;
+    cluster.close(large)?;
+    call(&mut cluster.world, WRITER, Op::Unlink { dir, name: name("large") })?;
+    cluster.expect(PROJECT, 2, 3)?;
+    let refused = cluster.append(small, 7)?;
+    cluster.require("the freed blocks are available", refused.is_none())?;
+    cluster.close(small)?;
+    let next = cluster.create(OTHER, dir, "next")?;
+    call(&mut cluster.world, OTHER, Op::Unlink { dir, name: name("small") })?;
+    let refused = cluster.append(next, 10)?;
+    cluster.require("a mount waits for its own deletion", refused.is_none())?;
+    cluster.expect(PROJECT, 2, 10)?;
+    cluster.verify()
+}
+
+/// A mount dies with changes that only its journal has. Others join before and after the replay,
+/// and one is reloaded.
+pub const REPLACED: Script = Script { name: "mounts with quotas are replaced", run: replaced };
+
+fn replaced() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, true)?;
+    let dir = cluster.project(PROJECT)?;
+    let put = |cluster: &mut Cluster, host, file: &str| {
+        let file = cluster.create(host, dir, file)?;
+        cluster.append(file, 2)?;
+        call(&mut cluster.world, host, fsync(file)).map(drop)
+    };
+    (0..4).try_for_each(|at| put(&mut cluster, WRITER, &format!("first {at}")))?;
+    cluster
+        .require("the journal is in use", writer(&cluster.world).counters().journal.entries > 0)?;
+    cluster.world.crash(WRITER);
+    let third = cluster.add_mount();
+    cluster.await_mounts()?;
+    put(&mut cluster, third, "third")?;
+    put(&mut cluster, WRITER, "restarted")?;
+    let unsynced = cluster.create(WRITER, dir, "unsynced")?;
+    cluster.append(unsynced, 2)?;
+    while !try_reload(&mut cluster.world, WRITER, MountLimits::small(), true) {
+        run(&mut cluster.world, MILLI)?;
+    }
+    put(&mut cluster, WRITER, "reloaded")?;
+    put(&mut cluster, OTHER, "other")?;
+    cluster.expect(PROJECT, 10, 18)?;
+    cluster.verify()
+}
+
+/// A mount changes more accounts than its table holds, twice over.
+pub const MANY_ACCOUNTS: Script =
+    Script { name: "more accounts than a mount's table holds", run: many_accounts };
+
+fn many_accounts() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(1, true)?;
+    for at in 0..80 {
+        let file = cluster.create(WRITER, ROOT, &at.to_string())?;
+        chown(&mut cluster, file, 1 + at % 40)?;
+        cluster.close(file)?;
+    }
+    cluster.expect(Account::user(1), 2, 0)?;
+    cluster.expect(Account::user(0), 1, 0)?;
+    cluster.verify()
+}
+
+/// Quotas are enabled while one mount cannot hear of it. The scan runs between changes.
+pub const ENABLED: Script = Script { name: "quotas are enabled in use", run: enabled };
+
+fn enabled() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, false)?;
+    let mut files = Vec::new();
+    for at in 0..6 {
+        let file = cluster.create([WRITER, OTHER][at % 2], ROOT, &at.to_string())?;
+        cluster.append(file, 2)?;
+        files.push(file);
+    }
+    cluster.create(WRITER, ROOT, "takes the directory's lock")?;
+    let operator = cluster.begin_enabling();
+    let answer = |world: &World| world.guest::<Configurer>(operator)?.obstacles.clone();
+    cluster.until("the change is answered", |world| answer(world).is_some())?;
+    cluster.require("nothing prevents it", answer(&cluster.world) == Some(Vec::new()))?;
+    cluster.partition(2 * SECOND);
+    cluster.append(files[0], 1)?;
+    cluster.append(files[1], 1)?;
+    cluster.close(files[2])?;
+    call(&mut cluster.world, WRITER, Op::Unlink { dir: ROOT, name: name("2") })?;
+    cluster.verify()?;
+    cluster.scan(OTHER)?;
+    chown(&mut cluster, files[4], 9)?;
+    let (name, to_name, mode) = (name("3"), name("moved"), RenameMode::Replace);
+    call(&mut cluster.world, WRITER, Op::Rename { dir: ROOT, name, to_dir: ROOT, to_name, mode })?;
+    cluster.create(WRITER, ROOT, "during the scan")?;
+    while !cluster.scan(OTHER)? {}
+    cluster.expect(Account::group(0), 8, 12)?;
+    cluster.expect(Account::user(9), 1, 2)?;
+    cluster.verify()
+}
+
+/// A file leaves a directory between the listing and the assignment of a project.
+pub const MOVED_AWAY: Script =
+    Script { name: "a file is moved while it gets a project", run: moved_away };
+
+fn moved_away() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, true)?;
+    let dir = cluster.project(PROJECT)?;
+    let (inside, outside) = (cluster.create(OTHER, dir, "a")?, cluster.create(OTHER, ROOT, "b")?);
+    let assign = QuotaOp::Assign { ino: outside.ino, dir, project: PROJECT.id };
+    call(&mut cluster.world, WRITER, Op::Quota(assign))?;
+    let mode = RenameMode::Replace;
+    for op in [
+        Op::Rename { dir, name: name("a"), to_dir: ROOT, to_name: name("a"), mode },
+        Op::Link { ino: outside.ino, dir, name: name("c") },
+    ] {
+        let refused = cluster.attempt(OTHER, op, &[])?.err();
+        cluster
+            .require("no name crosses a project's border", refused == Some(OpError::CrossDevice))?;
+    }
+    cluster.append(inside, 1)?;
+    cluster.expect(PROJECT, 2, 1)?;
+    cluster.verify()
+}
+
+/// A file is deleted on a full volume, which writes counters too.
+pub const FULL_VOLUME: Script = Script { name: "a volume with quotas is full", run: full_volume };
+
+fn full_volume() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, true)?;
+    let dir = cluster.project(PROJECT)?;
+    let file = cluster.create(WRITER, dir, "large")?;
+    let refused = cluster.attempt(WRITER, allocate(file, BLOCKS), &[])?.err();
+    cluster.require("the volume is full", refused == Some(OpError::NoSpace))?;
+    let used = cluster.usage(PROJECT)?.blocks;
+    cluster.require("the file has blocks", used > 0)?;
+    cluster.close(file)?;
+    call(&mut cluster.world, OTHER, Op::Unlink { dir, name: name("large") })?;
+    run(&mut cluster.world, 5 * SECOND)?;
+    cluster.expect(PROJECT, 1, 0)?;
+    cluster.verify()
+}

@@ -1,0 +1,125 @@
+//! `outrider quota`, and what programs see of limits and projects.
+//!
+//! Needs root and /dev/fuse.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::cli::json::compare;
+use crate::cli::online::outrider;
+use crate::process::unused_port;
+use crate::volume::Volume;
+use rustix::io::Errno;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::chown;
+use std::path::Path;
+use std::process::Command;
+
+const MIB: u64 = 1 << 20;
+
+/// Runs `outrider quota` with these words and the path.
+pub(crate) fn quota(path: &Path, words: &str, status: i32) -> String {
+    let words: Vec<&str> = words.split(' ').collect();
+    outrider(path, &[&["quota"], &words[..], &["PATH"]].concat(), status)
+}
+
+pub(crate) fn report(path: &Path, words: &str) -> Value {
+    serde_json::from_str(&quota(path, &format!("{words} --json"), 0)).unwrap()
+}
+
+fn errno<T>(result: io::Result<T>) -> Option<Errno> {
+    Errno::from_io_error(&result.err()?)
+}
+
+/// Runs `work` on two mounts of a new volume with quotas, and has both readers check the volume.
+fn with_quotas(work: impl FnOnce(&Path, &Path)) {
+    let Some(volume) = Volume::empty() else { return };
+    let voter = format!("0,127.0.0.1,{}", unused_port());
+    outrider(&volume.device(), &["mkfs", "-s", "64M", "-O", "quotas", "-Q", &voter, "PATH"], 0);
+    let mut server = volume.serve();
+    let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
+    work(&here, &there);
+    one.stop();
+    two.stop();
+    server.stop();
+    volume.check();
+    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn directory_limit_holds_on_another_mount() {
+    with_quotas(|here, there| {
+        let (dir, same) = (here.join("dir"), there.join("dir"));
+        fs::create_dir_all(dir.join("deep")).unwrap();
+        fs::write(dir.join("deep/old"), vec![1; MIB as usize]).unwrap();
+        assert!(quota(&dir, "du", 1).contains("is in no project"));
+        assert!(quota(&dir, "set --bytes 512K", 1).contains("already uses 1 MiB"));
+        quota(&dir, "set --bytes 2M --inodes 5", 0);
+
+        let mut file = File::create(same.join("new")).unwrap();
+        assert_eq!(errno(file.write_all(&vec![2; 2 * MIB as usize])), Some(Errno::DQUOT));
+        assert_eq!(file.metadata().unwrap().len(), MIB);
+        drop(file);
+        File::create(same.join("fifth")).unwrap();
+        assert_eq!(errno(fs::create_dir(same.join("sixth"))), Some(Errno::DQUOT));
+        let used = compare(&["quota", "du"], &same, &[]);
+        assert_eq!([&used["bytes"], &used["limit_bytes"], &used["inodes"]], [2 * MIB, 2 * MIB, 5]);
+        let df = rustix::fs::statvfs(same.join("deep")).unwrap();
+        assert_eq!([df.f_blocks * df.f_frsize, df.f_bavail, df.f_files], [2 * MIB, 0, 5]);
+        let metrics = outrider(there, &["metrics", "PATH"], 0);
+        let is_limit = |line: &&str| line.starts_with("outrider_quota_limit_bytes{");
+        assert!(metrics.lines().find(is_limit).unwrap().ends_with(" 2097152"), "{metrics}");
+        assert_eq!(errno(fs::rename(same.join("new"), there.join("new"))), Some(Errno::XDEV));
+
+        fs::remove_file(same.join("new")).unwrap();
+        fs::write(same.join("next"), vec![3; MIB as usize]).unwrap();
+        quota(&dir, "clear", 0);
+        fs::write(same.join("more"), "no limit").unwrap();
+    });
+}
+
+#[test]
+fn chattr_sets_the_project() {
+    with_quotas(|here, _| {
+        let dir = here.join("dir");
+        fs::create_dir(&dir).unwrap();
+        assert!(Command::new("chattr").args(["-p", "42"]).arg(&dir).status().unwrap().success());
+        fs::write(dir.join("file"), "inherits").unwrap();
+        let listed = Command::new("lsattr").arg("-p").arg(&dir).output().unwrap().stdout;
+        assert_eq!(String::from_utf8(listed).unwrap().split_whitespace().next(), Some("42"));
+        assert_eq!(report(&dir, "du")["inodes"], 2);
+        outrider(&dir, &["quota", "project", "PATH", "43"], 0);
+        let used = report(&dir, "du");
+        assert_eq!([&used["project"], &used["inodes"]], [43, 2]);
+    });
+}
+
+#[test]
+fn limits_file_is_applied_whole_or_not_at_all() {
+    with_quotas(|here, there| {
+        let file = here.with_file_name("limits");
+        let set = |text: &str, status| {
+            fs::write(&file, text).unwrap();
+            quota(here, &format!("set --from {}", file.display()), status)
+        };
+        let limits = || compare(&["quota", "list"], there, &[])["accounts"].clone();
+        let before = limits();
+        let refusal = set("user 1001 8K 10\n\nuser 1002 lots 10\n", 1);
+        assert!(refusal.contains("line 3") && refusal.contains("nothing was changed"), "{refusal}");
+        assert_eq!(limits(), before);
+        set("user 1001 8K 10\ngroup 1002 none 7\n", 0);
+        let clean = limits();
+        quota(here, "clear --all", 0);
+        assert_eq!(limits(), before);
+        set("\u{feff}user 1001 8K 10\r\n\r\ngroup 1002 none 7\r\n\r\n", 0);
+        assert_eq!(limits(), clean);
+
+        let mut owned = File::create(there.join("owned")).unwrap();
+        chown(there.join("owned"), Some(1001), None).unwrap();
+        assert_eq!(errno(owned.write_all(&[1; 8193])), Some(Errno::DQUOT));
+        let account = &report(there, "list --user 1001")["accounts"][0];
+        assert_eq!([&account["bytes"], &account["limit_inodes"]], [&json!(8192), &json!(10)]);
+    });
+}
