@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! * A thread that cannot be examined is a holder.
+//! * A thread that cannot be examined is a holder. So is an ancestor, unless it [`is_exempt`].
 //! * A process that was no holder once is none until the next eviction: it can gain a lost
 //!   descriptor only through a socket.
 //! * A descriptor counts as new only in a process that started after an ancestor, which was no
@@ -67,8 +67,7 @@ impl LockHolders {
             }
             let open = match self.open_inodes(process, &inquiry.locked) {
                 Ok(open) => open,
-                // An ancestor that has exited, or is another user's and hidden from this mount.
-                Err(error) if depth > 0 && is_beyond_reach(process, &error) => continue,
+                Err(error) if depth > 0 && is_exempt(identity.0, process, &error) => continue,
                 Err(_) => return true,
             };
             let is_new = |known: &Known, ino: &Ino| {
@@ -189,13 +188,13 @@ fn has_parent(process: &Process, id: u32) -> bool {
     process.status().is_ok_and(|status| status.parent() == Some(id))
 }
 
-/// Whether an error means that an ancestor has exited, or belongs to a user other than this
-/// unprivileged mount's.
-fn is_beyond_reach(process: &Process, error: &io::Error) -> bool {
+/// Whether an ancestor that cannot be examined is passed over: it has exited, or it is hidden and
+/// is init or belongs to a user other than this unprivileged mount's. Every process has those.
+fn is_exempt(id: u32, process: &Process, error: &io::Error) -> bool {
     let Ok(status) = process.status() else { return true };
     let own = rustix::process::geteuid();
     let is_other = !own.is_root() && status.fs_ids().is_some_and(|(uid, _)| uid != own.as_raw());
-    status.is_zombie() || error.kind() == ErrorKind::PermissionDenied && is_other
+    status.is_zombie() || error.kind() == ErrorKind::PermissionDenied && (id == 1 || is_other)
 }
 
 /// `None` if the descriptor has been closed meanwhile.

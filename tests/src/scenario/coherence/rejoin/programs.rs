@@ -106,6 +106,11 @@ async fn make_files(machine: &Machine) -> Files {
         lock: file("lock").await,
         guarded: file("guarded").await,
     };
+    // A record that extends its file is lost with the size.
+    for Own { ino, .. } in files.logs {
+        let set = SetAttr { size: Some(0), ..SetAttr::default() };
+        call(Op::Setattr { ino, handle: None, set }).await;
+    }
     let Reply::Opened(handle) = call(Op::Opendir { ino: ROOT }).await else { panic!("no handle") };
     call(Op::Fsync { ino: ROOT, handle, data_only: false }).await;
     call(Op::Releasedir { ino: ROOT, handle }).await;
