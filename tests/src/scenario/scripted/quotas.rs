@@ -13,7 +13,7 @@ use crate::sim::time::{MILLI, SECOND};
 use crate::sim::world::World;
 use cluster::{Cluster, create_op};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
@@ -26,9 +26,9 @@ fn chown(cluster: &mut Cluster, file: File, uid: u32) -> Result<(), Violation> {
     call(&mut cluster.world, file.host, Op::Setattr { ino: file.ino, handle: None, set }).map(drop)
 }
 
-fn allocate(File { ino, handle, .. }: File, blocks: u64) -> Op {
-    let len = blocks * BLOCK_BYTES as u64;
-    Op::Fallocate { ino, handle, at: 0, len, mode: FallocateMode::Allocate }
+fn allocate(File { ino, handle, .. }: File, first: u64, blocks: u64) -> Op {
+    let (at, len) = (first * BLOCK_BYTES as u64, blocks * BLOCK_BYTES as u64);
+    Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate }
 }
 
 /// Concurrent writes and creates of one mount stop exactly at the limits.
@@ -40,7 +40,7 @@ fn one_mount() -> Result<(), Violation> {
     cluster.limit(PROJECT, 301, 20)?;
     let files = (0..4).map(|at| cluster.create(WRITER, dir, &at.to_string()));
     let files: Vec<File> = files.collect::<Result<_, _>>()?;
-    let refused = cluster.attempt(WRITER, allocate(files[0], 302), &[])?.err();
+    let refused = cluster.attempt(WRITER, allocate(files[0], 0, 302), &[])?.err();
     cluster.require("too large a preallocation is refused", refused == Some(OpError::Quota))?;
     cluster.expect(PROJECT, 5, 0)?;
     cluster.race(&[WRITER; 4], |cluster, at| cluster.begin_append(files[at], 3), |_, _| ())?;
@@ -118,6 +118,8 @@ pub const REPLACED: Script = Script { name: "mounts with quotas are replaced", r
 fn replaced() -> Result<(), Violation> {
     let mut cluster = Cluster::start(2, true)?;
     let dir = cluster.project(PROJECT)?;
+    // The dead mount holds no lock on this directory, so changes in it precede the replay.
+    let aside = cluster.mkdir(OTHER, "aside")?;
     let put = |cluster: &mut Cluster, host, file: &str| {
         let file = cluster.create(host, dir, file)?;
         cluster.append(file, 2)?;
@@ -128,6 +130,9 @@ fn replaced() -> Result<(), Violation> {
         .require("the journal is in use", writer(&cluster.world).counters().journal.entries > 0)?;
     cluster.world.crash(WRITER);
     let third = cluster.add_mount();
+    cluster.world.boot(third);
+    cluster.await_state(third, MountState::Mounted)?;
+    cluster.create(third, aside, "before the replay")?;
     cluster.await_mounts()?;
     put(&mut cluster, third, "third")?;
     put(&mut cluster, WRITER, "restarted")?;
@@ -222,7 +227,14 @@ fn full_volume() -> Result<(), Violation> {
     let mut cluster = Cluster::start(2, true)?;
     let dir = cluster.project(PROJECT)?;
     let file = cluster.create(WRITER, dir, "large")?;
-    let refused = cluster.attempt(WRITER, allocate(file, BLOCKS), &[])?.err();
+    let (mut blocks, mut refused) = (0, None);
+    for step in [BLOCKS / 8, BLOCKS / 128, 16] {
+        refused = None;
+        while refused.is_none() {
+            refused = cluster.attempt(WRITER, allocate(file, blocks, step), &[])?.err();
+            blocks += step;
+        }
+    }
     cluster.require("the volume is full", refused == Some(OpError::NoSpace))?;
     let used = cluster.usage(PROJECT)?.blocks;
     cluster.require("the file has blocks", used > 0)?;

@@ -456,10 +456,10 @@ fn consistent_volume_has_no_findings() {
 
 #[test]
 fn each_defect_gives_exactly_its_findings() {
-    let mut checks = CheckRunner::new(&Draft::consistent().volume);
     let mut wrong = Vec::new();
     for (at, case) in cases().iter().enumerate() {
-        let report = checks.check(&with_defect(&case.defect).1);
+        let (layout, image) = with_defect(&case.defect);
+        let report = CheckRunner::new(&layout.volume).check(&image);
         let expected = names(case.implied.iter().copied().chain([case.id]));
         if found(&report) != expected || report.is_busy {
             wrong.push(format!("case {at}: {expected:?} expected, {:?}", report.findings));

@@ -141,15 +141,21 @@ impl Cluster {
         Ok(ended.and_then(Result::err))
     }
 
+    /// Makes a directory in the root.
+    pub(super) fn mkdir(&mut self, host: HostId, dir: &str) -> Result<Ino, Violation> {
+        let (name, mode) = (name(dir), NewMode { permissions: 0o777, umask: 0 });
+        match call(&mut self.world, host, Op::Mkdir { dir: ROOT, name, mode })?.reply {
+            Reply::Entry(attr) => Ok(attr.ino),
+            reply => panic!("unexpected reply to mkdir: {reply:?}"),
+        }
+    }
+
     /// Makes a directory in the root that is the top of this project.
     pub(super) fn project(&mut self, account: Account) -> Result<Ino, Violation> {
-        let (name, mode) =
-            (name(&account.id.to_string()), NewMode { permissions: 0o777, umask: 0 });
-        let made = call(&mut self.world, WRITER, Op::Mkdir { dir: ROOT, name, mode })?;
-        let Reply::Entry(attr) = made.reply else { panic!("unexpected reply to mkdir") };
-        let assign = QuotaOp::Assign { ino: attr.ino, dir: ROOT, project: account.id };
+        let ino = self.mkdir(WRITER, &account.id.to_string())?;
+        let assign = QuotaOp::Assign { ino, dir: ROOT, project: account.id };
         call(&mut self.world, WRITER, Op::Quota(assign))?;
-        Ok(attr.ino)
+        Ok(ino)
     }
 
     pub(super) fn limit(&mut self, of: Account, blocks: u64, inodes: u64) -> Result<(), Violation> {
