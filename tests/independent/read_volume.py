@@ -186,9 +186,11 @@ class Volume:
         """The state of a quorum block, or None if it is blank."""
         seq, data = self.open(32 + slot, b"ORqu")
         demand(data[148] <= 3, f"slot {slot}: flags")
-        demand(not any(data[149:152]) and not any(data[376:]), f"slot {slot}: reserved bytes")
+        demand(not any(data[149:152]) and not any(data[362:]), f"slot {slot}: reserved bytes")
         self.settings(data, 160)
         demand(any(data[160:200]) or not any(data[200:]), f"slot {slot}: fields without settings")
+        demand(any(data[232:234]) or not any(data[216:362]), f"slot {slot}: address without port")
+        demand(0 not in bytes(data[234:362]).rstrip(b"\0"), f"slot {slot}: host name")
         confirmed_term, = struct.unpack_from("<Q", data, 152)
         term, held, highest, _, _, lease, _ = struct.unpack_from("<QQQQQII", data, 32)
         port, state, number = struct.unpack_from("<HBB", data, 144)

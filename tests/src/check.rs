@@ -10,6 +10,7 @@
 //!   must settle within a time bound.
 
 pub mod compaction;
+pub mod discards;
 pub mod feed;
 pub mod image;
 pub mod late_writes;

@@ -62,6 +62,7 @@ pub const ALL: &[Scenario] = &[
     readers::SCENARIO,
     mount::SCENARIO,
     mount::growth::SCENARIO,
+    mount::trims::SCENARIO,
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,

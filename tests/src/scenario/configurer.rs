@@ -32,6 +32,8 @@ pub(super) struct Configurer {
     actions: VecDeque<Action<'static>>,
     /// The change in progress.
     wanted: Option<Wanted>,
+    /// The voters that the volume is to have from the next change on.
+    pub(super) voters: Option<u8>,
     is_asking: bool,
     /// The nodes that prevented the last change; empty if it was made.
     pub(super) obstacles: Option<Vec<Obstacle>>,
@@ -60,8 +62,13 @@ impl Configurer {
         session.recorded(ticket);
         if let Some((current, wanted)) = current.zip(self.wanted) {
             let blocks = current.blocks.max(wanted.blocks);
-            let wanted =
-                Settings { blocks, features: current.features | wanted.features, ..current };
+            let voters = self.voters.unwrap_or(current.voters);
+            let wanted = Settings {
+                blocks,
+                features: current.features | wanted.features,
+                voters,
+                ..current
+            };
             // If the window is full, that request is still to be answered.
             let _ = session.request(&ClientRequest::Configure(wanted));
         }
@@ -88,6 +95,7 @@ impl Program for ConfigurerProgram {
             entropy: boot.entropy,
             actions: VecDeque::new(),
             wanted: None,
+            voters: None,
             is_asking: false,
             obstacles: None,
         })

@@ -60,6 +60,7 @@ pub mod growth;
 mod links;
 pub mod readers;
 pub mod reloads;
+pub mod trims;
 pub mod users;
 mod vanishing;
 
@@ -402,10 +403,11 @@ impl ServerProgram {
         entropy.fill(&mut incarnation);
         let mut secret = [0; 32];
         entropy.fill(&mut secret);
+        let own = Endpoint { addr: Net::addr(HostId(self.me)), port: PORT };
         ServerConfig {
             volume: self.volume,
             slot: Slot::new(self.me as u8).expect("a slot"),
-            address: None,
+            address: self.volume.voter(self.me as u8).is_none().then_some(own.into()),
             listen: self.is_elsewhere.then_some(EVERYWHERE),
             identity: Identity {
                 incarnation: Incarnation(incarnation),
@@ -471,6 +473,8 @@ pub struct MountProgram {
     pub snapshot: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
     pub evicts_at_random: bool,
+    /// The interval at which it discards freed space, if it does.
+    pub discard: Option<Duration>,
     /// How long after a crash its writes can land.
     pub io_lifetime: Duration,
 }
@@ -488,6 +492,7 @@ impl MountProgram {
             read_only,
             host: None,
             snapshot: None,
+            discard: None,
             io_lifetime: TIMING.io_lifetime,
             evicts_at_random,
         }
@@ -514,6 +519,7 @@ impl Program for MountProgram {
         let mut config = Platform::config(self.volume, &mut boot.entropy);
         config.read_only = self.read_only || self.snapshot.is_some();
         config.machine.host = self.host.unwrap_or_default();
+        config.timing.discard = self.discard;
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();
             let host = QuorumHost(if self.is_copy { [1; 16] } else { own });

@@ -359,10 +359,11 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::RootSetUnchecked
         | Mutant::TwoChangesAtOnce
         | Mutant::RemovedWhileRunning => (None, Detector::Core("membership_mutants_are_caught")),
-        Mutant::DiscardWithoutLoan
-        | Mutant::ReturnedWhileDiscarding
-        | Mutant::EvictionFreesTrim
-        | Mutant::TrimMarksRegions => (None, Detector::Test("trim_mutants_are_caught")),
+        Mutant::DiscardWithoutLoan | Mutant::ReturnedWhileDiscarding => {
+            (None, Detector::Script(scripted::trims::REPEATED))
+        }
+        Mutant::EvictionFreesTrim => (None, Detector::Script(scripted::trims::EVICTED)),
+        Mutant::TrimMarksRegions => (None, Detector::Script(scripted::trims::BACKGROUND)),
         Mutant::ChargedApart | Mutant::AdmittedForgotten => {
             (None, Detector::Script(scripted::quotas::ONE_MOUNT))
         }

@@ -21,7 +21,9 @@ pub mod quotas;
 pub mod reloads;
 pub mod reservations;
 pub mod retained;
+pub mod servers;
 pub mod settings;
+pub mod trims;
 
 use crate::check::Violation;
 use crate::scenario::{leader, readers, register, server};
@@ -126,6 +128,12 @@ pub const ALL: &[Script] = &[
     settings::ENABLED,
     settings::UNKNOWN_ROOT,
     settings::POWER_CUTS,
+    servers::REPLACED,
+    servers::POWER_CUTS,
+    trims::REPEATED,
+    trims::EVICTED,
+    trims::INTERRUPTED,
+    trims::BACKGROUND,
     courtesy::RETURNS,
     courtesy::LOCK_NEEDED,
     courtesy::RECOVERY_NEEDED,

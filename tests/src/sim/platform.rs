@@ -24,7 +24,7 @@ use outrider_core::client::op::{
     Request, RequestId, Resume, Transfer, Verdict,
 };
 use outrider_core::format::item::Time;
-use outrider_core::format::wire::message::ClientInfo;
+use outrider_core::format::wire::message::{ClientInfo, TrimRequest};
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::node::{Action, Event, More, Node};
@@ -237,6 +237,15 @@ impl Platform {
         id
     }
 
+    /// Begins a trim, and returns its call id.
+    pub fn trim(&mut self, now: Instant, range: TrimRequest) -> u64 {
+        self.ids += 1;
+        if let Err(error) = self.mount.submit_trim(now, RequestId(self.ids), range) {
+            self.done.insert(self.ids, Err(error));
+        }
+        self.ids
+    }
+
     fn caller(&self, id: u64, call: &Call) -> Caller {
         let User { uid, gid, .. } = call.user;
         let Some(pid) = self.threads.get(&id).copied() else { return Caller::new(uid, gid, 1) };
@@ -358,7 +367,11 @@ impl Platform {
         let mut any = false;
         while let Some((RequestId(id), answer)) = self.poll_core() {
             any = true;
-            let running = self.running.get_mut(&id).expect("the request is running");
+            let Some(running) = self.running.get_mut(&id) else {
+                let Answer::Done { result, .. } = answer else { panic!("only a trim is unlisted") };
+                assert!(self.done.insert(id, result.map(Into::into)).is_none(), "answered twice");
+                continue;
+            };
             match answer {
                 Answer::Done { result, buffer, ttl } => {
                     self.reply_ttl.insert(id, ttl);

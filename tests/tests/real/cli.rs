@@ -18,6 +18,8 @@ pub(crate) mod remount;
 pub(crate) mod repair;
 pub(crate) mod reserve;
 pub(crate) mod server;
+pub(crate) mod servers;
 pub(crate) mod snapshots;
 pub(crate) mod subdir;
+pub(crate) mod trim;
 pub(crate) mod tune;

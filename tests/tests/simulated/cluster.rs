@@ -16,4 +16,5 @@ mod rejoin;
 pub(crate) mod scale;
 pub(crate) mod scripted;
 pub(crate) mod server;
+pub(crate) mod trims;
 pub(crate) mod voters;

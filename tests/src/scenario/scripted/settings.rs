@@ -10,7 +10,7 @@ use crate::fixtures::journals::newest_root;
 use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
 use crate::scenario::leader;
 use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_for, volume};
-use crate::sim::disk::recording::Step;
+use crate::sim::disk::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
@@ -352,6 +352,19 @@ fn cut_each_write(image: DiskImage, wanted: Wanted) -> Result<DiskImage, Violati
     cluster.change(wanted)?;
     let after = cluster.stored();
     let recording = cluster.stage.world.disk_mut().take_recording().expect("it was recording");
+    each_cut(&recording, |image| recover(image, wanted, [before, after]))?;
+    cluster.stage.world.crash(operator);
+    let durable = cluster.stage.world.disk().durable().clone();
+    let stored = *amended(&durable, &volume(&durable).expect("it is valid")).settings();
+    cluster.stage.require("an answered change is durable", stored == after && after != before)?;
+    Ok(durable)
+}
+
+/// Calls `recover` with the device as a power cut at each write leaves it.
+pub(super) fn each_cut(
+    recording: &Recording,
+    recover: impl Fn(DiskImage) -> Result<(), Violation>,
+) -> Result<(), Violation> {
     let (mut all, mut flushed) = (recording.start().clone(), recording.start().clone());
     let mut unflushed = BTreeMap::new();
     for step in recording.steps() {
@@ -360,9 +373,9 @@ fn cut_each_write(image: DiskImage, wanted: Wanted) -> Result<DiskImage, Violati
                 // This write lands with all that precede it, or only with those that are flushed.
                 let mut alone = flushed.clone();
                 [&mut all, &mut alone].into_iter().for_each(|it| it.write(*blkno, Rc::clone(data)));
-                recover(all.clone(), wanted, [before, after])?;
+                recover(all.clone())?;
                 if !unflushed.is_empty() {
-                    recover(alone, wanted, [before, after])?;
+                    recover(alone)?;
                 }
                 unflushed.insert(*id, (*blkno, data));
             }
@@ -373,11 +386,7 @@ fn cut_each_write(image: DiskImage, wanted: Wanted) -> Result<DiskImage, Violati
             Step::Mark(_) => {}
         }
     }
-    cluster.stage.world.crash(operator);
-    let durable = cluster.stage.world.disk().durable().clone();
-    let stored = *amended(&durable, &volume(&durable).expect("it is valid")).settings();
-    cluster.stage.require("an answered change is durable", stored == after && after != before)?;
-    Ok(durable)
+    Ok(())
 }
 
 /// Requires that the device has the old or the new settings, and that a repetition completes them.

@@ -27,7 +27,7 @@ pub(crate) fn outrider(path: &Path, args: &[&str], status: i32) -> String {
     text
 }
 
-fn json(path: &Path, args: &[&str]) -> Value {
+pub(crate) fn json(path: &Path, args: &[&str]) -> Value {
     serde_json::from_str(&outrider(path, args, 0)).unwrap()
 }
 
@@ -44,7 +44,7 @@ fn chunk(number: u64) -> Vec<u8> {
 }
 
 /// Writes up to `most` MiB. Returns how many fit.
-fn fill(path: &Path, most: u64) -> u64 {
+pub(crate) fn fill(path: &Path, most: u64) -> u64 {
     let mut file = File::create(path).unwrap();
     let fits = |number: &u64| match file.write_all(&chunk(*number)) {
         Err(error) if error.kind() == ErrorKind::StorageFull => false,
@@ -55,7 +55,7 @@ fn fill(path: &Path, most: u64) -> u64 {
     chunks
 }
 
-fn assert_filled(path: &Path, chunks: u64) {
+pub(crate) fn assert_filled(path: &Path, chunks: u64) {
     let (file, mut read) = (File::open(path).unwrap(), chunk(0));
     for number in 0..chunks {
         file.read_exact_at(&mut read, number * MIB).unwrap();
@@ -64,7 +64,7 @@ fn assert_filled(path: &Path, chunks: u64) {
 }
 
 /// Stops the loop of another thread, also after a failed assertion.
-struct Stop<'a>(&'a AtomicBool);
+pub(crate) struct Stop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Stop<'_> {
     fn drop(&mut self) {
@@ -123,7 +123,7 @@ fn full_volume_grows_under_two_mounts() {
     volume.check();
 }
 
-fn assert_second_reader_agrees(volume: &Volume, bytes: u64) {
+pub(crate) fn assert_second_reader_agrees(volume: &Volume, bytes: u64) {
     let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
     let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
     assert!(output.status.success(), "{output:?}");

@@ -1,0 +1,57 @@
+//! The scenario `trim`: the hosts and faults of `mount`, while the mounts trim random ranges.
+
+use super::{BLOCKS, MOUNTS, SERVERS, formatted_for, populate_with, required_faults};
+use crate::check::discards::{DISCARDS, DiscardChecker};
+use crate::scenario::Scenario;
+use crate::sim::faults::FaultBudget;
+use crate::sim::platform::Platform;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
+use outrider_core::format::BlockNo;
+use outrider_core::format::wire::message::TrimRequest;
+use std::time::Duration;
+
+/// The scenario.
+pub const SCENARIO: Scenario = Scenario {
+    name: "trim",
+    required_work: &[DISCARDS],
+    goals: &[(DISCARDS, 100_000)],
+    world,
+    ..super::SCENARIO
+};
+
+fn world(seed: u64) -> World {
+    let (image, volume) = formatted_for(seed, SERVERS, BLOCKS);
+    let promise = FaultBudget {
+        survives: required_faults(),
+        hosts_impaired_max: 3,
+        ..FaultBudget::nothing()
+    };
+    let trims = Trims(Rng::new(seed).fork("trims"));
+    let world = World::new(seed, promise, image);
+    let mut world = populate_with(world, seed, volume, false, Some(Box::new(trims)));
+    world.add_checker(DiscardChecker::new(volume));
+    world
+}
+
+/// Begins trims for as long as there are faults.
+struct Trims(Rng);
+
+impl Workload for Trims {
+    fn tick(&mut self, world: &mut World) -> Option<Duration> {
+        let rng = &mut self.0;
+        let host = HostId(SERVERS + rng.below(MOUNTS.into()) as u16);
+        // Files are at the start of the volume.
+        let from = rng.below(2) * rng.below(BLOCKS / 4);
+        let range = TrimRequest {
+            from: BlockNo(from),
+            end: BlockNo(from + 1 + rng.below(BLOCKS)),
+            min_blocks: [1, 1, 16, 300][rng.below(4) as usize],
+            is_recent: rng.below(4) == 0,
+        };
+        world.with(host, |at: &mut Platform, now| at.trim(now, range));
+        (world.now() < Time(0).plus(SCENARIO.faulty)).then(|| rng.span(MILLI * 10, SECOND * 2))
+    }
+}

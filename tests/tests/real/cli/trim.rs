@@ -1,0 +1,100 @@
+//! `outrider trim`, fstrim(8) and `-o discard`.
+//!
+//! Needs root and /dev/fuse.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use super::online::{assert_filled, assert_second_reader_agrees, fill, json, outrider};
+use crate::loop_device::LoopDevice;
+use crate::process::{Process, program, until, unused_port};
+use crate::volume::{Mount, Volume};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
+const MIB: u64 = 1 << 20;
+
+/// The bytes that the image file takes on its own file system.
+fn allocated(volume: &Volume) -> u64 {
+    volume.device().metadata().unwrap().blocks() * 512
+}
+
+#[test]
+fn trim_frees_deleted_files_and_keeps_the_others() {
+    let Some(volume) = Volume::make("256M") else { return };
+    let mut server = volume.serve();
+    let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
+    fill(&there.join("kept"), 8);
+    fill(&here.join("gone"), 128);
+    fs::remove_file(here.join("gone")).unwrap();
+    let tail = json(&here, &["trim", "--json", "-o", "200M", "-l", "8M", "PATH"]);
+    assert!(tail["bytes_trimmed"].as_u64().unwrap() <= 8 * MIB && allocated(&volume) > 128 * MIB);
+    // The used size and 5 % of the volume. The zone for runs is almost untouched.
+    until("the space is given back", || {
+        outrider(&here, &["trim", "PATH"], 0);
+        (allocated(&volume) <= 8 * MIB + 256 * MIB / 20).then_some(())
+    });
+    outrider(&here, &["trim", "-o", "1G", "PATH"], 1);
+    outrider(&volume.device(), &["trim", "PATH"], 1);
+    let (read_only, at) = volume.mount_with("read-only", "ro");
+    assert!(outrider(&at, &["trim", "PATH"], 1).contains("read-only"));
+    assert_filled(&at.join("kept"), 8);
+    assert_eq!(fill(&here.join("later"), 16), 16);
+    assert_filled(&there.join("later"), 16);
+    [one, two, read_only].into_iter().for_each(Mount::stop);
+    server.stop();
+    volume.check();
+    assert_second_reader_agrees(&volume, 256 * MIB);
+}
+
+#[test]
+fn fstrim_discards_a_block_device_as_its_timer_does() {
+    let Some(volume) = Volume::make("128M") else { return };
+    let Some(device) = LoopDevice::with(&volume.device(), &["--direct-io=on"]) else { return };
+    let mut server = volume.serve();
+    let (at, mut command) = (volume.at("loop"), Command::new(program()));
+    command.args(["mount", "-f", device.name()]).arg(&at);
+    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
+    mount.process.expect_line("is mounted at");
+    fill(&at.join("gone"), 48);
+    fs::remove_file(at.join("gone")).unwrap();
+    let (table, mounts) = (volume.dir.path().join("table"), fs::read_to_string("/proc/mounts"));
+    let own = |line: &&str| line.split(' ').nth(1) == at.to_str();
+    fs::write(&table, format!("{}\n", mounts.unwrap().lines().find(own).unwrap())).unwrap();
+    until("the space is given back", || {
+        let trimmed = Command::new("fstrim").arg("--listed-in").arg(&table).output().unwrap();
+        assert!(trimmed.status.success(), "{trimmed:?}");
+        (allocated(&volume) < 16 * MIB).then_some(())
+    });
+    mount.stop();
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn discard_option_frees_what_another_mount_deletes() {
+    let Some(volume) = Volume::make("128M") else { return };
+    let mut server = volume.serve();
+    let ((one, here), (two, _)) = (volume.mount("one"), volume.mount_with("two", "discard"));
+    fill(&here.join("kept"), 4);
+    fill(&here.join("gone"), 64);
+    fs::remove_file(here.join("gone")).unwrap();
+    until("the space is given back", || (allocated(&volume) < 24 * MIB).then_some(()));
+    assert_filled(&here.join("kept"), 4);
+    [one, two].into_iter().for_each(Mount::stop);
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn trim_needs_the_feature_settings() {
+    let Some(volume) = Volume::empty() else { return };
+    let voter = format!("0,127.0.0.1,{}", unused_port());
+    outrider(&volume.device(), &["mkfs", "-s", "64M", "-O", "^settings", "-Q", &voter, "PATH"], 0);
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("one");
+    assert!(outrider(&at, &["trim", "PATH"], 1).contains("settings"));
+    outrider(&at, &["enable", "settings", "PATH"], 0);
+    outrider(&at, &["trim", "PATH"], 0);
+    mount.stop();
+    server.stop();
+}

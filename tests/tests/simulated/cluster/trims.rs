@@ -1,0 +1,15 @@
+//! Trims under load and faults.
+
+use outrider_tests::check::discards::DISCARDS;
+use outrider_tests::scenario::mount::trims::SCENARIO;
+use outrider_tests::trials::trials;
+
+#[test]
+fn discards_hit_only_lent_blocks_under_faults() {
+    for seed in 0..trials(1) {
+        let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
+        assert_eq!(report.violation, None, "seed {seed}");
+        let checked = report.work.iter().find(|(name, _)| *name == DISCARDS);
+        assert!(checked.is_some_and(|(_, count)| *count > 0), "seed {seed}: {:?}", report.work);
+    }
+}
