@@ -28,6 +28,7 @@ mod resize;
 mod salvage;
 mod scrub;
 pub(crate) mod server;
+mod servers;
 mod stat;
 mod status;
 #[cfg(test)]
@@ -76,6 +77,7 @@ pub(crate) enum Command {
     Trim(trim::Options),
     Quota(quota::Options),
     Server(server::Options),
+    Servers(servers::Options),
     Mount(mount::Options),
     Umount(umount::Options),
     Reload(reload::Options),
@@ -116,6 +118,7 @@ impl Command {
             Command::Enable(options) => Some(&mut options.path),
             Command::Resize(options) => Some(&mut options.path),
             Command::Server(options) => Some(&mut options.device),
+            Command::Servers(options) => Some(options.path()),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
             Command::Reserve(options) => Some(&mut options.path),
@@ -167,6 +170,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         },
         Command::Salvage(options) => salvage::run(&options),
         Command::Quota(options) => quota::run(&options).map(|()| 0),
+        Command::Servers(options) => servers::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {
             while_registered(&options.device, 1, || tune::run(&options)).map(|()| 0)
