@@ -57,7 +57,8 @@ fn fstrim_discards_a_block_device_as_its_timer_does() {
     mount.process.expect_line("is mounted at");
     fill(&at.join("gone"), 48);
     fs::remove_file(at.join("gone")).unwrap();
-    let (table, mounts) = (volume.dir.path().join("table"), fs::read_to_string("/proc/mounts"));
+    let (table, mounts) =
+        (volume.device().with_file_name("table"), fs::read_to_string("/proc/mounts"));
     let own = |line: &&str| line.split(' ').nth(1) == at.to_str();
     fs::write(&table, format!("{}\n", mounts.unwrap().lines().find(own).unwrap())).unwrap();
     until("the space is given back", || {
