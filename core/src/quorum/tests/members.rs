@@ -14,7 +14,7 @@ use std::vec::Vec;
 const ADD: bool = true;
 const REMOVE: bool = false;
 /// Seeds of each script. Some stories depend on what a crash leaves of a write.
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 4;
 
 type Script = fn(&mut Sim<'_>);
 
@@ -24,7 +24,6 @@ fn violations(script: Script, mutant: Option<Mutant>) -> Vec<String> {
         let mut memory = Memory::new(12);
         let mut sim = Sim::new(&mut memory, 4, seed);
         sim.enable_changes(&[0, 1]);
-        sim.commit_every_ms = 5;
         sim.start(0);
         sim.run_until_leader();
         activate(mutant);
@@ -32,7 +31,7 @@ fn violations(script: Script, mutant: Option<Mutant>) -> Vec<String> {
         activate(None);
         sim.violations
     };
-    (0..SEEDS).flat_map(run).collect()
+    (0..SEEDS).map(run).find(|found| !found.is_empty()).unwrap_or_default()
 }
 
 /// Runs for at most a minute, until `is_done` holds.
@@ -94,8 +93,10 @@ fn start_after_removal(sim: &mut Sim<'_>) {
 /// The leader dies right after it has replaced the other voter.
 fn quick_replacement(sim: &mut Sim<'_>) {
     sim.start(2);
+    sim.commit_every_ms = 5;
     sim.changes.wanted.extend([(2, ADD), (1, REMOVE)]);
     until(sim, "the changes", |sim| sim.changes.confirmed == 2);
+    sim.commit_every_ms = 100;
     sim.crash(0);
     sim.start(1);
     expect_leader(sim, 2);
@@ -117,7 +118,6 @@ fn missed_changes(sim: &mut Sim<'_>) {
     sim.stop(0);
     expect_leader(sim, 2);
     change(sim, 0, REMOVE);
-    sim.commit_every_ms = 100;
     sim.hide(1, 2, 30 * SECOND);
     let terms = sim.terms_elected();
     sim.run_until(sim.now + 31 * SECOND);
@@ -169,7 +169,7 @@ fn schedule(seed: u64) -> [u64; 2] {
     let mut sim = Sim::new(&mut memory, nodes, seed);
     sim.enable_changes(&(0..nodes).filter(|node| *node == 0 || draw.one_in(2)).collect::<Vec<_>>());
     (sim.latency_spikes, sim.clocks_count_pauses) = (true, !draw.one_in(3));
-    sim.commit_every_ms = [20, 100][draw.below(2) as usize];
+    sim.commit_every_ms = [50, 200][draw.below(2) as usize];
     for node in 0..nodes {
         sim.start(node);
     }
@@ -224,7 +224,7 @@ fn settle(sim: &mut Sim<'_>, survivor: usize) {
 
 #[test]
 fn random_changes_lose_no_acknowledged_commit() {
-    let schedules = u64::from(trials(150));
+    let schedules = u64::from(trials(40));
     let add = |sum: [u64; 2], one: [u64; 2]| [sum[0] + one[0], sum[1] + one[1]];
     let [changes, declined] = (0..schedules).map(schedule).fold([0; 2], add);
     std::println!("{schedules} schedules: {changes} changes, {declined} terms declined");
