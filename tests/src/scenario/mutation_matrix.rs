@@ -453,9 +453,10 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RegisterBeforeDrain => {
             (None, Detector::Script(scripted::reservations::SERVER_RESTARTS))
         }
-        Mutant::ResumeOnRenewal | Mutant::DeposedLeaderResumes => {
-            (None, Detector::Script(scripted::reservations::LEADER_PAUSED))
+        Mutant::DeposedLeaderResumes => {
+            (None, Detector::Script(scripted::reservations::COMMIT_QUEUED))
         }
+        Mutant::ResumeOnRenewal => (None, Detector::Script(scripted::reservations::LEADER_PAUSED)),
         Mutant::ReplayedTwice => (None, Detector::Script(journals::HANDED_OVER)),
         Mutant::EntryWithoutBase => (None, Detector::Script(journals::FLUSH_FAILS)),
         Mutant::DataSyncedWithoutSize => (None, Detector::Script(journals::POWER_LOST)),

@@ -157,6 +157,7 @@ pub const ALL: &[Script] = &[
     reservations::QUEUED_IN_DEVICE,
     reservations::SERVER_RESTARTS,
     reservations::LEADER_PAUSED,
+    reservations::COMMIT_QUEUED,
     reservations::RELEASED,
     reservations::KEY_REMOVED,
     reservations::PREEMPTED_TWICE,

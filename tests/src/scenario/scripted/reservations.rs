@@ -19,6 +19,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::server::Server;
 use std::collections::BTreeMap;
 
@@ -188,6 +189,27 @@ fn leader_paused() -> Result<(), Violation> {
     [SERVER, WRITER].into_iter().for_each(|machine| stage.world.resume(machine));
     stage.await_state(WRITER, MountState::Evicted)?;
     resume_and_audit(&mut stage)
+}
+
+/// A leader is paused with a commit in its host's queue, and is preempted.
+pub const COMMIT_QUEUED: Script =
+    Script { name: "a preempted leader has a commit queued", run: commit_queued };
+
+fn commit_queued() -> Result<(), Violation> {
+    let mut stage = start(SERVER, false)?;
+    device(&stage.world, |device| device.queues_in_device = Some(false));
+    stage.sync("file")?;
+    stage.until("the leader commits", |world| {
+        world.disk().writes().any(|(host, blkno)| host == SERVER && blkno >= FIRST_BLKNO)
+    })?;
+    stage.world.pause(SERVER, 16 * SECOND);
+    stage.world.crash(WRITER);
+    stage.until("it is preempted", |world| proofs(world) == 1)?;
+    stage.until("it stands by", |world| {
+        let server = world.guest::<Server<'static>>(SERVER);
+        server.is_some_and(Server::is_quiet) && device(world, |it| it.paths(key(0)) == 2)
+    })?;
+    stage.audit()
 }
 
 /// Another program releases the reservation just before the preempt. The mount resumes at once.
