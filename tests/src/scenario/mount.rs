@@ -123,7 +123,7 @@ pub fn without_faults(seed: u64) -> World {
     populate(World::fault_free(seed, image), seed, volume, true)
 }
 
-/// The same hosts without faults, and an operator who freezes the volume.
+/// The same hosts without faults, with freezes at random times.
 #[must_use]
 pub fn with_freezes(seed: u64) -> World {
     let (image, volume) = formatted(SERVERS);
