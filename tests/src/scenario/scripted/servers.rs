@@ -71,6 +71,7 @@ pub const REPLACED: Script = Script { name: "all servers are replaced", run: rep
 fn replaced() -> Result<(), Violation> {
     let mut stage = Fixture::new(&[])?;
     let operator = stage.world.add_host("operator", ConfigurerProgram(stage.volume));
+    stage.world.boot(operator);
     let (mut cluster, mut voters) = (Cluster { stage, operator }, 0b11);
     for (old, new) in [(0, 5), (1, 6)] {
         cluster.expect(voters | 1 << new, &[Reason::NOT_RUNNING])?;
