@@ -63,7 +63,7 @@ impl Gate {
         self.in_flight == 0
     }
 
-    /// Applies the node's mode, and its verdict on the current [`registration`](Self::registration).
+    /// Applies the node's mode, and its verdict on the [`registration`](Self::registration).
     pub fn update(&mut self, mode: Mode, passage: Passage) {
         let is_unregistered = passage == Passage::Open && self.registration.is_none();
         (self.mode, self.passage) = (mode, if is_unregistered { Passage::Hold } else { passage });

@@ -130,6 +130,13 @@ pub(super) fn off(target: &Target, force: bool) -> Result<(), Failure> {
         Err(error) => return Err(failed(error)),
     };
     let is_reserved = host.as_ref().is_some_and(|(found, _)| *found != Reservation::None);
+    if host.is_none() && found.is_some_and(|(_, mode)| mode != Mode::Off) {
+        warn(&format!(
+            "{} has no reservations on this host; if another host sees them, run outrider reserve \
+             off --force there afterwards",
+            path.display()
+        ));
+    }
     let mut clear = || host.as_mut().map_or(Ok(()), |(_, host)| clear(host)).map_err(failed);
     let name = path.display();
     match found {

@@ -170,8 +170,8 @@ fn server_restarts() -> Result<(), Violation> {
     stage.until("its server leads", |world| leader(world) == Some(SERVER))
 }
 
-/// The leader's whole host is paused just before both its nodes write, and is preempted. They resume with
-/// valid leases, and still reach each other.
+/// The leader's whole host is paused just before both its nodes write, and is preempted. They
+/// resume with valid leases, and still reach each other.
 pub const LEADER_PAUSED: Script =
     Script { name: "the leader's host is paused and preempted", run: leader_paused };
 
