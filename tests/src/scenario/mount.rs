@@ -379,6 +379,8 @@ pub struct ServerProgram {
     pub limits: ServerLimits,
     /// Whether its device keeps to the I/O lifetime.
     pub is_io_bounded: bool,
+    /// Its group commit delay.
+    pub group_commit: Duration,
     /// The silence after which it evicts a client without a conflict.
     pub courtesy: Duration,
 }
@@ -391,6 +393,7 @@ impl ServerProgram {
             me,
             volume,
             is_io_bounded: true,
+            group_commit: TIMING.group_commit,
             courtesy: Duration::ZERO,
             recalls: false,
             is_elsewhere: false,
@@ -421,6 +424,7 @@ impl ServerProgram {
             net: NetTiming::DEFAULT,
             timing: ServerTiming {
                 is_io_bounded: self.is_io_bounded,
+                group_commit: self.group_commit,
                 courtesy: self.courtesy,
                 ..TIMING
             },

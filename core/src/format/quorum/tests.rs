@@ -149,7 +149,10 @@ fn each_invalid_field_has_its_error() {
         (148, Corruption::Value),
         (149, Corruption::Reserved),
         (151, Corruption::Reserved),
-        (160, Corruption::Reserved),
+        (160, Corruption::Value),
+        (197, Corruption::Reserved),
+        (200, Corruption::Reserved),
+        (511, Corruption::Reserved),
         (4000, Corruption::Reserved),
     ] {
         let mut block = emitted(Some(&listening), Slot(2));

@@ -1,6 +1,6 @@
 //! Scripts in which a volume grows or gets a feature while it is in use.
 
-use super::calls::{File, begin, call, create_named, outcome};
+use super::calls::{File, begin, begin_with, call, change, create_named, outcome};
 use super::journals::stage::{Fixture, OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
@@ -13,12 +13,12 @@ use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_for,
 use crate::sim::disk::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
-use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
+use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::check::Id;
 use outrider_core::client::mount::{Mount, MountLimits, MountState, Refusal};
-use outrider_core::client::op::{FallocateMode, Op, OpError};
+use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::format::features::{INCOMPAT_JOURNALS, INCOMPAT_SETTINGS};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::root::Root;
@@ -29,7 +29,6 @@ use outrider_core::quorum::{self, Role};
 use outrider_core::server::{Server, ServerLimits};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 const SERVERS: [HostId; 2] = [HostId(0), HostId(1)];
 /// The size of the device. The hosts see only [`BLOCKS`] at first.
@@ -69,7 +68,8 @@ impl Cluster {
         let mut world = World::fault_free(45, image);
         let limits = ServerLimits::for_clients(8);
         for HostId(me) in SERVERS {
-            world.add_host("server", ServerProgram { limits, ..ServerProgram::new(me, volume) });
+            let program = ServerProgram::new(me, volume);
+            world.add_host("server", ServerProgram { limits, group_commit: MILLI * 50, ..program });
         }
         for _ in 0..2 * u8::from(has_mounts) {
             world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
@@ -200,42 +200,47 @@ fn allocate(world: &mut World, File { host, ino, handle }: File, at: u64, blocks
 }
 
 fn full() -> Result<(), Violation> {
-    // A run is deterministic, so the second can stop the leader just before it grows the volume.
-    let grown_at = fill_and_grow(None)?;
-    fill_and_grow(Some(grown_at)).map(drop)
-}
-
-/// Returns the time at which the grow joins a commit. With `pause_at`, a loan joins the same one.
-fn fill_and_grow(pause_at: Option<Time>) -> Result<Time, Violation> {
     let mut cluster = Cluster::before_rescan(image(true))?;
+    let other = create_named(&mut cluster.stage.world, OTHER, "other")?;
     let file = create_named(&mut cluster.stage.world, WRITER, "large")?;
     cluster.rescan(LARGE, None);
-    let id = allocate(&mut cluster.stage.world, file, 0, LARGE);
-    let filled = outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?;
-    cluster.stage.require("the volume is full", matches!(filled, Some(Err(OpError::NoSpace))))?;
-    run(&mut cluster.stage.world, SECOND * 5)?;
+    let (mut end, mut blocks) = (0, BLOCKS);
+    while blocks > 0 {
+        let id = allocate(&mut cluster.stage.world, file, end, blocks);
+        match outcome(&mut cluster.stage.world, WRITER, id, MINUTE)? {
+            Some(Ok(_)) => end += blocks,
+            Some(Err(OpError::NoSpace)) => blocks /= 4,
+            _ => cluster.stage.require("an allocation succeeds or finds no space", false)?,
+        }
+    }
+    // Writes take the rest, and the leader recalls the other mount's loans for them.
+    let (File { ino, handle, .. }, data) = (file, [1; 16 * BLOCK_BYTES]);
+    let mut is_full = false;
+    while !is_full {
+        let (at, len) = (WriteAt::Offset(end * BLOCK_BYTES as u64), data.len() as u32);
+        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+        let id = begin_with(&mut cluster.stage.world, WRITER, op, &data);
+        is_full = !matches!(outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?, Some(Ok(_)));
+        end += 16;
+    }
+    cluster.stage.require("the file fills the volume", end > BLOCKS / 2)?;
     cluster.ask(GROW);
     let leader = cluster.stage.leader();
-    if let Some(at) = pause_at {
-        let left = at.since(cluster.stage.world.now()).saturating_sub(Duration::from_nanos(1));
-        run(&mut cluster.stage.world, left)?;
-        cluster.stage.world.pause(leader, MILLI * 50);
-    } else {
-        let has_grown = |it: &Server<'_>| it.store().volume().blocks() == LARGE;
-        cluster.stage.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
-    }
-    let grown_at = cluster.stage.world.now();
-    let id = allocate(&mut cluster.stage.world, file, LARGE, BLOCKS * 7 / 8);
+    let has_grown = |it: &Server<'_>| it.store().volume().blocks() == LARGE;
+    cluster.stage.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
+    // These loans join the commit of the grow, so their answers precede its notice.
+    let id = allocate(&mut cluster.stage.world, file, LARGE, BLOCKS / 2);
+    change(&mut cluster.stage.world, other, 5)?;
     let allocated = outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?;
     cluster.stage.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
     let obstacles = cluster.answer()?;
     cluster.stage.require("the grow is answered", obstacles.is_empty())?;
     cluster.stage.sync("after")?;
-    call(&mut cluster.stage.world, WRITER, Op::Release { ino: file.ino, handle: file.handle })?;
+    call(&mut cluster.stage.world, WRITER, Op::Release { ino, handle })?;
     let rejected = |mount: &Mount<'_>| mount.counters().violations + mount.loan_counters().unusable;
     let rejected = [WRITER, OTHER].map(|host| rejected(cluster.mount(host)));
     cluster.stage.require("no mount rejects a root or a loan", rejected == [0; 2])?;
-    cluster.audit().map(|()| grown_at)
+    cluster.audit()
 }
 
 /// A server and a mount were away during a grow, and come back with the old size.
