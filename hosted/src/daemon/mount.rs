@@ -38,7 +38,7 @@ mod status;
 mod watchdog_feed;
 
 use super::embedded_server::{EmbeddedServer, ServerState, Settings};
-use super::exit_report::{ExitReport, LEFT};
+use super::exit_report::{ExitReport, LEFT, LEFT_AFTER_LOSS};
 use super::metrics_exporter::MetricsExporter;
 use super::superblock::Handler;
 use super::syncfs::SyncQueue;
@@ -118,7 +118,14 @@ pub(crate) fn run(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failu
     set_io_flusher();
     priority::exempt_from_oom_killer();
     share_heap();
-    let metrics = options.metrics.map(MetricsExporter::listen).transpose()?;
+    let metrics = match options.metrics.map(MetricsExporter::listen).transpose() {
+        // The port was free for a moment. Its loss must not end a file system that is in use.
+        Err(failure) if lineage.is_successor() => {
+            warn(&format!("{}; the mount serves no metrics until it is reloaded", failure.what));
+            None
+        }
+        listening => listening?,
+    };
     let inherited = Held::unpack(&mut lineage.inherited).map_err(failed)?;
     let held = inherited.map_or_else(|| hold(device, config.volume), Ok)?;
     let mut signals = Signals::catch().map_err(failed)?;
@@ -175,6 +182,11 @@ pub(crate) fn run(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failu
         if !lineage.is_successor() {
             phases::join(config, &shared, &mut signals)?;
         }
+        if lineage.purpose == Purpose::Restart {
+            // `mount -f` looks for this as soon as a request of its own is answered.
+            let arguments = lineage.restarted_with();
+            listener.listen(shared.main_waker.clone(), arguments.as_deref()).map_err(failed)?;
+        }
         let state = std::mem::take(&mut lineage.state);
         let inherited = lineage.is_successor().then_some(&mut lineage.inherited);
         let mount =
@@ -202,7 +214,13 @@ pub(crate) fn run(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failu
     node.with(|node, now| node.leave(now));
     let left = phases::leave(device, &shared, &mut signals);
     // Without a report, `outrider umount` still sees that the process has exited.
-    let _ = exit_report.write(left.as_ref().map_or_else(|failure| &*failure.what, |()| LEFT));
+    let _ = exit_report.write(&match &left {
+        Err(failure) => failure.what.clone(),
+        Ok(()) if node.with(|client, _| client.rejoin().unreported().next().is_some()) => {
+            format!("{}: {LEFT_AFTER_LOSS}", config.dir.display())
+        }
+        Ok(()) => LEFT.to_owned(),
+    });
     shared.stop.store(true, Ordering::SeqCst);
     node.wake();
     runner.join().map_err(failed)?;

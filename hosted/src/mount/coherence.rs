@@ -286,6 +286,11 @@ impl Coherence {
         }
         let Tracked { thread, subject, .. } = tracked;
         self.metadata.reply(kernel, *thread, subject, outcome, |ttl| write(ttl, caching));
+        if let (Some(mirror), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
+            (self.mirror.get(), outcome.result)
+        {
+            mirror.end_open(*handle);
+        }
         actions
     }
 

@@ -5,8 +5,10 @@
 //!
 //! # Invariants
 //!
-//! * Before the kernel gets a reply, the mirror has its effect: an open file that can be mapped
-//!   writable or may hold a lock, an inode with cached pages, or an inode with a change.
+//! * Before the kernel gets a reply, the mirror has its effect: a file that may hold a lock, an
+//!   inode with cached pages, or an inode with a change.
+//! * A file that can be mapped writable is added just after the reply to its open. The kernel never
+//!   releases a handle that it has not received, which would restrict the inode for ever.
 //! * A changed inode stays until the change is durable, or an fsync has reported its loss.
 //! * A slot is written by one call within one page, so a kill does not tear it. After a failed
 //!   write the mirror is void.
@@ -30,16 +32,31 @@ const WORD: u64 = u64::BITS as u64;
 
 /// The kinds of slots. In the first, the key is the epoch of the process's handles.
 const HEAD: u64 = 1;
-/// A kernel handle; its inode; its user, and in the high half whether it has locked.
+/// A kernel handle; its inode; its user, and flags in the high half.
 const FILE: u64 = 2;
 /// The first of 64 inodes; a bit for each that has pages; a bit for each whose pages may be dirty.
 const PAGES: u64 = 3;
 /// The first of 64 inodes; a bit for each that was changed.
 const CHANGED: u64 = 4;
+/// The access of a [`Tag::PageUser`] that can be mapped writable.
+const READ_WRITE: u64 = 4;
+/// Flags in the second value of a [`FILE`].
+const HAS_LOCKED: u64 = 1 << 32;
+const IS_MAPPABLE: u64 = 1 << 33;
 
 /// A handle on the mirror. The default has none, and records nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Mirror(Option<Arc<Mutex<Table>>>);
+
+/// What the mirror has of an open file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MirroredFile {
+    pub(super) ino: Ino,
+    pub(super) user: u32,
+    pub(super) has_locked: bool,
+    /// It is open for reading and writing.
+    pub(super) is_mappable: bool,
+}
 
 #[derive(Debug)]
 struct Table {
@@ -49,14 +66,16 @@ struct Table {
     free: Vec<u64>,
     /// The inodes changed since the last [`Mirror::retain_changes`] began.
     recent: BTreeMap<u64, u64>,
+    /// The values of the files whose handles the kernel has not received yet.
+    opening: BTreeMap<Handle, [u64; 2]>,
 }
 
 impl Mirror {
     /// An empty mirror for a process whose handles have this epoch, and its file.
     pub fn new(epoch: u16) -> io::Result<(Mirror, File)> {
         let file = File::from(memfd_create("outrider-mirror", MemfdFlags::CLOEXEC)?);
-        let (slots, free, recent) = Default::default();
-        let mut table = Table { file: file.try_clone()?, slots, free, recent };
+        let (slots, free, recent, opening) = Default::default();
+        let mut table = Table { file: file.try_clone()?, slots, free, recent, opening };
         table.set((HEAD, epoch.into()), [1, 0]);
         Ok((Mirror(Some(Arc::new(Mutex::new(table)))), file))
     }
@@ -70,7 +89,7 @@ impl Mirror {
         let (epoch, mut state) = (u16::try_from(*epoch).ok()?.wrapping_add(1), State::default());
         state.push(Tag::KernelHandles, &[epoch.into(), 0]);
         for &[kind, key, first, second] in slots {
-            let (user, has_locked) = (second & u64::from(u32::MAX), second >> 32);
+            let (user, has_locked) = (second & u64::from(u32::MAX), second / HAS_LOCKED % 2);
             match kind {
                 FILE => state.push(Tag::OpenFile, &[key, first, user, has_locked, 2 + has_locked]),
                 PAGES => state.push(Tag::Pages, &[key, first, second]),
@@ -78,15 +97,41 @@ impl Mirror {
                 _ => {}
             }
         }
+        // These follow the pages, as in an export.
+        for &[kind, handle, ino, flags] in slots {
+            if kind == FILE && flags & IS_MAPPABLE != 0 {
+                state.push(Tag::PageUser, &[ino, handle, READ_WRITE]);
+            }
+        }
         Some((epoch, state))
     }
 
-    /// Records an open file's inode and user, and whether it has locked. `None` removes it.
-    pub(super) fn set_file(&self, handle: Handle, file: Option<(Ino, u32, bool)>) {
-        let values = file.map_or([0, 0], |(ino, user, has_locked)| {
-            [ino.0, u64::from(has_locked) << 32 | u64::from(user)]
+    /// Records an open file. `None` removes it.
+    pub(super) fn set_file(&self, handle: Handle, file: Option<MirroredFile>) {
+        let values = file.map_or([0, 0], |MirroredFile { ino, user, has_locked, is_mappable }| {
+            let flags = u64::from(has_locked) * HAS_LOCKED + u64::from(is_mappable) * IS_MAPPABLE;
+            [ino.0, flags | u64::from(user)]
         });
-        self.with(|table| table.set((FILE, handle.0), values));
+        // A lock request shows that the kernel has the handle.
+        let may_wait = file.is_some_and(|file| !file.has_locked);
+        self.with(|table| match table.opening.remove(&handle) {
+            Some(_) if may_wait => _ = table.opening.insert(handle, values),
+            Some(_) | None => table.set((FILE, handle.0), values),
+        });
+    }
+
+    /// Holds back the record of a new handle until [`end_open`](Self::end_open).
+    pub(super) fn begin_open(&self, handle: Handle) {
+        self.with(|table| _ = table.opening.insert(handle, [0, 0]));
+    }
+
+    /// The reply with this handle has been written.
+    pub(super) fn end_open(&self, handle: Handle) {
+        self.with(|table| {
+            if let Some(values) = table.opening.remove(&handle) {
+                table.set((FILE, handle.0), values);
+            }
+        });
     }
 
     /// Records which of 64 inodes have pages, and which may have dirty ones.
@@ -156,13 +201,17 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use super::{FileExt, Handle, Ino, Mirror, State, Tag};
+    use super::{FileExt, Handle, Ino, Mirror, MirroredFile, State, Tag};
+
+    fn open(ino: u64, user: u32, has_locked: bool) -> MirroredFile {
+        MirroredFile { ino: Ino(ino), user, has_locked, is_mappable: !has_locked }
+    }
 
     #[test]
     fn successor_learns_what_is_open_cached_and_at_risk() {
         let (mirror, file) = Mirror::new(u16::MAX).unwrap();
-        mirror.set_file(Handle(1), Some((Ino(5), 7, false)));
-        mirror.set_file(Handle(2), Some((Ino(6), 8, true)));
+        mirror.set_file(Handle(1), Some(open(5, 7, false)));
+        mirror.set_file(Handle(2), Some(open(6, 8, true)));
         mirror.set_file(Handle(1), None);
         mirror.set_pages(1, 3, 1);
         [65, 66, 200].into_iter().for_each(|ino| mirror.note_change(Ino(ino)));
@@ -179,5 +228,25 @@ mod tests {
         expected.push(Tag::Unreported, &[64, 0b1010]);
         assert_eq!(Mirror::read(&bytes), Some((0, expected)));
         assert_eq!(Mirror::read(&[0; 64]), None);
+    }
+
+    #[test]
+    fn successor_learns_only_of_handles_that_the_kernel_has_received() {
+        let (mirror, file) = Mirror::new(0).unwrap();
+        for handle in [1, 2, 3].map(Handle) {
+            mirror.begin_open(handle);
+            mirror.set_file(handle, Some(open(5, 7, false)));
+        }
+        // This release overtakes the thread that has replied.
+        mirror.set_file(Handle(1), None);
+        mirror.end_open(Handle(1));
+        mirror.end_open(Handle(2));
+        let mut bytes = [0; 5 * 32];
+        let len = file.read_at(&mut bytes, 0).unwrap();
+        let mut expected = State::default();
+        expected.push(Tag::KernelHandles, &[1, 0]);
+        expected.push(Tag::OpenFile, &[2, 5, 7, 0, 2]);
+        expected.push(Tag::PageUser, &[5, 2, 4]);
+        assert_eq!(Mirror::read(&bytes[..len]), Some((1, expected)));
     }
 }

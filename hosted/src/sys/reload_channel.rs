@@ -64,8 +64,11 @@ impl Listener {
     }
 
     /// Accepts requests, and rings `waker` for each. `restarted_with` identifies the arguments of a
-    /// process that a watchdog has started.
+    /// process that a watchdog has started. A second call changes nothing.
     pub fn listen(&mut self, waker: Waker, restarted_with: Option<&str>) -> io::Result<()> {
+        if self.requests.is_some() {
+            return Ok(());
+        }
         let ((reader, writer), (sender, requests)) = (io::pipe()?, channel());
         let line = json!({ "pipe": writer.as_raw_fd(), "restarted_with": restarted_with });
         std::thread::Builder::new().name("reload".to_owned()).spawn(move || {

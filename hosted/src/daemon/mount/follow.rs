@@ -11,7 +11,7 @@
 
 use super::lineage::identify;
 use super::source;
-use crate::daemon::exit_report::{ExitReport, LEFT};
+use crate::daemon::exit_report::{ExitReport, LEFT, LEFT_AFTER_LOSS};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_hal::Clock;
@@ -67,7 +67,7 @@ pub(crate) fn follow(device: &Path, dir: &Path, arguments: &[OsString]) -> Resul
         }
     }
     match report.read().map_err(failed)? {
-        Some(line) if line == LEFT => Ok(true),
+        Some(line) if line == LEFT || line.ends_with(LEFT_AFTER_LOSS) => Ok(true),
         Some(line) => Err(Failure::new(line)),
         None => Err(Failure::new(format!("{name}: process {pid} has died; see its log"))),
     }

@@ -33,6 +33,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::time::Duration;
 
 /// The version of the parcel's format.
@@ -127,6 +128,11 @@ impl Lineage {
     /// Whether the file system is mounted already.
     pub(super) fn is_successor(&self) -> bool {
         self.purpose != Purpose::Mount
+    }
+
+    /// The absolute path of the device. A successor's arguments end with it and the mount point.
+    pub(super) fn device(&self) -> &Path {
+        self.arguments.iter().nth_back(1).map_or(Path::new(""), Path::new)
     }
 
     /// The nonce of the client that this process continues.

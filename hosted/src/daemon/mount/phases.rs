@@ -112,7 +112,7 @@ pub(super) fn serve(
     let mut request = reported.is_err().then_some(Request::First);
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
     let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
-    let mut mirror_due = info_due.plus(MIRROR_INTERVAL);
+    let (mut mirror_due, mut logged_rejection) = (info_due.plus(MIRROR_INTERVAL), None);
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
             node.with(|node, now| node.set_client_info(now, &client_info(at)));
@@ -143,6 +143,13 @@ pub(super) fn serve(
         if status.state != logged_state && !status.will_rejoin && !is_starting {
             logged_state = status.state;
             log_state(config.dir, status, exit_report);
+        }
+        // After a rejoin or a restart, only the log can tell why requests keep waiting.
+        let rejection = status.rejection.filter(|_| status.state == MountState::Joining);
+        if std::mem::replace(&mut logged_rejection, rejection) != rejection
+            && let Some(why) = rejection.and_then(|error| messages::rejection(error, true))
+        {
+            log::warn(&format!("{}: requests are blocked: {why}", config.dir.display()));
         }
         let until = match rejoiner.step(config.dir, node, status) {
             Progress::Waiting(until) => until.map_or(info_due, |until| until.min(info_due)),

@@ -4,7 +4,8 @@
 //!
 //! * The path is fixed when the mount first starts. With `--namespace` it is resolved outside that
 //!   namespace.
-//! * A file is run only if no other user than root and the mount's could have written it.
+//! * A file is run only if no other user than root and the mount's could have written it, or
+//!   put it into its directory.
 //! * The file that was checked and tried is the one that is run, even if it is replaced meanwhile.
 
 use outrider_hosted::sys::log::pass_filter_to;
@@ -13,7 +14,7 @@ use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::process::{getegid, geteuid};
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -23,6 +24,8 @@ use std::process::Command;
 
 /// The environment variable with the reason why a reload has returned to the previous program.
 pub(super) const FAILURE_VARIABLE: &str = "OUTRIDER_RELOAD_FAILURE";
+/// In a directory with this mode bit, users can replace only their own files.
+const STICKY: u32 = 0o1000;
 
 #[derive(Debug)]
 pub(super) struct Program {
@@ -56,28 +59,46 @@ impl Program {
     /// Opens the file at the path. An error is the reason, with its remedy.
     pub(super) fn open(&self) -> Result<File, String> {
         let (flags, name) = (OFlags::PATH | OFlags::CLOEXEC, self.path.display());
-        let opened = match self.directory.as_ref().zip(self.path.file_name()) {
-            // A symlink would be resolved in the other namespace.
-            Some((directory, file)) => {
-                openat(directory, file, flags | OFlags::NOFOLLOW, Mode::empty())
-            }
-            None => openat(CWD, &self.path, flags, Mode::empty()),
-        };
         let failed = |error| format!("cannot open {name}: {error}; install the program there");
+        let parent = self.path.parent().unwrap_or(Path::new("/"));
+        let directory = match &self.directory {
+            Some(directory) => directory.try_clone(),
+            None => openat(CWD, parent, flags, Mode::empty()).map_err(io::Error::from),
+        };
+        let directory = File::from(directory.map_err(failed)?);
+        let around = directory.metadata().map_err(failed)?;
+        let is_shared = is_writable_by_others(&around);
+        if !has_trusted_owner(&around) || is_shared && around.mode() & STICKY == 0 {
+            return Err(untrusted(parent));
+        }
+        // A symlink could be another user's, or would be resolved in the other namespace.
+        let follows = !is_shared && self.directory.is_none();
+        let flags = if follows { flags } else { flags | OFlags::NOFOLLOW };
+        let opened =
+            openat(&directory, self.path.file_name().unwrap_or_default(), flags, Mode::empty());
         let file = File::from(opened.map_err(|error| failed(io::Error::from(error)))?);
         let found = file.metadata().map_err(failed)?;
-        let is_trusted = [0, geteuid().as_raw()].contains(&found.uid())
-            && found.mode() & 0o002 == 0
-            && (found.mode() & 0o020 == 0 || found.gid() == getegid().as_raw());
-        match (found.is_file(), is_trusted) {
+        match (found.is_file(), has_trusted_owner(&found) && !is_writable_by_others(&found)) {
             (true, true) => Ok(file),
             (false, _) => Err(format!("{name} is not a regular file; install the program there")),
-            (true, false) => Err(format!(
-                "another user can change {name}; give it to root, and remove the write permission \
-                 of others"
-            )),
+            (true, false) => Err(untrusted(&self.path)),
         }
     }
+}
+
+fn has_trusted_owner(found: &Metadata) -> bool {
+    [0, geteuid().as_raw()].contains(&found.uid())
+}
+
+fn is_writable_by_others(found: &Metadata) -> bool {
+    found.mode() & 0o002 != 0 || found.mode() & 0o020 != 0 && found.gid() != getegid().as_raw()
+}
+
+fn untrusted(path: &Path) -> String {
+    format!(
+        "another user can change {}; give it to root, and remove the write permission of others",
+        path.display()
+    )
 }
 
 /// The command that runs an open program.

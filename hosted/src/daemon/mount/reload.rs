@@ -127,7 +127,7 @@ impl Reloader<'_> {
 impl Attempt<'_> {
     /// Returns only after a failure, with its reason.
     fn run(&mut self) -> Result<String, String> {
-        let Reloader { config, lineage, requests, shared, .. } = *self.parts;
+        let Reloader { config, lineage, requests, shared, held, .. } = *self.parts;
         let node = requests.core();
         if config.options.snapshot {
             return Err(explain(Busy::Core(Obstacle::Snapshot)));
@@ -139,6 +139,15 @@ impl Attempt<'_> {
             return Err("files that have lost their locks are still open; stop the programs that \
                         have them open"
                 .to_owned());
+        }
+        // The new program opens the path. On a copy of the volume, the mount would fail for good.
+        let device = lineage.device();
+        if !held.is_at(device) {
+            return Err(format!(
+                "{} no longer leads to the device that it uses; restore that path, or unmount and \
+                 mount again",
+                device.display()
+            ));
         }
         let program = lineage.program.open()?;
         let name = lineage.program.path.display();
@@ -171,6 +180,9 @@ impl Attempt<'_> {
         let ticket = node.with(|client, _| client.begin_sync());
         let deadline = BootClock.now().plus(SYNC_TIMEOUT);
         loop {
+            if node.with(|client, _| client.is_freezing()) {
+                return Err("the volume is frozen; try again after outrider thaw".to_owned());
+            }
             let waits_for = node.with(|client, _| match client.handover_obstacle() {
                 Some(obstacle @ (Obstacle::NoLeader | Obstacle::Ended)) => Some(obstacle),
                 _ => client.poll_sync(ticket).is_none().then_some(Obstacle::Commit),

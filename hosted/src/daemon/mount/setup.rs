@@ -25,6 +25,7 @@ use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
 use outrider_hosted::sys::parcel::Parcel;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,22 +174,21 @@ pub(super) fn mount_fuse(
         requests.import(state, mirror);
         Arc::clone(requests)
     };
-    let mount = match inherited {
-        Some(parcel) => {
-            // Requests are waiting, and the first may need this.
-            requests.set_device_number(
-                &parcel.string("device_number").unwrap_or_default().to_string_lossy(),
-            );
-            Mount::adopt(parcel, &fuse_options(config), filesystem)
-        }
-        None => Mount::new(config.dir, &fuse_options(config), filesystem),
+    let publish = |device_number: &str| -> io::Result<()> {
+        requests.set_device_number(device_number);
+        *handler.marker() = Some(Marker::new(device_number)?);
+        Ok(())
     };
-    let marked = mount.and_then(|mount| {
-        requests.set_device_number(mount.device_number());
-        *handler.marker() = Some(Marker::new(mount.device_number())?);
-        Ok(mount)
-    });
-    marked.map_err(|error| system_error(config.dir, "mount at", &error))
+    let mount = match inherited {
+        // Requests are waiting, and the first may depend on what is published.
+        Some(parcel) => parcel
+            .string("device_number")
+            .and_then(|number| publish(&number.to_string_lossy()))
+            .and_then(|()| Mount::adopt(parcel, &fuse_options(config), filesystem)),
+        None => Mount::new(config.dir, &fuse_options(config), filesystem)
+            .and_then(|mount| publish(mount.device_number()).map(|()| mount)),
+    };
+    mount.map_err(|error| system_error(config.dir, "mount at", &error))
 }
 
 fn fuse_options(config: &Config<'_>) -> fuse::Options {

@@ -14,7 +14,7 @@
 //!   number, so a process can classify a handle of its predecessor without having its table.
 //! * A lost file stays lost until the kernel releases it.
 
-use crate::mount::mirror::Mirror;
+use crate::mount::mirror::{Mirror, MirroredFile};
 use outrider_core::client::op::{Handle, OpenAccess};
 use outrider_core::format::Ino;
 use outrider_core::mutant::{Mutant, is_active};
@@ -158,8 +158,11 @@ impl Handles {
 
     /// Updates the mirror, if the file belongs there.
     fn reflect(&self, handle: Handle, file: &OpenFile, is_open: bool) {
-        if file.has_locked || Usage::of(handle) == Usage::ReadWrite {
-            self.mirror.set_file(handle, is_open.then_some((file.ino, file.user, file.has_locked)));
+        let OpenFile { ino, user, has_locked, .. } = *file;
+        let is_mappable = Usage::of(handle) == Usage::ReadWrite;
+        if has_locked || is_mappable {
+            let file = MirroredFile { ino, user, has_locked, is_mappable };
+            self.mirror.set_file(handle, is_open.then_some(file));
         }
     }
 
@@ -190,6 +193,9 @@ impl Handles {
     pub(super) fn add(&mut self, usage: Usage, file: OpenFile) -> Handle {
         let kind = u64::from(self.epoch) << EPOCH_SHIFT | (usage as u64) << SERIAL_BITS;
         let handle = Handle(kind | (self.serial + 1) & SERIAL_MASK);
+        if usage == Usage::ReadWrite {
+            self.mirror.begin_open(handle);
+        }
         self.insert(handle, file);
         handle
     }

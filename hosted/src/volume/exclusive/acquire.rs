@@ -21,7 +21,7 @@ use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -38,6 +38,19 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// Whether the path still leads to this device or file.
+    pub(crate) fn is_at(&self, path: &Path) -> bool {
+        let identify = |found: io::Result<std::fs::Metadata>| {
+            let found = found.ok()?;
+            Some(if found.is_file() {
+                (found.dev(), Some(found.ino()))
+            } else {
+                (found.rdev(), None)
+            })
+        };
+        identify(path.metadata()).is_some_and(|it| Some(it) == identify(self.lock.metadata()))
+    }
+
     /// Adds its descriptors to the parcel of a reload.
     pub(crate) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
         parcel.add("device", &self.lock)?;

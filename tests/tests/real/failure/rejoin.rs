@@ -233,6 +233,22 @@ fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
     rig.finish();
 }
 
+#[test]
+fn umount_reports_a_loss_from_before_a_rejoin_and_a_reload() {
+    let Some(mut rig) = Rig::start("rw") else { return };
+    let mut user = Program::start(&rig.at);
+    user.ok("put('closed', bytes(9)); sync('.')");
+    rig.evict(|| user.ok("os.truncate('closed', 1)"), |_| {});
+    drop(user);
+    assert!(rig.outrider("reload", &rig.at, &[]).contains("reloaded version"));
+    let unmounted = Command::new(program()).arg("umount").arg(&rig.at).output().unwrap();
+    assert_eq!(unmounted.status.code(), Some(1), "{unmounted:?}");
+    assert!(String::from_utf8(unmounted.stderr).unwrap().contains("may have lost changes"));
+    assert!(rig.mount.process.wait().success());
+    rig.server.stop();
+    rig.volume.check();
+}
+
 /// Evicts a mount on which a program holds a flock. Returns it, that program and another.
 fn lose_lock(options: &str) -> Option<(Rig, Program, Program)> {
     let mut rig = Rig::start(options)?;

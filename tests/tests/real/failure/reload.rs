@@ -198,6 +198,20 @@ fn mount_goes_on_after_a_refused_reload() {
     fs::remove_file(&installed.path).unwrap();
     refused(reload(&at), "install the program there");
     installed.replace_with(program());
+    let directory = installed.path.parent().unwrap();
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o777)).unwrap();
+    refused(reload(&at), &format!("another user can change {};", directory.display()));
+    // Here a file is safe, but any user could have made a link.
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o1777)).unwrap();
+    fs::remove_file(&installed.path).unwrap();
+    std::os::unix::fs::symlink(program(), &installed.path).unwrap();
+    refused(reload(&at), "is not a regular file");
+    installed.replace_with(program());
+    let original = at.with_file_name("original");
+    fs::rename(volume.device(), &original).unwrap();
+    fs::copy(&original, volume.device()).unwrap();
+    refused(reload(&at), "no longer leads to the device");
+    fs::rename(&original, volume.device()).unwrap();
     assert_reloads(&at);
     drop(file);
     mount.stop();
