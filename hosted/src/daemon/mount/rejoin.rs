@@ -52,13 +52,14 @@ impl Rejoiner {
             return Progress::Waiting(None);
         }
         // The status may predate the last replacement.
-        let (counters, is_ready) =
-            node.with(|client, _| (client.rejoin().counters(), client.rejoin().is_ready(client)));
+        let (counters, is_pending) =
+            node.with(|client, _| (client.rejoin().counters(), client.rejoin().is_pending(client)));
         self.log_loss(dir, counters);
         let now = BootClock.now();
-        if !is_ready {
+        if !is_pending {
             return Progress::Waiting(None);
         }
+        // It is built while the evicted core says farewell.
         if self.next.is_none() && self.retry_at <= now {
             match next_core(dir, node) {
                 Ok(core) => self.next = Some(core),
@@ -73,7 +74,7 @@ impl Rejoiner {
         }
         Client::try_rejoin(node, &mut self.next);
         if self.next.is_some() {
-            return Progress::Waiting(Some(now.plus(POLL_INTERVAL)));
+            return Progress::Waiting(status.can_rejoin.then(|| now.plus(POLL_INTERVAL)));
         }
         keep_resident();
         self.is_joining = true;

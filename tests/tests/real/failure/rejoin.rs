@@ -215,9 +215,11 @@ fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
         user.expect("in_child(lambda: pages[0]) == -signal.SIGBUS", "True");
         // Another mapping reads the page, so the old one can store into it.
         user.ok("other = mmap.mmap(os.open('mapped', O_RDONLY), 4096, prot=mmap.PROT_READ)");
-        user.expect("other[:4]", r"b'old\x00'");
+        // A sync(2) of another process may have written the page before the eviction was known.
+        user.expect(r"kept = get('mapped')[:4]; kept in [b'old\0', b'lost']", "True");
+        user.expect("other[:4] == kept", "True");
         user.expect("pages[:4] = b'late'; pages.flush()", "EIO");
-        user.expect("get('mapped')[:4]", r"b'old\x00'");
+        user.expect("get('mapped')[:4] == kept", "True");
     }
     user.expect("os.close(log)", "EIO");
     drop(user);
@@ -225,10 +227,10 @@ fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
     let mut user = Program::start(&rig.at);
     // The page that could not be written is dropped.
     until("a mapping shows the volume's data", || {
-        user.begin("mmap.mmap(os.open('mapped', O_RDONLY), 4096, prot=mmap.PROT_READ)[3]");
-        ["0", "ENODEV"].contains(&&*user.result()).then_some(())
+        user.begin("mmap.mmap(os.open('mapped', O_RDONLY), 4096, prot=mmap.PROT_READ)[:4]");
+        (user.result() != "b'late'").then_some(())
     });
-    user.expect("os.pread(os.open('mapped', O_RDWR), 4, 0)[3]", "0");
+    user.expect("os.pread(os.open('mapped', O_RDWR), 4, 0) != b'late'", "True");
     drop(user);
     rig.finish();
 }
