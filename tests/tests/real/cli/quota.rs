@@ -5,7 +5,7 @@
 
 use crate::cli::json::compare;
 use crate::cli::online::outrider;
-use crate::process::unused_port;
+use crate::process::{until, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
 use serde_json::{Value, json};
@@ -74,6 +74,7 @@ fn directory_limit_holds_on_another_mount() {
         assert_eq!(errno(fs::rename(same.join("new"), there.join("new"))), Some(Errno::XDEV));
 
         fs::remove_file(same.join("new")).unwrap();
+        until("the file is deleted", || (report(&same, "du")["inodes"] == 4).then_some(()));
         fs::write(same.join("next"), vec![3; MIB as usize]).unwrap();
         quota(&dir, "clear", 0);
         fs::write(same.join("more"), "no limit").unwrap();

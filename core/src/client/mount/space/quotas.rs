@@ -33,8 +33,9 @@ const STATFS_MAX: Duration = Duration::from_secs(3);
 enum Recheck {
     /// It waits for deletions, at most until this time.
     Deleting(u64, Instant),
-    /// It waits for the answer to this root request.
-    Root(u64, u64),
+    /// It waits for the answer to this root request. Until this time, it may then wait for
+    /// deletions again.
+    Root(u64, u64, Instant),
 }
 
 /// An announcement of new limits.
@@ -129,13 +130,21 @@ impl Mount<'_> {
                     if is_up && now < until && self.hasten_deletions(now) {
                         break;
                     }
-                    Some(Recheck::Root(ticket, self.ops.feed.ask_for_root()))
+                    Some(Recheck::Root(ticket, self.ops.feed.ask_for_root(), until))
                 }
-                Some(Recheck::Root(ticket, asked)) if !is_up || self.ops.feed.has_root(asked) => {
+                Some(Recheck::Root(ticket, asked, until)) => {
+                    if is_up && !self.ops.feed.has_root(asked) {
+                        break;
+                    }
+                    // The kernel may send the FORGET of an unlinked file after later requests.
+                    if is_up && now < until && self.hasten_deletions(now) {
+                        self.space.quotas.recheck = Some(Recheck::Deleting(ticket, until));
+                        break;
+                    }
                     self.fs.accounts.rechecks.done = ticket;
                     None
                 }
-                None | Some(Recheck::Root(..)) => break,
+                None => break,
             };
         }
         self.fs.accounts.rechecks.done > before
