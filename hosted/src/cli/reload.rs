@@ -10,8 +10,9 @@ use crate::volume::device::system_error;
 use clap::Args;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log::control::{Daemon, Role};
-use outrider_hosted::sys::mountinfo::marker::FoundMarker;
+use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts, resolve};
+use outrider_hosted::sys::procfs::shows_whole_host;
 use outrider_hosted::sys::reload_channel::{Reloaded, Requester};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -75,10 +76,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 }
 
 fn reload(pid: Option<u32>) -> Result<Reloaded, String> {
-    let pid = pid.ok_or(
-        "its process is dead, hidden from this user, or of a version without reload; run this as \
-         root, or unmount and mount again",
-    )?;
+    let sees_all = rustix::process::geteuid().is_root() && shows_whole_host();
+    let pid = pid.ok_or(match sees_all {
+        true => "it runs version 0.1, which has no reload, or is dead; unmount and mount again",
+        false => {
+            "its process is not visible, or has no reload; run this as root, outside containers, \
+             or unmount and mount again"
+        }
+    })?;
     let no_channel = "it runs a version without reload; unmount and mount again to upgrade it";
     Requester::open(pid).ok_or(no_channel)?.reload()
 }
@@ -115,5 +120,5 @@ fn all_targets(table: &[MountEntry]) -> Vec<Target> {
 /// Whether a mount's process has mounted, and has not been unmounted.
 fn is_mounted(pid: u32) -> bool {
     let pid = pid.try_into().ok().and_then(rustix::process::Pid::from_raw);
-    pid.is_some_and(outrider_hosted::sys::mountinfo::marker::has_marker)
+    pid.is_some_and(has_marker)
 }
