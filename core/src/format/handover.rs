@@ -98,7 +98,7 @@ tags! {
     /// An open file of the kernel: its handle, inode, user, whether it has locked, its state
     /// (open, detached, lost, or lost with a lock), the core's handle, and whether fsync fails.
     OpenFile = 64,
-    /// A file lock request that awaits its reply: its id, its thread, and whether that has a signal.
+    /// A file lock request without a reply: its id, its thread, and whether it is signalled.
     LockCall = 65,
     /// The longest TTL of any reply, and when the last expires.
     LongestTtl = 66,

@@ -31,7 +31,7 @@
 //!   hung I/O, and would lose its unsynced changes.
 //! * The exit of a killed process is logged. The slot lock proves it to the slot's next server on
 //!   this host, and that server's first write proves it to the other servers.
-//! * If a client exits for any reason without having left the volume, [`monitor`] passes on its name.
+//! * If a client exits for any reason without having left the volume, [`monitor`] gets its name.
 //!   It no longer has I/O in flight, so the leader can treat it as fenced.
 //! * Where the system permits, the watchdog also holds the mount's FUSE connection. It
 //!   [shuts that down](outrider_hosted::fuse::SpareConnection::shut_down) when the mount's process

@@ -1,4 +1,4 @@
-//! A dead mount's FUSE connection in another process, which shuts it down or keeps it for a restart.
+//! A dead mount's FUSE connection in another process, which shuts it down or keeps it.
 //!
 //! When a connection is closed, Linux fails the calls in flight with ECONNABORTED, which programs
 //! expect only from sockets, and later calls with ENOTCONN. This module fails all with ENOTCONN.

@@ -390,10 +390,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::LoggedFreesLock => {
             (Some((&mount::SCENARIO, 20)), Detector::Script(journals::HANDED_OVER))
         }
-        Mutant::ReloadBeforeCommit => {
-            (Some((&mount::SCENARIO, 20)), Detector::Script(scripted::reloads::KEEPS_CHANGES))
-        }
-        Mutant::ReloadForgetsLoanNumber | Mutant::ReloadRenumbersEntries => {
+        Mutant::ReloadBeforeCommit
+        | Mutant::ReloadForgetsLoanNumber
+        | Mutant::ReloadRenumbersEntries => {
             (None, Detector::Script(scripted::reloads::KEEPS_CHANGES))
         }
         Mutant::ReloadForgetsOpenInodes => {

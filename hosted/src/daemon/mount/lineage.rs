@@ -14,8 +14,8 @@
 //! * The parcel of a reload stays in the socket until the new program [commits](Lineage::commit).
 //!   If it fails before that, it [runs the previous program](fall_back), which finds it there.
 //! * The core is not stepped before that point.
-//! * Later releases read every [`VERSION`] that an earlier one writes. Values and files can be added
-//!   without a new version if ignoring them is harmless.
+//! * Later releases read every [`VERSION`] that an earlier one writes. Values and files can be
+//!   added without a new version if ignoring them is harmless.
 
 use super::program::{self, FAILURE_VARIABLE, Program};
 use super::{Config, setup};

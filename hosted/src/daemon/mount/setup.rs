@@ -54,8 +54,8 @@ pub(super) fn is_restartable(config: &Config<'_>) -> bool {
 }
 
 /// Opens the device and builds the node, with a predecessor's `nonce` if it continues that client.
-/// Also returns the device handle for file data. The trial of a reload calls this beside the running
-/// mount, so it changes nothing outside the process.
+/// Also returns the device handle for file data. The trial of a reload calls this beside the
+/// running mount, so it changes nothing outside the process.
 pub(super) fn build_node(
     config: &Config<'_>,
     waker: &Waker,

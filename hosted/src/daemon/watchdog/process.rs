@@ -37,7 +37,7 @@ const ZOMBIE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// After this long, a mount that cannot exit may be waiting for a request to itself.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// Before Linux 6.9 that request may be out of reach. The connection is then aborted after this long.
+/// Before Linux 6.9 that request may be out of reach. The connection is aborted after this long.
 const ABORT_AFTER: Duration = Duration::from_secs(5);
 
 struct WatchdogState {
@@ -61,8 +61,8 @@ struct WatchdogState {
     killed: bool,
 }
 
-/// Monitors the parent process `pid` until it has exited, and restarts it if it is a mount that wants
-/// that. Meanwhile `report` gets the name of a client that has exited without leaving the volume.
+/// Monitors the parent process `pid` until it has exited, and restarts a mount that wants that.
+/// Meanwhile `report` gets the name of a client that has exited without leaving the volume.
 ///
 /// # Errors
 ///

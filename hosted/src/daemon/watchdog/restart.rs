@@ -11,7 +11,7 @@
 //!
 //! * One watchdog at a time can restart a mount. A new process reports that it is ready before it
 //!   enables its own.
-//! * While no process reads, all requests are in the kernel's queue, where a fatal signal ends them.
+//! * While no process reads, requests wait in the kernel's queue, where a fatal signal ends them.
 //! * The new process runs the watchdog's own program, which is that of the dead one. A crash is
 //!   never an upgrade.
 //! * After [`RESTARTS_MAX`] restarts, none of which has lasted for [`STABLE`], the mount is dead.

@@ -128,7 +128,8 @@ mod tests {
         assert_eq!((agreed.flags, agreed.flags2), (old, 0), "Linux 5.11 to 5.16");
 
         let new = old | init::INIT_EXT as u32;
-        let known = ((init::DIRECT_IO_ALLOW_MMAP | init::HAS_EXPIRE_ONLY) >> 32) as u32;
+        let known =
+            ((init::DIRECT_IO_ALLOW_MMAP | init::HAS_EXPIRE_ONLY | init::HAS_RESEND) >> 32) as u32;
         let mut numbers = vec![readahead, new, u32::MAX];
         numbers.extend([0; 11]);
         let agreed = reply(&numbers, 4096).unwrap();

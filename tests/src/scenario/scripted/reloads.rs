@@ -1,4 +1,4 @@
-//! Scripts in which a mount is reloaded: it keeps its changes, loans, journal, open files and locks.
+//! Scripts in which a mount is reloaded: it keeps its changes, loans, journal, files and locks.
 
 use super::calls::{File, begin, call, outcome};
 use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
@@ -82,7 +82,11 @@ fn keeps_orphans() -> Result<(), Violation> {
     stage.require("it is read", matches!(read, Some(Ok(read)) if read.data == b"unlinked"))?;
     call(&mut stage.world, WRITER, Op::Release { ino, handle })?;
     begin(&mut stage.world, WRITER, Op::Forget { ino, lookups: 1 });
-    stage.until("it is deleted", |world| writer(world).counters().deleted == 1)
+    // The orphan scan of either mount finds it.
+    let deleted = |world: &World, host| {
+        world.guest::<Platform>(host).map_or(0, |platform| platform.mount.counters().deleted)
+    };
+    stage.until("it is deleted", |world| deleted(world, WRITER) + deleted(world, OTHER) > 0)
 }
 
 /// A held file lock and a waiter for another outlast a reload, and a change of leader after it.

@@ -9,7 +9,7 @@ use outrider_hal::Endpoint;
 
 impl World {
     /// Replaces a running node by one of `program`. Its memory, connections and requests in flight
-    /// are lost, but the machine keeps its clock and its boot. The next boot runs the usual program.
+    /// are lost, but the machine keeps its clock and its boot. A reboot runs the usual program.
     pub fn replace_process(&mut self, host: HostId, program: impl Program + 'static) {
         if !self.is_running(host) {
             return;

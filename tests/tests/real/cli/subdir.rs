@@ -38,7 +38,8 @@ fn bad_subdirectory_gets_one_line_and_leaves_nothing_mounted() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let (namespace, mut server) = (Namespace::new(&volume), volume.serve());
     namespace.sh("mkdir $D/at; $OUTRIDER mount $D/volume $D/at; cd $D/at
-         mkdir dir; touch file; ln -s /etc absolute; ln -s ../.. dir/up; cd; $OUTRIDER umount $D/at");
+         mkdir dir; touch file; ln -s /etc absolute; ln -s ../.. dir/up
+         cd; $OUTRIDER umount $D/at");
     for (subdir, expected) in [
         ("dir/../..", "leads out of the volume"),
         ("absolute", "leads out of the volume"),
