@@ -21,7 +21,6 @@ type Resolver = fn(&HostName) -> Result<Vec<IpAddr>, String>;
 
 /// An address whose host may be a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a command has at most seven")]
 pub(crate) enum GivenAddress {
     Number(Endpoint),
     Name(HostName, u16),

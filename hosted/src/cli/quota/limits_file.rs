@@ -96,7 +96,9 @@ mod tests {
 
     const CLEAN: &str = "user 1000 10G 500\ngroup 2000 none 7\nproject \"/a b\" 4097 -\n";
 
-    fn limits(file: &[u8]) -> Result<Vec<(Account, u64, u64)>, (usize, String)> {
+    type Limit = (Account, u64, u64);
+
+    fn limits(file: &[u8]) -> Result<Vec<Limit>, (usize, String)> {
         let project = |path: &str| Ok(Account::project(path.len() as u32));
         let lines = parse(file, &project)?;
         Ok(lines.iter().map(|line| (line.account, line.blocks, line.inodes)).collect())

@@ -287,8 +287,8 @@ impl Attempt<'_> {
     }
 }
 
-fn system_error(error: io::Error) -> String {
-    error.to_string()
+fn system_error(error: impl std::fmt::Display) -> String {
+    format!("{error}")
 }
 
 /// The reason for a refusal, with its remedy.

@@ -20,7 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the reply to the listing in progress goes.
 #[derive(Default)]
-pub(super) struct OwnListing(Mutex<Option<Sender<Result<Vec<u8>, OpError>>>>);
+pub(super) struct OwnListing(Mutex<Option<Sender<Page>>>);
+
+/// The reply to one request of a listing.
+type Page = Result<Vec<u8>, OpError>;
 
 impl<H: CoreHandle> Dispatcher<H> {
     /// All quota accounts. `None` if the volume has no quotas, or the mount cannot read them now.

@@ -179,7 +179,7 @@ impl Host {
                 }
                 Action::Invalidated(invalidation) => platform.mount.invalidated(now, &invalidation),
                 Action::AllInvalidated => {
-                    platform.rejoin.as_mut().expect("it rejoins").all_invalidated()
+                    platform.rejoin.as_mut().expect("it rejoins").all_invalidated();
                 }
             }
         }

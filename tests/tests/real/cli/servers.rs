@@ -66,9 +66,9 @@ fn all_servers_are_replaced_under_load() {
             assert_eq!(added["changed"], true);
             new.expect_line("is now one of the volume's servers");
             if old == 1 {
-                server.kill()
+                server.kill();
             } else {
-                server.stop()
+                server.stop();
             }
             outrider(&there, &["servers", "remove", &old.to_string(), "PATH"], 0);
             *server = new;
