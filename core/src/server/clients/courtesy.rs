@@ -23,6 +23,7 @@ use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::format::wire::message::{EvictionCause, RecentEviction};
 use crate::mutant::{Mutant, is_active};
+use crate::reservation::Mode;
 use crate::server::Server;
 use crate::server::events::ServerEvent;
 use crate::server::timers::Timer;
@@ -158,6 +159,8 @@ impl Server<'_> {
             EvictionCause::Limit
         } else if member.rebooted_at.is_some() {
             EvictionCause::Reboot
+        } else if self.delays_preempt(member) {
+            EvictionCause::Preempt
         } else if locks.cluster().is_blocking(member.client, responds) {
             EvictionCause::Lock
         } else if locks.cluster().delays_recovery(member.client, responds)
@@ -183,6 +186,13 @@ impl Server<'_> {
             _ => false,
         };
         (!is_ignored).then_some(cause)
+    }
+
+    /// Whether an evicted client of the same host waits for a preempt, which would stop this one.
+    fn delays_preempt(&self, member: &Member) -> bool {
+        let mut others = self.leader.clients.members.all().iter();
+        self.reservation_mode() == Mode::Enforce
+            && others.any(|other| other.awaits_preempt() && other.key() == member.key())
     }
 
     /// Begins the eviction of a courtesy client.

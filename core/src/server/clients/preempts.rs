@@ -66,11 +66,11 @@ impl Preempts {
 }
 
 impl Member {
-    fn key(&self) -> Option<ReservationKey> {
+    pub(super) fn key(&self) -> Option<ReservationKey> {
         ReservationKey::of(self.machine.host)
     }
 
-    fn awaits_preempt(&self) -> bool {
+    pub(super) fn awaits_preempt(&self) -> bool {
         self.state == MemberState::Evicted && self.is_preemptible && !self.is_fenced
     }
 }

@@ -56,10 +56,12 @@ pub enum EvictionCause {
     Record = 6,
     /// Its host has rebooted.
     Reboot = 7,
+    /// Another client of its host is evicted, and the host is to be preempted.
+    Preempt = 8,
 }
 
 impl EvictionCause {
-    const ALL: [EvictionCause; 8] = [
+    const ALL: [EvictionCause; 9] = [
         EvictionCause::Other,
         EvictionCause::Limit,
         EvictionCause::Lock,
@@ -68,6 +70,7 @@ impl EvictionCause {
         EvictionCause::Space,
         EvictionCause::Record,
         EvictionCause::Reboot,
+        EvictionCause::Preempt,
     ];
 
     /// The name in reports for programs.
@@ -82,6 +85,7 @@ impl EvictionCause {
             EvictionCause::Space => "space",
             EvictionCause::Record => "record",
             EvictionCause::Reboot => "reboot",
+            EvictionCause::Preempt => "preempt",
         }
     }
 }
@@ -99,6 +103,7 @@ impl fmt::Display for EvictionCause {
             EvictionCause::Space => "it was silent, and the volume was short of space",
             EvictionCause::Record => "it was silent, and a new client needed its place",
             EvictionCause::Reboot => "it was silent, and its host has rebooted",
+            EvictionCause::Preempt => "it was silent, and its host is to be preempted",
         })
     }
 }
