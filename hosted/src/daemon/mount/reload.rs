@@ -287,8 +287,9 @@ impl Attempt<'_> {
     }
 }
 
-fn system_error(error: impl std::fmt::Display) -> String {
-    format!("{error}")
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to map_err")]
+fn system_error(error: io::Error) -> String {
+    error.to_string()
 }
 
 /// The reason for a refusal, with its remedy.
