@@ -578,7 +578,8 @@ impl<'m> Voter<'m> {
     /// Returns true if there is a [successor](Self::has_successor) that a mount can reach.
     #[must_use]
     pub fn has_reached_successor(&self) -> bool {
-        self.others().any(|record| self.is_live(record) && !record.leaving && record.mounts > 0)
+        let mut reached = self.others().filter(|record| record.mounts > 0);
+        reached.any(|record| self.is_live(record) && !record.leaving && self.may_succeed(record))
     }
 
     /// Sets or clears the flag that announces that this voter is about to release its slot. See

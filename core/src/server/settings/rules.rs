@@ -4,7 +4,7 @@
 use super::voters::is_valid_step;
 use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
 use crate::format::quorum::Slot;
-use crate::format::settings::Settings;
+use crate::format::settings::{SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{NodeId, Obstacle, Reason};
 use crate::mutant::{Mutant, is_active};
@@ -21,6 +21,7 @@ pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), Erro
     let is_valid = new.features & INCOMPAT_SETTINGS != 0
         && old.features & !new.features == 0
         && new.blocks >= old.blocks
+        && (new.switches ^ old.switches) & !(SWITCH_RESERVATIONS | SWITCH_RESERVED) == 0
         && is_valid_step(old, new);
     if is_valid { Ok(()) } else { Err(ErrorCode::Invalid) }
 }
