@@ -1,6 +1,8 @@
 //! The reservation commands and their results, in terms common to SCSI and NVMe.
 
+use crate::sys::log::warn;
 use std::fmt;
+use std::sync::Once;
 
 /// A command that changes registrations or the reservation. `key` is the sender's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +40,14 @@ pub(super) trait Port {
 
     /// The reservation.
     fn reservation(&self) -> Result<Reservation, Error>;
+}
+
+/// Logs, once, that the device has accepted only a registration that does not persist.
+pub(super) fn warn_not_persistent() {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        warn("the device forgets its reservation at a power loss, and with it every preempt");
+    });
 }
 
 /// The reason why a device cannot be used, or a command has failed.

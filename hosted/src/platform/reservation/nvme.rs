@@ -2,7 +2,7 @@
 //!
 //! A registration belongs to a host identifier, and holds on all controllers that have it.
 
-use super::command::{Command, Error, Port, Reservation};
+use super::command::{Command, Error, Port, Reservation, warn_not_persistent};
 use super::ioctl;
 use std::fs::File;
 
@@ -53,7 +53,9 @@ impl Namespace {
     /// Registers, and asks to persist through a power loss if the device can do so.
     fn register(&self, action: u32, key: u64) -> Result<(), Error> {
         match self.send_keys(REGISTER, action | PERSIST, &[0, key]) {
-            Err(Error::Unsupported(_)) => self.send_keys(REGISTER, action, &[0, key]),
+            Err(Error::Unsupported(_)) => {
+                self.send_keys(REGISTER, action, &[0, key]).inspect(|()| warn_not_persistent())
+            }
             result => result,
         }
     }

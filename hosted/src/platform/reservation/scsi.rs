@@ -1,6 +1,6 @@
 //! PERSISTENT RESERVE IN and OUT, as in SPC-4 sections 6.15 and 6.16.
 
-use super::command::{Command, Error, Port, Reservation};
+use super::command::{Command, Error, Port, Reservation, warn_not_persistent};
 use super::ioctl::{self, ScsiResult};
 use std::fs::File;
 
@@ -25,6 +25,7 @@ const RESERVATION_CONFLICT: u8 = 0x18;
 const TASK_SET_FULL: u8 = 0x28;
 const ILLEGAL_REQUEST: u8 = 5;
 const UNIT_ATTENTION: u8 = 6;
+const COMMUNICATION_FAILURE: (u8, u8) = (8, 0);
 
 /// A device reports each event, such as a preempt or a reset, in place of one command.
 const ATTEMPTS: u32 = 8;
@@ -35,10 +36,16 @@ const KEYS_BYTES: u16 = 32 << 10;
 pub(super) struct Disk(pub(super) File);
 
 impl Disk {
-    fn send(&self, cdb: &[u8; 10], data: &mut [u8]) -> Result<(), Error> {
+    /// Sends a command until the device has answered it. Returns that answer, and its meaning.
+    fn send(
+        &self,
+        cdb: &[u8; 10],
+        data: &mut [u8],
+    ) -> Result<(ScsiResult, Result<(), Error>), Error> {
         for _ in 0..ATTEMPTS {
-            if let Some(result) = judge(&ioctl::scsi(&self.0, cdb, data, cdb[0] == RESERVE_OUT)?) {
-                return result;
+            let answer = ioctl::scsi(&self.0, cdb, data, cdb[0] == RESERVE_OUT)?;
+            if let Some(result) = judge(&answer) {
+                return Ok((answer, result));
             }
         }
         Err(Error::Failed("the device stays busy".to_owned()))
@@ -46,7 +53,7 @@ impl Disk {
 
     fn read(&self, action: u8, bytes: u16) -> Result<Vec<u8>, Error> {
         let ([high, low], mut data) = (bytes.to_be_bytes(), vec![0; bytes.into()]);
-        self.send(&[RESERVE_IN, action, 0, 0, 0, 0, 0, high, low, 0], &mut data)?;
+        self.send(&[RESERVE_IN, action, 0, 0, 0, 0, 0, high, low, 0], &mut data)?.1?;
         Ok(data)
     }
 }
@@ -59,9 +66,11 @@ impl Port for Disk {
             self.send(&cdb, &mut parameters)
         };
         let registers = matches!(command, Command::Register { .. } | Command::Verify { .. });
-        match send(registers) {
-            Err(Error::Unsupported(_) | Error::Failed(_)) if registers => send(false),
-            result => result,
+        match send(registers)? {
+            (answer, _) if registers && refuses_persistence(&answer) => {
+                send(false)?.1.inspect(|()| warn_not_persistent())
+            }
+            (_, result) => result,
         }
     }
 
@@ -92,13 +101,27 @@ pub(super) fn encode(command: Command, persists: bool) -> ([u8; 10], [u8; 24]) {
     ([RESERVE_OUT, action, kind, 0, 0, 0, 0, 0, parameters.len() as u8, 0], parameters)
 }
 
-/// The result of a command; `None` if it was not executed and should be sent again.
-pub(super) fn judge(result: &ScsiResult) -> Option<Result<(), Error>> {
-    let ScsiResult { status, host_status, sense } = *result;
-    let (key, code, qualifier) = match sense[0] & 0x7f {
+/// The sense key, the additional sense code and its qualifier, in either format.
+fn parse_sense(ScsiResult { sense, .. }: &ScsiResult) -> (u8, u8, u8) {
+    match sense[0] & 0x7f {
         0x72 | 0x73 => (sense[1] & 0xf, sense[2], sense[3]),
         _ => (sense[2] & 0xf, sense[12], sense[13]),
-    };
+    }
+}
+
+/// Whether this answer to a registration says that the device cannot make it persist. No other
+/// failure may count, because the last registration decides that for all hosts. LIO reports a
+/// communication failure if it cannot write its file of registrations.
+pub(super) fn refuses_persistence(answer: &ScsiResult) -> bool {
+    let (key, code, qualifier) = parse_sense(answer);
+    let is_refusal = key == ILLEGAL_REQUEST || (code, qualifier) == COMMUNICATION_FAILURE;
+    answer.status == CHECK_CONDITION && is_refusal
+}
+
+/// The result of a command; `None` if it was not executed and should be sent again.
+pub(super) fn judge(result: &ScsiResult) -> Option<Result<(), Error>> {
+    let ScsiResult { status, host_status, .. } = *result;
+    let (key, code, qualifier) = parse_sense(result);
     let sense = || format!("sense key {key:#x}, code {code:#04x}/{qualifier:#04x}");
     Some(match status {
         // Some kernels report a transport error along with it.

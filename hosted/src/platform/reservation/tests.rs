@@ -61,6 +61,17 @@ fn only_good_scsi_status_is_success() {
 }
 
 #[test]
+fn only_a_refusal_by_the_device_gives_up_persistence() {
+    let refuses = |status, host_status, key, code| {
+        let mut sense = [0; 32];
+        (sense[0], sense[2], sense[12]) = (0x70, key, code);
+        scsi::refuses_persistence(&ScsiResult { status, host_status, sense })
+    };
+    assert!(refuses(2, 0, 5, 0x26) && refuses(2, 0, 2, 8));
+    assert!(!refuses(0, 0x0f, 0, 0) && !refuses(2, 0, 2, 4) && !refuses(0x18, 0, 0, 0));
+}
+
+#[test]
 fn reports_are_parsed_and_a_truncated_one_is_an_error() {
     let mut keys = hex::decode("000000090000001000000000000000070100000000000000").unwrap();
     assert_eq!(scsi::parse_keys(&keys), Ok(vec![7, 1 << 56]));
