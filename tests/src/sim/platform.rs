@@ -635,7 +635,8 @@ impl Node<'static> for Platform {
             more = More::Yes;
         }
         self.drive_write_behind(now);
-        more
+        // After its farewell a core has no timer.
+        if self.can_rejoin() { More::Yes } else { more }
     }
 
     fn poll_action(&mut self) -> Option<Action<'static>> {

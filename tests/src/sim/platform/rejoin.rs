@@ -76,10 +76,17 @@ impl Platform {
         self.rejoin_tasks.extend(tasks);
     }
 
+    /// Whether the core is evicted, and the next step replaces it.
+    pub(super) fn can_rejoin(&self) -> bool {
+        let is_ready = self.rejoin.as_ref().is_some_and(|rejoin| rejoin.is_ready(&self.mount));
+        is_ready && self.block_requests == 0 && self.blocked.is_empty()
+    }
+
     /// Replaces an evicted core as soon as that is possible.
     pub(super) fn step_rejoin(&mut self, now: Instant) {
+        let can_rejoin = self.can_rejoin();
         let Some(rejoin) = &mut self.rejoin else { return };
-        if rejoin.is_ready(&self.mount) && self.block_requests == 0 && self.blocked.is_empty() {
+        if can_rejoin {
             let new = self.next_mounts.pop().expect("the scenario limits the evictions");
             rejoin.replace(&mut self.mount, new, now);
             self.is_lost = false;
