@@ -320,9 +320,10 @@ class Volume:
         counts["free_by_length"] = len(by_length)
         demand(sorted(free) == by_length, "the free trees differ")
         demand(sum(blocks for blocks, _ in free) == root["free_blocks"], "free_blocks")
-        for kind, name in ((4, "clients"), (6, "open_seqs")):
-            counts[name] = sum(1 for _ in self.items(trees[name], kind))
-        for key, value in self.items(trees["clients"], 4):
+        clients = list(self.items(trees["clients"], 4))
+        counts["clients"] = len(clients)
+        counts["open_seqs"] = sum(1 for _ in self.items(trees["open_seqs"], 6))
+        for key, value in clients:
             if key[8] == 3:
                 demand(len(value) % 16 == 0 and len(value) <= 512, "a declaration's length")
                 after = -1

@@ -310,6 +310,11 @@ impl Holder {
                 self.reported += records.len() as u64;
                 self.known = records.is_empty();
             }
+            Some(Incoming::Request(ServerRequest::RetainedFiles(_))) => {
+                let ticket = self.caller.session.take(now).expect("it was there");
+                let answer = Outcome::Done(ClientAnswer::RetainedFiles);
+                self.caller.session.answer(ticket, &answer).expect("it was asked");
+            }
             Some(Incoming::Answer(..)) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
                 self.caller.session.recorded(ticket);
