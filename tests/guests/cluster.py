@@ -44,25 +44,41 @@ class Cluster:
         """Creates the disk and the guests, powered off."""
         self.software, self.storage, self.device = software, storage, storage.device
         self.directory = hardware.directory
-        disk = hardware.directory / "disk"
-        with disk.open("wb") as file:
-            file.truncate(DISK_BYTES)
+        disk = self.disk = hardware.directory / "disk"
+        self.erase_disk()
         own = None if storage.has_target else disk
         self.hosts = [Guest(n, hardware, software.kernel, own) for n in range(1, hosts + 1)]
         self.guests = list(self.hosts)
         if storage.has_target:
             self.guests.append(Guest(TARGET_NUMBER, hardware, "backports", disk))
         self.reserved = False
+        # The host whose mount has lost its unsynced changes in this incident.
+        self.evicted: Optional[Guest] = None
 
     def boot(self) -> None:
         """Boots all guests, connects the disk, and installs the package."""
+        self.power_on()
+        each(self.install, self.hosts)
+
+    def reset(self) -> None:
+        """Cuts the power of all guests, and boots them with an empty disk and whole networks."""
+        self.power_off()
+        self.erase_disk()
+        self.power_on()
+
+    def erase_disk(self) -> None:
+        """Creates the disk's file, or empties it."""
+        with self.disk.open("wb") as file:
+            file.truncate(DISK_BYTES)
+
+    def power_on(self) -> None:
+        """Boots all guests, and connects the disk."""
         for guest in self.guests:
             guest.power_on()
         each(Guest.wait, self.guests)
         if self.storage.has_target:
             self.storage.export(self.guests[-1])
         each(self.storage.attach, self.hosts)
-        each(self.install, self.hosts)
 
     def install(self, host: Guest) -> None:
         """Installs the package and the workloads, and configures the volume."""
@@ -85,7 +101,7 @@ class Cluster:
         each(self.start, self.hosts)
         if reserve:
             self.hosts[0].sh(f"outrider reserve on {MOUNT}")
-        self.reserved = reserve
+        self.reserved, self.evicted = reserve, None
 
     def start(self, host: Guest) -> None:
         """Starts the host's server and mount."""
@@ -98,11 +114,17 @@ class Cluster:
         self.storage.attach(host)
         self.start(host)
 
+    def unmount(self, host: Guest) -> None:
+        """Unmounts the volume. Only a mount that was evicted or killed may report a loss."""
+        status, output = host.attempt(f"umount {MOUNT}")
+        if status != 0 and (host is not self.evicted or not host.attempt(f"findmnt {MOUNT}")[0]):
+            raise Failure(f"{host.name} cannot unmount: {output}")
+
     def stop_volume(self) -> None:
         """Unmounts the volume, stops its servers, and requires a clean check."""
         if self.reserved:
             self.hosts[0].sh(f"outrider reserve off {MOUNT}")
-        each(lambda host: host.sh(f"umount {MOUNT}"), self.hosts)
+        each(self.unmount, self.hosts)
         for host in self.hosts:
             host.sh(f"systemctl stop outrider-server@{host.number - 1}")
         self.hosts[0].sh(f"outrider check {self.device}")

@@ -21,7 +21,7 @@ from image import Image, run
 NETWORKS = {"cluster": 77, "storage": 78, "control": 79}
 AGENT_PORT = 7777
 # A limit for steps that cannot take long unless they hang.
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 KERNEL_OPTIONS = """console=ttyS0 rw net.ifnames=0 loglevel=5 panic=1 no_timer_check tsc=reliable
     mitigations=off cryptomgr.notests systemd.default_timeout_start_sec=600""".split()
 
@@ -30,7 +30,7 @@ class Failure(Exception):
     """A guest or the cluster did not do what it must."""
 
 
-def until(what: str, holds: Callable[[], object], limit_s: float = PATIENCE_S) -> None:
+def until(what: str, holds: Callable[[], object], limit_s: float = TIMEOUT_S) -> None:
     """Polls until the condition holds."""
     deadline = time.monotonic() + limit_s
     while not holds():
@@ -68,7 +68,6 @@ class Guest:
         run("cp", "--reflink=auto", hardware.image.disk, self.file("root"))
         for network in NETWORKS:
             run("ip", "tuntap", "add", f"{network}{number}", "mode", "tap")
-            run("ip", "link", "set", f"{network}{number}", "master", network, "up")
 
     def file(self, suffix: str) -> Path:
         """A file of this guest on this machine."""
@@ -95,6 +94,7 @@ class Guest:
             drive = f"id=disk,file={self.disk.name},format=raw,if=none,file.locking=off"
             options += ["-drive", drive, "-device", "virtio-blk-pci,drive=disk,share-rw=on"]
         for network, octet in NETWORKS.items():
+            run("ip", "link", "set", f"{network}{self.number}", "master", network, "up")
             tap = f"tap,id={network},ifname={network}{self.number},script=no,downscript=no"
             card = f"virtio-net-pci,netdev={network},mac=52:54:00:00:{octet}:{self.number:02}"
             options += ["-netdev", tap, "-device", card]
@@ -131,7 +131,7 @@ class Guest:
     def monitor(self, command: str, **arguments: object) -> None:
         """Executes a command of QEMU's machine protocol."""
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(PATIENCE_S)
+            connection.settimeout(TIMEOUT_S)
             connection.connect(str(self.file("qmp")))
             stream = connection.makefile("rw")
             stream.readline()
@@ -177,7 +177,7 @@ class Guest:
         raise Failure(f"{self.name}: {script}: the connection was closed")
 
     def attempt(
-        self, script: str, data: bytes = b"", limit_s: float = PATIENCE_S
+        self, script: str, data: bytes = b"", limit_s: float = TIMEOUT_S
     ) -> tuple[int, str]:
         """Runs a script with `data` as its input, and returns its exit status and output."""
         output, _, status = "".join(self.lines(script, data, limit_s)).rpartition("\x1e")

@@ -90,6 +90,7 @@ def outage(
     watch = Stopwatch()
     begin(victim)
     if conflict:
+        cluster.evicted = victim
         other.sh(UNAFFECTED["ls -l"] + "; " + UNAFFECTED["create and rename"])
         report("the other host goes on after", watch(), 32)
     watch.sleep_until(OUTAGE_S - 8)
@@ -152,6 +153,7 @@ def queued_writes(cluster: Cluster, reserve: bool) -> None:
     victim.sh(f"mkdir {WORK}; {fill}")
     writer = Job(victim, f"load overwrite {WORK}")
     until("the file was overwritten", lambda: writer.said("overwrote"))
+    cluster.evicted = victim
     victim.cut("storage")
     time.sleep(0.5)
     counts = victim.sh("cat /sys/block/[sn]*/inflight").split()
@@ -186,7 +188,7 @@ def crash(cluster: Cluster) -> None:
     bound = f"mount --bind {WORK} /mnt && exec load watch /mnt"
     container = Job(victim, f"unshare --mount sh -c '{bound}'")
     until("the container reads", lambda: container.said("read"))
-    pid = mount_pid(victim)
+    pid, cluster.evicted = mount_pid(victim), victim
     adjustment = victim.sh(f"cat /proc/{pid}/oom_score_adj")
     require(adjustment == "-1000", f"the mount's oom_score_adj is {adjustment}")
     # A request that the dying process has read may fail, so the readers are idle at that instant.

@@ -53,13 +53,23 @@ def parse() -> argparse.Namespace:
     return options
 
 
-def run_incidents(cluster: Cluster, names: list[str]) -> None:
-    """Runs the incidents, up to the first that fails."""
-    for name in names:
+def run_incidents(cluster: Cluster, names: list[str], logs: Path) -> int:
+    """Runs the incidents, with a power cycle after each failure. Returns the exit status."""
+    failed: list[str] = []
+    for before, name in zip([""] + names, names):
+        if before in failed:
+            cluster.reset()
         print(f"{name}, on {cluster.storage}", flush=True)
-        INCIDENTS[name].run(cluster)
-        cluster.stop_volume()
-        print("  check is clean", flush=True)
+        try:
+            INCIDENTS[name].run(cluster)
+            cluster.stop_volume()
+            print("  check is clean", flush=True)
+        except Failure as failure:
+            print(f"  FAILED: {failure}", flush=True)
+            cluster.save_logs(logs / name)
+            failed.append(name)
+    print(f"{len(names) - len(failed)} passed, {len(failed)} failed", *failed)
+    return 1 if failed else 0
 
 
 def run_command(cluster: Cluster, command: str) -> int:
@@ -90,8 +100,7 @@ def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> in
         print(f"{options.hosts} hosts with Linux {kernel} are up after {watch():.0f} s", flush=True)
         if not options.incidents:
             return run_command(cluster, options.run)
-        run_incidents(cluster, options.incidents)
-        return 0
+        return run_incidents(cluster, options.incidents, logs)
     except Failure as failure:
         print(f"FAILED: {failure}", file=sys.stderr)
         return 1
