@@ -115,7 +115,7 @@ impl Tree<'_> {
             }
         }
         Err(Failure::new(format!(
-            "the projects in {} keep changing; stop other quota commands there, and repeat this one",
+            "the projects in {} keep changing; stop other quota commands there, and retry",
             self.top.display()
         )))
     }

@@ -144,7 +144,7 @@ mod tests {
             ("person 5 1G 0", "not user, group or project"),
             ("user no-such-user 1G 0", "no user"),
             ("user 4294967296 1G 0", "no user"),
-            ("user 0 1G 0", "has no limits"),
+            ("user root 1G 0", "has no limits"),
             ("project 0 1G 0", "not a project"),
             ("group 2000 1G 0", "also in line 2"),
         ] {
