@@ -56,8 +56,8 @@ pub enum BlockOp<'m> {
     /// Make every write that had completed when this was submitted durable.
     Flush,
     /// Tell the device that this many blocks, from this one on, hold nothing of value. Their
-    /// contents are unspecified afterwards. It is a write in all other respects, and may take effect
-    /// as late as one.
+    /// contents are unspecified afterwards. It is a write in all other respects, and may take
+    /// effect as late as one.
     Discard(BlockNo, u64),
 }
 

@@ -120,8 +120,8 @@ pub trait Filesystem: Send + Sync + 'static {
     /// only with [`Options::file_locks`].
     fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock);
 
-    /// Handles `FITRIM`. The reply is [`Offset`](outrider_core::client::op::Reply::Offset), with the
-    /// bytes trimmed. The kernel has not checked the caller.
+    /// Handles `FITRIM`. The reply is [`Offset`](outrider_core::client::op::Reply::Offset), with
+    /// the bytes trimmed. The kernel has not checked the caller.
     fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest);
 
     /// Reports that the next request reads this inode. Called only with [`Options::relatime`].

@@ -9,8 +9,8 @@
 //!   number: a repeated request returns what its sender never heard of.
 //! * A client has one request in the table at most. A second one could take back what the first is
 //!   about to answer with.
-//! * Only extents of the free trees are lent, and none in the zone for runs. What pinned readers may
-//!   reach is on freed lists.
+//! * Only extents of the free trees are lent, and none in the zone for runs. What pinned readers
+//!   may reach is on freed lists.
 //! * A loan leaves the floors for file data free, and half of the space above them. Nothing is lent
 //!   while another loan waits for space.
 //! * Returned extents go straight to the free trees, so they do not count as recently freed.

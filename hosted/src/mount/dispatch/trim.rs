@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * The caller needs `CAP_SYS_ADMIN` in the mount's user namespace. One whose capabilities the mount
-//!   cannot see must be root.
+//! * The caller needs `CAP_SYS_ADMIN` in the mount's user namespace. One whose capabilities the
+//!   mount cannot see must be root.
 
 use super::pending::{Pending, RequestKind, Signal};
 use super::{Core, CoreHandle, Dispatcher};

@@ -38,7 +38,8 @@ const PIECE_MAX: u64 = 1 << 15;
 const PIECE_FIRST: u64 = 1 << 12;
 /// A background pass.
 const RECENT: TrimRequest = TrimRequest { min_blocks: 16, is_recent: true, ..TrimRequest::ALL };
-/// The delay before the next background pass, or the next attempt to return a loan, after a failure.
+/// The delay before the next background pass, or the next attempt to return a loan, after a
+/// failure.
 const FAILURE_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
