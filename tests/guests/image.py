@@ -23,6 +23,8 @@ KERNELS = {"stable": RELEASE, "backports": "trixie-backports"}
 MASKED = """apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer
     e2scrub_reap.service fstrim.timer getty.target postgresql.service
     nvmf-autoconnect.service open-iscsi.service systemd-udev-settle.service""".split()
+# initdb takes many minutes in an emulated guest, so the image has an empty database.
+DATABASE = "/var/lib/postgresql/empty"
 AGENT_UNIT = """[Unit]
 Before=network.target network-online.target
 Wants=network.target
@@ -66,7 +68,7 @@ class Image:
 
     def build(self) -> None:
         """Builds the image, unless it was built from the same lists of packages and kernels."""
-        recipe = repr((PACKAGES, KERNELS, MASKED, AGENT_UNIT, INIT)).encode()
+        recipe = repr((PACKAGES, KERNELS, MASKED, DATABASE, AGENT_UNIT, INIT)).encode()
         digest = hashlib.sha256(recipe + (INSIDE / "agent.py").read_bytes()).hexdigest()
         stamp = self.directory / "recipe"
         if stamp.exists() and stamp.read_text() == digest:
@@ -170,7 +172,9 @@ def write_initramfs(tree: Path, root: Path, version: str, initrd: Path) -> None:
 
 
 def configure(root: Path) -> None:
-    """Adds the agent, and removes what would give all guests one identity."""
+    """Adds the agent and a database, and removes what would give all guests one identity."""
+    initdb = f"/usr/lib/postgresql/*/bin/initdb --no-sync --data-checksums --no-locale {DATABASE}"
+    run("chroot", root, "su", "-", "postgres", "-c", f"rm -rf {DATABASE}; {initdb} -A trust")
     shutil.copy(INSIDE / "agent.py", root / "usr/local/bin")
     (root / "etc/systemd/system/agent.service").write_text(AGENT_UNIT)
     run("chroot", root, "systemctl", "-q", "enable", "agent")

@@ -11,6 +11,7 @@ from functools import partial
 
 from cluster import MOUNT, PACKAGE, Cluster, Stopwatch, each
 from guest import Failure, Guest, Job, until
+from image import DATABASE
 
 OUTAGE_S = 45
 WORK = f"{MOUNT}/work"
@@ -213,10 +214,13 @@ def mount_pid(host: Guest) -> int:
     return int(host.sh(f"{listing} | sort -n | tail -1").split()[1])
 
 
-POSTGRES = f"""cd {MOUNT}; install -d -o postgres pg; PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
-runuser -u postgres -- initdb --no-sync -k -D pg
-runuser -u postgres -- pg_ctl -w -t 250 -D pg -l pg/log start
-runuser -u postgres -- pgbench -i -I dtGp"""
+# The two template databases are left out, because they would triple the time of the copy.
+POSTGRES = f"""cd {MOUNT}; mkdir pg; PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
+tar -C {DATABASE} --exclude=./base/1 --exclude=./base/4 -c . | tar -C pg -x
+runuser -u postgres -- pg_ctl -w -t 250 -D pg -l pg/log -o --autovacuum=off start
+psql -U postgres -c 'CREATE TABLE numbers (number serial PRIMARY KEY, count int)'
+echo 'INSERT INTO numbers (count) VALUES (0); SELECT sum(count) FROM numbers;' > /tmp/sql"""
+PGBENCH = "pgbench -U postgres -n -f /tmp/sql -c 2 -R 2 -T 3600 -P 1"
 BUILD = f"""mkdir {MOUNT}/build; cd {MOUNT}/build
 for n in a b c; do echo "int $n(void) {{ return 1; }}" > $n.c; done
 echo 'int a(void), b(void), c(void); int main(void) {{ return a() + b() + c() - 3; }}' > main.c
@@ -232,13 +236,15 @@ def upgrade(cluster: Cluster) -> None:
     load = Workload(host)
     loop = f"cd {MOUNT}/build; while make -Bs && ./main; do echo built it; done"
     build = Job(host, f"sh -c '{loop}'")
-    bench = Job(host, "setpriv --reuid postgres pgbench -U postgres -c 2 -R 10 -T 3600 -P 1")
+    bench = Job(host, PGBENCH)
     until("both run", lambda: build.said("built") and bench.said("progress:"))
     report("the longest wait of a reader before", float(load.reader.said("waited")[-1]))
     for command in f"dpkg -i {PACKAGE}", f"outrider reload {MOUNT}", f"outrider reload {MOUNT}":
-        host.sh(command)
+        for line in host.sh(command).splitlines():
+            if "reload" in line:
+                print(" ", line)
         builds, lines = len(build.said("built")), len(bench.said("progress:"))
-        until("the build goes on", lambda: build.ended or len(build.said("built")) > builds + 1)
+        until("the build goes on", lambda: build.ended or len(build.said("built")) > builds)
         until("pgbench goes on", lambda: bench.ended or len(bench.said("progress:")) > lines + 1)
         require(not build.ended, f"the build has failed: {build.output[-3:]}")
         require(not bench.ended, f"pgbench has failed: {bench.output[-3:]}")

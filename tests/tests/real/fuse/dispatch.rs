@@ -594,9 +594,9 @@ fn status_xattrs_report_pid_counters_and_locks() {
         lines.extend(text.lines().map(str::to_owned));
     }
     assert_eq!((lines.len(), &*lines[4999]), (5000, "inodes 5118976 read write - 1 0 0 2"));
-    // They are attributes of the root only.
-    let none = rustix::fs::getxattr(rig.path("f"), COUNTERS_XATTR, &mut bytes);
-    assert_eq!(none, Err(Errno::OPNOTSUPP));
+    // Every inode has them, because any may be the root of a mount.
+    let len = rustix::fs::getxattr(rig.path("f"), PID_XATTR, &mut bytes[..]).unwrap();
+    assert_eq!(&bytes[..len], std::process::id().to_string().as_bytes());
 }
 
 /// Starts a process that makes a request, and waits until the core has denied that request a slot.
