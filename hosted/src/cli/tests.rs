@@ -47,7 +47,7 @@ fn page_lists_all_commands_and_options() {
         for arg in args.iter().filter(|arg| arg.get_action().takes_values()) {
             for value in arg.get_possible_values() {
                 let value = value.get_name();
-                assert!(there.contains(value), "{name}: {value} is missing");
+                assert!(words(value).is_subset(&there), "{name}: {value} is missing");
             }
         }
         let is_option = |word: &&&str| {

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn versions_of_mixed_cluster_are_shown() {
-        let current = [env!("CARGO_PKG_VERSION"), "acls,journals,redundancy"];
+        let features = "acls,journals,settings,redundancy,quotas,declarations";
+        let current = [env!("CARGO_PKG_VERSION"), features];
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
         let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };
         let old = ClientInfo { client: 2.into(), ..ClientInfo::new_zeroed() };

@@ -7,7 +7,7 @@ use outrider_core::format::item::FileKind;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, Ino};
 use outrider_core::lsm::picker::Policy;
-use outrider_core::server::ServerLimits;
+use outrider_core::server::{Server, ServerLimits};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, newest, parts};
 use outrider_tests::crash::volume::Cluster;
@@ -17,6 +17,9 @@ use outrider_tests::model::walk::Walk;
 use outrider_tests::scenario::mount::{formatted, formatted_without_redundancy};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
+use outrider_tests::sim::time::SECOND;
+use outrider_tests::sim::trace::HostId;
+use outrider_tests::sim::world::World;
 use std::collections::BTreeMap;
 
 const DIRS: [&[&str]; 4] = [&["a"], &["b"], &["a", "deep"], &["a", "deep", "deeper"]];
@@ -199,6 +202,12 @@ impl Sample {
         let files = files::read(&mut cluster.clone()).unwrap();
         assert_same(&files, &files::read(&mut history.model.model).unwrap());
         cluster.unmount().unwrap();
+        // If roots are lost, the nodes of an unfinished commit look like lost changes.
+        let is_between_commits = |world: &World| {
+            let store = world.guest::<Server<'static>>(HostId(0)).unwrap().store();
+            store.open_commit() == store.root().map(|root| root.commit().next())
+        };
+        assert!(cluster.world().borrow_mut().run_until(SECOND, is_between_commits).unwrap());
 
         let mut image = cluster.world().borrow().disk().image();
         image.merge_overlay();
