@@ -105,7 +105,7 @@ class Guest:
             ["qemu-system-x86_64", *options],
             cwd=hardware.directory,
             stdin=subprocess.DEVNULL,
-            start_new_session=True,
+            process_group=0,
         )
 
     def wait(self) -> None:

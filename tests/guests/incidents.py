@@ -116,6 +116,8 @@ def power_cut(cluster: Cluster, leader: bool, reserve: bool = False, recovery_s:
     victim, other = cluster.choose(leader)
     victim.sh(f"mkdir {MOUNT}/old; seq 9999 > {MOUNT}/old/file; sync {MOUNT}/old/file")
     load = Workload(victim)
+    # A file counts as in use for some seconds after its last write.
+    time.sleep(8)
     watch = Stopwatch()
     victim.power_off()
 
@@ -220,7 +222,7 @@ tar -C {DATABASE} --exclude=./base/1 --exclude=./base/4 -c . | tar -C pg -x
 runuser -u postgres -- pg_ctl -w -t 250 -D pg -l pg/log -o --autovacuum=off start
 psql -U postgres -c 'CREATE TABLE numbers (number serial PRIMARY KEY, count int)'
 echo 'INSERT INTO numbers (count) VALUES (0); SELECT sum(count) FROM numbers;' > /tmp/sql"""
-PGBENCH = "pgbench -U postgres -n -f /tmp/sql -c 2 -R 2 -T 3600 -P 1"
+PGBENCH = "pgbench -U postgres -n -f /tmp/sql -c 2 -R 2 -T 3600 -P 1 postgres"
 BUILD = f"""mkdir {MOUNT}/build; cd {MOUNT}/build
 for n in a b c; do echo "int $n(void) {{ return 1; }}" > $n.c; done
 echo 'int a(void), b(void), c(void); int main(void) {{ return a() + b() + c() - 3; }}' > main.c
@@ -237,17 +239,20 @@ def upgrade(cluster: Cluster) -> None:
     loop = f"cd {MOUNT}/build; while make -Bs && ./main; do echo built it; done"
     build = Job(host, f"sh -c '{loop}'")
     bench = Job(host, PGBENCH)
-    until("both run", lambda: build.said("built") and bench.said("progress:"))
+
+    def require_progress() -> None:
+        for job, word in (build, "built"), (bench, "progress:"):
+            before = len(job.said(word))
+            until(f"a program says {word}", lambda: job.ended or len(job.said(word)) > before)
+            require(not job.ended, f"a program has failed: {job.output[-3:]}")
+
+    require_progress()
     report("the longest wait of a reader before", float(load.reader.said("waited")[-1]))
     for command in f"dpkg -i {PACKAGE}", f"outrider reload {MOUNT}", f"outrider reload {MOUNT}":
         for line in host.sh(command).splitlines():
             if "reload" in line:
                 print(" ", line)
-        builds, lines = len(build.said("built")), len(bench.said("progress:"))
-        until("the build goes on", lambda: build.ended or len(build.said("built")) > builds)
-        until("pgbench goes on", lambda: bench.ended or len(bench.said("progress:")) > lines + 1)
-        require(not build.ended, f"the build has failed: {build.output[-3:]}")
-        require(not bench.ended, f"pgbench has failed: {bench.output[-3:]}")
+        require_progress()
         program = host.sh(f"readlink /proc/{mount_pid(host)}/exe")
         require(program == "/usr/bin/outrider", f"the mount still runs {program}")
     report("the longest wait of a reader in 3 reloads", float(load.reader.said("waited")[-1]), 2)
