@@ -137,7 +137,7 @@ class Cluster:
         except ValueError as error:
             raise Failure(f"{host.name} has no status: {output}") from error
 
-    def leadership(self) -> tuple[Guest, int]:
+    def leadership(self) -> tuple[Guest, str]:
         """The leader's host and term."""
         until("a leader serves", lambda: self.status(self.hosts[0])["leader"])
         leader = self.status(self.hosts[0])["leader"]

@@ -273,14 +273,15 @@ def overload(cluster: Cluster, minutes: int = 5) -> None:
     cluster.create_volume()
     victim, other = cluster.choose(leader=True)
     load = Workload(other)
-    before = cluster.leadership()
+    before = cluster.leadership()[1]
     spin = "for n in $(seq 200); do while :; do :; done & done; wait"
     victim.sh(f"systemd-run -q --unit=busy -p RuntimeMaxSec={minutes * 60} sh -c '{spin}'")
     time.sleep(minutes * 60)
     average = victim.sh("cut -d' ' -f1 /proc/loadavg")
     require(float(average) > 100, f"the load average was only {average}")
-    terms = cluster.leadership()[1] - before[1]
-    print(f"  load average {average}; leader changes: {terms} (goal 0{': MISSED' * (terms > 0)})")
+    after = cluster.leadership()[1]
+    verdict = "" if after == before else ": MISSED"
+    print(f"  load average {average}; term {before}, then {after} (goal: the same{verdict})")
     load.require_progress()
     load.stop()
     load.verify(victim)

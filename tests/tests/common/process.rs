@@ -148,6 +148,18 @@ impl Process {
             self.prevent_restart();
         }
         kill_process(Pid::from_child(&self.child), signal).unwrap();
+        // The other threads go on until one of them is scheduled to take the signal.
+        if signal == Signal::STOP {
+            until("the process has stopped", || (!self.has_active_thread()).then_some(()));
+        }
+    }
+
+    /// Whether a thread runs, or sleeps interruptibly.
+    fn has_active_thread(&self) -> bool {
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
+        let mut statuses =
+            tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok());
+        statuses.any(|status| status.contains("State:\tR") || status.contains("State:\tS"))
     }
 
     pub(crate) fn is_running(&mut self) -> bool {
