@@ -144,7 +144,7 @@ def download_kernel(scratch: Path, root: Path, mirror: str, suite: str) -> Path:
         kinds = ("linux-base-", "linux-image-", "linux-binary-", "linux-modules-")
         return [name for name in needed if name.startswith(kinds)]
 
-    image = parts("linux-image-amd64")[0]
+    image = next(name for name in parts("linux-image-amd64") if name.startswith("linux-image-"))
     run("apt-get", *private, "-qq", "download", image, *parts(image), cwd=scratch)
     for package in scratch.glob("*.deb"):
         run("dpkg-deb", "-x", package, scratch / "tree")
