@@ -2,7 +2,8 @@
 //! contain.
 //!
 //! ```text
-//! hal <- core <- {unikernel, repair <- hosted <- tests}    xtask depends on none of them
+//! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    xtask depends on none of them
+//! api <- archive
 //!
 //! inside core, above arena, crc32c, error, node:
 //!   format <- {block, net, quorum, lock}
@@ -41,8 +42,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("core", &["hal"]),
     ("unikernel", &["hal", "core"]),
     ("repair", &["hal", "core"]),
-    ("hosted", &["hal", "core", "repair"]),
-    ("tests", &["hal", "core", "repair", "hosted"]),
+    ("api", &["core"]),
+    ("archive", &["api"]),
+    ("hosted", &["hal", "core", "repair", "api"]),
+    ("tests", &["hal", "core", "repair", "api", "hosted"]),
     ("xtask", &[]),
 ];
 

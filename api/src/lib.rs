@@ -1,0 +1,1 @@
+//! The calls of a mounted Outrider volume.

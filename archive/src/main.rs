@@ -1,0 +1,3 @@
+//! The program `outrider-archive`.
+
+fn main() {}
