@@ -57,6 +57,7 @@ mod limits;
 mod locking;
 pub mod map;
 mod names;
+mod offline;
 pub mod pools;
 mod prealloc;
 mod projects;
@@ -153,6 +154,8 @@ pub struct Context<'a, 'm> {
     pub write_errors: u64,
     /// The latest volume statistics from the leader.
     pub volume: Statfs,
+    /// The volume has the feature `archive`, as far as the mount has heard.
+    pub has_archive: bool,
 }
 
 /// The event that a task waits for. The task is run again when the event may have occurred, and
@@ -743,6 +746,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Query(query) => self.query(query),
             Op::Statfs { ino } => self.statfs(*ino),
             Op::Quota(op) => self.quota(op),
+            Op::Archive(op) => self.archive(op),
         }
     }
 

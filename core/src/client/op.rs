@@ -70,6 +70,7 @@ use crate::format::Ino;
 use crate::format::item::{SYMLINK_BYTES_MAX, Time, XATTR_BYTES_MAX};
 use outrider_hal::IoError;
 
+pub mod archive;
 mod arguments;
 mod caller;
 mod entry;
@@ -516,6 +517,8 @@ pub enum Op {
     },
     /// Reads or administers quotas.
     Quota(quota::QuotaOp),
+    /// An operation of an archive agent.
+    Archive(archive::ArchiveOp),
     /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
     /// [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
     Query(query::Query),
@@ -545,6 +548,7 @@ impl Op {
         match self {
             Op::Open { how, .. } => how.access.writes() || how.truncate,
             Op::Quota(op) => op.writes(),
+            Op::Archive(op) => op.writes(),
             Op::Setattr { .. }
             | Op::UpdateAtime { .. }
             | Op::Symlink { .. }

@@ -22,6 +22,9 @@ pub const INCOMPAT_QUOTAS: u64 = 1 << 7;
 /// Incompatible feature: clients declare the files that they write, and only these wait when a
 /// client is evicted.
 pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
+/// Incompatible feature: archives. Files can be sealed and have offline data, and extended
+/// attributes can have tags.
+pub const INCOMPAT_ARCHIVE: u64 = 1 << 9;
 
 /// An incompatible feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +49,7 @@ pub const FEATURES: &[Feature] = &[
     Feature { bit: INCOMPAT_REDUNDANCY, name: "redundancy", is_online: false, is_default: true },
     Feature { bit: INCOMPAT_QUOTAS, name: "quotas", is_online: true, is_default: false },
     Feature { bit: INCOMPAT_DECLARATIONS, name: "declarations", is_online: true, is_default: true },
+    Feature { bit: INCOMPAT_ARCHIVE, name: "archive", is_online: true, is_default: true },
 ];
 
 /// The supported features. A volume with any other cannot be used.

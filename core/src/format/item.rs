@@ -79,8 +79,9 @@ record! {
         reserved: [u8; 2],
         /// Bit 0: a truncation to `size` is in progress, and extents past it remain to be removed.
         /// Bit 1: the space reserved past EOF was explicitly preallocated. On volumes with bit 0 of
-        /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 7, bit 5: the
-        /// inode is counted in the usage of its accounts.
+        /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 9, bit 4: the
+        /// file is sealed. On volumes with bit 7, bit 5: the inode is counted in the usage of its
+        /// accounts.
         flags: U32,
         /// Size of a file or symlink target in bytes. For a directory, the total length of its
         /// entries' names.
@@ -164,9 +165,14 @@ const INODE_TRUNCATING: u32 = 1;
 const INODE_PREALLOCATED: u32 = 2;
 const INODE_IMMUTABLE: u32 = 4;
 const INODE_APPEND_ONLY: u32 = 8;
+const INODE_SEALED: u32 = 16;
 const INODE_COUNTED: u32 = 32;
-const INODE_FLAGS: u32 =
-    INODE_TRUNCATING | INODE_PREALLOCATED | INODE_IMMUTABLE | INODE_APPEND_ONLY | INODE_COUNTED;
+const INODE_FLAGS: u32 = INODE_TRUNCATING
+    | INODE_PREALLOCATED
+    | INODE_IMMUTABLE
+    | INODE_APPEND_ONLY
+    | INODE_SEALED
+    | INODE_COUNTED;
 
 const EXTENT_OFFLINE: u8 = 1;
 const EXTENT_UNWRITTEN: u8 = 2;
@@ -291,6 +297,8 @@ pub struct Inode {
     pub preallocated: bool,
     /// The immutable and append-only flags.
     pub protection: Protection,
+    /// The file's data does not change on the device while this is durably set.
+    pub sealed: bool,
     /// It is counted in the usage of its accounts.
     pub counted: bool,
     /// Project; 0 for none.
@@ -341,6 +349,7 @@ impl Inode {
             truncating: false,
             preallocated: false,
             protection: Protection::NONE,
+            sealed: false,
             counted: false,
             project: 0,
             size: 0,
@@ -390,6 +399,7 @@ impl Inode {
                 immutable: record.flags.get() & INODE_IMMUTABLE != 0,
                 append_only: record.flags.get() & INODE_APPEND_ONLY != 0,
             },
+            sealed: record.flags.get() & INODE_SEALED != 0,
             counted: record.flags.get() & INODE_COUNTED != 0,
             project,
             size: record.size.get(),
@@ -448,6 +458,7 @@ impl Inode {
             && self.offline_blocks <= blocks_max
             && u64::from(self.unwritten_blocks) <= blocks_max
             && self.nlink <= LINKS_MAX
+            && (!self.sealed || self.kind == FileKind::Regular)
             && (self.rdev == 0 || self.kind.is_device())
     }
 
@@ -469,6 +480,7 @@ impl Inode {
             | flag(self.preallocated, INODE_PREALLOCATED)
             | flag(self.protection.immutable, INODE_IMMUTABLE)
             | flag(self.protection.append_only, INODE_APPEND_ONLY)
+            | flag(self.sealed, INODE_SEALED)
             | flag(self.counted, INODE_COUNTED);
         let version = if self.project == 0 { INODE_VERSION } else { INODE_VERSION_PROJECT };
         InodeRecord {
@@ -500,6 +512,13 @@ impl Inode {
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.online_blocks + self.offline_blocks + u64::from(self.unwritten_blocks)
+    }
+
+    /// Whether some of the file's content is only in an archive. The offline blocks of a file that
+    /// is being truncated to size 0 are not content.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.offline_blocks > 0 && self.size > 0
     }
 
     /// Type and permissions in the POSIX `st_mode` encoding.

@@ -33,7 +33,8 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 pub use super::features::{
-    INCOMPAT_ACLS, INCOMPAT_DECLARATIONS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_REDUNDANCY,
+    INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_DECLARATIONS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN,
+    INCOMPAT_REDUNDANCY,
 };
 
 /// The signature that follows the header of every Outrider super block, for tools that identify
@@ -617,6 +618,12 @@ impl Super {
     #[must_use]
     pub fn has_declarations(&self) -> bool {
         self.has_feature(INCOMPAT_DECLARATIONS)
+    }
+
+    /// Whether the volume has [`INCOMPAT_ARCHIVE`].
+    #[must_use]
+    pub fn has_archive(&self) -> bool {
+        self.has_feature(INCOMPAT_ARCHIVE)
     }
 
     /// Whether the volume may be written by this code.

@@ -380,6 +380,7 @@ fn open_how(flags: u32, open_flags: u32) -> OpenHow {
         _ => OpenAccess::ReadWrite,
     };
     OpenHow {
+        nonblocking: flags & rustix::fs::OFlags::NONBLOCK.bits() != 0,
         access,
         truncate: flags & open::TRUNCATE != 0,
         clear_setid: open_flags & wire::OPEN_KILL_SUIDGID != 0,
@@ -571,7 +572,7 @@ pub(super) fn errno(error: OpError) -> Errno {
         OpError::NameTooLong => Errno::NAMETOOLONG,
         OpError::NotEmpty => Errno::NOTEMPTY,
         OpError::Loop => Errno::LOOP,
-        OpError::NoData => Errno::NODATA,
+        OpError::NoData | OpError::Offline(_) => Errno::NODATA,
         OpError::NotSupported => Errno::OPNOTSUPP,
         OpError::Stale => Errno::STALE,
         OpError::Quota => Errno::DQUOT,
@@ -630,7 +631,12 @@ mod tests {
             dir: Ino(5),
             name: NameBuf::parse(b"name").unwrap(),
             mode: NewMode { permissions: 0o4755, umask: 0o22 },
-            how: OpenHow { access: OpenAccess::Write, truncate: true, clear_setid: true },
+            how: OpenHow {
+                access: OpenAccess::Write,
+                truncate: true,
+                clear_setid: true,
+                nonblocking: false,
+            },
             exclusive: true,
         };
         assert_eq!(operation(opcode::CREATE, &body, 0), Ok(op));

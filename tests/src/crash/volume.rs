@@ -428,7 +428,7 @@ fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(String, Ino)>, OpErr
 }
 
 fn read(fs: &mut impl Executor, ino: Ino, size: u64) -> Result<Vec<u8>, OpError> {
-    let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::Read);
     let handle = opened(fs, &Op::Open { ino, how })?;
     let data = execute(fs, &Op::Read { ino, handle, at: 0, len: size as u32 })?.data;
     execute(fs, &Op::Release { ino, handle })?;

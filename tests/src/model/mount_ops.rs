@@ -270,6 +270,7 @@ impl<'m> Mount<'m> {
             synced: self.synced,
             feed_seq: self.seq,
             write_errors: 0,
+            has_archive: true,
             volume,
         };
         (&mut self.fs, cx)
@@ -814,6 +815,7 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         truncating: false,
         preallocated: false,
         protection: Protection::NONE,
+        sealed: false,
         counted: false,
         project: 0,
         unwritten_blocks: 0,

@@ -300,7 +300,12 @@ impl<F: Executor> Walk<F> {
             (false, true) => OpenAccess::Write,
             (_, _) => OpenAccess::ReadWrite,
         };
-        let open_how = OpenHow { access, truncate: how.truncate, clear_setid: user.uid != 0 };
+        let open_how = OpenHow {
+            access,
+            truncate: how.truncate,
+            clear_setid: user.uid != 0,
+            nonblocking: false,
+        };
         if let Some(mode) = how.create {
             let (dir, name) = self.parent(user, path)?;
             let mode = new_mode(mode);
@@ -443,7 +448,7 @@ impl<F: Executor> Subject for Walk<F> {
             let ino = Ino(seen.id.0);
             let mut all = Vec::new();
             if seen.stat.kind == FileKind::Regular {
-                let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+                let how = OpenHow::new(OpenAccess::Read);
                 let opened = self
                     .execute(&user, &Op::Open { ino, how }, &[])
                     .expect("root may open any file");

@@ -246,7 +246,7 @@ impl User {
                 dir: self.dir,
                 name: name(format!("file{}", self.files)),
                 mode,
-                how: OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false },
+                how: OpenHow::new(OpenAccess::ReadWrite),
                 exclusive: true,
             },
             Stage::Fsync { ino, handle } => Op::Fsync { ino, handle, data_only: false },

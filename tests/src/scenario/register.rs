@@ -214,7 +214,7 @@ impl Users {
                 dir: ROOT,
                 name: name((user.host, *file)),
                 mode: NewMode { permissions: 0o644, umask: 0 },
-                how: OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false },
+                how: OpenHow::new(OpenAccess::ReadWrite),
                 exclusive: false,
             },
             Stage::Change { file, ino, number, .. } => {

@@ -320,6 +320,7 @@ impl Platform {
                 Op::Readlink { .. }
                     | Op::Readdir { .. }
                     | Op::Quota(_)
+                    | Op::Archive(_)
                     | Op::Getxattr { .. }
                     | Op::Listxattr { .. }
                     | Op::Query(_)

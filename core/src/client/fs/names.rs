@@ -331,6 +331,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             truncating: false,
             preallocated: false,
             protection: Protection::NONE,
+            sealed: false,
             counted: false,
             project: 0,
             unwritten_blocks: 0,

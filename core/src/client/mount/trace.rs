@@ -324,6 +324,7 @@ fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
         Op::Removexattr { ino, .. } => ("removexattr", ino),
         Op::Statfs { .. } => return ("statfs", None),
         Op::Quota(_) => return ("quota", None),
+        Op::Archive(op) => return ("archive", Some(op.ino())),
         Op::Query(_) => return ("query", None),
     };
     (name, Some(*ino))
@@ -362,5 +363,6 @@ fn errno_name(error: OpError) -> &'static str {
         OpError::NotSupported => "EOPNOTSUPP",
         OpError::Stale => "ESTALE",
         OpError::Quota => "EDQUOT",
+        OpError::Offline(_) => "offline",
     }
 }

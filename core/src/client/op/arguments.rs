@@ -107,6 +107,16 @@ pub struct OpenHow {
     pub truncate: bool,
     /// Clear set-ID, if it is truncated.
     pub clear_setid: bool,
+    /// Open for writing even if data is offline, as with `O_NONBLOCK`.
+    pub nonblocking: bool,
+}
+
+impl OpenHow {
+    /// An open without flags.
+    #[must_use]
+    pub const fn new(access: OpenAccess) -> OpenHow {
+        OpenHow { access, truncate: false, clear_setid: false, nonblocking: false }
+    }
 }
 
 /// The access mode of an open file.

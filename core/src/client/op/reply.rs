@@ -1,6 +1,7 @@
 //! Replies and errors of operations.
 
 use super::Handle;
+use super::archive::Want;
 use crate::file_locks::FileLock;
 use crate::format::Ino;
 use crate::format::item::{FileKind, NameError, Protection, Time};
@@ -24,7 +25,8 @@ pub enum Reply {
     Size(u32),
     /// The number of bytes read or written.
     Count(u32),
-    /// An offset in the file, or the size of what a trim has discarded, in bytes.
+    /// An offset in the file, or the size of what a trim has discarded, in bytes; or the number
+    /// that an [archive operation](super::archive::ArchiveOp) answers with.
     Offset(u64),
     /// Volume statistics.
     Statfs(Statfs),
@@ -147,6 +149,9 @@ pub enum OpError {
     Stale,
     /// The limit of a user, group or project is reached. EDQUOT
     Quota,
+    /// The request needs [offline data](super::archive), and has had no effect. The platform submits
+    /// it again later. If it does not wait: ENODATA
+    Offline(Want),
 }
 
 impl From<NameError> for OpError {

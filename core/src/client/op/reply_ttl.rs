@@ -35,11 +35,17 @@ pub struct FileState {
     pub size: u64,
     /// The immutable flag.
     pub immutable: bool,
+    /// Some of its data is offline.
+    pub offline: bool,
 }
 
 impl From<&Inode> for FileState {
     fn from(inode: &Inode) -> FileState {
-        FileState { size: inode.size, immutable: inode.protection.immutable }
+        FileState {
+            size: inode.size,
+            immutable: inode.protection.immutable,
+            offline: inode.is_offline(),
+        }
     }
 }
 

@@ -26,6 +26,7 @@ fn inodes() -> impl Strategy<Value = Inode> {
             truncating: ids.1.0,
             preallocated: ids.1.1,
             protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
+            sealed: kind == FileKind::Regular && ids.2 % 3 == 1,
             counted: ids.2 % 2 == 1,
             project: if ids.0 % 2 == 1 { ids.3 } else { 0 },
             unwritten_blocks: blocks as u32,
@@ -185,6 +186,7 @@ fn sample() -> Inode {
         truncating: true,
         preallocated: false,
         protection: Protection::NONE,
+        sealed: false,
         counted: false,
         project: 0,
         unwritten_blocks: 0,
@@ -215,7 +217,7 @@ fn each_invalid_value_has_its_error() {
         Inode::parse(record.as_bytes())
     };
     assert_eq!(inode(|record| record.version = 2.into()), Err(Corruption::Value));
-    assert_eq!(inode(|record| record.flags = 16.into()), Err(Corruption::Value));
+    assert_eq!(inode(|record| record.flags = 64.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.reserved[1] = 1), Err(Corruption::Reserved));
     assert_eq!(inode(|record| record.mode = 0o644.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mode = (1 << 16 | 0o100_644).into()), Err(Corruption::Value));

@@ -195,7 +195,7 @@ const fn index(op: &Op) -> usize {
         Op::Listxattr { .. } => 27,
         Op::Removexattr { .. } => 28,
         Op::Statfs { .. } => 29,
-        Op::Query(_) | Op::Quota(_) => 30,
+        Op::Query(_) | Op::Quota(_) | Op::Archive(_) => 30,
         Op::Find { .. } => 31,
         Op::Tmpfile { .. } => 32,
     }

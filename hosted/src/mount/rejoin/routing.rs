@@ -375,7 +375,7 @@ impl<'m> Rejoin<'m> {
         handle: Handle,
         file: &OpenFile,
     ) -> bool {
-        let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+        let how = OpenHow::new(OpenAccess::Read);
         let op = match Usage::of(handle) {
             Usage::List => Op::Opendir { ino: file.ino },
             Usage::Read | Usage::Write | Usage::ReadWrite => Op::Open { ino: file.ino, how },

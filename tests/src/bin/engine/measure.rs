@@ -485,7 +485,7 @@ impl Bench {
     }
 
     fn durable_round(&mut self, dirs: &[Ino], writers: u64) {
-        let how = OpenHow { access: OpenAccess::Write, truncate: false, clear_setid: false };
+        let how = OpenHow::new(OpenAccess::Write);
         let mut made = Vec::new();
         for writer in 0..writers {
             let (dir, name) = (dirs[writer as usize % dirs.len()], self.name());

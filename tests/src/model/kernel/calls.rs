@@ -752,7 +752,12 @@ impl Process {
 }
 
 fn how(flags: OpenFlags) -> OpenHow {
-    OpenHow { access: OpenAccess::ReadWrite, truncate: flags.truncate, clear_setid: false }
+    OpenHow {
+        access: OpenAccess::ReadWrite,
+        truncate: flags.truncate,
+        clear_setid: false,
+        nonblocking: false,
+    }
 }
 
 /// The child inodes that a rename locks, in order. Directories come first, because link(2) holds a

@@ -217,6 +217,7 @@ fn is_read_only(op: &Op) -> bool {
         | Op::Query(_)
         | Op::Statfs { .. } => true,
         Op::Quota(op) => !op.writes(),
+        Op::Archive(op) => !op.writes(),
         Op::UpdateAtime { .. }
         | Op::Setattr { .. }
         | Op::Symlink { .. }
@@ -561,7 +562,7 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Query(_) | Op::Quota(_) | Op::Statfs { .. } => Vec::new(),
+        Op::Query(_) | Op::Quota(_) | Op::Archive(_) | Op::Statfs { .. } => Vec::new(),
     }
 }
 
@@ -602,6 +603,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Removexattr { .. }
         | Op::Query(_)
         | Op::Quota(_)
+        | Op::Archive(_)
         | Op::Statfs { .. } => None,
     }
 }

@@ -191,7 +191,7 @@ impl Thread {
             reply => panic!("{reply:?}"),
         };
         let file = |access| {
-            let how = OpenHow { access, truncate: false, clear_setid: false };
+            let how = OpenHow::new(access);
             Op::Open { ino: self.files.mapped.1, how }
         };
         let [one, two] = self.files.dirs.map(|ino| Op::Opendir { ino });

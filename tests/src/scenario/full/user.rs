@@ -146,7 +146,7 @@ impl User {
     /// Creates a file, which stays open until [`close_all`](Self::close_all).
     async fn create(&mut self) -> Result<(Ino, Handle), Halt> {
         let (dir, name) = (self.dir().await?, self.name(16));
-        let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+        let how = OpenHow::new(OpenAccess::ReadWrite);
         let op = Op::Create { dir, name: name.clone(), mode: MODE, how, exclusive: true };
         let (ino, handle) = self.add(op).await?;
         self.tree.files.push(Entry { dir, name, ino });

@@ -214,7 +214,7 @@ impl Users {
 
     /// The next operation and its data.
     fn op(&mut self, at: usize) -> (Op, Vec<u8>) {
-        let all = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+        let all = OpenHow::new(OpenAccess::ReadWrite);
         let mode = NewMode { permissions: 0o755, umask: 0 };
         let others: Vec<HostId> = self.users.iter().map(|user| user.host).collect();
         let user = &mut self.users[at];

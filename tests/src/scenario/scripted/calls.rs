@@ -67,7 +67,7 @@ pub(super) fn create_named(world: &mut World, host: HostId, name: &str) -> Resul
         dir: ROOT,
         name: NameBuf::parse(name.as_bytes()).expect("a name"),
         mode: NewMode { permissions: 0o644, umask: 0 },
-        how: OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false },
+        how: OpenHow::new(OpenAccess::ReadWrite),
         exclusive: true,
     };
     match call(world, host, op)?.reply {
@@ -78,7 +78,7 @@ pub(super) fn create_named(world: &mut World, host: HostId, name: &str) -> Resul
 
 /// Opens the file on another mount.
 pub(super) fn open(world: &mut World, host: HostId, file: File) -> Result<File, Violation> {
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     match call(world, host, Op::Open { ino: file.ino, how })?.reply {
         Reply::Opened(handle) => Ok(File { host, handle, ..file }),
         reply => panic!("unexpected reply to open: {reply:?}"),

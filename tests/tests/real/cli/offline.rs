@@ -398,7 +398,7 @@ fn program_aliases_help_and_version_work() {
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
     let version = env!("CARGO_PKG_VERSION");
-    let features = "acls, journals, settings, redundancy, quotas, declarations";
+    let features = "acls, journals, settings, redundancy, quotas, declarations, archive";
     let expected = format!("outrider {version}\nvolume features: {features}\n");
     assert_eq!(succeed(dir, &["--version"]), expected);
 }

@@ -312,11 +312,7 @@ fn append_writes_at_the_current_end() {
     else {
         panic!("not found");
     };
-    let how = outrider_core::client::op::OpenHow {
-        access: outrider_core::client::op::OpenAccess::Write,
-        truncate: false,
-        clear_setid: false,
-    };
+    let how = outrider_core::client::op::OpenHow::new(outrider_core::client::op::OpenAccess::Write);
     let Reply::Opened(handle) = rig.elsewhere(&Op::Open { ino: attr.ino, how }, &[]) else {
         panic!("not open");
     };

@@ -44,7 +44,7 @@ fn call(at: &mut MountHandle, op: &Op, data: &[u8]) -> Result<OpOutput, OpError>
 fn make(at: &mut MountHandle, name: &str) -> Seq {
     let name = NameBuf::parse(name.as_bytes()).unwrap();
     let mode = NewMode { permissions: 0o644, umask: 0 };
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     let made = call(at, &Op::Create { dir: ROOT, name, mode, how, exclusive: true }, &[]);
     let Reply::Created(attr, handle) = made.unwrap().reply else { panic!("no file") };
     write(at, attr.ino, handle);

@@ -50,7 +50,7 @@ fn create(mount: &mut MountHandle, number: u64) -> Result<(Ino, Handle), OpError
         dir: ROOT,
         name: name(number),
         mode: NewMode { permissions: 0o644, umask: 0 },
-        how: OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false },
+        how: OpenHow::new(OpenAccess::ReadWrite),
         exclusive: true,
     };
     let Reply::Created(attr, handle) = mount.execute(&asked(&op))?.reply else { panic!() };

@@ -297,7 +297,7 @@ fn mount_with_file(seed: u64) -> (MountHandle, Ino, Handle) {
         dir: ROOT,
         name: name("file"),
         mode: NewMode { permissions: 0o644, umask: 0 },
-        how: OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false },
+        how: OpenHow::new(OpenAccess::ReadWrite),
         exclusive: true,
     };
     let Reply::Created(attr, handle) = mount.execute(&asked(&op)).unwrap().reply else { panic!() };

@@ -106,7 +106,7 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Statfs { .. } | Op::Quota(_) | Op::Query(_) => vec![],
+        Op::Statfs { .. } | Op::Quota(_) | Op::Archive(_) | Op::Query(_) => vec![],
     }
 }
 
@@ -194,7 +194,7 @@ impl<'m> Play<'m> {
             OpenAccess::Execute,
         ];
         let access = *self.rng.pick(&all).unwrap();
-        OpenHow { access, truncate, clear_setid: self.rng.chance(Chance::EVEN) }
+        OpenHow { access, truncate, clear_setid: self.rng.chance(Chance::EVEN), nonblocking: false }
     }
 
     fn time(&mut self) -> Option<SetTime> {
@@ -735,7 +735,7 @@ fn name(text: &str) -> NameBuf {
 /// Makes a file, and opens it for writing.
 fn create(world: &mut World<'_>) -> (Ino, Handle) {
     let mode = NewMode { permissions: 0o644, umask: 0 };
-    let how = OpenHow { access: OpenAccess::Write, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::Write);
     let create = Op::Create { dir: ROOT, name: name("file"), mode, how, exclusive: true };
     match end(world, create, vec![]).result {
         Ok(Reply::Created(Attr { ino, .. }, handle)) => (ino, handle),

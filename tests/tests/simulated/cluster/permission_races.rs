@@ -44,7 +44,12 @@ fn mode(permissions: u16) -> NewMode {
 }
 
 fn create(dir: Ino, text: &str) -> Op {
-    let how = OpenHow { access: OpenAccess::Write, truncate: true, clear_setid: true };
+    let how = OpenHow {
+        access: OpenAccess::Write,
+        truncate: true,
+        clear_setid: true,
+        nonblocking: false,
+    };
     Op::Create { dir, name: name(text), mode: mode(0o644), how, exclusive: false }
 }
 

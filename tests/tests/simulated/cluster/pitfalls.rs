@@ -77,7 +77,7 @@ fn run(on: &MountHandle, how_long: Duration) {
 }
 
 fn create(text: &str) -> Op {
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     Op::Create { dir: ROOT, name: name(text), mode: MODE, how, exclusive: true }
 }
 
@@ -89,7 +89,7 @@ fn created(on: &MountHandle, text: &str) -> (Ino, Handle) {
 }
 
 fn opened(on: &MountHandle, ino: Ino) -> Handle {
-    let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::Read);
     match call(on, &Op::Open { ino, how }).unwrap().reply {
         Reply::Opened(handle) => handle,
         reply => panic!("{reply:?}"),
@@ -298,7 +298,8 @@ fn read_only_mount_changes_and_blocks_nothing() {
 
 /// Checks that every modifying operation fails with EROFS, even if the kernel did not reject it.
 fn refuses_changes(on: &MountHandle, ino: Ino) {
-    let how = |access, truncate| OpenHow { access, truncate, clear_setid: false };
+    let how =
+        |access, truncate| OpenHow { access, truncate, clear_setid: false, nonblocking: false };
     let name = name("kept");
     let ops = [
         create("new"),

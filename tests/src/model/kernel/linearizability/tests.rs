@@ -69,7 +69,7 @@ fn failed(error: OpError) -> Outcome {
 }
 
 fn create(host: u16, span: (u64, u64), outcome: Outcome) -> Operation {
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     let mode = NewMode { permissions: 0o644, umask: 0 };
     let op = Op::Create { dir: DIR, name: name(), mode, how, exclusive: true };
     operation(host, op, span, outcome)
@@ -229,7 +229,7 @@ fn handles_do_not_survive_remount() {
         let mount = MountInstance { number: 2, ..operation.mount };
         Operation { mount, ..operation }
     };
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     let open = operation(1, Op::Open { ino: FILE, how }, (6, 7), known(Reply::Opened(Handle(5))));
     let made = [create(1, (2, 3), created()), lookup(2, (4, 5), found(0, 2))];
     assert!(is_linearizable(&[&made[..], &[next(open.clone())]].concat()));

@@ -174,7 +174,7 @@ impl Program {
     /// Opens a file. `None` if a lost file is a reason to refuse that.
     async fn open(&self, ino: Ino, access: OpenAccess) -> Checked<Option<Descriptor>> {
         let before = self.machine.evictions();
-        let how = OpenHow { access, truncate: false, clear_setid: false };
+        let how = OpenHow::new(access);
         let result = self.call(Op::Open { ino, how }, &[]).await.map(|done| done.reply);
         let evictions = [before, self.machine.evictions()];
         let is_strict = self.machine.policy == RejoinPolicy::Strict;

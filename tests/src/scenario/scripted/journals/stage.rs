@@ -229,7 +229,7 @@ impl Fixture {
         let Some(Ok(Reply::Entry(attr))) = found.map(|found| found.map(|done| done.reply)) else {
             return Ok(None);
         };
-        let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+        let how = OpenHow::new(OpenAccess::ReadWrite);
         match call(&mut self.world, host, Op::Open { ino: attr.ino, how })?.reply {
             Reply::Opened(handle) => Ok(Some(File { host, ino: attr.ino, handle })),
             reply => panic!("{reply:?} to an open"),

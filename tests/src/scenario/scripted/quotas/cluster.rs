@@ -49,7 +49,7 @@ impl DerefMut for Cluster {
 
 /// The operation that creates and opens a file.
 pub(super) fn create_op(dir: Ino, file: &str) -> Op {
-    let how = OpenHow { access: OpenAccess::ReadWrite, truncate: false, clear_setid: false };
+    let how = OpenHow::new(OpenAccess::ReadWrite);
     let mode = NewMode { permissions: 0o644, umask: 0 };
     Op::Create { dir, name: name(file), mode, how, exclusive: true }
 }

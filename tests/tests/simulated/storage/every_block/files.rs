@@ -84,7 +84,7 @@ fn read_file(fs: &mut impl Executor, ino: Ino) -> Result<File, OpError> {
     if attr.kind == FileKind::Symlink {
         data = execute(fs, &Op::Readlink { ino })?.data;
     } else if attr.kind == FileKind::Regular && attr.size > 0 {
-        let how = OpenHow { access: OpenAccess::Read, truncate: false, clear_setid: false };
+        let how = OpenHow::new(OpenAccess::Read);
         let Reply::Opened(handle) = execute(fs, &Op::Open { ino, how })?.reply else {
             return Err(OpError::Invalid);
         };
