@@ -303,6 +303,8 @@ mutants! {
     ReadaheadOutlivesLock,
     /// A readahead block is used although the client has zeroed it in the meantime.
     ReadaheadOutlivesZeroing,
+    /// A cached block is used although a failed flush may have lost its write.
+    CacheOutlivesFailedFlush,
     /// A block is written while a read of it is in flight.
     WriteIntoRead,
     /// A lock is released without waiting for the invalidation of cached ACLs.

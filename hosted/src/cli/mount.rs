@@ -56,6 +56,7 @@ Mount options:
                          size can end early or return zeros. Default: cache only snapshots,
                          immutable files and programs
   nopagecache            Do not cache even those
+  datacache=MIB          Memory for file data that was read or written recently. Default: 64
   quorum_slot_nr=NR      Also run the server of this quorum slot
   fence=PROGRAM          Fencing program of that server; see outrider server --fence
   courtesy_ms=MS         When that server evicts an unresponsive client without a conflict; see

@@ -72,6 +72,7 @@ fn documented_mount_options_parse() {
             option.replace("=NR", "=1").replace("SECONDS", "5").replace("ADDRESS:PORT", "9477");
         let list = typed
             .replace("FILTER", "debug")
+            .replace("=MIB", "=8")
             .replace("courtesy_ms=MS", "quorum_slot_nr=1,courtesy_ms=0")
             .replace("fence=PROGRAM", "quorum_slot_nr=1,fence=/bin/true");
         assert!(MountOptions::parse(&list, false).is_ok(), "{list}");

@@ -62,7 +62,7 @@ pub(super) enum BufferSpec {
 pub(super) enum ReplyFormat {
     /// The core's reply determines the format.
     Plain,
-    /// Data of an O_DIRECT read, which must come from the device.
+    /// A read or write with O_DIRECT, which bypasses the mount's cache.
     Direct,
     /// A directory listing.
     Entries,
@@ -387,6 +387,11 @@ fn open_how(flags: u32, open_flags: u32) -> OpenHow {
     }
 }
 
+/// The format of a read or write through a file with these flags.
+fn data_format(flags: u32) -> ReplyFormat {
+    if flags & open::DIRECT != 0 { ReplyFormat::Direct } else { ReplyFormat::Plain }
+}
+
 /// Decodes requests on file data.
 fn decode_data(
     header: &InHeader,
@@ -406,12 +411,7 @@ fn decode_data(
                 0 => Op::ReadPages { ino, handle, at, len, stores: false },
                 _ => Op::Read { ino, handle, at, len },
             };
-            let format = if args.flags & open::DIRECT != 0 {
-                ReplyFormat::Direct
-            } else {
-                ReplyFormat::Plain
-            };
-            return Ok(Message::Operation(op, BufferSpec::None, format));
+            return Ok(Message::Operation(op, BufferSpec::None, data_format(args.flags)));
         }
         opcode::WRITE => {
             let args: wire::WriteIn = parts.record()?;
@@ -434,7 +434,11 @@ fn decode_data(
                 // No FSYNC follows: the kernel sends one only after a cached write.
                 sync: args.flags & open::DATA_SYNC != 0,
             };
-            return Ok(Message::Operation(op, BufferSpec::Received(data_len), ReplyFormat::Plain));
+            return Ok(Message::Operation(
+                op,
+                BufferSpec::Received(data_len),
+                data_format(args.flags),
+            ));
         }
         opcode::FLUSH => {
             let args: wire::FlushIn = parts.record()?;

@@ -77,6 +77,8 @@ pub struct MountOptions {
     /// With `cache`, whether the page cache serves all read-only opens or none. By default it
     /// serves snapshots, immutable files and programs.
     pub page_cache: Option<bool>,
+    /// The size of the mount's own cache of file data, in MiB.
+    pub data_cache_mib: u16,
     /// Allow idmapped mounts, as containers use.
     pub idmap: bool,
     /// The address of the metrics exporter.
@@ -115,6 +117,7 @@ impl Default for MountOptions {
             watchdog: true,
             cache: true,
             page_cache: None,
+            data_cache_mib: 64,
             idmap: false,
             metrics: None,
             log_level: None,
@@ -286,6 +289,9 @@ impl MountOptions {
             ("nocache", None) => self.cache = false,
             ("pagecache", None) => self.page_cache = Some(true),
             ("nopagecache", None) => self.page_cache = Some(false),
+            ("datacache", value) => {
+                self.data_cache_mib = value.and_then(|mib| mib.parse().ok()).ok_or_else(wrong)?;
+            }
             ("idmap", None) => self.idmap = true,
             ("noidmap", None) => self.idmap = false,
             ("verbose", None) => self.log_level = Some(Level::Info),

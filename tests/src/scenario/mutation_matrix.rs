@@ -39,8 +39,9 @@
 //! * [`Mutant::PagesOutliveLock`], [`Mutant::PagesReadInInvalidation`],
 //!   [`Mutant::StoresUnderRead`], [`Mutant::PagesWaitInFile`], [`Mutant::NoSlotForPages`],
 //!   [`Mutant::GraceEndsBeforeReplyApplied`]: the model kernels there have no page cache.
-//! * [`Mutant::ReadaheadOutlivesLock`], [`Mutant::ReadaheadOutlivesZeroing`]: no seeds are
-//!   assigned, although all hosts there cache the blocks that they read.
+//! * [`Mutant::ReadaheadOutlivesLock`], [`Mutant::ReadaheadOutlivesZeroing`],
+//!   [`Mutant::CacheOutlivesFailedFlush`]: no seeds are assigned, although all hosts there cache
+//!   the blocks that they read and write.
 //! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
 //! * [`Mutant::ReleaseWhileKernelCached`], [`Mutant::TtlInRevoke`], [`Mutant::TtlPastLease`],
 //!   [`Mutant::ExitReportedBeforeTtl`], [`Mutant::MovedNameKept`]: no seeds are assigned, although
@@ -263,6 +264,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::ReadaheadOutlivesLock | Mutant::ReadaheadOutlivesZeroing => {
             (None, Detector::Script(scripted::READAHEAD_INVALIDATED))
         }
+        Mutant::CacheOutlivesFailedFlush => (None, Detector::Script(scripted::WRITE_LOST)),
         Mutant::WriteIntoRead => (None, Detector::Script(scripted::WRITE_DURING_READ)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Detector::Script(scripted::STORED_AND_READ))

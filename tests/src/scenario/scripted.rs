@@ -70,6 +70,7 @@ pub const ALL: &[Script] = &[
     KERNEL_CACHES,
     STORED_AND_READ,
     READAHEAD_INVALIDATED,
+    WRITE_LOST,
     WRITE_DURING_READ,
     CHANGE_DURING_COMMIT,
     READ_WHILE_WRITTEN,
@@ -462,6 +463,9 @@ pub const STORED_AND_READ: Script =
 /// A block in a host's readahead cache is written by another host, then partly zeroed locally.
 pub const READAHEAD_INVALIDATED: Script =
     Script { name: "a block changes that was read ahead", run: pages::readahead_invalidated };
+
+/// The device loses a write that its host has cached, and fails the next flush.
+pub const WRITE_LOST: Script = Script { name: "a cached write is lost", run: pages::write_lost };
 
 /// A file is written while a read of it is in flight.
 pub const WRITE_DURING_READ: Script =

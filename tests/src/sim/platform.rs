@@ -9,11 +9,12 @@
 //! * Half of the writes use write-behind: they are acknowledged before they reach the disk, and are
 //!   then written in order. Later I/O of this machine to their blocks waits for them, as do
 //!   flushes.
-//! * Every block that was read is cached. The cached copy replaces the disk's for as long as the
-//!   mount's epochs allow.
+//! * Every block that was read or written is cached. The cached copy replaces the disk's for as
+//!   long as the mount's epochs allow, also in a read-modify-write.
 
 use crate::model::{OpOutput, User};
 use crate::sim::rng::Rng;
+use block_cache::BlockCache;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{
     Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
@@ -25,7 +26,7 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::{ClientInfo, TrimRequest};
-use outrider_core::lock::client::epochs::{Epoch, Epochs};
+use outrider_core::lock::client::epochs::Epochs;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{
@@ -36,6 +37,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+mod block_cache;
 mod rejoin;
 pub mod reload;
 
@@ -134,8 +136,9 @@ pub struct Platform {
     is_lost: bool,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
-    /// Cached blocks: read, and not written by this machine since.
-    block_cache: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
+    block_cache: BlockCache,
+    /// Writes to part of a block are cached, but leave the disk as it was.
+    pub loses_writes: bool,
     ids: u64,
     /// New calls are held back, as during a reload.
     pub holds_calls: bool,
@@ -188,7 +191,8 @@ impl Platform {
             is_writing: false,
             is_lost: false,
             blocked: VecDeque::new(),
-            block_cache: BTreeMap::new(),
+            block_cache: BlockCache::default(),
+            loses_writes: false,
             ids: 0,
             holds_calls: false,
             rejoin: None,
@@ -389,11 +393,6 @@ impl Platform {
                 Answer::Transfer(transfer) => {
                     running.block_ios = pieces(&transfer);
                     running.transfer_result = Some(Ok(()));
-                    if transfer.direction == Direction::Write {
-                        let written =
-                            running.block_ios.iter().filter_map(|block_io| block_io.blkno);
-                        written.for_each(|blkno| drop(self.block_cache.remove(&blkno)));
-                    }
                     if transfer.direction == Direction::Write && id.is_multiple_of(2) {
                         for block_io in running.block_ios.drain(..) {
                             let end = running.moved + block_io.within.len();
@@ -476,13 +475,22 @@ impl Platform {
             self.write_behind.front().expect("a deferred write is in flight");
         match done.op {
             BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
-                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
+                let cache = &mut self.block_cache;
+                cache.modify(block_io, buffer, self.loses_writes, |block| {
+                    block.0[block_io.within.clone()].copy_from_slice(bytes);
+                });
                 let op = BlockOp::Write(blkno, buffer);
                 return self
                     .actions
                     .push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
             }
-            BlockOp::Read(_, buffer) | BlockOp::Write(_, buffer) => self.buffers.push(buffer),
+            BlockOp::Read(_, buffer) => self.buffers.push(buffer),
+            BlockOp::Write(_, buffer) => {
+                if !self.loses_writes {
+                    self.block_cache.on_written(block_io, done.result.is_ok().then_some(buffer));
+                }
+                self.buffers.push(buffer);
+            }
             BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
         }
         self.is_lost |= done.result.is_err();
@@ -543,23 +551,23 @@ impl Platform {
         match done.op {
             BlockOp::Read(blkno, buffer) => {
                 if block_io.direction == Direction::Write && done.result.is_ok() {
-                    fill(running, buffer);
+                    let change = |block: &mut Block| fill(running, block);
+                    self.block_cache.modify(&block_io, buffer, self.loses_writes, change);
                     running.io_in_flight = true;
                     let op = BlockOp::Write(blkno, buffer);
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
-                if let Some(Epochs { since, now }) = block_io.epochs.filter(|_| done.result.is_ok())
-                {
-                    match self.block_cache.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
-                        Some((_, bytes)) => buffer.0.copy_from_slice(bytes),
-                        None => drop(self.block_cache.insert(blkno, (now, buffer.0.to_vec()))),
-                    }
+                if done.result.is_ok() {
+                    self.block_cache.on_read(&block_io, buffer);
                 }
                 running.read.extend_from_slice(&buffer.0[block_io.within.clone()]);
                 self.buffers.push(buffer);
             }
             BlockOp::Write(_, buffer) => {
+                if !self.loses_writes {
+                    self.block_cache.on_written(&block_io, done.result.is_ok().then_some(buffer));
+                }
                 running.moved += block_io.within.len();
                 self.buffers.push(buffer);
             }

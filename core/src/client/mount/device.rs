@@ -12,6 +12,7 @@ use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
 use crate::format::wire::message::AT_ONCE_MAX;
+use crate::mutant::{Mutant, is_active};
 use crate::node::{Action, More};
 use crate::quorum::Watcher;
 use heapless::Vec;
@@ -93,6 +94,9 @@ impl<'m> Mount<'m> {
             self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
             self.counters.flushes_failed += 1;
+            if !is_active(Mutant::CacheOutlivesFailedFlush) {
+                self.locks.invalidate_copies();
+            }
             self.transactions.handle_failed_flush();
             self.journal.handle_failed_flush();
             self.space.compactor.handle_failed_flush();

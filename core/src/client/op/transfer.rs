@@ -14,7 +14,7 @@ pub struct Transfer {
     pub direction: Direction,
     /// Contiguous ranges, in file order.
     pub ranges: Vec<IoRange, IO_RANGES_MAX>,
-    /// The lock epochs for which a read may use blocks from the readahead cache, if any.
+    /// The lock epochs by which the platform may cache the blocks and use cached ones, if any.
     pub epochs: Option<Epochs>,
 }
 

@@ -1,9 +1,9 @@
-//! Epochs: validity of block copies that the platform has read, under any lock or none.
+//! Epochs: validity of block copies that the platform has read or written.
 //!
 //! # Invariants
 //!
-//! * A new epoch begins whenever read access is granted, and when the core itself changes file
-//!   data.
+//! * A new epoch begins whenever read access is granted, when the core itself changes file data,
+//!   and when a flush fails.
 //! * While a file's lock is held, no other client changes its data or its block map. So each of its
 //!   blocks is unchanged since the grant, except for this host's writes. A copy is therefore valid
 //!   even if the block's owner was unknown when it was read.

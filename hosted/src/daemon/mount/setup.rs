@@ -68,7 +68,10 @@ pub(super) fn build_node(
     let device =
         FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
     let device = device.map_err(failed)?.with_overlay(config.overlay.cloned());
-    let data = DataDevice::open(path, access).map_err(failed)?.with_write_behind(write_behind);
+    let cache_bytes = usize::from(config.options.data_cache_mib) << 20;
+    let data = DataDevice::open(path, access, cache_bytes)
+        .map_err(failed)?
+        .with_write_behind(write_behind);
     let data = data.with_overlay(config.overlay.cloned()).with_gate(device.gate());
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
     if config.options.snapshot {

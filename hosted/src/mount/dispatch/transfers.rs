@@ -17,7 +17,8 @@ const BUSY_REQUESTS: usize = 2;
 impl<H: CoreHandle> Dispatcher<H> {
     /// Starts a transfer. Returns the core's next answers if it finished or failed at once.
     #[must_use]
-    pub(super) fn begin_transfer(&self, id: RequestId, transfer: Transfer) -> Answers {
+    pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
+        transfer.epochs.take_if(|_| self.replies.get().is_some_and(|at| at.is_direct(id)));
         if let Some(pending) = locked(&self.pending).get(&id) {
             self.coherence.begin_transfer(id, &pending.tracked);
         }
@@ -58,9 +59,8 @@ impl<H: CoreHandle> Dispatcher<H> {
     }
 
     /// Starts the transfer of a read that has its buffer.
-    fn begin_read(&self, mut job: Job) -> Answers {
+    fn begin_read(&self, job: Job) -> Answers {
         let (id, replies) = (job.id, self.replies.get());
-        job.transfer.epochs.take_if(|_| replies.is_some_and(|at| at.is_direct(id)));
         let is_busy = replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS);
         match self.workers.read(job, is_busy, || replies.is_some_and(Replies::hand_off)) {
             Some((data, result)) => self.end_transfer(id, Some(data), result),

@@ -7,9 +7,10 @@
 //!
 //! * A stream's window is at most twice what it has read under its lock, rounded up to a chunk. So
 //!   little is wasted on random reads, or on a lock that is revoked often.
-//! * The streams share half of the cache, so none evicts what another is about to read.
+//! * The streams share half of the cache's smaller area,
+//!   so none evicts what another is about to read.
 
-use super::readahead::{CHUNK_BLOCKS, CHUNKS};
+use super::cache::{CHUNK_BLOCKS, CHUNKS};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use std::collections::VecDeque;

@@ -5,8 +5,9 @@
 //! * Only whole blocks are transferred, using memory that is aligned for direct I/O. Unaligned data
 //!   and partial blocks go through the worker's bounce buffer.
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
+//! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
 
-use super::readahead::{CHUNK_BLOCKS, ReadaheadCache};
+use super::cache::{Area, CHUNK_BLOCKS, DataCache};
 use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::overlay::Overlay;
@@ -26,6 +27,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const BLOCK: usize = BLOCK_BYTES;
+/// Beyond this offset of a file, only small transfers are cached.
+const CACHED_FILE_BYTES: u64 = 4 << 20;
+const SMALL_BYTES: u32 = 64 << 10;
 
 /// The device, opened for file data.
 #[derive(Debug)]
@@ -33,7 +37,7 @@ pub struct DataDevice {
     pub(in crate::mount) file: File,
     /// The largest size that was measured.
     blocks: AtomicU64,
-    cache: ReadaheadCache,
+    pub(in crate::mount) cache: DataCache,
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
     overlay: Option<Arc<Overlay>>,
@@ -56,12 +60,23 @@ pub(in crate::mount) const fn block_start(at: u64) -> u64 {
     at - at % BLOCK as u64
 }
 
+/// The area of the cache for what is read ahead of this range.
+pub(in crate::mount) fn area(range: &IoRange) -> Area {
+    if range.at < CACHED_FILE_BYTES { Area::Main } else { Area::Streaming }
+}
+
+/// Whether the blocks of this range are worth caching.
+fn is_kept(range: &IoRange) -> bool {
+    area(range) == Area::Main || range.len <= SMALL_BYTES
+}
+
 impl DataDevice {
-    /// Opens the device, in the same mode as its other users on this host.
-    pub fn open(path: &Path, access: Access) -> io::Result<DataDevice> {
+    /// Opens the device, in the same mode as its other users on this host. It caches up to
+    /// `cache_bytes` of file data, besides its readahead.
+    pub fn open(path: &Path, access: Access, cache_bytes: usize) -> io::Result<DataDevice> {
         let file = open_file(path, access)?;
         let blocks = count_blocks(&file)?.into();
-        let cache = ReadaheadCache::new()?;
+        let cache = DataCache::new(cache_bytes)?;
         Ok(DataDevice {
             file,
             blocks,
@@ -136,11 +151,23 @@ impl DataDevice {
     }
 
     /// Writes whole blocks from aligned memory.
-    fn write_blocks(&self, block: BlockNo, bytes: &[u8]) -> Result<(), IoError> {
+    fn write_blocks(
+        &self,
+        block: BlockNo,
+        bytes: &[u8],
+        epochs: Option<Epochs>,
+    ) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
         let written = self.gate.pass(|| self.file.write_all_at(bytes, at));
         self.cache.invalidate(block, bytes.len());
-        written.map_err(|error| transfer_error(&error))
+        written.map_err(|error| transfer_error(&error))?;
+        self.keep(block, bytes, epochs);
+        Ok(())
+    }
+
+    /// Caches whole blocks that a transfer has just read or written.
+    pub(in crate::mount) fn keep(&self, block: BlockNo, bytes: &[u8], epochs: Option<Epochs>) {
+        epochs.into_iter().for_each(|epochs| self.cache.keep(block, bytes, epochs.now));
     }
 
     /// Whether the extent is within the device.
@@ -158,19 +185,19 @@ impl DataDevice {
         (!self.is_overlaid(first.0..first.0 + (len / BLOCK) as u64)).then_some((at, len))
     }
 
-    /// Loads chunks into the readahead cache.
-    pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, epochs: Epochs) {
+    /// Loads chunks into the cache.
+    pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, into: (Epochs, Area)) {
         let chunks = chunks.start..chunks.end.min(self.blocks() / CHUNK_BLOCKS);
         if self.is_overlaid(chunks.start * CHUNK_BLOCKS..chunks.end * CHUNK_BLOCKS) {
             return;
         }
-        self.cache.fetch(chunks, epochs, |first, parts| {
+        self.cache.fetch(chunks, into, |first, parts| {
             let bytes = parts.iter().map(|part| part.len()).sum();
             preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)
         });
     }
 
-    /// Reads the blocks of these ranges, from the readahead cache where `epochs` allows it. `buf`
+    /// Reads the blocks of these ranges, from the cache where `epochs` allows it. `buf`
     /// starts at [`block_start`] of `base`, a file offset at or before the first range.
     pub(in crate::mount) fn read(
         &self,
@@ -179,21 +206,23 @@ impl DataDevice {
         base: u64,
         buf: &mut [u8],
     ) -> Result<(), IoError> {
-        self.fill(ranges, base, buf, |block, bytes| {
+        self.fill(ranges, base, buf, |range, block, bytes| {
             let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
-            self.read_blocks(block.plus((done / BLOCK) as u64), &mut bytes[done..])
+            let (block, rest) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
+            self.read_blocks(block, rest)?;
+            self.keep(block, rest, epochs.filter(|_| is_kept(range)));
+            Ok(())
         })
     }
 
-    /// Serves a read from the readahead cache without blocking. Returns whether all of it was
-    /// cached.
+    /// Serves a read from the cache without blocking. Returns whether all of it was cached.
     pub(in crate::mount) fn read_cached(
         &self,
         transfer: &Transfer,
         base: u64,
         buf: &mut [u8],
     ) -> bool {
-        let copied = self.fill(&transfer.ranges, base, buf, |block, bytes| {
+        let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes| {
             let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
@@ -205,7 +234,7 @@ impl DataDevice {
         ranges: &[IoRange],
         base: u64,
         buf: &mut [u8],
-        read: impl Fn(BlockNo, &mut [u8]) -> Result<(), IoError>,
+        read: impl Fn(&IoRange, BlockNo, &mut [u8]) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
         for range in ranges {
             let from = block_start(range.at).checked_sub(block_start(base));
@@ -214,7 +243,7 @@ impl DataDevice {
             let bytes = buf.get_mut(from..to).ok_or(IoError::OutOfRange)?;
             match range.place {
                 Place::Blocks(block) => {
-                    self.offset(block, to - from).and_then(|_| read(block, bytes))?;
+                    self.offset(block, to - from).and_then(|_| read(range, block, bytes))?;
                 }
                 Place::Hole | Place::Unwritten(_) => bytes.fill(0),
             }
@@ -226,6 +255,7 @@ impl DataDevice {
     pub(in crate::mount) fn write(
         &self,
         ranges: &[IoRange],
+        epochs: Option<Epochs>,
         base: u64,
         data: &[u8],
         bounce: &mut Bounce,
@@ -234,7 +264,7 @@ impl DataDevice {
             let from = range.at.checked_sub(base).ok_or(IoError::OutOfRange)? as usize;
             let to = from + range.len as usize;
             let data = data.get(from..to).ok_or(IoError::OutOfRange)?;
-            self.write_range(range, data, bounce)?;
+            self.write_range(range, epochs.filter(|_| is_kept(range)), data, bounce)?;
         }
         Ok(())
     }
@@ -242,6 +272,7 @@ impl DataDevice {
     fn write_range(
         &self,
         range: &IoRange,
+        epochs: Option<Epochs>,
         mut data: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
@@ -253,23 +284,23 @@ impl DataDevice {
         let start = (range.at % BLOCK as u64) as usize;
         if start > 0 || data.len() < BLOCK {
             let (head, rest) = data.split_at(data.len().min(BLOCK - start));
-            self.write_part(block, fresh, start, head, bounce)?;
+            self.write_part((block, fresh), epochs, start, head, bounce)?;
             (data, block) = (rest, block.plus(1));
         }
         let (whole, tail) = data.split_at(data.len() - data.len() % BLOCK);
-        self.write_whole(block, whole, bounce)?;
+        self.write_whole(block, epochs, whole, bounce)?;
         if tail.is_empty() {
             return Ok(());
         }
         let block = block.plus((whole.len() / BLOCK) as u64);
-        self.write_part(block, fresh, 0, tail, bounce)
+        self.write_part((block, fresh), epochs, 0, tail, bounce)
     }
 
     /// Writes part of a block. The rest is zeroed if the block is `fresh`, and otherwise preserved.
     fn write_part(
         &self,
-        block: BlockNo,
-        fresh: bool,
+        (block, fresh): (BlockNo, bool),
+        epochs: Option<Epochs>,
         start: usize,
         part: &[u8],
         bounce: &mut Bounce,
@@ -277,24 +308,30 @@ impl DataDevice {
         let whole = &mut bounce.0[..BLOCK];
         if fresh {
             whole.fill(0);
-        } else {
+        } else if epochs.is_none_or(|at| self.cache.copy(block, whole, at.since, false) == 0) {
             self.read_blocks(block, whole)?;
         }
         whole[start..start + part.len()].copy_from_slice(part);
-        self.write_blocks(block, whole)
+        self.write_blocks(block, whole, epochs)
     }
 
     /// Writes whole blocks.
-    fn write_whole(&self, block: BlockNo, data: &[u8], bounce: &mut Bounce) -> Result<(), IoError> {
+    fn write_whole(
+        &self,
+        block: BlockNo,
+        epochs: Option<Epochs>,
+        data: &[u8],
+        bounce: &mut Bounce,
+    ) -> Result<(), IoError> {
         if data.is_empty() {
             return Ok(());
         }
         if data.as_ptr().addr().is_multiple_of(BLOCK) {
-            return self.write_blocks(block, data);
+            return self.write_blocks(block, data, epochs);
         }
         let aligned = &mut bounce.0[..data.len()];
         aligned.copy_from_slice(data);
-        self.write_blocks(block, aligned)
+        self.write_blocks(block, aligned, epochs)
     }
 }
 
@@ -313,7 +350,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         std::fs::write(&path, vec![0xee; BLOCKS as usize * BLOCK]).unwrap();
-        (DataDevice::open(&path, Access::ReadWrite).unwrap(), dir)
+        (DataDevice::open(&path, Access::ReadWrite, 0).unwrap(), dir)
     }
 
     /// Maps the blocks of a file to every second block of the device.
@@ -362,7 +399,8 @@ mod tests {
                 let bytes: Vec<u8> = (0..len).map(|byte| (byte as u8) ^ round as u8).collect();
                 let mut data = Buffer::new(len as usize);
                 data.copy_from_slice(&bytes);
-                device.write(&io_ranges(&kinds, at, len), at, &data, &mut bounce).unwrap();
+                let ranges = io_ranges(&kinds, at, len);
+                device.write(&ranges, None, at, &data, &mut bounce).unwrap();
                 file[at as usize..(at + len) as usize].copy_from_slice(&bytes);
                 let (first, last) = (at as usize / BLOCK, (at + len - 1) as usize / BLOCK);
                 kinds[first..=last].fill(2);
@@ -387,7 +425,7 @@ mod tests {
         let at = 7;
         let data = Buffer::copy(&vec![b'x'; 10 * BLOCK]);
         let range = IoRange { at, len: data.len() as u32, place: Place::Unwritten(BlockNo(20)) };
-        device.write(&[range], at, &data, &mut Bounce::new()).unwrap();
+        device.write(&[range], None, at, &data, &mut Bounce::new()).unwrap();
         let mut buf = Buffer::new(13 * BLOCK);
         let range = IoRange { place: Place::Blocks(BlockNo(20)), ..range };
         let hole = IoRange { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
@@ -407,13 +445,13 @@ mod tests {
         for block in far {
             let range = range(BLOCK + 1, Place::Blocks(block));
             assert_eq!(device.read(&[range], None, 0, &mut buf), Err(IoError::OutOfRange));
-            let written = device.write(&[range], 0, &buf, &mut Bounce::new());
+            let written = device.write(&[range], None, 0, &buf, &mut Bounce::new());
             assert_eq!(written, Err(IoError::OutOfRange));
         }
         let large = range(3 * BLOCK, Place::Hole);
         assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));
-        let written = device.write(&[large], 0, &buf, &mut Bounce::new());
+        let written = device.write(&[large], None, 0, &buf, &mut Bounce::new());
         assert_eq!(written, Err(IoError::OutOfRange));
         assert_eq!(device.file.metadata().unwrap().len(), BLOCKS * BLOCK as u64);
     }

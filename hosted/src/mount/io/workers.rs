@@ -12,18 +12,19 @@
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
 //!   the lease is renewed, and fail if it is lost permanently. Until then they can be withdrawn.
 
+use super::cache::Area;
 use super::streams::Streams;
-use super::transfer::{Bounce, DataDevice};
+use super::transfer::{Bounce, DataDevice, area};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
 use crate::platform::write_behind::{WriteBehind, WriteSeq, extents, overlap};
 use crate::sync::{locked, unpoisoned};
 use coalescing::{CoalesceTimer, SmallWrite};
-use outrider_core::client::op::{IO_BYTES_MAX, RequestId, Transfer};
+use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
-use outrider_hal::{Clock, Instant, IoError};
+use outrider_hal::{BLOCK_BYTES, Clock, Instant, IoError};
 use ring::Ring;
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -73,7 +74,7 @@ enum Work {
     /// A write-behind write of a few blocks in one extent, which can be coalesced.
     Small(SmallWrite),
     /// Chunks to read ahead.
-    Readahead(Range<u64>, Epochs),
+    Readahead(Range<u64>, (Epochs, Area)),
 }
 
 impl Queued {
@@ -220,7 +221,12 @@ impl IoPool {
     /// Queues readahead for this read, unless the queue is already long.
     fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
+        let Some(into) = transfer.ranges.first().map(|first| (epochs, area(first))) else { return };
         for extent in extents(&transfer.ranges).into_iter().filter(|at| self.device.contains(at)) {
+            let bytes = extent.len() as usize * BLOCK_BYTES;
+            if self.device.cache.has_used(extent.start(), bytes, epochs.since) {
+                continue;
+            }
             let mut jobs = self.jobs();
             if jobs.waiting.len() >= SCAN_MAX {
                 return;
@@ -229,7 +235,7 @@ impl IoPool {
             drop(jobs);
             for first in chunks.clone().step_by(READAHEAD_CHUNKS_MAX as usize) {
                 let work =
-                    Work::Readahead(first..chunks.end.min(first + READAHEAD_CHUNKS_MAX), epochs);
+                    Work::Readahead(first..chunks.end.min(first + READAHEAD_CHUNKS_MAX), into);
                 self.enqueue(Queued { work, seq: WriteSeq::FIRST, extents: Vec::new() });
             }
         }
@@ -304,7 +310,7 @@ impl IoPool {
             return Err(data);
         }
         let patch = match &io_ranges[..] {
-            [range] if len <= COPIED_BYTES_MAX => SmallWrite::new(range, bytes),
+            [range] if len <= COPIED_BYTES_MAX => SmallWrite::new(range, transfer.epochs, bytes),
             _ => None,
         };
         if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
@@ -413,7 +419,16 @@ impl IoPool {
                 Data::Read(buf) if !is_complete => {
                     self.device.read(&transfer.ranges, None, base, buf)
                 }
-                Data::Read(_) | Data::Write(_) => Ok(()),
+                Data::Read(buf) => {
+                    if let [range @ IoRange { place: Place::Blocks(first), .. }] =
+                        transfer.ranges[..]
+                    {
+                        let bytes = &buf[..range.blocks() as usize * BLOCK_BYTES];
+                        self.device.keep(first, bytes, transfer.epochs);
+                    }
+                    Ok(())
+                }
+                Data::Write(_) => Ok(()),
             };
             on_done(id, data, result);
         });
@@ -437,27 +452,31 @@ impl IoPool {
                             Data::Read(buf) => {
                                 self.device.read(&transfer.ranges, transfer.epochs, base, buf)
                             }
-                            Data::Write(bytes) => {
-                                self.device.write(&transfer.ranges, base, bytes, &mut bounce)
-                            }
+                            Data::Write(bytes) => self.device.write(
+                                &transfer.ranges,
+                                transfer.epochs,
+                                base,
+                                bytes,
+                                &mut bounce,
+                            ),
                         };
                         on_done(id, data, result);
                         continue;
                     }
-                    Work::Readahead(chunks, epochs) => {
+                    Work::Readahead(chunks, into) => {
                         if is_allowed {
-                            self.device.read_ahead(chunks, epochs);
+                            self.device.read_ahead(chunks, into);
                         }
                         continue;
                     }
                     _ if is_merged => Ok(()),
                     _ if !is_allowed => Err(IoError::Device),
-                    Work::WriteBehind(Transfer { ranges, .. }, bytes) => {
-                        self.device.write(&ranges, ranges[0].at, &bytes, &mut bounce)
+                    Work::WriteBehind(Transfer { ranges, epochs, .. }, bytes) => {
+                        self.device.write(&ranges, epochs, ranges[0].at, &bytes, &mut bounce)
                     }
                     Work::Small(patch) => {
                         let (range, bytes) = patch.written();
-                        self.device.write(&[range], range.at, bytes, &mut bounce)
+                        self.device.write(&[range], patch.epochs, range.at, bytes, &mut bounce)
                     }
                 };
                 // This thread next finds any job that was waiting for the write.
@@ -476,7 +495,15 @@ impl IoPool {
     /// Writes consecutive whole blocks in one call. Returns `false` if it failed or was short.
     fn write_merged(&self, taken: &[Queued]) -> bool {
         let parts = taken.iter().filter_map(Queued::whole).map(IoSlice::new);
-        self.device.write_parts(taken[0].extents[0].start(), &parts.collect::<Vec<_>>())
+        if !self.device.write_parts(taken[0].extents[0].start(), &parts.collect::<Vec<_>>()) {
+            return false;
+        }
+        for Queued { work, extents, .. } in taken {
+            if let Work::Small(patch) = work {
+                self.device.keep(extents[0].start(), patch.written().1, patch.epochs);
+            }
+        }
+        true
     }
 }
 
@@ -520,7 +547,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         std::fs::write(&path, vec![0; BLOCKS * BLOCK_BYTES]).unwrap();
-        let device = DataDevice::open(&path, Access::ReadWrite).unwrap();
+        let device = DataDevice::open(&path, Access::ReadWrite, 1 << 20).unwrap();
         let pool = IoPool::new(device.with_write_behind(Arc::default()));
         let range = IoRange { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
         let ranges = [range].into_iter().collect();
@@ -541,7 +568,7 @@ mod tests {
             let path = dir.path().join("volume");
             std::fs::write(&path, vec![0xee; 8 * BLOCKS * BLOCK_BYTES]).unwrap();
             let write_behind = Arc::<WriteBehind>::default();
-            let device = DataDevice::open(&path, Access::ReadWrite).unwrap();
+            let device = DataDevice::open(&path, Access::ReadWrite, 1 << 20).unwrap();
             let pool = IoPool::new(device.with_write_behind(Arc::clone(&write_behind)));
             let (mut file, mut fresh) = (vec![0; BLOCKS * BLOCK_BYTES], [true; BLOCKS]);
             std::thread::scope(|scope| {

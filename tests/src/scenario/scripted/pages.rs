@@ -107,6 +107,21 @@ pub(super) fn readahead_invalidated() -> Result<(), Violation> {
     Ok(())
 }
 
+/// After a failed flush, the writer reads what the device has, as other hosts do.
+pub(super) fn write_lost() -> Result<(), Violation> {
+    let (mut world, file @ File { ino, handle, .. }, _) = mapping(28, false)?;
+    let world = &mut world;
+    let read = Op::Read { ino, handle, at: 0, len: 3 };
+    world.with(MAPPER, |at: &mut Platform, _| at.loses_writes = true);
+    super::calls::write(world, file, 0, b"new")?;
+    let cached = call(world, MAPPER, read.clone())?.data;
+    require(world, cached == b"new", "a write was not cached")?;
+    world.with(MAPPER, |at: &mut Platform, _| at.flushes_to_fail = 1);
+    run(world, 5 * SECOND)?;
+    let data = call(world, MAPPER, read)?.data;
+    require(world, data == b"old", "a lost write is read from the cache")
+}
+
 /// A write completes before an earlier read only if they touch different blocks.
 pub(super) fn write_during_read() -> Result<(), Violation> {
     let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;

@@ -334,7 +334,7 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     };
     for at in 0..mounts {
         let core = OneCore { at, shared: Arc::clone(&rig.shared) };
-        let device = DataDevice::open(&volume, Access::ReadWrite).unwrap();
+        let device = DataDevice::open(&volume, Access::ReadWrite, 1 << 20).unwrap();
         rig.front_ends.push(Dispatcher::new(core, device).unwrap());
     }
     let (front_ends, shared, ended) =

@@ -8,6 +8,7 @@
 
 use crate::fuse::Buffer;
 use outrider_core::client::op::{IoRange, Place};
+use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -24,11 +25,13 @@ pub(super) struct SmallWrite {
     blocks: Buffer,
     /// The bytes to write. The others keep their contents on the device.
     dirty: Range<usize>,
+    /// Those of the first write that it holds.
+    pub(super) epochs: Option<Epochs>,
 }
 
 impl SmallWrite {
     /// Copies a write. `None` for a hole.
-    pub(super) fn new(range: &IoRange, data: &[u8]) -> Option<SmallWrite> {
+    pub(super) fn new(range: &IoRange, epochs: Option<Epochs>, data: &[u8]) -> Option<SmallWrite> {
         let start = (range.at % BLOCK_BYTES as u64) as usize;
         let len = range.blocks() as usize * BLOCK_BYTES;
         let blocks = if data.len() == len {
@@ -43,7 +46,7 @@ impl SmallWrite {
             Place::Blocks(first) => (first, start..start + data.len()),
             Place::Hole => return None,
         };
-        Some(SmallWrite { first, blocks, dirty })
+        Some(SmallWrite { first, blocks, dirty, epochs })
     }
 
     /// Merges a later write that lies within these blocks and leaves no gap. Returns whether it
