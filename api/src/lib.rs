@@ -1,1 +1,46 @@
-//! The calls of a mounted Outrider volume.
+//! The calls of a mounted Outrider volume that POSIX lacks: change feeds, access by inode number,
+//! and offline data.
+//!
+//! Begin with [`Volume::open`]. Every call blocks until the mount answers, and a [`Volume`] may be
+//! shared between threads. `examples/agent.rs` is a small archive agent.
+//!
+//! | to | call | needs |
+//! |---|---|---|
+//! | follow changes | [`Volume::changes`], [`Volume::paths`], [`Volume::links`] | `CAP_DAC_READ_SEARCH` |
+//! | open by number | [`Volume::open_inode`] | `CAP_DAC_READ_SEARCH` |
+//! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`] | `CAP_SYS_ADMIN` |
+//! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
+//! | bring it back | [`Volume::waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
+//! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
+//!
+//! # Invariants
+//!
+//! * A call that takes an inode number, except [`Volume::open_inode`], takes none of the kernel's
+//!   locks on that inode. A program that waits for offline data may hold those, so a thread that
+//!   stages must use only such calls on the target.
+//! * No reply of a mount causes a panic.
+
+pub mod call;
+mod error;
+mod feed;
+mod inode;
+mod offline;
+mod sys;
+mod volume;
+mod waiters;
+pub mod xattr;
+
+pub use error::{Error, Result};
+pub use feed::{Changes, Link};
+pub use inode::{BLOCK_BYTES, Extent, ExtentKind, Stat, Versions, versions};
+pub use outrider_core::client::fs::ROOT;
+pub use outrider_core::client::op::XattrMode;
+pub use outrider_core::client::op::archive::{ByteRange, Restored, VERSION_MAX};
+pub use outrider_core::client::op::query::{Feed, Position};
+pub use outrider_core::format::item::{FileKind, Protection, Time};
+pub use outrider_core::format::wire::message::WaitKind;
+pub use outrider_core::format::{ClientId, Ino, Seq};
+pub use rustix::fs::OFlags;
+pub use rustix::io::Errno;
+pub use volume::{Identity, Space, Volume};
+pub use waiters::Waiter;

@@ -7,7 +7,6 @@ pub(crate) mod leader_status;
 pub(crate) mod local_mounts;
 pub(crate) mod lock_holders;
 pub(crate) mod metrics;
-pub(crate) mod paths;
 pub(crate) mod pin;
 pub(crate) mod quotas;
 pub(crate) mod reachability;

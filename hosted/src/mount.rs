@@ -78,7 +78,6 @@ pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
 pub use client::{Client, NewCore};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
-pub use control::queries::{STAT_XATTR, TRUSTED, feed_name, path_xattr, walk_xattr};
 pub use control::quotas;
 pub use control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,

@@ -114,6 +114,7 @@ const HAL_TRAITS: &[&str] = &["BlockDevice", "Network", "Stream", "Clock"];
 
 /// Files and folders that may use `unsafe`.
 const UNSAFE_IN: &[&str] = &[
+    "api/src/sys.rs",
     "core/src/arena.rs",
     "core/src/crc32c.rs",
     "core/src/crc32c/",

@@ -5,13 +5,13 @@ pub(crate) mod tree;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use outrider_api::xattr::TRUSTED;
 use outrider_core::client::op::quota::{
     LIMITS_PER_CHANGE, NewLimitsRecord, ProgressRecord, ProjectRecord,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
-use outrider_hosted::mount::TRUSTED;
 use outrider_hosted::mount::quotas::{
     AccountState, COUNT_XATTR, LIMITS_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr,
 };

@@ -2,13 +2,11 @@
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_core::client::op::query::QUERY_BYTES_MAX;
-use outrider_hosted::mount::TRUSTED;
-use outrider_hosted::sys::mountinfo::{
-    UNCHECKED_XATTR_PREFIX, containing_mount, mounts, status_xattr_name,
-};
-use rustix::io::Errno;
+use outrider_api::{Error, Volume, xattr};
+use outrider_hosted::sys::mountinfo::{containing_mount, mounts, status_xattr_name};
 use std::path::{Path, PathBuf};
+
+pub(crate) use outrider_api::xattr::try_value;
 
 /// The mount point of the Outrider mount that contains `path`.
 pub(crate) fn mount_of(path: &Path) -> Result<PathBuf, Failure> {
@@ -20,39 +18,26 @@ pub(crate) fn mount_of(path: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Reads an attribute of `path`, without following a symlink.
-pub(crate) fn value(path: &Path, name: &str) -> Result<Vec<u8>, Failure> {
-    try_value(path, name).map_err(|error| match error {
-        Errno::OPNOTSUPP | Errno::NODATA if !rustix::process::geteuid().is_root() => refused(path),
-        Errno::OPNOTSUPP | Errno::NODATA => foreign(path),
-        Errno::PERM => refused(path),
-        error => system_error(path, "query", &error.into()),
-    })
+/// The Outrider mount that contains `path`.
+pub(crate) fn volume_of(path: &Path) -> Result<Volume, Failure> {
+    Volume::open(mount_of(path)?).map_err(query_failure(path))
 }
 
-/// Like [`value`], but returns the raw error.
-pub(crate) fn try_value(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
-    match read(path, name) {
-        // A mount in another pid namespace cannot see this process's capabilities. The kernel can.
-        Err(Errno::PERM) => {
-            let bare = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
-            let result = read(path, &format!("{TRUSTED}{bare}"));
-            result.map_err(|error| if error == Errno::NODATA { Errno::PERM } else { error })
-        }
-        result => result,
+/// Turns the error of a query about `path` into the command's.
+pub(crate) fn query_failure(path: &Path) -> impl Fn(Error) -> Failure {
+    move |error| match error {
+        Error::NotOutrider => foreign(path),
+        Error::NotPermitted => refused(path),
+        Error::Malformed => malformed_reply(path),
+        Error::Again => Failure::new(format!("cannot query {}: {error}", path.display())),
+        error => system_error(path, "query", &error.errno().into()),
     }
-}
-
-fn read(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
-    let mut bytes = vec![0; QUERY_BYTES_MAX];
-    let len = rustix::fs::lgetxattr(path, name, &mut bytes[..])?;
-    bytes.truncate(len);
-    Ok(bytes)
 }
 
 /// Reads a text status attribute of the mount at `at`.
 pub(crate) fn text(at: &Path, name: &str) -> Result<String, Failure> {
-    String::from_utf8(value(at, &status_xattr_name(at, name))?).map_err(|_| malformed_reply(at))
+    let bytes = xattr::value(at, &status_xattr_name(at, name)).map_err(query_failure(at))?;
+    String::from_utf8(bytes).map_err(|_| malformed_reply(at))
 }
 
 /// The error for a reply that cannot be parsed.

@@ -8,16 +8,13 @@
 
 use super::output;
 use super::walk_inodes::parse_last;
-use crate::admin::paths::paths;
-use crate::admin::virtual_xattr::{malformed_reply, mount_of, value};
+use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::failure::Failure;
 use clap::Args;
-use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::query::{Feed, Page, Position};
-use outrider_hosted::mount::walk_xattr;
+use outrider_api::{Feed, Position, ROOT, Volume};
 use rustix::event::Timespec;
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Poll interval at the end of the feed.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
@@ -42,16 +39,16 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let at = mount_of(&options.path)?;
+    let volume = volume_of(&options.path)?;
     let feed = if options.data { Feed::Data } else { Feed::Meta };
     let mut after = options.after.unwrap_or(Position::FIRST);
     while let Some(first) = after.next() {
-        let bytes = value(&at, &walk_xattr(feed, first, Position::LAST))?;
-        let page = Page::parse(&bytes).ok_or_else(|| malformed_reply(&at))?;
-        for place in page.entries() {
-            output::put(format!("{}\n", line(&at, place)?).as_bytes())?;
+        let page = volume.changes(feed, first, Position::LAST);
+        let page = page.map_err(query_failure(volume.path()))?;
+        for place in &page.entries {
+            output::put(format!("{}\n", line(&volume, *place)?).as_bytes())?;
         }
-        after = after.max(page.through.min(Position { seq: page.stable, ..Position::LAST }));
+        after = after.max(page.resume_after());
         let is_end = page.end || after < first;
         let pause = if is_end { PAUSE } else { NO_PAUSE };
         if is_end && !options.follow || !output::is_read_after(&pause) {
@@ -61,8 +58,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-fn line(at: &Path, Position { seq, ino }: Position) -> Result<Value, Failure> {
-    let paths = if ino == ROOT { vec![b".".to_vec()] } else { paths(at, ino)? };
+fn line(volume: &Volume, Position { seq, ino }: Position) -> Result<Value, Failure> {
+    let paths = if ino == ROOT { Ok(vec![".".into()]) } else { volume.paths(ino) };
+    let paths = paths.map_err(query_failure(volume.path()))?;
+    let paths: Vec<_> = paths.iter().map(|path| path.as_os_str().as_encoded_bytes()).collect();
     let shown: Vec<_> = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
     let mut line = json!({ "at": format!("{}.0.{}", seq.0, ino.0), "ino": ino.0, "paths": shown });
     if paths.iter().any(|path| str::from_utf8(path).is_err()) {

@@ -1,8 +1,7 @@
 //! `outrider ino-path`: the paths of an inode.
 
 use super::output;
-use crate::admin::paths::paths;
-use crate::admin::virtual_xattr::mount_of;
+use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_core::format::Ino;
@@ -24,19 +23,20 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let (at, ino) = (mount_of(&options.path)?, options.ino);
-    let paths = paths(&at, Ino(ino))?;
+    let (volume, ino) = (volume_of(&options.path)?, options.ino);
+    let paths = volume.paths(Ino(ino)).map_err(query_failure(volume.path()))?;
     if paths.is_empty() {
-        let at = at.display();
+        let at = volume.path().display();
         return Err(Failure::new(format!(
             "inode {ino} has no path in {at}; it may have been deleted"
         )));
     }
     if options.json {
-        let shown: Vec<_> = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+        let shown: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         return output::show(&json!({ "ino": ino, "paths": shown }), true);
     }
-    for mut path in paths {
+    for path in paths {
+        let mut path = path.into_os_string().into_encoded_bytes();
         // Escape only for a terminal: a program needs the exact bytes.
         if std::io::stdout().is_terminal() {
             path = plain(String::from_utf8_lossy(&path)).into_bytes();

@@ -1,18 +1,17 @@
 //! `outrider stat` and `outrider statfs`: Outrider-specific fields of an inode and of a volume.
 
 use super::output;
-use crate::admin::virtual_xattr::{malformed_reply, mount_of, text, value};
+use crate::admin::virtual_xattr::{malformed_reply, mount_of, query_failure, text};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
-use outrider_core::client::op::query::StatRecord;
+use outrider_api::{Versions, versions};
 use outrider_core::format::BLOCK_BYTES;
-use outrider_hosted::mount::{STAT_XATTR, STATFS_XATTR};
+use outrider_hosted::mount::STATFS_XATTR;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use zerocopy::FromBytes;
 
 /// Show a file's sequence numbers, data version and block counts.
 #[derive(Debug, Args)]
@@ -83,10 +82,9 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
 
 /// The values of a file, in the order of [`FIELDS`].
 fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
-    let bytes = value(path, STAT_XATTR)?;
-    let record = StatRecord::read_from_bytes(&bytes).map_err(|_| malformed_reply(path))?;
-    let StatRecord { meta_seq, data_seq, data_version, online_blocks, offline_blocks } = record;
-    Ok([meta_seq, data_seq, data_version, online_blocks, offline_blocks].map(|number| number.get()))
+    let Versions { meta_seq, data_seq, data_version, online_blocks, offline_blocks } =
+        versions(path).map_err(query_failure(path))?;
+    Ok([meta_seq.0, data_seq.0, data_version, online_blocks, offline_blocks])
 }
 
 pub(crate) fn statfs(options: &StatfsOptions) -> Result<(), Failure> {

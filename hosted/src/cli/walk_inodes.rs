@@ -5,12 +5,11 @@
 //! * The index is read one page at a time, so a long walk does not block other requests.
 
 use super::output;
-use crate::admin::virtual_xattr::{malformed_reply, mount_of, value};
+use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::failure::Failure;
 use clap::{Args, ValueEnum};
-use outrider_core::client::op::query::{Feed, Page, Position};
-use outrider_core::format::{Ino, Seq};
-use outrider_hosted::mount::{feed_name, walk_xattr};
+use outrider_api::xattr::feed_name;
+use outrider_api::{Feed, Ino, Position, Seq};
 use serde_json::json;
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -86,20 +85,21 @@ fn parse_position(text: &str, default_ino: u64) -> Result<Position, String> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let (at, feed) = (mount_of(&options.path)?, options.index.into());
+    let (volume, feed) = (volume_of(&options.path)?, options.index.into());
     let mut inodes = Vec::new();
     let mut first = options.first;
     let stable = loop {
-        let bytes = value(&at, &walk_xattr(feed, first, options.last))?;
-        let page = Page::parse(&bytes).ok_or_else(|| malformed_reply(&at))?;
+        let page = volume.changes(feed, first, options.last);
+        let page = page.map_err(query_failure(volume.path()))?;
         if options.json {
             inodes.extend(
-                page.entries()
+                page.entries
+                    .iter()
                     .map(|place| json!({ "major": place.seq.0, "minor": 0, "ino": place.ino.0 })),
             );
         } else {
             let mut text = String::new();
-            for Position { seq, ino } in page.entries() {
+            for Position { seq, ino } in &page.entries {
                 let _ = writeln!(text, "{} 0 {}", seq.0, ino.0);
             }
             output::put(text.as_bytes())?;

@@ -13,9 +13,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
-/// The prefix of the xattr names that Linux lets any user read, without a permission check that
-/// would send a request to the file system.
-pub const UNCHECKED_XATTR_PREFIX: &str = "system.";
+pub use outrider_api::xattr::UNCHECKED_XATTR_PREFIX;
 
 /// The maximum number of symbolic links in one path; see path_resolution(7).
 const LINKS_MAX: u32 = 40;

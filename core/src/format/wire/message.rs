@@ -38,6 +38,7 @@ mod settings;
 mod space;
 mod status;
 mod trim;
+mod waiter;
 
 pub use bad_block::{BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict};
 pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
@@ -75,6 +76,9 @@ pub use status::{
     StatfsRecord, Status, StatusRecord, WaitList,
 };
 pub use trim::{TRIM_EXTENTS_MAX, TrimLoan, TrimLoanRecord, TrimRequest, TrimRequestRecord};
+pub use waiter::{
+    Refusal, RefusalRecord, WAITERS_MAX, WaitKind, WaiterKey, WaiterList, WaiterRecord,
+};
 
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;

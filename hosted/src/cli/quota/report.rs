@@ -1,8 +1,8 @@
 //! `outrider quota list` and `outrider quota du`.
 
 use super::names::{Selection, amount, bytes, name};
-use crate::admin::paths::paths;
 use crate::admin::quotas::Quotas;
+use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::cli::output;
 use crate::failure::Failure;
 use crate::size;
@@ -112,11 +112,13 @@ pub(super) fn has_limits(state: &AccountState) -> bool {
 fn top_path(quotas: &Quotas, top: Ino) -> Result<Option<String>, Failure> {
     let path = match top {
         Ino(0) => None,
-        ROOT => Some(Vec::new()),
-        _ if geteuid().is_root() => paths(&quotas.at, top)?.pop(),
+        ROOT => Some(std::path::PathBuf::new()),
+        _ if geteuid().is_root() => {
+            volume_of(&quotas.at)?.paths(top).map_err(query_failure(&quotas.at))?.pop()
+        }
         _ => None,
     };
-    Ok(path.map(|path| format!("/{}", String::from_utf8_lossy(&path))))
+    Ok(path.map(|path| format!("/{}", path.display())))
 }
 
 /// Adds the usage and limits of an account to a JSON object.

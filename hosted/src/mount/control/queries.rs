@@ -1,13 +1,5 @@
 //! Inode queries as extended attributes. The name encodes the query, and the core supplies the
-//! value.
-//!
-//! | name | query |
-//! |---|---|
-//! | `outrider.walk.FEED.SEQ.INO.SEQ.INO` | the changes between two positions of `meta_seq` or `data_seq` |
-//! | `outrider.path.INO.DIR.POS` | a path of an inode, starting at this link |
-//! | `outrider.stat` | the extended status of the inode that it is read from |
-//!
-//! The first two can be read from any inode of the mount, with the same result.
+//! value. [`outrider_api::xattr`] lists the names.
 //!
 //! # Invariants
 //!
@@ -17,21 +9,12 @@
 
 use super::status::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use crate::fuse::verdict;
-use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
+use outrider_api::xattr::{PATH, STAT_XATTR, TRUSTED, UNCHECKED_XATTR_PREFIX, WALK, feed_name};
 use outrider_core::client::op::query::{Feed, Link, Position, Query};
 use outrider_core::client::op::{
     Capability, Op, OpError, Question, Request, Verdict, XattrNameBuf,
 };
 use outrider_core::format::{Ino, Seq};
-
-const WALK: &str = "outrider.walk.";
-const PATH: &str = "outrider.path.";
-/// The attribute with an inode's extended status.
-pub const STAT_XATTR: &str = "outrider.stat";
-
-/// The prefix under which Linux itself demands `CAP_SYS_ADMIN`. It serves callers whose
-/// capabilities the mount cannot see.
-pub const TRUSTED: &str = "trusted.";
 
 /// Authorizes a request for an attribute that reveals other inodes. An allowed request continues as
 /// root's, without the prefix [`TRUSTED`]. Other requests are unchanged.
@@ -52,28 +35,6 @@ pub(in crate::mount) fn authorize<B>(request: &mut Request<B>) -> Result<(), OpE
     }
     request.caller.uid = 0;
     Ok(())
-}
-
-/// The name of a feed.
-#[must_use]
-pub fn feed_name(feed: Feed) -> &'static str {
-    match feed {
-        Feed::Meta => "meta_seq",
-        Feed::Data => "data_seq",
-    }
-}
-
-/// The attribute for a range of a feed.
-#[must_use]
-pub fn walk_xattr(feed: Feed, first: Position, last: Position) -> String {
-    let feed = feed_name(feed);
-    format!("{WALK}{feed}.{}.{}.{}.{}", first.seq.0, first.ino.0, last.seq.0, last.ino.0)
-}
-
-/// The attribute for a path of an inode.
-#[must_use]
-pub fn path_xattr(ino: Ino, from: Link) -> String {
-    format!("{PATH}{}.{}.{}", ino.0, from.dir.0, from.pos)
 }
 
 /// The query that an operation encodes, if any.
@@ -103,6 +64,7 @@ pub(super) fn parse_numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUN
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrider_api::xattr::{path_xattr, walk_xattr};
     use outrider_core::client::op::Caller;
     use outrider_core::format::item::Time;
 

@@ -17,9 +17,10 @@
 //!   `CAP_DAC_READ_SEARCH`, or else the prefix [`TRUSTED`].
 //! * Any caller may read the account of its user, of one of its groups, or of one project.
 
-use super::queries::{TRUSTED, parse_numbers};
+use super::queries::parse_numbers;
 use crate::fuse::verdict;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
+use outrider_api::xattr::TRUSTED;
 use outrider_core::client::op::quota::{AccountRecord, QuotaOp};
 use outrider_core::client::op::{Caller, Capability, Op, OpError, Question, Request, Verdict};
 use outrider_core::format::Ino;

@@ -18,8 +18,7 @@ pub const COUNTERS_XATTR: &str = "outrider.counters";
 /// Request latencies, as lines of an operation, the sum in nanoseconds, and the count of each
 /// [bucket](crate::mount::bucket_bound). Root only.
 pub const LATENCIES_XATTR: &str = "outrider.latencies";
-/// The id of the mount's process, which exits when the client has left the volume.
-pub const PID_XATTR: &str = "outrider.pid";
+pub use outrider_api::xattr::PID_XATTR;
 
 /// 1 for a snapshot mount, which has no server; otherwise 0.
 pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";

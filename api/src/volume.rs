@@ -1,0 +1,204 @@
+//! A mounted volume, and the transport of calls to its mount.
+
+use crate::call::{Call, PAGE_BYTES, ReplyRecord, Token};
+use crate::error::{Error, Result};
+use crate::sys;
+use crate::xattr::{
+    self, IDENTITY_XATTR, IdentityRecord, PID_XATTR, TOKEN_XATTR, UNCHECKED_XATTR_PREFIX,
+};
+use outrider_core::crc32c::crc32c;
+use outrider_core::format::Ino;
+use outrider_core::format::features::INCOMPAT_ARCHIVE;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxAttributes, StatxFlags, statx};
+use rustix::io::Errno;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use zerocopy::FromBytes;
+
+/// The most attempts to read something that changes meanwhile.
+pub(crate) const TRIES: u32 = 10;
+
+/// A mount of an Outrider volume.
+///
+/// The first call by inode number opens the mount point, which keeps the mount busy until the
+/// `Volume` is dropped. Feeds, paths, identity and space do not.
+#[derive(Debug)]
+pub struct Volume {
+    root: PathBuf,
+    /// The device number of its files.
+    device: (u32, u32),
+    fd: OnceLock<OwnedFd>,
+}
+
+/// The identity of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The UUID, as blkid(8) shows it.
+    pub uuid: [u8; 16],
+    /// The file system ID, as `outrider statfs` shows it.
+    pub fsid: u64,
+    /// A hash of the cluster key, which does not reveal the key. A copy of the device that has got
+    /// a key of its own has another.
+    pub key_hash: [u8; 32],
+    /// The volume has the feature `archive`.
+    pub has_archive: bool,
+}
+
+/// The space of a volume, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Space {
+    /// Its size.
+    pub bytes: u64,
+    /// The part that files can still take.
+    pub bytes_free: u64,
+}
+
+/// What the kernel knows of a file without asking its file system.
+fn cached_stat(dir: BorrowedFd<'_>, path: &Path) -> Result<Statx> {
+    Ok(statx(dir, path, AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH, StatxFlags::INO)?)
+}
+
+impl Volume {
+    /// The mount that contains `path`.
+    pub fn open(path: impl AsRef<Path>) -> Result<Volume> {
+        let path = path.as_ref().canonicalize()?;
+        for root in path.ancestors() {
+            let stat = cached_stat(CWD, root)?;
+            if !stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+                continue;
+            }
+            let names = [format!("{UNCHECKED_XATTR_PREFIX}{PID_XATTR}"), PID_XATTR.to_owned()];
+            let pid = xattr::try_value(root, &names[0]);
+            return match pid.or_else(|_| xattr::try_value(root, &names[1])) {
+                Ok(_) => {
+                    let device = (stat.stx_dev_major, stat.stx_dev_minor);
+                    Ok(Volume { root: root.to_owned(), device, fd: OnceLock::new() })
+                }
+                Err(Errno::OPNOTSUPP | Errno::NODATA) => Err(Error::NotOutrider),
+                Err(errno) => Err(errno.into()),
+            };
+        }
+        Err(Error::NotOutrider)
+    }
+
+    /// The mount point.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.root
+    }
+
+    /// The volume's identity. Only root may read it.
+    pub fn identity(&self) -> Result<Identity> {
+        let bytes = xattr::value(&self.root, IDENTITY_XATTR).map_err(|error| match error {
+            Error::NotOutrider => Error::OldMount,
+            error => error,
+        })?;
+        let (record, _) = IdentityRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
+        let IdentityRecord { uuid, fsid, features, key_hash } = record;
+        let has_archive = features.get() & INCOMPAT_ARCHIVE != 0;
+        Ok(Identity { uuid, fsid: fsid.get(), key_hash, has_archive })
+    }
+
+    /// The volume's size and free space, as statfs(2) reports them for the mount point.
+    pub fn space(&self) -> Result<Space> {
+        let found = rustix::fs::statvfs(&self.root)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        Ok(Space { bytes: bytes(found.f_blocks), bytes_free: bytes(found.f_bavail) })
+    }
+
+    /// The inode number of a file, which must be in this mount. Follows symlinks. Unlike stat(2),
+    /// this does not fetch the file's attributes.
+    pub fn ino_at(&self, path: impl AsRef<Path>) -> Result<Ino> {
+        self.own_ino(&cached_stat(CWD, path.as_ref())?)
+    }
+
+    /// The same for an open file.
+    pub fn ino_of(&self, file: impl AsFd) -> Result<Ino> {
+        self.own_ino(&cached_stat(file.as_fd(), Path::new(""))?)
+    }
+
+    fn own_ino(&self, stat: &Statx) -> Result<Ino> {
+        let is_own = (stat.stx_dev_major, stat.stx_dev_minor) == self.device;
+        is_own.then_some(Ino(stat.stx_ino)).ok_or(Error::NotOutrider)
+    }
+
+    /// A descriptor of the mount point.
+    pub(crate) fn fd(&self) -> Result<BorrowedFd<'_>> {
+        if let Some(fd) = self.fd.get() {
+            return Ok(fd.as_fd());
+        }
+        let fd = rustix::fs::open(&self.root, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        self.ino_of(&fd)?;
+        Ok(self.fd.get_or_init(|| fd).as_fd())
+    }
+
+    /// Makes a call on the mount point, and returns its result.
+    pub(crate) fn call(&self, call: &Call<'_>) -> Result<Vec<u8>> {
+        self.exchange(self.fd()?, call)
+    }
+
+    /// Makes a call on an open file of the mount.
+    pub(crate) fn call_on(&self, file: impl AsFd, call: &Call<'_>) -> Result<Vec<u8>> {
+        self.ino_of(&file)?;
+        self.exchange(file.as_fd(), call)
+    }
+
+    /// Makes a call once for each part of its result.
+    fn exchange(&self, fd: BorrowedFd<'_>, call: &Call<'_>) -> Result<Vec<u8>> {
+        for _ in 0..TRIES {
+            let (whole, mut bytes) = self.part(fd, call, 0)?;
+            while bytes.len() < whole.len.get() as usize {
+                match self.part(fd, call, bytes.len() as u32)? {
+                    (again, part) if again == whole => bytes.extend(part),
+                    _ => break,
+                }
+            }
+            if bytes.len() == whole.len.get() as usize && crc32c(&bytes) == whole.crc.get() {
+                return Ok(bytes);
+            }
+        }
+        Err(Error::Again)
+    }
+
+    fn part(
+        &self,
+        fd: BorrowedFd<'_>,
+        call: &Call<'_>,
+        skip: u32,
+    ) -> Result<(ReplyRecord, Vec<u8>)> {
+        let attempt = |token| {
+            let mut argument = call.emit(skip, token)?;
+            sys::call(fd, &mut argument).map(|()| argument)
+        };
+        let argument = match attempt(Token::default()) {
+            // The mount cannot see this process's capabilities. The kernel can.
+            Err(Errno::NOKEY) => attempt(self.token()?),
+            result => result,
+        };
+        let argument = argument.map_err(|errno| match errno {
+            Errno::NOKEY => Error::NotPermitted,
+            Errno::NOSYS => Error::OldMount,
+            errno => errno.into(),
+        })?;
+        let (whole, rest) =
+            ReplyRecord::read_from_prefix(&argument).map_err(|_| Error::Malformed)?;
+        let len = (whole.len.get().saturating_sub(skip) as usize).min(PAGE_BYTES);
+        Ok((whole, rest[..len].to_vec()))
+    }
+
+    fn token(&self) -> Result<Token> {
+        let mut token = Token::default();
+        match rustix::fs::fgetxattr(self.fd()?, TOKEN_XATTR, &mut token[..]) {
+            Ok(_) => Ok(token),
+            Err(Errno::NODATA) => Err(Error::NotPermitted),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
+
+/// Parses a result that is one number.
+pub(crate) fn number(bytes: &[u8]) -> Result<u64> {
+    bytes.try_into().map(u64::from_le_bytes).map_err(|_| Error::Malformed)
+}
