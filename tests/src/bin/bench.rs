@@ -12,6 +12,7 @@ use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{ExpectedHeader, Magic, Volume, open, seal};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
 use outrider_tests::scenario::scale::{RecoveryTimes, Scale};
+use outrider_tests::scenario::scripted::costs::{Cost, Latency, Work, measure};
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 /// A benchmark's name and function.
 type Bench = (&'static str, fn());
 
-const ALL: &[Bench] = &[("block-open", block_open), (SCALE, scale)];
+const ALL: &[Bench] = &[("block-open", block_open), ("costs", costs), (SCALE, scale)];
 /// Takes minutes, so it must be named.
 const SCALE: &str = "scale";
 
@@ -97,6 +98,26 @@ fn block_open() {
     let names = ["open and verify", "our CRC-32C alone", "the crate crc32c", "copying the block"];
     for (name, time) in names.iter().zip(times) {
         println!("  {name:<20} {:6.2} GB/s", bytes / time.as_secs_f64() / 1e9);
+    }
+}
+
+/// Device requests, messages and serial waits per operation, in a simulated cluster.
+fn costs() {
+    const COUNT: u32 = 100;
+    println!("  {:<22} reads writes flushes messages device waits network trips other ms", "");
+    for (work, name) in Work::ALL {
+        let latencies = [Latency::NONE, Latency::DEVICE, Latency::NETWORK];
+        match latencies.map(|latency| measure(work, latency, COUNT)) {
+            [Ok(base), Ok(device), Ok(network)] => {
+                let Cost { reads, writes, flushes, messages, .. } = device;
+                let [waits, trips] = [device, network].map(|cost| (cost.ms - base.ms).max(0.0));
+                print!("  {name:<22} {reads:5.1} {writes:6.1} {flushes:7.1} {messages:8.1}");
+                println!(" {waits:12.1} {trips:13.1} {:8.1}", base.ms);
+            }
+            [Err(what), _, _] | [_, Err(what), _] | [_, _, Err(what)] => {
+                println!("  {name:<22} failed: {what}");
+            }
+        }
     }
 }
 

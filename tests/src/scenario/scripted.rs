@@ -11,6 +11,7 @@
 pub mod bad_blocks;
 mod calls;
 mod copies;
+pub mod costs;
 pub mod courtesy;
 mod feeds;
 pub mod freezes;

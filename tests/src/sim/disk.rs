@@ -24,6 +24,7 @@
 //! (data is copied in at submission, and out at completion by the host).
 
 mod abandoned;
+pub mod meter;
 pub mod recording;
 
 use self::recording::{Recording, Step};
@@ -193,6 +194,7 @@ pub struct Disk {
     requests_ever: u64,
     stats: DiskStats,
     recording: Option<Recording>,
+    meter: Option<meter::Meter>,
     reservations: Rc<RefCell<Reservations>>,
 }
 
@@ -223,6 +225,7 @@ impl Disk {
             requests_ever: 0,
             stats: DiskStats::default(),
             recording: None,
+            meter: None,
             reservations: Rc::default(),
         }
     }
@@ -716,6 +719,10 @@ impl Disk {
         command: &Command,
         injector: &mut FaultInjector,
     ) -> (Time, Duration) {
+        if let Some(meter) = &mut self.meter {
+            meter.count(now, host, command);
+            return (now.plus(meter.latency), Duration::ZERO);
+        }
         let (min, max) = match command {
             Command::Read(_) => (50 * MICRO, 500 * MICRO),
             Command::Write(..) => (50 * MICRO, MILLI),

@@ -27,9 +27,11 @@ use crate::sim::faults::{Fault, FaultInjector};
 use crate::sim::rng::Rng;
 use crate::sim::time::{EventQueue, MICRO, MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::{Digest, HostId, Trace};
+use outrider_core::format::wire::RECORD_MAGIC;
 use outrider_hal::{Endpoint, StreamId};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv6Addr;
+use std::time::Duration;
 
 /// A network event for a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -61,6 +63,8 @@ pub struct NetStats {
     pub connections: u64,
     /// Bytes given to receivers.
     pub bytes_received: u64,
+    /// Wire records sent since the latency was [fixed](Net::fix_latency).
+    pub records: u64,
 }
 
 #[derive(Debug)]
@@ -158,6 +162,7 @@ pub struct Net {
     notices: VecDeque<(HostId, Notice)>,
     ids_ever: u64,
     window_max: usize,
+    fixed_latency: Option<Duration>,
     stats: NetStats,
 }
 
@@ -179,8 +184,14 @@ impl Net {
             notices: VecDeque::new(),
             ids_ever: 0,
             window_max,
+            fixed_latency: None,
             stats: NetStats::default(),
         }
+    }
+
+    /// From now on every segment takes `latency`, and new connections have no window limit.
+    pub fn fix_latency(&mut self, latency: Duration) {
+        self.fixed_latency = Some(latency);
     }
 
     /// The address of a host.
@@ -303,6 +314,10 @@ impl Net {
         if injector.inject(Fault::NetGarble) {
             let bit = self.rng.below(8 * len as u64) as usize;
             segment[bit / 8] ^= 1 << (bit % 8);
+        }
+        if self.fixed_latency.is_some() {
+            let headers = segment.windows(4).filter(|at| *at == RECORD_MAGIC.to_le_bytes());
+            self.stats.records += headers.count() as u64;
         }
         pipe.unacked += len;
         pipe.last_at = pipe.last_at.max(arrive);
@@ -465,8 +480,8 @@ impl Net {
         self.ids_ever
     }
 
-    fn latency(&mut self) -> std::time::Duration {
-        self.rng.span(20 * MICRO, 2 * MILLI)
+    fn latency(&mut self) -> Duration {
+        self.fixed_latency.unwrap_or_else(|| self.rng.span(20 * MICRO, 2 * MILLI))
     }
 
     fn latency_with_faults(&mut self, now: Time, injector: &mut FaultInjector) -> Time {
@@ -520,6 +535,7 @@ impl Net {
             End { host: target, stream: streams[1], state: EndState::Open },
         ];
         let window = self.rng.within(64..=self.window_max as u64) as usize;
+        let window = if self.fixed_latency.is_some() { usize::MAX } else { window };
         self.conns.insert(conn, Conn { ends, pipes: Default::default(), window });
         self.streams.insert(streams[1], (conn, 1));
         self.notices.push_back((target, Notice::Accepted(streams[1])));

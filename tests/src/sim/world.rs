@@ -209,6 +209,11 @@ impl World {
         &self.net
     }
 
+    /// The network, for fixing its latency.
+    pub fn net_mut(&mut self) -> &mut Net {
+        &mut self.net
+    }
+
     /// The fault counts.
     #[must_use]
     pub fn coverage(&self) -> &Coverage {
