@@ -68,6 +68,7 @@
 
 mod bad_blocks;
 mod commit;
+mod copies;
 mod idle;
 mod limits;
 mod pins;
@@ -88,6 +89,7 @@ use crate::format::run::RunBlock;
 use crate::list::{Link, Linked, List};
 use bad_blocks::BadBlocks;
 use commit::Commit;
+use copies::Pair;
 use idle::Idle;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
 use recovery::{Failure, Recovery, Redundancy};
@@ -118,6 +120,8 @@ enum State {
     Dirty,
     /// Sealed; a write is queued or in flight.
     Writing,
+    /// Unhashed; a write of a copy of a `Writing` node is queued or in flight.
+    WritingCopy,
     /// An I/O is queued or in flight, and the contents will be discarded.
     Doomed,
     /// Unhashed; becomes free when its last pin is dropped.
@@ -134,6 +138,7 @@ struct Frame<'m> {
     /// Why the read of the block itself failed, if the block is being recovered or was recovered.
     failure: Option<Failure>,
     state: State,
+    pair: Pair,
     pins: u32,
     /// Id of the last plan that accounted for changing this block.
     plan: u64,
@@ -223,6 +228,7 @@ impl<'m> Cache<'m> {
             redundancy: Redundancy::None,
             failure: None,
             state: State::Free,
+            pair: Pair::None,
             pins: 0,
             plan: 0,
             parent: None,
@@ -327,7 +333,7 @@ impl<'m> Cache<'m> {
                 (State::Dirty | State::Writing, Some(what)) => {
                     return Err(Error::Corrupt { blkno, what }.into());
                 }
-                (State::Free | State::Doomed | State::Orphan, _) => {
+                (State::Free | State::WritingCopy | State::Doomed | State::Orphan, _) => {
                     unreachable!("an unhashed frame was found in the hash table")
                 }
             }
@@ -347,10 +353,28 @@ impl<'m> Cache<'m> {
     /// Prefetches a block of a sorted run, unless it is cached or frames are scarce. This is only a
     /// hint; correctness does not depend on it.
     pub fn hint_run(&mut self, at: &RunBlock, magic: Magic) {
-        let spare = self.waiters.frames.is_empty() && self.idle.len() > self.limits.pins;
-        if spare && self.find(at.blkno).is_none() {
+        if self.make_way(BlockRef::new(at.blkno, at.run.0)) {
             self.start_read(BlockRef::new(at.blkno, at.run.0), magic, at.index);
         }
+    }
+
+    /// Whether this block is not cached and a spare frame can take it. Evicts an unused block of
+    /// another version from its address, which has been reused since.
+    fn make_way(&mut self, at: BlockRef) -> bool {
+        if let Some(id) = self.find(at.blkno()) {
+            let frame = &self.frames[id.0 as usize];
+            if frame.at == at || frame.state != State::Clean || frame.pins > 0 {
+                return false;
+            }
+            self.displace(id);
+        }
+        self.has_spare_frame()
+    }
+
+    /// Whether a block of a sorted run is cached, or being read.
+    #[must_use]
+    pub fn has_run(&self, at: &RunBlock) -> bool {
+        self.find(at.blkno).is_some_and(|id| self.frames[id.0 as usize].at.seq() == at.run.0)
     }
 
     /// Takes an idle frame and queues a read into it. There must be an idle frame.
@@ -381,7 +405,9 @@ impl<'m> Cache<'m> {
         let op = match frame.state {
             State::Reading | State::Doomed => BlockOp::Read(source, buffer),
             // A block is written to the address that it was sealed for, which may be its mirror's.
-            State::Writing => BlockOp::Write(BlockNo(header(buffer).blkno.get()), buffer),
+            State::Writing | State::WritingCopy => {
+                BlockOp::Write(BlockNo(header(buffer).blkno.get()), buffer)
+            }
             State::Free | State::Clean | State::Dirty | State::Orphan => {
                 unreachable!("a queued frame needs no I/O")
             }
@@ -399,13 +425,9 @@ impl<'m> Cache<'m> {
         assert!(frame.buffer.is_none(), "completion of an I/O that was not in flight");
         frame.buffer = Some(buffer);
         self.in_flight -= 1;
-        let blkno = frame.at.blkno();
         match frame.state {
             State::Reading => self.on_read(id, completion.result),
-            State::Writing => {
-                frame.failure = None;
-                self.on_written(id, completion.result.map_err(|error| Error::Io { blkno, error }));
-            }
+            State::Writing | State::WritingCopy => self.on_write_completed(id, completion.result),
             State::Doomed => {
                 self.leave_recovery(id);
                 self.vacate(id);
@@ -471,7 +493,7 @@ impl<'m> Cache<'m> {
         for index in 0..self.frames.len() as u32 {
             let frame = &mut self.frames[index as usize];
             assert!(frame.pins == 0, "a request was not released");
-            (frame.chain, frame.link) = (None, Link::FREE);
+            (frame.chain, frame.link, frame.pair) = (None, Link::FREE, Pair::None);
             frame.state = if frame.buffer.is_some() { State::Free } else { State::Doomed };
             if frame.state == State::Free {
                 self.idle.add(self.frames, index);
@@ -508,7 +530,7 @@ impl<'m> Cache<'m> {
                 self.idle.add(self.frames, id.0);
             }
             State::Reading | State::Dirty | State::Writing | State::Doomed => {}
-            State::Free => unreachable!("a free frame has no pins"),
+            State::Free | State::WritingCopy => unreachable!("the frame has no pins"),
         }
     }
 
@@ -579,7 +601,12 @@ impl<'m> Cache<'m> {
         match self.frames[id.0 as usize].state {
             State::Clean => self.hash_remove(id),
             State::Free => {}
-            State::Reading | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
+            State::Reading
+            | State::Dirty
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => {
                 unreachable!("an idle frame is free or clean")
             }
         }
@@ -620,7 +647,12 @@ impl<'m> Cache<'m> {
                 }
                 self.vacate(id);
             }
-            State::Free | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
+            State::Free
+            | State::Dirty
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => {
                 unreachable!("only a clean or reading frame can be displaced")
             }
         }

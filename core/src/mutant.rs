@@ -54,6 +54,24 @@ mutants! {
     SmallVoterLeads,
     /// A node's mirror is allocated but not written.
     MirrorNotWritten,
+    /// The failure of a node's write from a copy is ignored.
+    CopyErrorIgnored,
+    /// The commit of a lock handover takes the first blocks of its reserve, adjacent or not.
+    NodesScattered,
+    /// A compaction causes its own commits although a lock handover is expected.
+    CompactionCommitsAlone,
+    /// The filter and the items of a small new run are read one after the other.
+    SmallRunReadInParts,
+    /// A revoked lock lingers although its hosts take turns.
+    LingerInTurns,
+    /// A busy lock lingers no longer than any other, however slow a handover is.
+    BusyLockNotKept,
+    /// The grace period lasts as long as operations keep coming.
+    GraceExtended,
+    /// A reader requests read access although a write has followed each time.
+    WriteNotExpected,
+    /// Readers request write access although the writes have ended.
+    WriteExpectedForEver,
     /// A node's mirror is not freed with the node.
     MirrorNotFreed,
     /// A root is written only to the first ring.

@@ -17,8 +17,9 @@
 //! * Everything that a reservation grants is available, so apply takes frames and blocks without
 //!   further checks. A reservation is used in the same attempt that made it, so no other request
 //!   intervenes.
-//! * Plans and margins count nodes. With redundancy a node has two blocks, and its frame is written
-//!   to one after the other. It is clean only when both writes have succeeded.
+//! * Plans and margins count nodes. With redundancy a node has two blocks. They are written together
+//!   if a frame is spare for a copy, and otherwise one after the other. The node is clean only when
+//!   both writes have succeeded.
 //! * Ordinary plans never use `margin`, which is reserved for closing the commit.
 //!
 //! The caller writes the root and makes the commit durable.
@@ -33,6 +34,8 @@ use crate::node::More;
 use outrider_hal::Block;
 
 const MISMATCH: Corruption = Corruption::Mismatch;
+/// Nodes get no copy while this many are being written, so that a large commit evicts little.
+const COPIES_MAX: u32 = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -159,6 +162,9 @@ impl<'m> Cache<'m> {
             seal(block, &self.volume, frame.magic, frame.at.blkno(), frame.at.seq());
             frame.state = State::Writing;
             self.commit.writes += 1;
+            if self.has_mirrors() && self.commit.writes <= COPIES_MAX && self.has_spare_frame() {
+                self.queue_copy(FrameId(index));
+            }
             self.transfers.push_back(self.frames, index);
         }
         if self.commit.dirty.is_empty() { More::No } else { More::Yes }
@@ -180,14 +186,17 @@ impl<'m> Cache<'m> {
         self.wake_waiters(id, None);
     }
 
+    fn has_mirrors(&self) -> bool {
+        self.space.node_blocks() > 1 && !is_active(Mutant::MirrorNotWritten)
+    }
+
     /// Queues the write of a node's mirror, if the frame has just been written to the node's first
     /// block. Returns whether it did.
     fn queue_mirror(&mut self, id: FrameId) -> bool {
+        let has_mirrors = self.has_mirrors();
         let frame = &mut self.frames[id.0 as usize];
         let block = frame.buffer.as_deref_mut().expect("the transfer has ended");
-        let is_due = self.space.node_blocks() > 1
-            && header(block).blkno.get() == frame.at.blkno().0
-            && !is_active(Mutant::MirrorNotWritten);
+        let is_due = has_mirrors && header(block).blkno.get() == frame.at.blkno().0;
         if is_due {
             seal(block, &self.volume, frame.magic, frame.at.blkno().plus(1), frame.at.seq());
             self.transfers.push_back(self.frames, id.0);
@@ -322,7 +331,12 @@ impl<'m> Cache<'m> {
         match frame.state {
             State::Dirty => return frame.at,
             State::Clean => assert!(frame.plan == update.id && frame.pins > 0, "not planned"),
-            State::Free | State::Reading | State::Writing | State::Doomed | State::Orphan => {
+            State::Free
+            | State::Reading
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => {
                 unreachable!("a planned block is resident")
             }
         }
@@ -374,7 +388,12 @@ impl<'m> Cache<'m> {
                 assert!(frame.pins > 0, "not planned");
                 self.space.free(at.blkno(), at.seq());
             }
-            State::Free | State::Reading | State::Writing | State::Doomed | State::Orphan => {
+            State::Free
+            | State::Reading
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => {
                 unreachable!("a planned block is resident")
             }
         }

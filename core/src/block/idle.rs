@@ -70,7 +70,12 @@ impl Idle {
                 &mut self.items
             }
             State::Clean | State::Free => &mut self.others,
-            State::Reading | State::Dirty | State::Writing | State::Doomed | State::Orphan => {
+            State::Reading
+            | State::Dirty
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => {
                 unreachable!("an idle frame is free or clean")
             }
         }

@@ -26,6 +26,12 @@ use crate::format::extents::{CarvedExtents, NotChanged};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::BlockNo;
 
+/// The nodes for which [`Space::prefer_adjacent`] looks for room: those of a transaction and a
+/// compaction.
+const ADJACENT_NODES: u64 = 16;
+/// With more fresh extents than this, the short ones are not passed over, so that they get used.
+const ADJACENT_EXTENTS_MAX: usize = 24;
+
 /// The list of fresh extents is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpaceFull;
@@ -97,6 +103,18 @@ impl<'m> Space<'m> {
         self.fresh_end += 1;
         self.fresh_blocks += extent.len();
         Ok(())
+    }
+
+    /// Allocates next from the first extent that has room for a small commit, so that its nodes
+    /// are written in one request.
+    pub fn prefer_adjacent(&mut self) {
+        let fresh = &mut self.fresh[self.fresh_at..self.fresh_end];
+        let is_long = |extent: &Extent| extent.len() >= ADJACENT_NODES * self.node_blocks;
+        if fresh.len() <= ADJACENT_EXTENTS_MAX
+            && let Some(at) = fresh.iter().position(is_long)
+        {
+            fresh[..=at].rotate_right(1);
+        }
     }
 
     /// Returns the number of nodes that can still be allocated.

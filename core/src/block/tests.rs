@@ -34,7 +34,10 @@ impl Cache<'_> {
             assert_eq!(here, findable, "{:?}", frame.state);
             found += usize::from(here);
             let in_flight = frame.buffer.is_none();
-            let transfers = matches!(frame.state, State::Reading | State::Writing | State::Doomed);
+            let transfers = matches!(
+                frame.state,
+                State::Reading | State::Writing | State::WritingCopy | State::Doomed
+            );
             assert!(transfers || !in_flight);
             assert!(transfers || frame.waiters.is_empty());
             assert!(frame.state != State::Free || frame.pins == 0);
@@ -47,7 +50,12 @@ impl Cache<'_> {
         let idle = |frame: &super::Frame<'_>| match frame.state {
             State::Free => true,
             State::Clean => frame.pins == 0,
-            State::Reading | State::Dirty | State::Writing | State::Doomed | State::Orphan => false,
+            State::Reading
+            | State::Dirty
+            | State::Writing
+            | State::WritingCopy
+            | State::Doomed
+            | State::Orphan => false,
         };
         let idle = self.frames.iter().filter(|frame| idle(frame)).count();
         assert_eq!(idle, self.idle.len() as usize);

@@ -22,7 +22,7 @@
 //! * Each compaction has one result, reported only to the leader that requested it. A new leader is
 //!   notified once that no earlier compaction is in flight, and requests none before that.
 //! * A compaction waits only for the device and for its own memory, never for a lock, a transaction
-//!   or the item cache: it reads immutable runs directly from the device.
+//!   or the item cache: it reads immutable runs from the device, or copies their cached blocks.
 //!
 //! # Impact on other work
 //!
@@ -385,6 +385,11 @@ impl<'m> Compactor<'m> {
             }
         }
         More::Yes
+    }
+
+    /// Completes the queued reads of blocks that are in `cache`. Returns whether there was one.
+    pub(super) fn read_from(&mut self, cache: &Cache<'_>) -> bool {
+        self.cache.read_from(cache)
     }
 
     /// The next request to submit.

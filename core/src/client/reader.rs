@@ -80,7 +80,7 @@ use crate::node::More;
 use crate::store::trees::MANIFEST;
 use ahead::Prefetch;
 use job::{Job, Root, State, Target};
-use outrider_hal::{BlockRequest, Completion};
+use outrider_hal::{Block, BlockRequest, Completion};
 use search::Search;
 use zerocopy::transmute;
 
@@ -623,6 +623,16 @@ impl<'m> Reader<'m> {
     /// Handles a completed read.
     pub fn handle_completion(&mut self, completion: Completion<'m>) {
         self.cache.handle_completion(completion);
+    }
+
+    /// Caches a block of a run that this client has written.
+    pub fn adopt(&mut self, block: &Block) {
+        self.cache.adopt(block);
+    }
+
+    /// The cached blocks.
+    pub(super) fn cache(&self) -> &Cache<'m> {
+        &self.cache
     }
 
     /// The next block whose read has failed. A stale root may explain the failure.

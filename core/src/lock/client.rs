@@ -51,12 +51,14 @@ use crate::list::{Link, List, NONE};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use epochs::Epoch;
+use history::{Histories, History};
 use kernel_cache::{CacheBackoff, CachedState};
 use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod epochs;
 mod handover;
+mod history;
 pub mod kernel_cache;
 mod limits;
 mod messages;
@@ -201,6 +203,7 @@ struct Lock {
     used_at: Instant,
     cached: CachedState,
     pages: Pages,
+    history: History,
     retry_at: Option<Instant>,
     retries: u8,
 }
@@ -220,6 +223,7 @@ impl Lock {
         used_at: Instant(0),
         cached: CachedState::NONE,
         pages: Pages::NONE,
+        history: History::NONE,
         retry_at: None,
         retries: 0,
     };
@@ -272,6 +276,7 @@ impl Lock {
 
     /// The end of the grace period if nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
+        let until = if is_active(Mutant::GraceExtended) { Instant(u64::MAX) } else { until };
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
         let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsBeforeReplyApplied));
         revoke
@@ -280,8 +285,8 @@ impl Lock {
 
     /// The mode to request for the waiters. It covers at least the first.
     fn needs(&self, first: Mode) -> Mode {
-        let combined =
-            if first == Mode::Read && self.has_waiting_writer() { Mode::Write } else { first };
+        let writes = self.has_waiting_writer() || self.history.expects_write();
+        let combined = if first == Mode::Read && writes { Mode::Write } else { first };
         // If the held mode covers it, the waiter waits for the lease or for a revoke to end.
         if self.mode.covers(first) { Mode::Null } else { combined }
     }
@@ -412,6 +417,7 @@ pub struct LockClient<'m> {
     /// All TTLs given to the kernel have expired by this time.
     cached_until: Instant,
     backoff: CacheBackoff,
+    histories: Histories,
     pub(crate) phase_log: trace::PhaseLog,
 }
 
@@ -451,6 +457,7 @@ impl<'m> LockClient<'m> {
             invalidations: 0,
             cached_until: Instant(0),
             backoff: CacheBackoff::default(),
+            histories: Histories::default(),
             phase_log: trace::PhaseLog::default(),
         })
     }
@@ -556,6 +563,11 @@ impl<'m> LockClient<'m> {
         lock.dirty = lock.dirty.max(seq);
     }
 
+    /// The server took this long to commit a transaction. Hold times follow from that.
+    pub fn note_commit_time(&mut self, took: Duration) {
+        self.histories.note_commit(took, &self.limits);
+    }
+
     /// Transactions up to this one are durable.
     pub fn on_durable(&mut self, now: Instant, seq: Seq) {
         self.durable = self.durable.max(seq);
@@ -590,6 +602,9 @@ impl<'m> LockClient<'m> {
         } else {
             lock.mode = revoke.to;
             lock.revoke = None;
+            if lock.mode == Mode::Null {
+                lock.history.end_tenure();
+            }
             if !lock.mode.reads() {
                 lock.cached = CachedState::NONE;
             }
@@ -628,7 +643,7 @@ impl<'m> LockClient<'m> {
     fn next_time(&self, lock: &Lock) -> Option<Instant> {
         match lock.revoke {
             Some(Revoke { phase: Phase::Grace { until }, to, .. }) => {
-                Some(lock.grace_end(until, to, self.limits.linger))
+                Some(lock.grace_end(until, to, self.histories.linger(lock, &self.limits)))
             }
             Some(Revoke { phase: Phase::AwaitEntries, to, .. }) => {
                 Some(lock.entries_cached_until(to))
@@ -744,8 +759,10 @@ impl<'m> LockClient<'m> {
         let Revoke { to, phase, .. } = lock.revoke?;
         let used = lock.users_beyond(to);
         match phase {
-            Phase::Grace { until } => (now >= lock.grace_end(until, to, self.limits.linger))
-                .then_some(Phase::InvalidatePages),
+            Phase::Grace { until } => {
+                let linger = self.histories.linger(lock, &self.limits);
+                (now >= lock.grace_end(until, to, linger)).then_some(Phase::InvalidatePages)
+            }
             Phase::InvalidatePages => (!lock.pages.are_beyond(to)).then_some(Phase::AwaitEntries),
             Phase::AwaitEntries => {
                 (now >= lock.entries_cached_until(to)).then_some(Phase::Drain { notified: false })
@@ -779,6 +796,7 @@ impl<'m> LockClient<'m> {
             }
             left -= 1;
             lock.users[mode.index()] += 1;
+            lock.history.on_admitted(mode);
             if class == Class::Pages {
                 lock.pages.begin_read(mode);
             }
@@ -813,6 +831,9 @@ impl<'m> LockClient<'m> {
             }
         }
         if is_removable {
+            if let Some(name) = self.table.name(slot) {
+                self.histories.save(name, &self.locks[slot as usize]);
+            }
             self.table.remove(slot);
             self.locks[slot as usize] = Lock::FREE;
         }
@@ -847,6 +868,10 @@ impl<'m> LockClient<'m> {
         hold.state = HoldState::Waiting;
         hold.lock = slot;
         let lock = &mut self.locks[slot as usize];
+        if lock.is_unused() {
+            self.histories.restore(now, &name, lock);
+        }
+        self.histories.on_arrival(now, lock, mode, &self.limits);
         lock.waiters.push_back(&mut self.in_waiters, index);
         lock.waiting[mode.index()][class as usize] += 1;
         self.advance(now, slot);

@@ -31,6 +31,8 @@
 //! * The filter of the deepest level's run is skipped, except in lookups by name. A lookup by inode
 //!   number usually targets an item that exists. If no other level has the item, it is in this run,
 //!   and the filter, the largest of all, would only confirm that.
+//! * A small level-0 run whose filter is not cached is read whole, in one request. It is probably
+//!   the transaction of a lock's last holder, and has the key.
 //! * The first of a run's two index blocks is skipped if the key is more likely in the second.
 //!
 //! # Bad blocks
@@ -82,6 +84,8 @@ pub const PINS_PER_FILL: u32 = 2 * PINS_PER_READ;
 /// Maximum number of runs that a [`Reach::Wide`] fill reads although their range does not contain
 /// the key.
 const EXTRAS_MAX: u32 = 16;
+/// Maximum number of item blocks of a run that is read whole.
+const WHOLE_BLOCKS_MAX: u16 = 8;
 
 /// The extent of a fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -410,8 +414,15 @@ impl<'m> Fill<'m> {
                 }
                 None => (run.place.index(likely_index(run, self.window.key())), Magic::RunIndex),
             };
-            if !cache.is_known_bad(&at) {
-                cache.hint_run(&at, magic);
+            if cache.is_known_bad(&at) {
+                continue;
+            }
+            // Only the first batch of level 0 has the newest runs.
+            let is_new =
+                self.phase == Phase::Probe(0) && self.below.is_none() && !cache.has_run(&at);
+            cache.hint_run(&at, magic);
+            if is_new && run.place.item_blocks() <= WHOLE_BLOCKS_MAX {
+                hint_whole(&run.place, cache);
             }
         }
     }
@@ -601,6 +612,17 @@ impl<'m> Fill<'m> {
             return None;
         }
         Some(run.place.filter(filter_block(self.hash, blocks) as u16))
+    }
+}
+
+/// Prefetches the item and index blocks of a run.
+fn hint_whole(run: &RunPlace, cache: &mut Cache<'_>) {
+    let items = (0..run.item_blocks()).map(|nth| (run.items(nth), Magic::RunItems));
+    let index = (0..run.index_blocks()).map(|nth| (run.index(nth), Magic::RunIndex));
+    for (at, magic) in items.chain(index) {
+        if !cache.is_known_bad(&at) && !is_active(Mutant::SmallRunReadInParts) {
+            cache.hint_run(&at, magic);
+        }
     }
 }
 

@@ -45,6 +45,7 @@ mod farewell;
 pub(super) mod freed;
 pub(super) mod freed_regions;
 pub(super) mod greeting;
+mod handovers;
 mod jobs;
 pub(super) mod load;
 pub(super) mod loan;
@@ -82,6 +83,7 @@ use claims::Claims;
 use freed::FreedDrain;
 use freed_regions::FreedRegions;
 use heapless::Vec;
+use outrider_hal::Instant;
 use table::{Slot, Table, Work};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -97,6 +99,8 @@ pub(super) struct Requests<'m> {
     /// The last commit in which blocks were freed. The next commit drains them into the free trees.
     last_freeing_commit: CommitNo,
     claims: Claims,
+    /// Until this time, another lock handover is expected.
+    handover_window_end: Instant,
     scratch: Option<&'m mut Scratch>,
     /// Fault injection: makes the first attempt of a loan find no space.
     chaos: Option<Chaos>,
@@ -113,6 +117,7 @@ impl<'m> Requests<'m> {
             regions: FreedRegions::NEW,
             last_freeing_commit: CommitNo(0),
             claims: Claims::default(),
+            handover_window_end: Instant(0),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             chaos: None,
         })
@@ -122,6 +127,7 @@ impl<'m> Requests<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
         self.claims.reset();
+        self.handover_window_end = Instant(0);
         self.regions = FreedRegions::NEW;
         (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));
     }

@@ -95,6 +95,8 @@
 //!   reservations.
 //! * The quota mutants: no seeds are assigned. A third of the seeds of `mount` count usage, but
 //!   none sets a limit.
+//! * The mutants of lock handovers: they only cost time. [`Mutant::CopyErrorIgnored`] needs a write
+//!   that fails all its retries.
 //! * [`Mutant::FragmentsUnused`]: sixty seeds of the full volume miss it.
 //! * [`Mutant::TransactionBeforeFlush`]: the power-cut tests catch it.
 //! * The journal mutants without seeds: each needs a crash within the second in which only the
@@ -374,6 +376,16 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::AccountEvictedDirty => (None, Detector::Script(scripted::quotas::MANY_ACCOUNTS)),
         Mutant::AllowanceIgnored | Mutant::ViewBeforeCommit => {
             (None, Detector::Script(scripted::quotas::RACE))
+        }
+        Mutant::CopyErrorIgnored => (None, Detector::Core("ignored_error_of_a_copy_is_caught")),
+        Mutant::NodesScattered
+        | Mutant::CompactionCommitsAlone
+        | Mutant::SmallRunReadInParts
+        | Mutant::LingerInTurns
+        | Mutant::WriteNotExpected => (None, Detector::Script(scripted::handovers::IN_TURN)),
+        Mutant::WriteExpectedForEver => (None, Detector::Script(scripted::handovers::WRITES_END)),
+        Mutant::BusyLockNotKept | Mutant::GraceExtended => {
+            (None, Detector::Script(scripted::handovers::ONE_LOG))
         }
         Mutant::ChecksumSkipped => (None, Detector::Test("skipped_checksum_is_caught")),
         Mutant::DuplicateMachineIdFences => {

@@ -15,6 +15,7 @@ pub mod costs;
 pub mod courtesy;
 mod feeds;
 pub mod freezes;
+pub mod handovers;
 pub mod journals;
 mod kernel_cache;
 mod pages;
@@ -80,6 +81,10 @@ pub const ALL: &[Script] = &[
     COPY_READ,
     DEVICE_EXCHANGED,
     DEVICE_EXCHANGED_IN_COMMIT,
+    handovers::IN_TURN,
+    handovers::WRITES_END,
+    handovers::ONE_LOG,
+    handovers::ONE_DIRECTORY,
     journals::MANY_SYNCED,
     journals::DIES_IN_FSYNC,
     journals::SYNCED_WITHOUT_SERVER,

@@ -28,6 +28,11 @@ impl Commit {
         self.schedule.for_lock
     }
 
+    /// Whether the reader caches the blocks that the transaction in progress writes.
+    pub(super) fn keeps_blocks(&self) -> bool {
+        self.schedule.keeps_blocks
+    }
+
     /// Has freed blocks committed at once until this time, because a request waits for them.
     pub(super) fn expedite_frees(&mut self, until: Instant) {
         self.schedule.expedite_until = until;

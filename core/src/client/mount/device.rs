@@ -115,6 +115,11 @@ impl<'m> Mount<'m> {
                 self.reader.handle_completion(untagged(done, TAG_READER));
             }
             TAG_TRANSACTION..TAG_JOURNAL => {
+                if let (BlockOp::Write(_, block), Ok(())) = (&done.op, done.result)
+                    && self.commit.keeps_blocks()
+                {
+                    self.reader.adopt(block);
+                }
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
             TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),

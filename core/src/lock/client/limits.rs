@@ -14,9 +14,11 @@ pub struct Limits {
     /// Idle locks kept. Beyond this, the longest idle one is released.
     pub idle: u32,
     /// The time for which local operations may keep using a lock after its revoke arrives.
+    /// A busy lock gets up to four times as long if commits are slow.
     pub grace: Duration,
     /// The time, within the grace period, for which an unused lock is kept for the next local
-    /// operation. A writer's next write arrives sooner than a lock can move between hosts.
+    /// operation. A writer's next write arrives sooner than a lock can move between hosts. The
+    /// lock's history may shorten or lengthen it.
     pub linger: Duration,
     /// The time for which the kernel may use a reply with the shortest TTL unless it is
     /// invalidated. The lifetime of a reply with the full TTL applies if that is longer.

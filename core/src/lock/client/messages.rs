@@ -184,7 +184,13 @@ impl LockClient<'_> {
             return Err(Violation::Revoking);
         }
         if !to.covers(lock.mode) {
-            self.start_revoke(now, slot, to, Phase::Grace { until: now.plus(self.limits.grace) });
+            let lock = &mut self.locks[slot as usize];
+            // A revocation in progress keeps its phase.
+            let grace = match lock.revoke {
+                None => self.histories.on_revoke(lock, to, &self.limits),
+                Some(_) => self.limits.grace,
+            };
+            self.start_revoke(now, slot, to, Phase::Grace { until: now.plus(grace) });
         }
         Ok(())
     }

@@ -238,13 +238,7 @@ impl Server<'_> {
         if commit <= self.leader.progress.confirmed || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
-            // Another client waits for a lock, so the group commit delay is skipped.
-            let hands_over = matches!(slot.work, Work::Transaction { .. })
-                && self.leader.locks.cluster().is_contended(slot.client);
-            match hands_over {
-                true => self.timers.set_at(Timer::GroupCommit, now),
-                false => self.timers.start(now, Timer::GroupCommit),
-            }
+            self.schedule_commit(now, index);
         }
     }
 
@@ -544,6 +538,9 @@ impl Server<'_> {
                 let stable = self.leader.clients.members.stable(self.store.trees.next_seq);
                 self.leader.progress.stable_closed = stable;
                 self.stop_commit_timers();
+            }
+            if before.is_none() && self.store.open_commit().is_some() {
+                self.on_commit_opened(now);
             }
             match self.store.poll_event() {
                 Some(StoreEvent::Loaded) => self.take_over(now),

@@ -298,6 +298,14 @@ fn failed_write_of_either_copy_fails_the_commit() {
     }
 }
 
+#[test]
+fn ignored_error_of_a_copy_is_caught() {
+    crate::mutant::activate(Some(Mutant::CopyErrorIgnored));
+    let result = std::panic::catch_unwind(failed_write_of_either_copy_fails_the_commit);
+    crate::mutant::activate(None);
+    assert!(result.is_err());
+}
+
 /// All free space is in single blocks and in extents of odd length, and so is the oldest freed
 /// list. Leaders still find a reserve, and no block leaks.
 #[test]

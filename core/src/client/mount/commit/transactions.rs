@@ -39,6 +39,8 @@ const SPACE_AGE: Duration = Duration::from_millis(600);
 const SPACE_THRESHOLD: u64 = 256;
 /// Items copied for a snapshot, or cleaned after one, per step.
 const COPY_BUDGET: u32 = 512;
+/// Maximum number of items in a transaction whose blocks are kept.
+const KEPT_ITEMS_MAX: u32 = 512;
 
 /// Triggers and delays of the next transaction.
 #[derive(Debug, Clone, Copy, Default)]
@@ -54,6 +56,11 @@ pub(super) struct CommitSchedule {
     pub(super) loan_retry_at: Instant,
     /// Until this time, freed blocks are committed at once because a request waits for them.
     pub(super) expedite_until: Instant,
+    /// The transaction in progress is small and a revoke waits for it. Its blocks are kept in the
+    /// reader's cache, because the items will be dropped and probably read again.
+    pub(super) keeps_blocks: bool,
+    /// The time at which the last transaction was sent.
+    sent_at: Instant,
 }
 
 impl CommitSchedule {
@@ -171,7 +178,9 @@ impl Mount<'_> {
             Ok(begun) => {
                 self.trace_transaction_started(now);
                 self.close_journal(now);
-                self.commit.schedule.for_lock = false;
+                self.commit.schedule.keeps_blocks =
+                    core::mem::take(&mut self.commit.schedule.for_lock)
+                        && self.items.usage().dirty_items <= KEPT_ITEMS_MAX;
                 self.commit.schedule.dirty_since = None;
                 self.ops.feed.on_transaction_begun(now, begun.is_none());
                 if begun.is_none() {
@@ -206,6 +215,7 @@ impl Mount<'_> {
         {
             self.trace_transaction_sent(now, transaction.number);
             self.counters.transactions += 1;
+            self.commit.schedule.sent_at = now;
             self.transactions.handle_sent();
         }
     }
@@ -218,6 +228,7 @@ impl Mount<'_> {
     ) -> Result<(), Violation> {
         let Some(done) = done else { return Ok(()) };
         self.counters.transactions_durable += 1;
+        self.locks.note_commit_time(now.since(self.commit.schedule.sent_at));
         self.trace_transaction_durable(now, &done);
         let [used, _] = self.transactions.used_and_freed();
         self.fs.declared.on_created(used.inodes());

@@ -39,7 +39,10 @@ impl Mount<'_> {
                 self.space.compactor.close();
             }
         }
-        let more = if self.may_submit() { self.space.compactor.step() } else { More::No };
+        let mut more = if self.may_submit() { self.space.compactor.step() } else { More::No };
+        if self.space.compactor.read_from(self.reader.cache()) {
+            more = More::Yes;
+        }
         if self.link.is_up() && !self.shutdown.quiescing && self.space.compact_at <= now {
             self.space.send_compaction_messages(&mut self.link);
         }

@@ -1,0 +1,54 @@
+//! Commits while locks change hands: a client waits for each, so they are kept few and short.
+//!
+//! # Invariants
+//!
+//! * The transaction of a client whose lock is awaited is committed without the group commit delay.
+//! * For [`WINDOW`] after such a transaction the next is expected. A compaction's request then
+//!   waits for that commit instead of causing one, which the handover would have to wait for. It
+//!   waits no longer than the window, and not at all if level 0 is behind or space is short.
+//! * A commit that opens in the window takes adjacent blocks for its nodes. They are blocks of its
+//!   reserve, as always.
+
+use super::table::Work;
+use crate::lsm::picker::UPPERS_MAX;
+use crate::mutant::{Mutant, is_active};
+use crate::server::Server;
+use crate::server::timers::Timer;
+use core::time::Duration;
+use outrider_hal::Instant;
+
+/// The time after a handover in which another is expected.
+const WINDOW: Duration = Duration::from_millis(50);
+
+impl Server<'_> {
+    /// Schedules the closing of the open commit, which this request has joined.
+    pub(super) fn schedule_commit(&mut self, now: Instant, index: usize) {
+        let slot = &self.leader.requests.table.slots[index];
+        let hands_over = matches!(slot.work, Work::Transaction { .. })
+            && self.leader.locks.cluster().is_contended(slot.client);
+        let compacts = matches!(slot.work, Work::PickCompaction | Work::Compacted { .. });
+        let window_end = self.leader.requests.handover_window_end;
+        if hands_over {
+            self.leader.requests.handover_window_end = now.plus(WINDOW);
+            self.timers.set_at(Timer::GroupCommit, now);
+        } else if compacts && now < window_end && self.may_delay_compaction() {
+            let due = self.timers.deadline(Timer::BackgroundCommit);
+            self.timers.set_at(Timer::BackgroundCommit, window_end.min(due.unwrap_or(window_end)));
+        } else {
+            self.timers.start(now, Timer::GroupCommit);
+        }
+    }
+
+    fn may_delay_compaction(&self) -> bool {
+        self.store.trees.level_runs[0] < UPPERS_MAX as u64
+            && !self.leader.compactions.planner.is_tight
+            && !is_active(Mutant::CompactionCommitsAlone)
+    }
+
+    /// Called when a commit has opened.
+    pub(super) fn on_commit_opened(&mut self, now: Instant) {
+        if now < self.leader.requests.handover_window_end && !is_active(Mutant::NodesScattered) {
+            self.store.cache.space().prefer_adjacent();
+        }
+    }
+}
