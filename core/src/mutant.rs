@@ -62,6 +62,10 @@ mutants! {
     CompactionCommitsAlone,
     /// The filter and the items of a small new run are read one after the other.
     SmallRunReadInParts,
+    /// A client does not cache the small run that it writes for a revoke.
+    OwnRunNotKept,
+    /// A client's compaction reads blocks that the client has cached.
+    CachedInputsReadAgain,
     /// A revoked lock lingers although its hosts take turns.
     LingerInTurns,
     /// A busy lock lingers no longer than any other, however slow a handover is.

@@ -87,7 +87,7 @@ impl Cache<'_> {
         let kinds = [Magic::RunItems, Magic::RunIndex, Magic::RunFilter];
         let Some(magic) = kinds.into_iter().find(|kind| *kind as u32 == magic) else { return };
         let at = BlockRef::new(BlockNo(blkno), header(block).seq.get());
-        if self.make_way(at) {
+        if !is_active(Mutant::OwnRunNotKept) && self.make_way(at) {
             let (run, _) = RunHeader::ref_from_prefix(&block.0).expect("a block has a header");
             let id = self.start_read(at, magic, run.index.get());
             self.complete_read(id, block);
@@ -103,6 +103,7 @@ impl Cache<'_> {
             let frame = &self.frames[index as usize];
             if frame.state == State::Reading
                 && frame.failure.is_none()
+                && !is_active(Mutant::CachedInputsReadAgain)
                 && let Some(source) = other.resident(frame.at)
                 && other.frames[source.0 as usize].magic == frame.magic
             {

@@ -305,6 +305,8 @@ impl<'m> Reader<'m> {
             let manifest = Manifest::new(tree, self.volume_blocks);
             if self.newest.is_none() {
                 self.prefetch.begin();
+            } else {
+                self.jobs.iter_mut().flatten().for_each(|job| job.fill.expect_new_runs());
             }
             self.newest = Some(Root { commit: root.commit, manifest });
             self.needs_root = false;

@@ -31,8 +31,8 @@
 //! * The filter of the deepest level's run is skipped, except in lookups by name. A lookup by inode
 //!   number usually targets an item that exists. If no other level has the item, it is in this run,
 //!   and the filter, the largest of all, would only confirm that.
-//! * A small level-0 run whose filter is not cached is read whole, in one request. It is probably
-//!   the transaction of a lock's last holder, and has the key.
+//! * After [`Fill::expect_new_runs`], a small level-0 run that is not cached is read whole, in one
+//!   request. It is probably the transaction of a lock's last holder, and has the key.
 //! * The first of a run's two index blocks is skipped if the key is more likely in the second.
 //!
 //! # Bad blocks
@@ -155,6 +155,8 @@ pub struct Fill<'m> {
     overflowed: bool,
     /// Prefetch hints have been issued for the batch.
     hinted: bool,
+    /// A level-0 run that is not cached is probably new.
+    expects_new_runs: bool,
     extras: u32,
     reads: u32,
     /// The last key of the search range, if this fill is a search.
@@ -198,6 +200,7 @@ impl<'m> Fill<'m> {
             stage: Stage::Filter,
             overflowed: false,
             hinted: false,
+            expects_new_runs: false,
             extras: 0,
             reads: 0,
             search_end: None,
@@ -207,6 +210,12 @@ impl<'m> Fill<'m> {
     /// Treats `runs` (oldest first) as the newest runs of level 0 in all later fills.
     pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
         self.overlay = runs;
+    }
+
+    /// Has all later fills read small level-0 runs whole. For a reader that has had an earlier root,
+    /// so that the runs which it has not cached are probably new.
+    pub fn expect_new_runs(&mut self) {
+        self.expects_new_runs = true;
     }
 
     /// Starts a fill around `key`, limited to `range`, on the runs of `manifest`.
@@ -421,7 +430,7 @@ impl<'m> Fill<'m> {
             let is_new =
                 self.phase == Phase::Probe(0) && self.below.is_none() && !cache.has_run(&at);
             cache.hint_run(&at, magic);
-            if is_new && run.place.item_blocks() <= WHOLE_BLOCKS_MAX {
+            if self.expects_new_runs && is_new && run.place.item_blocks() <= WHOLE_BLOCKS_MAX {
                 hint_whole(&run.place, cache);
             }
         }

@@ -381,6 +381,8 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::NodesScattered
         | Mutant::CompactionCommitsAlone
         | Mutant::SmallRunReadInParts
+        | Mutant::OwnRunNotKept
+        | Mutant::CachedInputsReadAgain
         | Mutant::LingerInTurns
         | Mutant::WriteNotExpected => (None, Detector::Script(scripted::handovers::IN_TURN)),
         Mutant::WriteExpectedForEver => (None, Detector::Script(scripted::handovers::WRITES_END)),

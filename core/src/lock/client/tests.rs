@@ -12,6 +12,7 @@ use crate::node::More;
 use proptest::prelude::*;
 use std::vec::Vec;
 
+mod history;
 mod kernel_cache;
 
 const LIMITS: Limits = Limits {

@@ -20,8 +20,8 @@ pub const IN_TURN: Script = Script { name: "two mounts write a file in turn", ru
 fn in_turn() -> Result<(), Violation> {
     let cost = measure(Work::WriteThenReadInTurn, Latency::DEVICE, 40)?;
     let Cost { reads, writes, flushes, lock_messages, ms, .. } = cost;
-    let is_cheap = reads <= 7.0 && writes <= 6.0 && flushes <= 3.4;
-    if is_cheap && lock_messages <= 2.2 && ms <= 14.0 {
+    let is_cheap = reads <= 7.0 && writes <= 5.8 && flushes <= 3.4;
+    if is_cheap && lock_messages <= 2.2 && ms <= 13.5 {
         return Ok(());
     }
     Err(Violation { at: Time(0), checker: "script", what: format!("a handover costs {cost:?}") })
