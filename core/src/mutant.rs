@@ -333,6 +333,16 @@ mutants! {
     AclOutlivesLock,
     /// The mount does not record that the kernel has requested an ACL.
     AclNotRecorded,
+    /// A listing does not make its lock wait for an invalidation.
+    ListingNotInvalidated,
+    /// An invalidation leaves the listings under its lock as they are.
+    ListingOutlivesLock,
+    /// The cached listing of an open directory is not dropped.
+    OpenListingKept,
+    /// Every handle that reaches the end of a directory completes its cached listing.
+    AnyHandleCompletes,
+    /// A listing that began in the cache omits the entries that are newer than its handle.
+    CachedRewindIgnored,
     /// Caches are invalidated without waiting for threads to apply their replies.
     BarrierSkipped,
     /// The kernel is made to discard the first attributes that it gets under a grant.

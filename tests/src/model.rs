@@ -303,9 +303,9 @@ impl Model {
                 self.reap(*ino);
                 Ok(Reply::Empty.into())
             }
-            Op::Readdir { ino, handle, from, plus } => {
+            Op::Readdir { ino, handle, from, plus, rewound } => {
                 self.handle(*ino, *handle)?;
-                if *from == 0 {
+                if *from == 0 || *rewound {
                     let end = self.directory(*ino)?.next_pos;
                     self.handles.insert(*handle, (*ino, end));
                 }

@@ -67,6 +67,7 @@ pub const ALL: &[Scenario] = &[
     register::SCENARIO,
     copies::SCENARIO,
     coherence::SCENARIO,
+    coherence::listings::SCENARIO,
     coherence::rejoin::SCENARIO,
     full::SCENARIO,
 ];

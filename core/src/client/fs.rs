@@ -60,6 +60,7 @@ mod names;
 mod offline;
 pub mod pools;
 mod prealloc;
+mod prefetch;
 mod projects;
 mod queries;
 mod read;
@@ -101,6 +102,7 @@ use outrider_hal::Instant;
 use pools::admission::Attempts;
 use pools::need::Since;
 use prealloc::Prealloc;
+use prefetch::{Loading, Walks};
 use recheck::Evidence;
 use retained::Retained;
 use table::Table;
@@ -248,6 +250,8 @@ enum Purpose {
     Trim(Ino),
     /// Scanning for such preallocation, from this inode on.
     Scan(Ino),
+    /// Loading a directory that a tree walk is about to open.
+    Prefetch(Ino),
 }
 
 /// The state of a task's data transfer.
@@ -344,6 +348,7 @@ pub struct Task {
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
     quota: QuotaTask,
+    loading: Loading,
     /// The period of the declaration in which it began to write file data.
     period: Option<usize>,
     /// A file that no evicted client could write, and the epoch in which that was checked.
@@ -395,6 +400,7 @@ impl Task {
             file_state: None,
             may_be_retry: true,
             quota: QuotaTask::default(),
+            loading: Loading::NotBegun,
             period: None,
             not_retained: None,
         }
@@ -466,6 +472,12 @@ impl Task {
         self.file_state
     }
 
+    /// The moved and the replaced inode, if the task renames.
+    #[must_use]
+    pub fn renamed(&self) -> [Option<Ino>; 2] {
+        self.pair.map_or([None; 2], |pair| [Some(pair.ino), pair.other])
+    }
+
     /// Whether the task has truncated an existing file.
     #[must_use]
     pub fn has_resized(&self) -> bool {
@@ -488,6 +500,7 @@ pub struct Fs<'m> {
     evidence: Evidence<'m>,
     last_reads: LastReads,
     prealloc: Prealloc<'m>,
+    walks: Walks<'m>,
     changes: Changes<'m>,
     /// The quota accounts in use.
     pub(super) accounts: Accounts<'m>,
@@ -516,6 +529,7 @@ impl<'m> Fs<'m> {
             evidence: Evidence::carve(arena)?,
             last_reads: LastReads::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
+            walks: Walks::carve(arena)?,
             changes,
             accounts: Accounts::carve(arena, limits.inodes)?,
             declared: Declared::NEW,
@@ -539,12 +553,16 @@ impl<'m> Fs<'m> {
             Purpose::Request => attempt.execute(op),
             Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
             Purpose::Trim(ino) => attempt.trim(ino).map(|()| Reply::Empty),
+            Purpose::Prefetch(dir) => attempt.prefetch(dir).map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
         };
         let result = match result {
             Ok(reply) => Ok(reply),
             Err(Stop::Fail(error)) => Err(error),
-            Err(Stop::Wait(wait)) => return Step::Wait(wait),
+            Err(Stop::Wait(wait)) => {
+                self.walks.on_wait(task, op, &wait);
+                return Step::Wait(wait);
+            }
             Err(Stop::Ask(question)) => return Step::Ask(question),
             Err(Stop::Transfer) => {
                 let transfer = task.transfer.take();
@@ -715,7 +733,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.fs.table.close(*handle);
                 Ok(Reply::Empty)
             }
-            Op::Readdir { ino, handle, from, plus } => self.readdir(*ino, *handle, *from, *plus),
+            Op::Readdir { ino, handle, from, plus, rewound } => {
+                self.readdir(*ino, *handle, *from, *plus, *rewound)
+            }
             Op::Read { ino, handle, at, len } => self.read(*ino, *handle, *at, *len),
             Op::ReadPages { ino, handle, at, len, stores } => {
                 self.read_pages(*ino, *handle, *at, *len, *stores)

@@ -462,6 +462,9 @@ impl<'m> Node<'m> for Mount<'m> {
         } else if self.has_ended() {
             self.fail_all(now);
         }
+        if self.step_prefetch(now) == More::Yes {
+            more = More::Yes;
+        }
         self.send_transaction(now);
         if self.step_loans(now) == More::Yes {
             more = More::Yes;

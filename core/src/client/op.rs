@@ -374,6 +374,8 @@ pub enum Op {
         from: u64,
         /// Include attributes. Each entry but "." and ".." then counts as a lookup.
         plus: bool,
+        /// The listing may have begun again in a cache, so it counts as beginning now.
+        rewound: bool,
     },
     /// Closes a handle of [`Op::Opendir`]. [`Reply::Empty`].
     Releasedir {

@@ -123,6 +123,8 @@ tags! {
     Unreported = 75,
     /// A file lock request that is repeated after an eviction: the lock, the command, and its id.
     RepeatableLock = 76,
+    /// A handle that caches the listing of a directory: the inode, and the handle.
+    Listing = 80,
 }
 
 /// The receiver of exported records.

@@ -66,6 +66,10 @@ pub(super) enum ReplyFormat {
     Direct,
     /// A directory listing.
     Entries,
+    /// The end of a listing, which must not complete the kernel's cache of it.
+    UncachedEnd,
+    /// An open directory.
+    Dir(Caching),
     /// STATX attributes, which include the birth time.
     Statx,
     /// An ioctl reply, with the file's protection if the ioctl is a getter.
@@ -76,7 +80,7 @@ pub(super) enum ReplyFormat {
     File { writes: bool, direct: bool, caching: Caching },
 }
 
-/// An open file's use of the page cache. Mappings always use it.
+/// The use of the page cache by an open file or directory. Mappings always use it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caching {
     /// The open drops cached pages. Reads and writes bypass the cache.
@@ -85,6 +89,8 @@ pub enum Caching {
     Bypass,
     /// Reads go through the cache.
     ReadThrough,
+    /// The open drops cached pages. Reads go through the cache.
+    DropAndReadThrough,
 }
 
 impl ReplyFormat {
@@ -97,6 +103,8 @@ impl ReplyFormat {
             ReplyFormat::Plain
             | ReplyFormat::Direct
             | ReplyFormat::Entries
+            | ReplyFormat::UncachedEnd
+            | ReplyFormat::Dir(_)
             | ReplyFormat::Statx
             | ReplyFormat::Trim(_)
             | ReplyFormat::Ioctl(_) => self,
@@ -341,7 +349,7 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
                 file(&how, args.flags),
             )
         }
-        opcode::OPENDIR => (Op::Opendir { ino }, ReplyFormat::Plain),
+        opcode::OPENDIR => (Op::Opendir { ino }, ReplyFormat::Dir(Caching::DropAndBypass)),
         opcode::RELEASE | opcode::RELEASEDIR => {
             let args: wire::ReleaseIn = parts.record()?;
             let handle = Handle(args.fh);
@@ -354,7 +362,13 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
         _ => {
             let args: wire::ReadIn = parts.record()?;
             let plus = header.opcode == opcode::READDIRPLUS;
-            let op = Op::Readdir { ino, handle: Handle(args.fh), from: args.offset, plus };
+            let op = Op::Readdir {
+                ino,
+                handle: Handle(args.fh),
+                from: args.offset,
+                plus,
+                rewound: false,
+            };
             let output = BufferSpec::Output(args.size.min(IO_BYTES_MAX) as usize);
             return Ok(Message::Operation(op, output, ReplyFormat::Entries));
         }

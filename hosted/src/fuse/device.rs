@@ -168,10 +168,15 @@ impl Replies {
     }
 
     /// Sets the page cache use of the file that a request opens. Call it before the reply. The
-    /// default [drops](Caching::DropAndBypass) cached pages.
+    /// default [drops](Caching::DropAndBypass) cached pages. For the empty reply at the end of a
+    /// listing, [`Caching::Bypass`] leaves the cached listing incomplete.
     pub fn set_open_caching(&self, id: RequestId, with: Caching) {
-        if let Some(ReplyFormat::File { caching, .. }) = self.0.in_flight().get_mut(&id.0) {
-            *caching = with;
+        match self.0.in_flight().get_mut(&id.0) {
+            Some(ReplyFormat::File { caching, .. } | ReplyFormat::Dir(caching)) => *caching = with,
+            Some(format @ ReplyFormat::Entries) if with == Caching::Bypass => {
+                *format = ReplyFormat::UncachedEnd;
+            }
+            Some(_) | None => {}
         }
     }
 

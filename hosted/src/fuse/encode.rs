@@ -53,7 +53,10 @@ pub(super) fn encode(
             ReplyFormat::Entries => {
                 EntryReader::new(op_buffer).for_each(|entry| put_entry(&entry, ttl, body));
             }
+            // The kernel ignores a partial entry. Only an empty reply completes its cache.
+            ReplyFormat::UncachedEnd => body.extend([0; 8]),
             ReplyFormat::Plain
+            | ReplyFormat::Dir(_)
             | ReplyFormat::Direct
             | ReplyFormat::Statx
             | ReplyFormat::Trim(_)
@@ -164,13 +167,21 @@ fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
                 Caching::DropAndBypass => direct,
                 Caching::Bypass => direct | wire::FOPEN_KEEP_CACHE,
                 Caching::ReadThrough => wire::FOPEN_KEEP_CACHE,
+                Caching::DropAndReadThrough => 0,
             };
             // A read-only descriptor has no write error to report on close.
             pages | if writes { 0 } else { wire::FOPEN_NOFLUSH }
         }
+        ReplyFormat::Dir(caching) => match caching {
+            Caching::DropAndBypass => 0,
+            Caching::Bypass => wire::FOPEN_KEEP_CACHE,
+            Caching::ReadThrough => wire::FOPEN_CACHE_DIR | wire::FOPEN_KEEP_CACHE,
+            Caching::DropAndReadThrough => wire::FOPEN_CACHE_DIR,
+        },
         ReplyFormat::Plain
         | ReplyFormat::Direct
         | ReplyFormat::Entries
+        | ReplyFormat::UncachedEnd
         | ReplyFormat::Statx
         | ReplyFormat::Trim(_)
         | ReplyFormat::Ioctl(_) => 0,

@@ -211,6 +211,8 @@ pub(super) mod lock {
 
 pub(super) const FOPEN_DIRECT_IO: u32 = 1;
 pub(super) const FOPEN_KEEP_CACHE: u32 = 1 << 1;
+/// Listings go through the page cache.
+pub(super) const FOPEN_CACHE_DIR: u32 = 1 << 3;
 /// Closing sends no FLUSH. Kernels before Linux 5.16 ignore this.
 pub(super) const FOPEN_NOFLUSH: u32 = 1 << 5;
 /// The kernel does not serialize non-extending writes (Linux 6.9).

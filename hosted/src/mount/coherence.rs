@@ -1,8 +1,8 @@
 //! Coherence of the kernel's caches with the cluster locks.
 //!
-//! The kernel caches directory entries, attributes, ACLs and pages. This module records what each
-//! reply lets it cache, and invalidates that before the covering lock is released. The core
-//! requests that with an [`Invalidation`].
+//! The kernel caches directory entries, attributes, ACLs, listings and pages. This module records
+//! what each reply lets it cache, and invalidates that before the covering lock is released. The
+//! core requests that with an [`Invalidation`].
 //!
 //! ```text
 //!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> core
@@ -23,6 +23,7 @@
 use super::mirror::Mirror;
 use crate::fuse::{Buffer, Caching, Notified};
 use crate::sync::locked;
+use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
@@ -33,12 +34,14 @@ use pages::{InvalidationId, Pages, Role};
 use records::EntryKey;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 mod barrier;
 pub(super) mod failed_writes;
 mod linux;
+mod listings;
 mod metadata;
 mod pages;
 mod records;
@@ -52,6 +55,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const WRITE_BACK_ROUNDS: u32 = 3;
 /// A late write-back that has waited this long for its lock may be part of a deadlock.
 const LATE_WRITE_BACK: Duration = Duration::from_secs(1);
+/// How long a lock waits for listings to be dropped. A thread keeps a page of one locked while it
+/// copies entries to its buffer, and a fault there can wait for the lock.
+const LISTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first pause between two checks of that.
+const LISTINGS_POLL: Duration = Duration::from_micros(50);
 
 /// The kernel's side of a mount: notifications, evidence about threads, and time.
 ///
@@ -127,6 +135,8 @@ enum Work {
     InvalidateAllAttributes,
     InvalidateAll,
     ExpireEntry(EntryKey),
+    /// Drops the cached listing of a directory, and then sets the flag.
+    DropListing(Ino, Arc<AtomicBool>),
     InvalidatePages(InvalidationId),
     /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
     RetryPages(InvalidationId),
@@ -145,6 +155,7 @@ pub struct Tracked {
     thread: u32,
     subject: Subject,
     role: Role,
+    listing: Listing,
     changed_dirs: [Option<Ino>; 2],
     changed_file: Option<Ino>,
 }
@@ -174,6 +185,7 @@ pub struct PagePolicy {
 pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
+    listings: Mutex<Listings>,
     mirror: OnceLock<Mirror>,
 }
 
@@ -204,7 +216,13 @@ impl Coherence {
             | Op::Removexattr { ino, .. } => Some(ino),
             _ => None,
         };
-        Tracked { thread, subject, role, changed_dirs: op.changed_dirs(), changed_file }
+        let listing = match *op {
+            Op::Opendir { ino } => Listing::Opens(ino),
+            Op::Lookup { dir, .. } => Listing::LooksUp(dir),
+            _ if Listings::concerns(op) => locked(&self.listings).begin(op),
+            _ => Listing::None,
+        };
+        Tracked { thread, subject, role, listing, changed_dirs: op.changed_dirs(), changed_file }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
@@ -213,8 +231,11 @@ impl Coherence {
         &self,
         kernel: &impl Kernel,
         id: RequestId,
-        request: Request<Buffer>,
+        mut request: Request<Buffer>,
     ) -> Vec<Action> {
+        if let Op::Readdir { ino, handle, rewound, .. } = &mut request.op {
+            *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
+        }
         match Role::of(&request.op) {
             Role::Queued(ino) => locked(&self.pages).enqueue(ino, id, request),
             Role::WritesBack(ino)
@@ -269,6 +290,11 @@ impl Coherence {
             (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
             (Role::None | Role::Opens(..), _) => {}
         }
+        // Only then does the kernel check a directory's attributes before it lists cached pages, so
+        // that it stops when the mount does.
+        if policy.most == Caching::ReadThrough {
+            caching = caching.or(self.record_listing(kernel, tracked, outcome, &mut actions));
+        }
         if let Subject::WriterClosed(ino) = tracked.subject {
             actions.extend(locked(&self.pages).drop_unwritten(ino));
         }
@@ -294,6 +320,38 @@ impl Coherence {
         actions
     }
 
+    /// Records a reply's effect on cached listings. Returns its use of the page cache.
+    fn record_listing(
+        &self,
+        kernel: &impl Kernel,
+        tracked: &Tracked,
+        Outcome { result, listing, ttl }: Outcome<'_>,
+        actions: &mut Vec<Action>,
+    ) -> Option<Caching> {
+        let listings = || locked(&self.listings);
+        // The kernel notices these changes, but not a new `..` in a directory that has moved.
+        tracked.changed_dirs.iter().flatten().for_each(|dir| _ = listings().change(*dir));
+        if tracked.changed_dirs[0] != tracked.changed_dirs[1] {
+            let moved = ttl.renamed.into_iter().flatten();
+            actions.extend(moved.filter(|ino| listings().change(*ino)).map(drop_listing));
+        }
+        match (tracked.listing, result) {
+            (Listing::Opens(dir), Ok(Reply::Opened(handle))) => {
+                Some(listings().open(kernel.now(), dir, *handle))
+            }
+            (Listing::Lists { dir, handle, from }, Ok(Reply::Bytes)) => {
+                let now = kernel.now();
+                let is_cached = listings().list(now, (dir, handle, from), listing, ttl.attributes);
+                (!is_cached).then_some(Caching::Bypass)
+            }
+            (Listing::LooksUp(dir), Ok(Reply::Entry(_))) => {
+                actions.extend(listings().look_up(dir).then(|| drop_listing(dir)));
+                None
+            }
+            _ => None,
+        }
+    }
+
     /// Takes the core's request to invalidate what is cached under a lock.
     pub fn start_invalidation(&self, invalidation: Invalidation) -> Option<Action> {
         match invalidation.pages {
@@ -309,7 +367,8 @@ impl Coherence {
     /// loss `is_permanent`.
     pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
         let pages = locked(&self.pages).lose_lease(is_permanent);
-        pages.into_iter().chain([Work::InvalidateAllAttributes.into()]).collect()
+        let listings = locked(&self.listings).outdate(..).into_iter().map(drop_listing);
+        pages.into_iter().chain(listings).chain([Work::InvalidateAllAttributes.into()]).collect()
     }
 
     /// Drops the pages that cannot be dirty, because an evicted client's late write may have
@@ -333,6 +392,7 @@ impl Coherence {
     pub fn export(&self, now: Instant, sink: &mut Sink<'_>) {
         self.metadata.export(now, sink);
         locked(&self.pages).export(sink);
+        locked(&self.listings).export(sink);
     }
 
     /// Imports one of those records. Returns whether the tag is one of them.
@@ -342,6 +402,7 @@ impl Coherence {
                 self.metadata.import(tag, fields)?;
             }
             Tag::Pages | Tag::PageUser => locked(&self.pages).import(tag, fields)?,
+            Tag::Listing => locked(&self.listings).import(fields)?,
             _ => return Ok(false),
         }
         Ok(true)
@@ -350,6 +411,7 @@ impl Coherence {
     /// Keeps the inodes with pages or changes in this mirror. Call it once, before any record.
     pub fn set_mirror(&self, mirror: &Mirror) {
         locked(&self.pages).set_mirror(mirror.clone());
+        locked(&self.listings).mirror = mirror.clone();
         let _ = self.mirror.set(mirror.clone());
     }
 
@@ -357,12 +419,19 @@ impl Coherence {
     pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
         match task.0 {
             Work::InvalidateMetadata(invalidation) => {
-                self.metadata.invalidate(kernel, invalidation, &perform).await;
+                self.invalidate_metadata(kernel, invalidation, &perform).await;
+            }
+            Work::DropListing(dir, is_done) => {
+                // An error means that the connection has ended.
+                let _ = kernel.invalidate_pages(dir, 0..u64::MAX).await;
+                is_done.store(true, Ordering::SeqCst);
             }
             Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
             Work::InvalidateAll => {
                 self.metadata.await_expiry(kernel).await;
                 self.metadata.invalidate_all(kernel);
+                let dirs = locked(&self.listings).outdate(..);
+                drop_listings(kernel, dirs, &perform).await;
                 let next = locked(&self.pages).invalidate_all();
                 perform(next);
             }
@@ -377,6 +446,27 @@ impl Coherence {
                 self.watch_late_write_back(kernel, id, ino, &perform).await;
             }
         }
+    }
+
+    /// Invalidates entries, attributes and ACLs. The last invalidation of a revoke also covers
+    /// listings, after the reply barrier: dropping one makes the kernel discard attributes.
+    async fn invalidate_metadata(
+        &self,
+        kernel: &impl Kernel,
+        invalidation: Invalidation,
+        perform: &impl Fn(Action),
+    ) {
+        if invalidation.includes_entries {
+            return self.metadata.invalidate(kernel, invalidation, perform).await;
+        }
+        let dirs = locked(&self.listings).release(&invalidation.name);
+        let unless_done = |action| match action {
+            Action::Invalidated(_) => {}
+            action => perform(action),
+        };
+        self.metadata.invalidate(kernel, invalidation, &unless_done).await;
+        drop_listings(kernel, dirs, perform).await;
+        perform(Action::Invalidated(invalidation));
     }
 
     async fn invalidate_pages(
@@ -439,6 +529,23 @@ impl Coherence {
             }
             let actions = locked(&self.pages).skip_file(ino);
             actions.into_iter().for_each(perform);
+        }
+    }
+}
+
+fn drop_listing(dir: Ino) -> Action {
+    Work::DropListing(dir, Arc::default()).into()
+}
+
+/// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].
+async fn drop_listings(kernel: &impl Kernel, dirs: Vec<Ino>, perform: &impl Fn(Action)) {
+    for dir in dirs {
+        let (is_done, deadline) = (Arc::default(), kernel.now().plus(LISTINGS_TIMEOUT));
+        perform(Work::DropListing(dir, Arc::clone(&is_done)).into());
+        let mut pause = LISTINGS_POLL;
+        while !is_done.load(Ordering::SeqCst) && kernel.now() < deadline {
+            kernel.sleep(pause).await;
+            pause = RETRY_DELAY.min(2 * pause);
         }
     }
 }

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! * Before the kernel gets a reply, the mirror has its effect: a file that may hold a lock, an
-//!   inode with cached pages, or an inode with a change.
+//!   inode with cached pages, a handle that caches a listing, or an inode with a change.
 //! * A file that can be mapped writable is added just after the reply to its open. The kernel never
 //!   releases a handle that it has not received, which would restrict the inode for ever.
 //! * A changed inode stays until the change is durable, or an fsync has reported its loss.
@@ -36,8 +36,10 @@ const HEAD: u64 = 1;
 const FILE: u64 = 2;
 /// The first of 64 inodes; a bit for each that has pages; a bit for each whose pages may be dirty.
 const PAGES: u64 = 3;
+/// A kernel handle that caches a listing; its directory.
+const LISTING: u64 = 4;
 /// The first of 64 inodes; a bit for each that was changed.
-const CHANGED: u64 = 4;
+const CHANGED: u64 = 5;
 /// The access of a [`Tag::PageUser`] that can be mapped writable.
 const READ_WRITE: u64 = 4;
 /// Flags in the second value of a [`FILE`].
@@ -93,6 +95,7 @@ impl Mirror {
             match kind {
                 FILE => state.push(Tag::OpenFile, &[key, first, user, has_locked, 2 + has_locked]),
                 PAGES => state.push(Tag::Pages, &[key, first, second]),
+                LISTING => state.push(Tag::Listing, &[first, key]),
                 CHANGED => state.push(Tag::Unreported, &[key, first]),
                 _ => {}
             }
@@ -137,6 +140,11 @@ impl Mirror {
     /// Records which of 64 inodes have pages, and which may have dirty ones.
     pub(super) fn set_pages(&self, word: u64, cached: u64, writable: u64) {
         self.with(|table| table.set((PAGES, word * WORD), [cached, writable]));
+    }
+
+    /// Records the directory of a handle that caches its listing. `None` removes it.
+    pub(super) fn set_listing(&self, handle: Handle, dir: Option<Ino>) {
+        self.with(|table| table.set((LISTING, handle.0), [dir.map_or(0, |dir| dir.0), 0]));
     }
 
     /// Records a change that has been executed.

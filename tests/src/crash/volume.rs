@@ -413,7 +413,8 @@ fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(String, Ino)>, OpErr
     let handle = opened(fs, &Op::Opendir { ino })?;
     let (mut all, mut from) = (Vec::new(), 2);
     loop {
-        let part = execute(fs, &Op::Readdir { ino, handle, from, plus: false })?.data;
+        let part =
+            execute(fs, &Op::Readdir { ino, handle, from, plus: false, rewound: false })?.data;
         let before = all.len();
         for entry in EntryReader::new(&part) {
             from = entry.next;

@@ -287,7 +287,9 @@ impl<F: Executor> Walk<F> {
     ) -> Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let part = self.execute(user, &Op::Readdir { ino, handle, from, plus }, &[])?.data;
+            let part = self
+                .execute(user, &Op::Readdir { ino, handle, from, plus, rewound: false }, &[])?
+                .data;
             let Some(last) = EntryReader::new(&part).last() else { return Ok(all) };
             from = last.next;
             all.extend_from_slice(&part);

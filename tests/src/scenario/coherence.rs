@@ -30,6 +30,7 @@ use std::time::Duration;
 
 mod calls;
 mod host;
+pub mod listings;
 pub mod rejoin;
 
 const HOSTS: u16 = 3;
@@ -83,21 +84,34 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 }
 
 fn world(seed: u64) -> World {
+    let mut rng = Rng::new(seed).fork("coherence");
+    let plan = calls::Plan::draw(seed, &mut rng);
+    world_of((seed, rng), HOSTS, plan.is_mount_slow, |hosts, rng, threads| {
+        calls::spawn(hosts, plan, rng, threads);
+    })
+}
+
+/// A world with this many hosts, whose threads `spawn` starts.
+fn world_of(
+    (seed, mut rng): (u64, Rng),
+    count: u16,
+    is_mount_slow: bool,
+    spawn: impl FnOnce(&[Rc<Host>], &mut Rng, &mut Threads),
+) -> World {
     let mut limits = MountLimits::small();
     // Entries are cached again soon after an invalidation.
     (limits.locks.ttl, limits.locks.backoff_max) = (TIMING.lease / 10, HOLD_TIME_MIN);
     let mut world =
-        mount::fault_free_on(seed, HOSTS, limits, mount::formatted_without_redundancy(1));
+        mount::fault_free_on(seed, count, limits, mount::formatted_without_redundancy(1));
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
-    let (mut rng, moves) = (Rng::new(seed).fork("coherence"), Progress::default());
+    let moves = Progress::default();
     let mut threads = Threads::default();
-    let plan = calls::Plan::draw(seed, &mut rng);
     let new_host = |index| {
         let rng = Rng::new(rng.number());
-        Host::new(HostId(1 + index), plan.is_mount_slow, rng, Rc::clone(&log), moves.clone())
+        Host::new(HostId(1 + index), is_mount_slow, rng, Rc::clone(&log), moves.clone())
     };
-    let hosts: Vec<_> = (0..HOSTS).map(new_host).collect();
-    calls::spawn(&hosts, plan, &mut rng, &mut threads);
+    let hosts: Vec<_> = (0..count).map(new_host).collect();
+    spawn(&hosts, &mut rng, &mut threads);
     world.add_checker(Caches { hosts: hosts.clone(), log: Rc::clone(&log) });
     world.set_workload(Hosts { hosts, threads, moves, log });
     world

@@ -42,6 +42,7 @@
 //! * [`Mutant::ReadaheadOutlivesLock`], [`Mutant::ReadaheadOutlivesZeroing`],
 //!   [`Mutant::CacheOutlivesFailedFlush`]: no seeds are assigned, although all hosts there cache
 //!   the blocks that they read and write.
+//! * The listing mutants: the model kernels there cache no listings.
 //! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
 //! * [`Mutant::ReleaseWhileKernelCached`], [`Mutant::TtlInRevoke`], [`Mutant::TtlPastLease`],
 //!   [`Mutant::ExitReportedBeforeTtl`], [`Mutant::MovedNameKept`]: no seeds are assigned, although
@@ -252,6 +253,11 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::InvalidationAwaitsBlockedRead => {
             (None, Detector::Script(scripted::KERNEL_CACHES))
         }
+        Mutant::ListingNotInvalidated
+        | Mutant::ListingOutlivesLock
+        | Mutant::OpenListingKept
+        | Mutant::CachedRewindIgnored
+        | Mutant::AnyHandleCompletes => (None, Detector::Test("listing_mutants_caught")),
         Mutant::OldHandleWrites
         | Mutant::LostLockIgnored
         | Mutant::LockHolderWrites

@@ -7,6 +7,7 @@ pub(crate) mod feed_stability;
 pub(crate) mod full_volume;
 pub(crate) mod growth;
 pub(crate) mod leaving;
+pub(crate) mod listings;
 pub(crate) mod mount;
 pub(crate) mod mount_ops;
 pub(crate) mod outage;

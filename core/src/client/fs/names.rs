@@ -578,38 +578,47 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Reply::Opened(handle))
     }
 
-    /// Lists entries. If an entry needs a wait, replies with the entries before it, if there are
-    /// any.
+    /// Lists entries. If an entry needs a lock or cannot be read, replies with the entries before
+    /// it, if there are any.
     pub(super) fn readdir(
         &mut self,
         dir: Ino,
         handle: Handle,
         from: u64,
         plus: bool,
+        rewound: bool,
     ) -> Result<Reply, Stop> {
         self.check_handle(dir, handle)?;
         let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
         buffer.len = 0;
+        self.load_entries(dir)?;
         self.lock_with_last_found(dir, Mode::Read)?;
         let inode = self.directory(dir)?;
         if inode.nlink == 0 {
             return Ok(Reply::Bytes);
         }
-        if from == 0 {
+        if from == 0 || rewound {
             self.fs.table.begin_list(handle, inode.next_readdir_pos);
         }
         let mut writer = EntryWriter::new(buffer.buf);
         let mut pos = from;
-        let result = loop {
+        let stop = loop {
             match self.list(dir, handle, pos, plus, &mut writer) {
                 Ok(Some(next)) => pos = next,
-                Ok(None) => break Ok(Reply::Bytes),
-                Err(_) if !writer.is_empty() => break Ok(Reply::Bytes),
-                Err(stop) => break Err(stop),
+                Ok(None) => break None,
+                Err(stop) => break Some(stop),
             }
         };
-        buffer.len = writer.len();
-        result
+        let len = writer.len();
+        let entries = &buffer.buf[..len];
+        if let Some(stop) = stop
+            && (len == 0 || plus && self.restarts_listing(&stop, pos, entries))
+        {
+            return Err(stop);
+        }
+        self.fs.walks.on_listed(self.cx.now, dir, from, entries);
+        buffer.len = len;
+        Ok(Reply::Bytes)
     }
 
     /// Lists one entry. Returns the next position, or `None` at the end or if the buffer is full.

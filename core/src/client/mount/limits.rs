@@ -25,6 +25,8 @@ pub struct MountLimits {
     pub active: u32,
     /// Concurrent deletions of orphans.
     pub deletions: u32,
+    /// Directories that are loaded ahead of a tree walk at a time.
+    pub prefetches: u32,
     /// Concurrent partial-block zeroings.
     pub zeroings: u32,
     /// The item cache.
@@ -134,8 +136,8 @@ impl MountLimits {
         fs: fs::Limits,
         reader: ReaderLimits,
     ) -> MountLimits {
-        let deletions = 2;
-        let ops = requests + deletions + 1;
+        let (deletions, prefetches) = (2, active / 16);
+        let ops = requests + deletions + prefetches + 1;
         let holds = ops * fs::HOLDS_MAX as u32;
         // As many idle locks as the active operations, the deletions and one more can hold.
         let working = if active < requests { active } else { requests };
@@ -162,6 +164,7 @@ impl MountLimits {
             requests,
             active,
             deletions,
+            prefetches,
             zeroings: 4,
             items,
             locks,
@@ -189,7 +192,9 @@ impl MountLimits {
         self.locks.validate().map_err(LimitsError::Locks)?;
         // Forget requests use one operation id beyond the slots.
         let ops = self.requests.saturating_add(self.deletions).saturating_add(1);
-        if self.locks.ops < ops || self.locks.holds_per_op < fs::HOLDS_MAX as u32 {
+        if self.locks.ops < ops.saturating_add(self.prefetches)
+            || self.locks.holds_per_op < fs::HOLDS_MAX as u32
+        {
             return Err(LimitsError::Holds);
         }
         // Each operation works on up to six inodes, beside the open ones. Inodes that only the

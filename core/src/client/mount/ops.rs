@@ -5,6 +5,7 @@ mod attempts;
 mod feed;
 mod fills;
 mod listing;
+mod prefetch;
 pub(super) mod slots;
 mod zeroing;
 

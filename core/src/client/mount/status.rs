@@ -63,6 +63,8 @@ pub struct Counters {
     pub orphan_questions: u64,
     /// Orphans deleted.
     pub deleted: u64,
+    /// Directories loaded ahead of a tree walk.
+    pub prefetches: u64,
     /// Transactions made durable.
     pub transactions_durable: u64,
     /// Locks released or downgraded.

@@ -1,6 +1,7 @@
 //! Cache lifetimes (TTLs) of replies.
 
 use super::Attr;
+use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::lock::client::epochs::Epoch;
 use crate::lock::client::kernel_cache::BRIEF;
@@ -26,6 +27,8 @@ pub struct ReplyTtl {
     pub is_prompt: bool,
     /// The state of the file that the operation opened or read.
     pub file_state: Option<FileState>,
+    /// The inodes that a rename has moved or replaced.
+    pub renamed: [Option<Ino>; 2],
 }
 
 /// The state of a file at the time of a reply that carries no attributes.

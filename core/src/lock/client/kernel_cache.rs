@@ -17,10 +17,12 @@
 //!   passed: a hung invalidation delays the lock, but not for ever.
 //! * A TTL starts when the calling thread applies the reply, so [a margin is
 //!   added](cache_lifetime).
-//! * A cached ACL has no TTL. The lock waits for its invalidation, which waits for no request.
+//! * A cached ACL or listing has no TTL. The lock waits for its invalidation, which takes a bounded
+//!   time.
 //! * Under a new lock only attributes are cached, and [`BRIEF`]ly. Under a contended lock nothing
 //!   is: a thread with such a reply often blocks next on a kernel lock whose holder waits for this
 //!   lock, and could then not prove that it has applied the reply.
+//! * A read lock that a listing uses is not new, unless it was contended recently.
 //! * Brief attributes and ACLs have their own invalidation, after the last user has left, so that
 //!   no reply follows it.
 //! * Expiring an entry can wait for an operation that waits for another lock, whose holder waits in
@@ -81,7 +83,7 @@ pub(super) struct CachedState {
     /// Dentries, whose invalidation may wait for operations, and attributes with the same TTL.
     lasting: Ttl,
     brief: Ttl,
-    /// The kernel may have cached an ACL, which is invalidated together with `brief`.
+    /// The kernel may have cached an ACL or a listing, which is invalidated together with `brief`.
     has_acls: bool,
 }
 
@@ -247,7 +249,34 @@ impl LockClient<'_> {
         if is_active(Mutant::TtlPastLease) { ttl.saturating_mul(100) } else { ttl }
     }
 
-    /// Records that the kernel caches an ACL just read under the lock, or its absence.
+    /// Whether the kernel's caches under the lock were invalidated recently.
+    #[must_use]
+    pub fn was_contended(&self, now: Instant, name: &LockName) -> bool {
+        let has_backoff = self.backoff.backoffs.iter().any(|at| at.name == *name && at.until > now);
+        has_backoff || self.backoff.is_contended(now, name)
+    }
+
+    /// Whether the lock covers reads, and is not being revoked.
+    #[must_use]
+    pub fn is_settled(&self, name: &LockName) -> bool {
+        let lock = self.table.find(name).map(|slot| &self.locks[slot as usize]);
+        lock.is_some_and(|lock| lock.mode.reads() && lock.revoke.is_none())
+    }
+
+    /// As [`grant_ttl`](Self::grant_ttl), for a listing. A tree walk uses most locks only while
+    /// they are new, and would look up every name again.
+    pub fn grant_listing_ttl(&mut self, now: Instant, name: &LockName) -> Duration {
+        if let Some(slot) = self.table.find(name)
+            && self.locks[slot as usize].mode == Mode::Read
+            && now < self.locks[slot as usize].cached.since.plus(HOLD_TIME_MIN)
+            && !self.was_contended(now, name)
+        {
+            self.locks[slot as usize].cached.since = Instant(0);
+        }
+        self.grant_ttl(now, name)
+    }
+
+    /// Records that the kernel caches an ACL just read under the lock, its absence, or a listing.
     pub fn cache_acl(&mut self, now: Instant, name: &LockName) {
         let Limits { ttl, brief_lifetime, .. } = self.limits;
         let is_held = |slot: &u32| self.locks[*slot as usize].mode.reads();

@@ -732,7 +732,7 @@ impl Process {
         let (mut from, mut count) = (0, 0);
         loop {
             let _held = self.lock(dir, RwMode::Shared).await;
-            let op = Op::Readdir { ino: dir.ino, handle, from, plus: true };
+            let op = Op::Readdir { ino: dir.ino, handle, from, plus: true, rewound: false };
             let list = self.request(op).await?.data;
             let Some(last) = EntryReader::new(&list).last() else { return Ok(count) };
             from = last.next;

@@ -98,12 +98,12 @@ pub(super) fn spawn(hosts: &[Rc<Host>], plan: Plan, rng: &mut Rng, threads: &mut
     }
 }
 
-fn name(text: &str) -> NameBuf {
+pub(super) fn name(text: &str) -> NameBuf {
     NameBuf::parse(text.as_bytes()).expect("a name")
 }
 
 /// Sends a request whose reply the kernel does not cache.
-async fn uncached(host: &Host, op: Op) -> Reply {
+pub(super) async fn uncached(host: &Host, op: Op) -> Reply {
     host.request(0, op, Vec::new()).await.0.expect("it succeeds").reply
 }
 

@@ -1,6 +1,7 @@
 //! One host: the FUSE connection between its model kernel and its mount, and the part of the
 //! mount's front end that performs the coherence module's actions.
 
+pub(super) mod readdir;
 pub(super) mod vfs;
 
 use super::{INVALIDATIONS, Log, STALLS};
@@ -18,6 +19,7 @@ use outrider_hosted::fuse::{Caching, Notified};
 use outrider_hosted::mount::coherence::{
     Action, Coherence, Kernel, Observed, Outcome, PagePolicy, Task, Tracked,
 };
+use readdir::Listing;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -50,7 +52,7 @@ struct Connection {
     ids: u64,
     queued: VecDeque<(u64, u32, Call)>,
     in_flight: BTreeMap<u64, InFlight>,
-    replies: BTreeMap<u64, Replied>,
+    replies: BTreeMap<u64, (Replied, Option<Caching>)>,
     actions: VecDeque<Action>,
     tasks: Vec<Task>,
 }
@@ -58,6 +60,7 @@ struct Connection {
 pub(super) struct Host {
     pub(super) id: HostId,
     pub(super) caches: RefCell<Caches>,
+    listings: RefCell<BTreeMap<Ino, Listing>>,
     pub(super) log: Rc<RefCell<Log>>,
     pub(super) moves: Progress,
     /// Threads of which `/proc` would prove that they have left their last call.
@@ -85,6 +88,7 @@ impl Host {
         Rc::new(Host {
             id,
             caches: RefCell::default(),
+            listings: RefCell::default(),
             log,
             moves,
             idle: RefCell::default(),
@@ -104,6 +108,15 @@ impl Host {
 
     /// Sends a request, and waits until its reply is written.
     pub(super) async fn request(&self, thread: u32, op: Op, data: Vec<u8>) -> Replied {
+        self.send(thread, op, data).await.0
+    }
+
+    /// The same without data. Also returns the reply's use of the page cache.
+    async fn request_caching(&self, thread: u32, op: Op) -> (Replied, Option<Caching>) {
+        self.send(thread, op, Vec::new()).await
+    }
+
+    async fn send(&self, thread: u32, op: Op, data: Vec<u8>) -> (Replied, Option<Caching>) {
         let id = {
             let connection = &mut *self.connection.borrow_mut();
             connection.ids += 1;
@@ -210,8 +223,9 @@ impl Host {
             let result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
             let listing = done.as_ref().map_or(&[][..], |done| &done.data);
             let outcome = Outcome { result: &result, listing, ttl };
-            let write =
-                |ttl: &ReplyTtl, _| drop(connection.replies.insert(id, (done.clone(), *ttl)));
+            let write = |ttl: &ReplyTtl, caching| {
+                connection.replies.insert(id, ((done.clone(), *ttl), caching));
+            };
             let actions =
                 self.coherence.reply(self, POLICY, (RequestId(id), &tracked), outcome, write);
             connection.actions.extend(actions);
@@ -279,6 +293,7 @@ impl Kernel for Host {
 
     async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
         let notified = self.invalidate_attributes(ino);
+        self.listings.borrow_mut().entry(ino).and_modify(Listing::drop_pages);
         self.drop_pages(MOUNT_THREAD, ino, bytes).await;
         notified
     }

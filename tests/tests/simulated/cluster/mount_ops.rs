@@ -255,7 +255,8 @@ impl<'m> Play<'m> {
                     return (Op::Statfs { ino: ROOT }, None);
                 };
                 let (from, plus) = (self.rng.below(8), self.rng.chance(Chance::EVEN));
-                let op = Op::Readdir { ino: open.ino, handle: open.handle, from, plus };
+                let op =
+                    Op::Readdir { ino: open.ino, handle: open.handle, from, plus, rewound: false };
                 let room = *self.rng.pick(&[10, 300, 1000, 9000]).unwrap();
                 return (op, Some((vec![0; room], 0)));
             }
@@ -850,7 +851,7 @@ fn list(
     let (mut names, mut from) = (Vec::new(), 0);
     loop {
         let root = (Caller::new(0, 0, 0), Vec::new());
-        let op = Op::Readdir { ino, handle, from, plus: false };
+        let op = Op::Readdir { ino, handle, from, plus: false, rewound: false };
         world.begin(0, root, Time::default(), op, Some((vec![0; 60], 0)), vec![]).unwrap();
         let ended = loop {
             if let Some((_, ended)) = world.step() {
@@ -939,7 +940,7 @@ fn readdirplus_terminates_without_cached_locks() {
     };
     for (from, text) in [(0, "."), (1, ".."), (2, "first")] {
         let root = (Caller::new(0, 0, 0), Vec::new());
-        let op = Op::Readdir { ino, handle, from, plus: true };
+        let op = Op::Readdir { ino, handle, from, plus: true, rewound: false };
         world.begin(0, root, Time::default(), op, Some((vec![0; 200], 0)), vec![]).unwrap();
         let ended = (0..10_000).find_map(|_| world.step());
         let (_, ended) = ended.expect("it ends");

@@ -218,9 +218,12 @@ impl Mount<'_> {
         result: &Result<Reply, OpError>,
     ) -> ReplyTtl {
         let invalidations = Some(self.locks.invalidations());
-        let locks = &mut self.locks;
-        let mut may = |ino: Ino| locks.grant_ttl(now, &LockName::inode(ino));
-        let body = self.ops.slots.body(at);
+        let (locks, body) = (&mut self.locks, self.ops.slots.body(at));
+        let is_listing = matches!(body.request.op, Op::Readdir { .. });
+        let mut may = |ino: Ino| match is_listing {
+            true => locks.grant_listing_ttl(now, &LockName::inode(ino)),
+            false => locks.grant_ttl(now, &LockName::inode(ino)),
+        };
         let (names, attributes) = match (&body.request.op, result) {
             (
                 Op::Lookup { dir, .. }
@@ -261,6 +264,12 @@ impl Mount<'_> {
         {
             self.locks.cache_acl(now, &LockName::inode(*ino));
         }
+        if let Op::Readdir { ino, .. } = body.request.op
+            && body.request.caller.checked
+            && !is_active(Mutant::ListingNotInvalidated)
+        {
+            self.locks.cache_acl(now, &LockName::inode(ino));
+        }
         let epochs = match result {
             Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
                 self.locks.epochs(&LockName::inode(attr.ino))
@@ -276,6 +285,7 @@ impl Mount<'_> {
             grant,
             is_prompt,
             file_state: body.task.file_state(),
+            renamed: body.task.renamed(),
         }
     }
 }

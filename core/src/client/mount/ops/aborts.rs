@@ -41,6 +41,9 @@ impl Mount<'_> {
     pub(in crate::client::mount) fn fail(&mut self, now: Instant, at: usize, error: OpError) {
         let mut cx = context!(self, now, at as u32);
         let body = self.ops.slots.body(at);
+        if body.task.skip_loading() {
+            return self.ops.slots.set_stage(at, Stage::Ready);
+        }
         body.failures += u8::from(error == OpError::Io);
         if body.task.has_changed() && body.failures < FAILURES_MAX {
             let later = now.plus(self.config.timing.retry);

@@ -296,7 +296,10 @@ pub(in crate::client::mount) struct Slots<'m> {
     requests_max: u32,
     deletions_max: u32,
     active_max: u32,
+    /// Background tasks, and how many of them prefetch.
     deletions: u32,
+    prefetches: u32,
+    prefetches_max: u32,
     /// No deletion may begin.
     are_deletions_paused: bool,
     active: u32,
@@ -311,7 +314,7 @@ impl<'m> Slots<'m> {
         arena: &mut Arena<'m>,
         limits: &MountLimits,
     ) -> Result<Self, ArenaFull> {
-        let count = limits.requests + limits.deletions;
+        let count = limits.requests + limits.deletions + limits.prefetches;
         Ok(Slots {
             states: Indexed::carve(arena, count)?,
             bodies: arena.lazy(count)?,
@@ -319,6 +322,8 @@ impl<'m> Slots<'m> {
             deletions_max: limits.deletions,
             active_max: limits.active,
             deletions: 0,
+            prefetches: 0,
+            prefetches_max: limits.prefetches,
             are_deletions_paused: false,
             active: 0,
             mixed: 0,
@@ -334,7 +339,7 @@ impl<'m> Slots<'m> {
 
     /// Total number of slots.
     pub(in crate::client::mount) fn count(&self) -> u32 {
-        self.requests_max + self.deletions_max
+        self.requests_max + self.deletions_max + self.prefetches_max
     }
 
     /// Accepts a request if its user's share allows. An urgent request may take any slot, including
@@ -375,16 +380,41 @@ impl<'m> Slots<'m> {
         if !self.has_room_for_deletion() {
             return false;
         }
+        self.enter_background(ino, task);
+        true
+    }
+
+    fn enter_background(&mut self, ino: Ino, task: Task) {
         self.deletions += 1;
         let at = self.enter(None, false);
         self.bodies[at].task = task;
         self.bodies[at].deletes = Some(ino);
-        true
+    }
+
+    /// Whether a prefetch could begin.
+    pub(in crate::client::mount) fn has_room_for_prefetch(&self) -> bool {
+        self.prefetches < self.prefetches_max
+    }
+
+    /// Begins a prefetch, for which there is room. It is a background task of inode 0.
+    pub(in crate::client::mount) fn begin_prefetch(&mut self, task: Task) {
+        self.prefetches += 1;
+        self.enter_background(Ino(0), task);
+    }
+
+    /// A prefetch in progress.
+    pub(in crate::client::mount) fn find_prefetch(&self) -> Option<usize> {
+        self.slots(DELETIONS).find(|at| self.bodies[*at].task.is_prefetch())
+    }
+
+    /// Whether new background tasks must wait.
+    pub(in crate::client::mount) fn are_deletions_paused(&self) -> bool {
+        self.are_deletions_paused
     }
 
     /// Whether a deletion could begin.
     pub(in crate::client::mount) fn has_room_for_deletion(&self) -> bool {
-        self.deletions < self.deletions_max && !self.are_deletions_paused
+        self.deletions - self.prefetches < self.deletions_max && !self.are_deletions_paused
     }
 
     /// Sets whether new deletions and other background tasks must wait.
@@ -434,6 +464,7 @@ impl<'m> Slots<'m> {
     pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<OpBuffer<&'m mut [u8]>> {
         let state = self.states.remove(at as u32);
         self.deletions -= u32::from(state.request.is_none());
+        self.prefetches -= u32::from(self.bodies[at].task.is_prefetch());
         self.active -= u32::from(state.is_active);
         self.mixed -= u32::from(state.queue() == Queue::Mixed);
         self.bodies[at].request.buffer.take()

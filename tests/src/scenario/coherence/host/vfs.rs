@@ -13,6 +13,7 @@
 //! * A page is written back through the handle of its file's newest writable mapping.
 
 use super::Host;
+use super::readdir::Listing;
 use crate::model::OpOutput;
 use crate::model::kernel::sema::{RwMode, RwSem};
 use crate::model::kernel::threads::until;
@@ -171,7 +172,7 @@ impl Caches {
 }
 
 /// A directory's inode lock, held.
-struct DirLock<'h>(&'h Host, Ino, RwMode);
+pub(super) struct DirLock<'h>(&'h Host, Ino, RwMode);
 
 impl Drop for DirLock<'_> {
     fn drop(&mut self) {
@@ -201,7 +202,7 @@ impl Host {
         if ttl.is_zero() { Instant(0) } else { self.now().plus(ttl + TICKS) }
     }
 
-    async fn lock_dir(&self, dir: Ino, hold: RwMode) -> DirLock<'_> {
+    pub(super) async fn lock_dir(&self, dir: Ino, hold: RwMode) -> DirLock<'_> {
         let ticket = self.caches.borrow_mut().next();
         let with_lock = |act: &dyn Fn(&mut RwSem) -> bool| {
             act(self.caches.borrow_mut().dir_locks.entry(dir).or_default())
@@ -351,7 +352,7 @@ impl Host {
     /// Lists a directory, with attributes.
     pub(in crate::scenario::coherence) async fn list(&self, thread: u32, ino: Ino, handle: Handle) {
         let _lock = self.lock_dir(ino, RwMode::Shared).await;
-        let op = Op::Readdir { ino, handle, from: 0, plus: true };
+        let op = Op::Readdir { ino, handle, from: 0, plus: true, rewound: false };
         let (result, ttl, version) = self.call(thread, op).await;
         let listing = result.expect("a listing succeeds").data;
         for entry in EntryReader::new(&listing).filter(|entry| !entry.name.starts_with(b".")) {
@@ -363,7 +364,8 @@ impl Host {
     }
 
     /// Sends LINK, UNLINK or RENAME. After ESTALE, walks to the directory and tries once more.
-    pub(in crate::scenario::coherence) async fn change_names(&self, thread: u32, op: Op) {
+    /// Returns whether it has succeeded.
+    pub(in crate::scenario::coherence) async fn change_names(&self, thread: u32, op: Op) -> bool {
         let mut dirs: Vec<Ino> = op.changed_dirs().into_iter().flatten().collect();
         dirs.sort_unstable();
         dirs.dedup();
@@ -394,8 +396,12 @@ impl Host {
                 }
                 (_, Ok(_)) => unreachable!("{op:?} changes no name"),
             }
-            return;
+            if result.is_ok() {
+                dirs.iter().for_each(|dir| self.with_listing(*dir, Listing::note_change));
+            }
+            return result.is_ok();
         }
+        false
     }
 
     /// Touches the mapped page at this offset, after a fault if it is not cached. `store` gives the

@@ -249,7 +249,14 @@ impl Program {
                     continue;
                 }
                 1 => {
-                    self.must(Op::Readdir { ino: dir, handle, from: 0, plus: false }).await?;
+                    self.must(Op::Readdir {
+                        ino: dir,
+                        handle,
+                        from: 0,
+                        plus: false,
+                        rewound: false,
+                    })
+                    .await?;
                     continue;
                 }
                 2 => {

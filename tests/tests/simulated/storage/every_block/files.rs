@@ -67,7 +67,8 @@ fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(Vec<u8>, Ino)>, OpEr
     };
     let (mut all, mut from) = (Vec::new(), 2);
     loop {
-        let part = execute(fs, &Op::Readdir { ino, handle, from, plus: false })?.data;
+        let part =
+            execute(fs, &Op::Readdir { ino, handle, from, plus: false, rewound: false })?.data;
         let Some(last) = EntryReader::new(&part).last() else { break };
         from = last.next;
         all.extend(EntryReader::new(&part).map(|entry| (entry.name.to_vec(), entry.ino)));

@@ -1,0 +1,317 @@
+//! The kernel's cache of directory listings.
+//!
+//! A *caching* handle appends the entries that it receives to the directory's pages. An empty reply
+//! *completes* them, and caching handles then list the pages instead of sending requests. The pages
+//! have no TTL. The kernel discards them after a local change of the directory, at an open that
+//! does not keep them, and when they are invalidated.
+//!
+//! ```text
+//!            OPENDIR, drops            READDIR                   empty reply
+//!   nothing ----------------> filler ----------> kept, partial ---------------> kept, complete
+//!      ^                         |                     |                              |
+//!      +-------------------------+---------------------+------------------------------+
+//!                a local change, an invalidation of the lock, or a lost lease
+//! ```
+//!
+//! # Invariants
+//!
+//! * Only the *filler* completes a listing, once, and only if it has listed from the start. It is
+//!   the handle that was opened last, when no other could still append a reply. It stops being the
+//!   filler when another handle sends a request, or the directory may have changed. Other handles
+//!   get a last reply that ends their listing without completing the pages.
+//! * An open keeps the pages only if a filler has dropped them, and the directory has not changed
+//!   since. So a directory that is not open needs no notification.
+//! * An open handle can rewind without a request. So the pages of an open directory are dropped
+//!   before its lock is released. A reply that is appended later completes nothing.
+//! * Nor is it known when a handle has begun to list pages that another has completed. So its next
+//!   request counts as a rewind, and the core omits no entry that is older than that.
+//! * The mirror has every caching handle before the kernel does.
+//!
+//! # Attributes
+//!
+//! Cached listings bring no attributes, so a program that needs them would look up each name. That
+//! is slow but correct, and the rules against it are heuristics: see [`Kept::is_useful`].
+
+use crate::fuse::Caching;
+use crate::mount::mirror::Mirror;
+use outrider_core::client::op::{EntryReader, Handle, Op};
+use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, Sink, Tag, known};
+use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
+use outrider_core::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
+use std::collections::BTreeMap;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+/// Directories that are recorded at a time. Listings of further ones are not cached.
+const DIRS_MAX: usize = 1 << 14;
+/// How often the records of closed directories are checked for expiry.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Opens are counted for this many consecutive inodes together, in this many slots.
+const INODES_PER_SLOT: u64 = 8;
+const SLOTS: u64 = 16_381;
+/// A listing costs about as much as this many requests for attributes.
+const LISTING_COST: u32 = 2;
+/// After this many lookups in a cached listing, its reader is taken to need all attributes.
+const LOOKUPS_MAX: u32 = 8;
+/// After this many listings in a row without all attributes, none are taken to be needed.
+const BARE_LISTINGS_MIN: u32 = 2;
+
+/// A request's effect on cached listings.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) enum Listing {
+    #[default]
+    None,
+    Opens(Ino),
+    /// It lists through a caching handle.
+    Lists {
+        dir: Ino,
+        handle: Handle,
+        from: u64,
+    },
+    LooksUp(Ino),
+}
+
+/// Pages that hold only current entries.
+#[derive(Debug)]
+struct Kept {
+    /// When the attributes of the first entries are about to expire.
+    until: Instant,
+    /// Some entries came without attributes.
+    is_bare: bool,
+    /// The slots of the entries' inodes, and the sum of their counts when they were listed.
+    slots: Vec<u16>,
+    opens: u32,
+    /// The lookups since an open first kept the pages.
+    lookups: Option<u32>,
+}
+
+impl Kept {
+    /// Whether the kernel still has the entries' attributes, or programs do without them. It
+    /// forgets a file's times when the file is read or written, so opens count against them.
+    fn is_useful(&self, now: Instant, opens: &[u32], bare_listings: u32) -> bool {
+        let sum = || self.slots.iter().map(|at| opens[usize::from(*at)]).fold(0, u32::wrapping_add);
+        now < self.until
+            && (!self.is_bare || bare_listings >= BARE_LISTINGS_MIN)
+            && sum().wrapping_sub(self.opens) <= LISTING_COST
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Filler {
+    handle: Handle,
+    /// It has listed from the start, so it has found the pages incomplete.
+    has_begun: bool,
+}
+
+/// A caching handle.
+#[derive(Debug, Clone, Copy, Default)]
+struct Open {
+    /// It may still append a reply, or complete the pages.
+    is_busy: bool,
+    /// Another handle has completed the pages since this one's last reply.
+    is_behind: bool,
+}
+
+#[derive(Debug, Default)]
+struct Dir {
+    handles: BTreeMap<Handle, Open>,
+    filler: Option<Filler>,
+    kept: Option<Kept>,
+    /// A listing was completed, whose pages may still be there.
+    was_complete: bool,
+    /// Complete listings in a row that lacked attributes.
+    bare_listings: u32,
+}
+
+impl Dir {
+    /// The pages may no longer be current. Returns whether an open handle could list them.
+    fn outdate(&mut self) -> bool {
+        (self.filler, self.kept) = (None, None);
+        self.was_complete && !self.handles.is_empty() && !is_active(Mutant::OpenListingKept)
+    }
+}
+
+/// The listings of one kernel.
+#[derive(Debug)]
+pub(super) struct Listings {
+    dirs: BTreeMap<Ino, Dir>,
+    /// Counts of opened files, by slot.
+    opens: Vec<u32>,
+    next_sweep: Instant,
+    pub(super) mirror: Mirror,
+}
+
+impl Default for Listings {
+    fn default() -> Listings {
+        let (dirs, next_sweep, mirror) = Default::default();
+        Listings { dirs, opens: vec![0; SLOTS as usize], next_sweep, mirror }
+    }
+}
+
+fn slot(ino: Ino) -> u16 {
+    (ino.0 / INODES_PER_SLOT % SLOTS) as u16
+}
+
+impl Listings {
+    /// Whether [`begin`](Self::begin) must see this request.
+    pub(super) fn concerns(op: &Op) -> bool {
+        matches!(op, Op::Open { .. } | Op::Readdir { .. } | Op::Releasedir { .. })
+    }
+
+    /// Records a request. Returns its effect if it lists.
+    pub(super) fn begin(&mut self, op: &Op) -> Listing {
+        match *op {
+            Op::Open { ino, .. } => {
+                let count = &mut self.opens[usize::from(slot(ino))];
+                *count = count.wrapping_add(1);
+            }
+            Op::Releasedir { ino, handle } => {
+                if self.dirs.get_mut(&ino).is_some_and(|dir| dir.handles.remove(&handle).is_some())
+                {
+                    self.mirror.set_listing(handle, None);
+                }
+            }
+            Op::Readdir { ino, handle, from, .. } => {
+                if let Some(dir) = self.dirs.get_mut(&ino)
+                    && let Some(open) = dir.handles.get_mut(&handle)
+                {
+                    open.is_busy = true;
+                    dir.filler.take_if(|filler| filler.handle != handle);
+                    return Listing::Lists { dir: ino, handle, from };
+                }
+            }
+            _ => {}
+        }
+        Listing::None
+    }
+
+    /// Whether the handle may have listed from the start without a request.
+    pub(super) fn may_have_rewound(&self, ino: Ino, handle: Handle) -> bool {
+        let open = self.dirs.get(&ino).and_then(|dir| dir.handles.get(&handle));
+        open.is_some_and(|open| open.is_behind) && !is_active(Mutant::CachedRewindIgnored)
+    }
+
+    /// Records an open, and returns how its handle uses the pages.
+    pub(super) fn open(&mut self, now: Instant, ino: Ino, handle: Handle) -> Caching {
+        if self.next_sweep <= now {
+            self.next_sweep = now.plus(SWEEP_INTERVAL);
+            let is_live = |dir: &Dir| dir.kept.as_ref().is_some_and(|kept| now < kept.until);
+            self.dirs.retain(|_, dir| !dir.handles.is_empty() || is_live(dir));
+        }
+        if self.dirs.len() >= DIRS_MAX && !self.dirs.contains_key(&ino) {
+            return Caching::Bypass;
+        }
+        let dir = self.dirs.entry(ino).or_default();
+        let is_useful = |kept: &&mut Kept| kept.is_useful(now, &self.opens, dir.bare_listings);
+        let kept = dir.kept.as_mut().filter(is_useful);
+        let is_busy = dir.handles.values().any(|open| open.is_busy);
+        let caching = match kept {
+            Some(kept) => {
+                kept.lookups.get_or_insert(0);
+                Caching::ReadThrough
+            }
+            None if is_busy && !is_active(Mutant::AnyHandleCompletes) => return Caching::Bypass,
+            None => {
+                dir.kept = None;
+                Caching::DropAndReadThrough
+            }
+        };
+        if !is_busy {
+            dir.filler = Some(Filler { handle, has_begun: false });
+        }
+        dir.handles.insert(handle, Open::default());
+        self.mirror.set_listing(handle, Some(ino));
+        caching
+    }
+
+    /// Records the entries of a reply, whose attributes expire after `ttl`. Returns false if it is
+    /// the last, and must not complete the pages.
+    pub(super) fn list(
+        &mut self,
+        now: Instant,
+        (ino, handle, from): (Ino, Handle, u64),
+        entries: &[u8],
+        ttl: Duration,
+    ) -> bool {
+        let Some(dir) = self.dirs.get_mut(&ino) else { return !entries.is_empty() };
+        dir.handles.entry(handle).and_modify(|open| open.is_behind = false);
+        let filler = dir.filler.as_mut().filter(|filler| filler.handle == handle);
+        if entries.is_empty() {
+            if filler.is_some_and(|it| it.has_begun) || is_active(Mutant::AnyHandleCompletes) {
+                let is_bare = dir.kept.as_ref().is_some_and(|kept| kept.is_bare);
+                dir.bare_listings = if is_bare { dir.bare_listings.saturating_add(1) } else { 0 };
+                (dir.filler, dir.was_complete) = (None, true);
+                dir.handles.iter_mut().for_each(|(other, open)| open.is_behind = *other != handle);
+                return true;
+            }
+            dir.handles.entry(handle).and_modify(|open| open.is_busy = false);
+            return false;
+        }
+        let Some(filler) = filler else { return true };
+        if from == 0 {
+            filler.has_begun = true;
+            let (until, slots) = (now.plus(ttl * 3 / 4), Vec::new());
+            dir.kept = Some(Kept { until, is_bare: false, slots, opens: 0, lookups: None });
+        }
+        let Some(kept) = &mut dir.kept else { return true };
+        for entry in EntryReader::new(entries).filter(|it| !matches!(it.name, b"." | b"..")) {
+            kept.is_bare |= entry.attr.is_none();
+            let at = slot(entry.ino);
+            if kept.slots.last() != Some(&at) && kept.slots.len() < SLOTS as usize {
+                kept.slots.push(at);
+                kept.opens = kept.opens.wrapping_add(self.opens[usize::from(at)]);
+            }
+        }
+        true
+    }
+
+    /// Records that a name was found. Returns whether to drop the directory's pages, so that its
+    /// readers go on with requests that bring attributes.
+    pub(super) fn look_up(&mut self, ino: Ino) -> bool {
+        let Some(dir) = self.dirs.get_mut(&ino) else { return false };
+        let Some(Kept { lookups: Some(count), .. }) = &mut dir.kept else { return false };
+        *count += 1;
+        *count >= LOOKUPS_MAX && {
+            dir.bare_listings = 0;
+            dir.outdate()
+        }
+    }
+
+    /// Records a local change of a directory's entries. Returns whether it is open and has pages.
+    pub(super) fn change(&mut self, ino: Ino) -> bool {
+        self.dirs.get_mut(&ino).is_some_and(Dir::outdate)
+    }
+
+    /// The lock is being released. Returns the directories whose pages must be dropped first.
+    pub(super) fn release(&mut self, lock: &LockName) -> Vec<Ino> {
+        match lock.scope() {
+            Scope::Group(first) if !is_active(Mutant::ListingOutlivesLock) => {
+                self.outdate(first..=Ino(first.0 | (GROUP_KEYS - 1)))
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The same for all directories in a range.
+    pub(super) fn outdate(&mut self, range: impl RangeBounds<Ino>) -> Vec<Ino> {
+        self.dirs.range_mut(range).filter_map(|(ino, dir)| dir.outdate().then_some(*ino)).collect()
+    }
+
+    pub(super) fn export(&self, sink: &mut Sink<'_>) {
+        for (ino, dir) in &self.dirs {
+            dir.handles.keys().for_each(|handle| sink(Tag::Listing, &[ino.0, handle.0]));
+        }
+    }
+
+    /// Imports a caching handle, of which the worst is assumed.
+    pub(super) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
+        let [ino, handle] = known(fields)?;
+        let dir = self.dirs.entry(Ino(ino)).or_default();
+        dir.handles.insert(Handle(handle), Open { is_busy: true, is_behind: true });
+        dir.was_complete = true;
+        self.mirror.set_listing(Handle(handle), Some(Ino(ino)));
+        Ok(())
+    }
+}
