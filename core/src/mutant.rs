@@ -36,6 +36,36 @@ mutants! {
     ReloadForgetsKernelCache,
     /// A reloaded mount forgets the revocations in progress.
     ReloadForgetsRevokes,
+    /// A sealed file is overwritten before its unsealing is durable.
+    WriteBeforeUnseal,
+    /// Only the task that has unsealed a file waits until that is durable.
+    UnsealAwaitedOnce,
+    /// A seal is answered before it is durable.
+    SealNotSynced,
+    /// A file is sealed although an evicted client may still write it.
+    RetainedFileSealed,
+    /// A release does not compare the file's version.
+    ReleaseIgnoresVersion,
+    /// A file is released while it is open, and may have dirty pages.
+    OpenFileReleased,
+    /// Moved blocks leave the source in one change, and enter the target in another.
+    MoveInTwoChanges,
+    /// Moved blocks are overwritten before the move is durable.
+    MovedBlockWrittenEarly,
+    /// A stage does not sync its source, and so misses a failed write.
+    StageUnsynced,
+    /// A page is read for stores while its file has offline blocks.
+    StoresWhileOffline,
+    /// Copies of moved blocks stay valid.
+    AheadOutlivesMove,
+    /// A move does not zero the bytes past the target's old end.
+    MovedTailShown,
+    /// A request that needs offline data keeps its slot.
+    WaiterKeepsSlot,
+    /// A request that needs offline data keeps its locks.
+    WaiterKeepsLock,
+    /// A read ends where offline data begins.
+    OfflineReadShort,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
     /// A root gets settings although the super block lacks the feature.

@@ -128,7 +128,7 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
         # Bit 7: quotas.
-        demand(incompat & ~0x1f1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x3f1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -446,7 +446,7 @@ class Volume:
 KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o120000: 5, 0o140000: 6}
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN = 1, 2
-COUNTED = 32
+SEALED, COUNTED = 16, 32
 USER, GROUP, PROJECT = 1, 2, 3
 
 
@@ -463,9 +463,11 @@ class Inode:
         demand(version == 1 + bool(self.project), f"inode {ino}: version")
         demand(zero == 0, f"inode {ino}: reserved bytes")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags & ~(15 | COUNTED) == 0, f"inode {ino}: flags")
+        demand(self.flags & ~(15 | SEALED | COUNTED) == 0, f"inode {ino}: flags")
         demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
+        demand(self.kind == REGULAR or not self.flags & SEALED, f"inode {ino}: sealed")
+        demand(self.flags & SEALED or not (self.offline and self.size), f"inode {ino}: unsealed")
         demand(self.rdev == 0 or self.kind in (1, 3), f"inode {ino}: rdev")
         demand(self.size == 0 or self.kind in (DIRECTORY, REGULAR, SYMLINK), f"inode {ino}: size")
         # The inode's items: extents by last block, parts by number, entries by position.

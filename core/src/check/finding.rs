@@ -150,6 +150,8 @@ ids! {
     ExtentEnd = "E-EXTENT-END",
     /// A file's block counts do not match its extents.
     FileBlocks = "E-FILE-BLOCKS",
+    /// A file has offline data, but is neither sealed nor being truncated to size 0.
+    Unsealed = "E-UNSEALED",
     /// An account's usage counters do not add up to the number of its counted inodes.
     UsageInodes = "E-USAGE-INODES",
     /// An account's usage counters do not add up to the blocks of its counted inodes.

@@ -298,6 +298,9 @@ impl InodeCheck {
         if let Some(what) = self.bad_target.filter(|_| is_whole_target) {
             log.put_item(Id::Symlink, self.place, what);
         }
+        if self.offline > 0 && inode.is_offline() && !inode.sealed {
+            log.put_item(Id::Unsealed, self.place, Problem::MISMATCH);
+        }
         self.end_counts(&inode, log);
         Some(Summary { is_directory, parent: self.parent.filter(|_| inode.nlink > 0) })
     }

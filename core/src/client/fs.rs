@@ -56,6 +56,7 @@ mod last_reads;
 mod limits;
 mod locking;
 pub mod map;
+mod moves;
 mod names;
 mod offline;
 pub mod pools;
@@ -68,6 +69,7 @@ mod recheck;
 mod rename;
 mod restart;
 mod retained;
+mod seals;
 mod space;
 mod sync;
 mod table;
@@ -88,10 +90,11 @@ use crate::arena::{Arena, ArenaFull};
 use crate::fair_share::LimitReached;
 use crate::format::item::Time;
 use crate::format::key::{Key, NameSecret};
-use crate::format::{Ino, Seq};
+use crate::format::{BlockNo, Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::epochs::Epoch;
 use crate::lock::client::{Class, LockClient, OpId};
+use crate::mutant::{Mutant, is_active};
 use accounts::Accounts;
 use changes::Changes;
 use declared::Declared;
@@ -105,6 +108,7 @@ use prealloc::Prealloc;
 use prefetch::{Loading, Walks};
 use recheck::Evidence;
 use retained::Retained;
+use seals::Pending;
 use table::Table;
 
 /// The root directory.
@@ -295,6 +299,29 @@ enum AncestorWalk {
     Done(RenamePair, Result<(), OpError>),
 }
 
+/// The progress of a task that deals with offline data.
+#[derive(Debug, Default)]
+struct ArchiveTask {
+    /// The number to answer with: the blocks changed so far, or a version.
+    answer: u64,
+    /// The blocks of its range that it has checked, and those that it has finished.
+    checked: u64,
+    done: u64,
+    /// The check has found blocks to move.
+    has_pieces: bool,
+    /// Both files of a move are prepared.
+    is_moving: bool,
+    /// Under [`Mutant::MoveInTwoChanges`], the blocks that belong to neither file.
+    dropped: Option<(BlockNo, u64)>,
+}
+
+impl ArchiveTask {
+    /// Returns to the start of the range.
+    fn rewind(&mut self) {
+        *self = ArchiveTask { answer: self.answer, ..ArchiveTask::default() };
+    }
+}
+
 /// An operation in progress: the state that survives between attempts.
 #[derive(Debug)]
 pub struct Task {
@@ -305,6 +332,8 @@ pub struct Task {
     waits: Option<LockName>,
     /// The inode that it has claimed, and whether exclusively.
     claim: Option<(Ino, bool)>,
+    /// A second inode that it has claimed, exclusively.
+    other_claim: Option<Ino>,
     /// The inode that it waits to claim exclusively.
     pending_claim: Option<Ino>,
     /// See [`poll_released`](Self::poll_released). One attempt releases at most three.
@@ -348,6 +377,7 @@ pub struct Task {
     /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
     may_be_retry: bool,
     quota: QuotaTask,
+    archive: ArchiveTask,
     loading: Loading,
     /// The period of the declaration in which it began to write file data.
     period: Option<usize>,
@@ -376,6 +406,7 @@ impl Task {
             held: Vec::new(),
             waits: None,
             claim: None,
+            other_claim: None,
             pending_claim: None,
             released: Vec::new(),
             changed: false,
@@ -400,6 +431,7 @@ impl Task {
             file_state: None,
             may_be_retry: true,
             quota: QuotaTask::default(),
+            archive: ArchiveTask::default(),
             loading: Loading::NotBegun,
             period: None,
             not_retained: None,
@@ -508,6 +540,8 @@ pub struct Fs<'m> {
     pub(super) declared: Declared,
     /// The files that evicted clients may still write.
     pub(super) retained: Retained,
+    /// The files that must not be written before a sync.
+    pending: Pending,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
 }
@@ -534,6 +568,7 @@ impl<'m> Fs<'m> {
             accounts: Accounts::carve(arena, limits.inodes)?,
             declared: Declared::NEW,
             retained: Retained::NONE,
+            pending: Pending::default(),
             needed_for_data: 0,
         })
     }
@@ -558,6 +593,9 @@ impl<'m> Fs<'m> {
         };
         let result = match result {
             Ok(reply) => Ok(reply),
+            Err(Stop::Fail(OpError::Offline(_))) if is_active(Mutant::WaiterKeepsLock) => {
+                return Step::Wait(Wait::Fence);
+            }
             Err(Stop::Fail(error)) => Err(error),
             Err(Stop::Wait(wait)) => {
                 self.walks.on_wait(task, op, &wait);
@@ -603,7 +641,12 @@ impl<'m> Fs<'m> {
             self.declared.end_writer(period, cx.seq);
         }
         self.cancel_pending_claim(task).into_iter().for_each(|ino| task.note_released(ino));
-        if let Some((ino, exclusive)) = task.claim.take() {
+        self.release_claims(cx, task);
+    }
+
+    fn release_claims(&mut self, cx: &Context<'_, 'm>, task: &mut Task) {
+        let other = task.other_claim.take().map(|ino| (ino, true));
+        for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);
             self.table.unclaim(ino, exclusive);
             self.last_reads.remove(cx.op);

@@ -20,6 +20,8 @@
 //!   is on the device before metadata refers to it.
 //! * A request either takes effect completely or fails without effect. Only a read or write may be
 //!   short.
+//! * A request that fails may have unsealed its file, which sets mtime and ctime. [`archive`] has
+//!   the other exceptions, and the requests that need offline data.
 //! * A request without permission fails without effect. The platform checks that if it can, and
 //!   otherwise the core does.
 //!

@@ -778,6 +778,14 @@ pub enum Mapping {
     OfflineReserved(BlockNo),
 }
 
+impl Mapping {
+    /// Whether the data is only in an archive.
+    #[must_use]
+    pub const fn is_offline(self) -> bool {
+        matches!(self, Mapping::Offline | Mapping::OfflineReserved(_))
+    }
+}
+
 /// A contiguous range of a file's blocks and its mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileExtent {

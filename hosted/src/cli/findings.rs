@@ -73,6 +73,7 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::ExtentOrder => "extents of the file overlap",
         Id::ExtentEnd => "the file has data past EOF",
         Id::FileBlocks => "the file's block count does not match its extents",
+        Id::Unsealed => "the file has offline data, but is not sealed",
         Id::UsageInodes => "a quota account's counters do not match its number of inodes",
         Id::UsageBlocks => "a quota account's counters do not match the blocks of its inodes",
         Id::Uncounted => "the inode is not counted for quotas, although all are marked as counted",

@@ -5,7 +5,8 @@
 //! * Metadata comes before sure extents, and those of all files before doubtful ones.
 //! * If a file's sure extents add up to its inode's counts, its doubtful ones are outdated.
 //! * A file with blocks that may be, or may have been, another file's becomes private.
-//! * A file with missing data does not stay under its name, where programs would read zeros.
+//! * A file with missing data does not stay under its name, where programs would read zeros. A
+//!   missing offline extent is missing data too.
 //! * Copies go to blocks that nothing in the old state refers to.
 
 use super::holes::of_kind;
@@ -305,6 +306,7 @@ fn conclude(file: &mut File, case: &mut Case, has_hole: bool) {
     }
     (inode.online_blocks, inode.offline_blocks) = (sums.online, sums.offline);
     inode.unwritten_blocks = sums.reserved.min(inode.unwritten_blocks.into()) as u32;
+    inode.sealed |= inode.is_offline();
     if file.has_lost_data {
         inode.permissions &= !SET_IDS;
         case.changes.insert(Change::DataLost);

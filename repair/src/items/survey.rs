@@ -159,6 +159,7 @@ impl Current {
                 let Sums { online, offline, reserved, data_end } = self.sums;
                 (inode.online_blocks, inode.offline_blocks, links) == (online, offline, self.names)
                     && u64::from(inode.unwritten_blocks) <= reserved
+                    && (inode.sealed || !inode.is_offline())
                     && (inode.truncating || data_end <= inode.size.div_ceil(BLOCK_BYTES as u64))
             }
             FileKind::Symlink => (inode.size, links) == (self.target_bytes, self.names),

@@ -462,6 +462,21 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::FreezeIgnoresPages => (None, Detector::Script(scripted::freezes::DIRTY_PAGES)),
         Mutant::ThawIgnoresMounts => (None, Detector::Script(scripted::freezes::BROKEN)),
+        Mutant::WriteBeforeUnseal
+        | Mutant::UnsealAwaitedOnce
+        | Mutant::SealNotSynced
+        | Mutant::RetainedFileSealed
+        | Mutant::ReleaseIgnoresVersion
+        | Mutant::OpenFileReleased
+        | Mutant::MoveInTwoChanges
+        | Mutant::MovedBlockWrittenEarly
+        | Mutant::StageUnsynced
+        | Mutant::StoresWhileOffline
+        | Mutant::AheadOutlivesMove
+        | Mutant::MovedTailShown
+        | Mutant::WaiterKeepsSlot
+        | Mutant::WaiterKeepsLock
+        | Mutant::OfflineReadShort => (None, Detector::Test("offline_mutants_are_caught")),
         Mutant::CreatedNotDeclared => (None, Detector::Script(scripted::retained::NEW_FILES)),
         Mutant::DeclarationDroppedEarly => (None, Detector::Script(scripted::retained::SLOW_WRITE)),
         Mutant::RetainedFilesNotLoaded => (None, Detector::Script(scripted::retained::LEADERS_DIE)),

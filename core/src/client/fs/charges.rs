@@ -6,7 +6,7 @@
 //!   inode's flag decides that, even on a client that has not yet heard that the volume has quotas.
 //! * An inode that is not counted is never credited. It becomes counted, with its whole charge,
 //!   when it grows, when its accounts change, or by a scan.
-//! * One change alters the charge of at most one inode.
+//! * One change alters the charge of one inode, or of two that keep their accounts.
 
 use super::accounts::{Need, Unavailable};
 use super::{OpAttempt, Stop, Wait};
@@ -19,7 +19,7 @@ use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// The accounts of one inode, before and after a change.
+/// The accounts of one inode before and after a change, or those of two inodes.
 const ACCOUNTS_MAX: usize = 6;
 
 /// The changes of accounts in one change.
@@ -35,7 +35,7 @@ impl Charges {
         for account in accounts(inode) {
             match self.0.iter_mut().find(|(known, _)| *known == account) {
                 Some((_, sum)) => *sum = sum.plus(change),
-                None => self.0.push((account, change)).expect("one inode's charge changes"),
+                None => self.0.push((account, change)).expect("a change has few accounts"),
             }
         }
         self.0.retain(|(_, change)| *change != Usage::ZERO);

@@ -13,6 +13,7 @@ use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
 use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
+use crate::client::op::archive::WaitKind;
 use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
     Transfer, WriteAt,
@@ -75,9 +76,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
         let mut from = at.saturating_add(self.task.progress.into());
-        if from >= end {
+        if from >= end || from > at && inode.is_offline() && is_active(Mutant::OfflineReadShort) {
             return Ok(Reply::Count(self.task.progress));
         }
+        let end = if inode.is_offline() { self.readable_end(ino, from..end)? } else { end };
         let start = from;
         let mut ranges = IoRanges::new();
         while from < end {
@@ -111,12 +113,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.table.unclaim(ino, false);
         }
         locked?;
+        // The kernel then asks for the one page that it needs, so read-ahead starts no stage.
+        let unless_ahead = |stop| match stop {
+            Stop::Fail(OpError::Offline(_)) if u64::from(len) > BLOCK => OpError::NoData.into(),
+            stop => stop,
+        };
         if stores {
             self.await_fence(ino)?;
+            if !is_active(Mutant::StoresWhileOffline) {
+                let inode = self.file(ino)?;
+                self.require_online(ino, &inode, WaitKind::Write).map_err(unless_ahead)?;
+            }
         }
         self.fs.retained.note_pages(ino);
         let is_first = self.task.transfer_state == TransferState::Idle;
-        match self.read(ino, handle, at, len)? {
+        match self.read(ino, handle, at, len).map_err(unless_ahead)? {
             Reply::Count(0) if is_first => {
                 let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
                 Err(self.start_transfer(ino, Direction::Read, hole, at, at))
@@ -136,7 +147,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         match extent.mapping {
             Mapping::Data(at) => Ok((Place::Blocks(block_at(&extent, at, block)), to)),
             Mapping::Reserved(_) => Ok((Place::Hole, to)),
-            Mapping::Offline | Mapping::OfflineReserved(_) => Err(OpError::NotSupported.into()),
+            // The inode counts no offline blocks.
+            Mapping::Offline | Mapping::OfflineReserved(_) => Err(OpError::Io.into()),
         }
     }
 
@@ -196,15 +208,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         let at = *self.task.at.get_or_insert(wanted);
         let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
         let end = end.ok_or(OpError::FileTooBig)?.min(end_max);
-        if inode.offline_blocks > 0 {
-            return Err(OpError::NotSupported.into());
-        }
+        self.require_online(ino, &inode, WaitKind::Write)?;
         if !may_be_short && at >= end {
             return Ok(());
         }
         if len > 0 {
             self.declare(ino)?;
             self.drop_capabilities(ino)?;
+            self.unseal(ino, &inode)?;
         }
         self.fs.table.note_written(ino);
         self.clear_tail(ino, inode.size, at)?;
@@ -289,9 +300,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let place = match extent.mapping {
                 Mapping::Data(at) => Place::Blocks(block_at(&extent, at, block)),
                 Mapping::Reserved(at) => Place::Unwritten(block_at(&extent, at, block)),
-                Mapping::Offline | Mapping::OfflineReserved(_) => {
-                    return Err(OpError::NotSupported.into());
-                }
+                Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
             };
             add(&mut ranges, at, to, place);
             at = to;
@@ -441,21 +450,44 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         old: &Inode,
-        mut new: Inode,
+        new: Inode,
         patch: &Patch,
     ) -> Result<(), Stop> {
+        self.apply_patch_as(ino, old, new, patch, true)
+    }
+
+    /// The inode `new` with the block counts after a patch.
+    pub(super) fn patched(
+        &self,
+        old: &Inode,
+        mut new: Inode,
+        patch: &Patch,
+    ) -> Result<Inode, Stop> {
         let online = new.online_blocks.checked_add_signed(patch.online);
         new.online_blocks = online.ok_or(OpError::Io)?;
-        let offline = new.offline_blocks.checked_sub(patch.offline_removed);
+        let offline = new.offline_blocks.checked_add_signed(patch.offline);
         new.offline_blocks = offline.ok_or(OpError::Io)?;
         new.unwritten_blocks = self.unwritten(old, patch);
+        Ok(new)
+    }
+
+    /// As [`apply_patch`](Self::apply_patch). The inode moves in the data feed only if `data`.
+    pub(super) fn apply_patch_as(
+        &mut self,
+        ino: Ino,
+        old: &Inode,
+        new: Inode,
+        patch: &Patch,
+        data: bool,
+    ) -> Result<(), Stop> {
+        let new = self.patched(old, new, patch)?;
         if !self.cx.blocks.has_room(patch.freed.len()) {
             return Err(Wait::Durable.into());
         }
-        self.lock_indices(&[(Some(old), true)])?;
+        self.lock_indices(&[(Some(old), data)])?;
         self.fs.changes.clear();
         self.put_patch(ino, patch);
-        self.rewrite_inode(ino, old, new, true);
+        self.rewrite_inode(ino, old, new, data);
         // A hole that splits an extent frees more than its item takes.
         let splits = patch.new.len() > patch.old.len() && patch.freed.is_empty();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
@@ -473,12 +505,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.await_fence(ino)?;
         self.finish_truncation(ino)?;
         let inode = self.file(ino)?;
-        if inode.offline_blocks > 0 && size != 0 && size != inode.size {
-            return Err(OpError::NotSupported.into());
+        if size != 0 && size != inode.size {
+            self.require_online(ino, &inode, WaitKind::Resize)?;
+            self.unseal(ino, &inode)?;
         }
         self.drop_capabilities(ino)?;
         let inode = self.file(ino)?;
-        let mut new = inode;
+        let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
         self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
         if size <= inode.size {

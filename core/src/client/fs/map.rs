@@ -30,6 +30,12 @@ pub enum Change {
     Free,
     /// Maps a hole to reserved blocks, starting at this device block.
     Fill(BlockNo),
+    /// Maps the blocks to written ones, starting at this device block, and frees what they had.
+    Map(BlockNo),
+    /// Frees written blocks, and marks them as offline.
+    Release,
+    /// Unmaps offline blocks.
+    Punch,
 }
 
 /// A change of a file's extents.
@@ -43,8 +49,8 @@ pub struct Patch {
     pub freed: Vec<Extent, PATCH_MAX>,
     /// Change in the number of blocks that hold data.
     pub online: i64,
-    /// Number of offline blocks removed.
-    pub offline_removed: u64,
+    /// Change in the number of offline blocks.
+    pub offline: i64,
 }
 
 /// The mapping of the block `by` blocks later in the same extent.
@@ -74,23 +80,20 @@ impl Patch {
     pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
-        let mut patch =
-            Patch { old: old_list, new, freed: Vec::new(), online: 0, offline_removed: 0 };
+        let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline: 0 };
         let (first, last) = (first.0, last.0);
+        let whole = |mapping| FileExtent { last: FileBlock(last), len: last - first + 1, mapping };
         let mut filling = match change {
-            Change::Fill(at) => Some(FileExtent {
-                last: FileBlock(last),
-                len: last - first + 1,
-                mapping: Mapping::Reserved(at),
-            }),
-            Change::Write | Change::Unwrite | Change::Free => None,
+            Change::Fill(at) => Some(whole(Mapping::Reserved(at))),
+            Change::Map(at) => {
+                patch.online += (last - first + 1) as i64;
+                Some(whole(Mapping::Data(at)))
+            }
+            Change::Write | Change::Unwrite | Change::Free | Change::Release | Change::Punch => {
+                None
+            }
         };
         for extent in old {
-            if extent.first().0 > last
-                && let Some(filled) = filling.take()
-            {
-                patch.push(filled);
-            }
             if let Some(head) = first.checked_sub(1).and_then(|end| part(extent, 0, end)) {
                 patch.push(head);
             }
@@ -98,6 +101,7 @@ impl Patch {
                 patch.change(middle, change);
             }
             if let Some(tail) = part(extent, last + 1, u64::MAX) {
+                filling.take().into_iter().for_each(|filled| patch.push(filled));
                 patch.push(tail);
             }
         }
@@ -128,8 +132,17 @@ impl Patch {
                 self.online -= len;
                 self.push(FileExtent { mapping: Mapping::Reserved(at), ..extent });
             }
-            (Change::Free, mapping) => self.free(extent.len, mapping),
-            (Change::Write | Change::Unwrite | Change::Fill(_), _) => self.push(extent),
+            (Change::Release, mapping @ Mapping::Data(_)) => {
+                self.free(extent.len, mapping);
+                self.offline += len;
+                self.push(FileExtent { mapping: Mapping::Offline, ..extent });
+            }
+            (Change::Punch, mapping) if mapping.is_offline() => self.free(extent.len, mapping),
+            (Change::Free | Change::Map(_), mapping) => self.free(extent.len, mapping),
+            (
+                Change::Write | Change::Unwrite | Change::Fill(_) | Change::Release | Change::Punch,
+                _,
+            ) => self.push(extent),
         }
     }
 
@@ -142,8 +155,8 @@ impl Patch {
         if online {
             self.online -= len as i64;
         }
-        if matches!(mapping, Mapping::Offline | Mapping::OfflineReserved(_)) {
-            self.offline_removed += len;
+        if mapping.is_offline() {
+            self.offline -= len as i64;
         }
         if let Some(first) = run {
             let freed = self.freed.push(Extent::new(first, len));

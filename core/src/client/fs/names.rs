@@ -12,6 +12,7 @@
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
 use super::read::{FoundEntry, attr, value_buf};
 use super::{OpAttempt, ROOT, Stop, Wait};
+use crate::client::op::archive::WaitKind;
 use crate::client::op::{
     Attr, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess,
     OpenHow, Reply, SetAttr, TARGET_BYTES_MAX,
@@ -141,7 +142,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if self.caller.checked && !is_active(Mutant::CreateOpensUnchecked) {
                 self.recheck_create(dir, ino, how)?;
             }
-            let handle = self.open(ino, how)?;
+            let handle = self.open(ino, OpenHow { nonblocking: true, ..how })?;
             let inode = self.inode(ino)?;
             self.fs.table.look_up(ino)?;
             return Ok(Reply::Created(attr(ino, &inode), handle));
@@ -544,8 +545,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             may_add(&inode)?;
         }
         self.may(&inode, open_mask(how))?;
+        // Here the kernel holds no lock yet, as it would during a write.
+        if how.access.writes() && !how.truncate && !how.nonblocking {
+            self.require_online(ino, &inode, WaitKind::Write)?;
+        }
         let size = if how.truncate { 0 } else { inode.size };
-        self.task.file_state = Some(FileState { size, ..(&inode).into() });
+        self.task.file_state = Some(FileState::from(&Inode { size, ..inode }));
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {

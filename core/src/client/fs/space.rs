@@ -4,6 +4,7 @@ use super::access::{may_add, may_alter};
 use super::data::BLOCK;
 use super::map::{Change, Patch};
 use super::{OpAttempt, Stop, Wait, ZeroStage};
+use crate::client::op::archive::WaitKind;
 use crate::client::op::{FallocateMode, Handle, OpError, Reply, Whence};
 use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, Mapping};
@@ -36,9 +37,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 may_alter(&inode)?;
             }
         }
-        if inode.offline_blocks > 0 {
-            return Err(OpError::NotSupported.into());
-        }
+        self.require_online(ino, &inode, WaitKind::Write)?;
         if let Some(error) = self.task.refused {
             self.free_preallocation(ino)?;
             return Err(error.into());
@@ -49,6 +48,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
+        self.unseal(ino, &inode)?;
         if self.counts_unwritten(&inode) && inode.unwritten_blocks == 0 {
             // Speculative preallocation is not counted as unwritten, so free it before it can take
             // the place of blocks that must be.
@@ -201,7 +201,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let first = FileBlock(inode.size.div_ceil(BLOCK));
             let (old, reached) = self.extents_near(ino, first, FileBlock::MAX)?;
             let patch = Patch::plan(&old, first, reached, Change::Free);
-            if patch.freed.is_empty() || patch.online != 0 || patch.offline_removed != 0 {
+            if patch.freed.is_empty() || patch.online != 0 || patch.offline != 0 {
                 return Ok(());
             }
             if !self.cx.blocks.has_room(patch.freed.len()) {

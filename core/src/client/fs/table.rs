@@ -500,6 +500,16 @@ impl<'m> Table<'m> {
         self.get(ino).is_some_and(|slot| slot.opens > 0 && slot.errors_seen.is_some())
     }
 
+    /// Whether the inode is open.
+    pub(super) fn has_handles(&self, ino: Ino) -> bool {
+        self.get(ino).is_some_and(|slot| slot.opens > 0)
+    }
+
+    /// Whether this handle has a write error to report.
+    pub(super) fn has_write_error(&self, handle: Handle) -> bool {
+        self.opened(handle).is_some_and(|id| self.handles[id].errors_seen < self.errors)
+    }
+
     /// Whether this handle has a write error to report. Marks the error as reported.
     pub(super) fn take_write_error(&mut self, handle: Handle) -> bool {
         let Some(id) = self.opened(handle) else { return false };

@@ -127,18 +127,18 @@ impl From<Time> for StatTimeRecord {
 
 /// The offline data that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Want {
+pub struct Awaited {
     /// The file.
     pub ino: Ino,
     /// The first offline block that it needs.
     pub block: FileBlock,
     /// Its purpose.
-    pub kind: WantKind,
+    pub kind: WaitKind,
 }
 
 /// The purpose for which a request needs offline data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum WantKind {
+pub enum WaitKind {
     /// To read a range.
     Read,
     /// To write, allocate, or map for stores. It needs the whole file.
@@ -267,8 +267,8 @@ pub enum ArchiveOp {
     /// Moves the blocks that hold data in a range of `source` into a hole of another file, which
     /// grows to hold the range. The source keeps its size. Both get a new version, mtime and ctime.
     /// `Invalid` if the files are the same, or if the target has data where the source has;
-    /// `NoData` if either has offline blocks; `FileTooBig`; `Quota`. A range that ends inside a
-    /// block must end at or past the target's size (`Invalid`).
+    /// `NoData` if either has offline blocks; `FileTooBig`. A range that ends inside a block must
+    /// end at or past the target's size (`Invalid`). No quota refuses it.
     Move {
         /// The file that loses the blocks.
         source: Ino,

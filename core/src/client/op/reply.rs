@@ -1,7 +1,7 @@
 //! Replies and errors of operations.
 
 use super::Handle;
-use super::archive::Want;
+use super::archive::Awaited;
 use crate::file_locks::FileLock;
 use crate::format::Ino;
 use crate::format::item::{FileKind, NameError, Protection, Time};
@@ -151,7 +151,7 @@ pub enum OpError {
     Quota,
     /// The request needs [offline data](super::archive), and has had no effect. The platform submits
     /// it again later. If it does not wait: ENODATA
-    Offline(Want),
+    Offline(Awaited),
 }
 
 impl From<NameError> for OpError {

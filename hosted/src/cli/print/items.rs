@@ -184,6 +184,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "gid": inode.gid,
                 "project": inode.project,
                 "counted": inode.counted,
+                "sealed": inode.sealed,
                 "size": inode.size,
                 "rdev": inode.rdev,
                 "meta_seq": inode.meta_seq.0,

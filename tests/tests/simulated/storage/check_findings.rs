@@ -404,6 +404,10 @@ fn inodes() -> Vec<Case> {
         draft(Id::ExtentEnd, &[], |draft| draft.change(3, |inode| inode.size = 22 * 4096)),
         draft(Id::FileBlocks, &[], |draft| draft.change(3, |inode| inode.online_blocks = 9)),
         draft(Id::FileBlocks, &[], |draft| draft.change(3, |inode| inode.offline_blocks = 9)),
+        draft(Id::Unsealed, &[], |draft| {
+            draft.extent(3, 1000, 2, Mapping::Offline);
+            draft.change(3, |inode| (inode.size, inode.offline_blocks) = (2000 * 4096, 2));
+        }),
     ]
 }
 

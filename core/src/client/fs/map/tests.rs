@@ -48,10 +48,14 @@ fn extents() -> impl Strategy<Value = Vec<FileExtent>> {
 /// The expected mapping of a block after a change.
 fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
     match (change, mapping) {
-        (Change::Free, _) => None,
+        (Change::Free | Change::Map(_), _) => None,
+        (Change::Punch, mapping) => Some(mapping).filter(|mapping| !mapping.is_offline()),
+        (Change::Release, Mapping::Data(_)) => Some(Mapping::Offline),
         (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(at)),
         (Change::Unwrite, Mapping::Data(at)) => Some(Mapping::Reserved(at)),
-        (Change::Write | Change::Unwrite | Change::Fill(_), mapping) => Some(mapping),
+        (Change::Write | Change::Unwrite | Change::Fill(_) | Change::Release, mapping) => {
+            Some(mapping)
+        }
     }
 }
 
@@ -82,10 +86,9 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
     }
     let is_data = |mapping: &Mapping| matches!(mapping, Mapping::Data(_));
     prop_assert_eq!(patch.online, count(&new, is_data) - count(old, is_data));
-    let removed = count(old, is_offline) - count(&new, is_offline);
-    prop_assert_eq!(patch.offline_removed as i64, removed);
+    prop_assert_eq!(patch.offline, count(&new, is_offline) - count(old, is_offline));
     let freed = patch.freed.iter().flat_map(|run| run.start().0..run.end().0);
-    let removed = old.iter().filter(|(block, _)| !new.contains_key(block));
+    let removed = old.iter().filter(|(block, was)| new.get(block).and_then(place) != place(was));
     let removed: Vec<u64> = removed.filter_map(|(_, mapping)| place(mapping)).collect();
     prop_assert_eq!(freed.collect::<Vec<_>>(), removed);
     Ok(())
@@ -94,10 +97,12 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
 proptest! {
     #[test]
     fn patch_changes_exactly_the_blocks_in_its_range(
-        old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..3,
+        old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..6,
     ) {
         let last = first + len - 1;
-        let change = [Change::Write, Change::Unwrite, Change::Free][change];
+        let at = BlockNo(1 << 20);
+        let changes = [Change::Write, Change::Unwrite, Change::Free, Change::Release, Change::Punch];
+        let change = changes.get(change).copied().unwrap_or(Change::Map(at));
         let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change);
         let mapped = blocks(&old);
         let expected = mapped.iter().filter_map(|(&block, &mapping)| {
@@ -105,7 +110,11 @@ proptest! {
             let after = if inside { changed(change, mapping) } else { Some(mapping) };
             after.map(|after| (block, after))
         });
-        check(&patch, &mapped, &expected.collect())?;
+        let mut expected: Blocks = expected.collect();
+        if change == Change::Map(at) {
+            expected.extend((0..len).map(|by| (first + by, Mapping::Data(at.plus(by)))));
+        }
+        check(&patch, &mapped, &expected)?;
     }
 
     #[test]
@@ -134,5 +143,5 @@ fn patch_handles_the_highest_file_block() {
     let left = FileExtent { last: FileBlock(last.0 - 2), len: 2, ..extent };
     assert_eq!(patch.new, [left]);
     assert_eq!(patch.freed, [Extent::new(BlockNo(12), 2)]);
-    assert_eq!((patch.online, patch.offline_removed), (-2, 0));
+    assert_eq!((patch.online, patch.offline), (-2, 0));
 }

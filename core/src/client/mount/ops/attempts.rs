@@ -86,6 +86,15 @@ impl Mount<'_> {
         let step = self.fs.run(&mut cx, &mut body.task, &mut body.request);
         self.wake_busy(at, if let Step::Wait(Wait::Busy(ino)) = step { Some(ino) } else { None });
         match step {
+            Step::Done(Err(OpError::Offline(_))) if is_active(Mutant::WaiterKeepsSlot) => {
+                self.ops.slots.body(at).task.restart();
+                let later = now.plus(self.config.timing.retry);
+                self.ops.slots.set_stage(at, Stage::Parked(Park::Until(later)));
+            }
+            // No agent can stage into a snapshot.
+            Step::Done(Err(OpError::Offline(_))) if self.snapshot.is_some() => {
+                self.finish(at, Err(OpError::NoData));
+            }
             Step::Done(result) => {
                 self.ops.slots.body(at).ttl = self.reply_ttl(now, at, &result);
                 let retrier = self.retrying_thread(at, &result);

@@ -1,0 +1,128 @@
+//! Seals, which make a file's `data_version` name one content, whatever crashes.
+//!
+//! Data is overwritten in place before the inode is durable. So after a crash a file can hold new
+//! bytes under its old version. A seal rules that out for the version that an archive holds.
+//!
+//! ```text
+//!              Seal, sync             unseal                sync
+//!   unsealed -------------> sealed ------------> pending ----------> unsealed
+//!                              |                                        ^
+//!                              +------------- truncation to 0 ----------+
+//! ```
+//!
+//! # Invariants
+//!
+//! * No byte of a file changes on the device while its durable inode is sealed. Whatever changes
+//!   data calls [`unseal`](OpAttempt::unseal) first. A truncation to 0 overwrites nothing, and its
+//!   blocks are reused only when it is durable, so it does not wait.
+//! * Each change that clears a seal raises the version.
+//! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
+//!   file that has got another's blocks. No task writes to a pending file. Other clients and a
+//!   reloaded mount need no list: they begin after a commit.
+//! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
+//!   its write lock, and not while it is [retained](super::retained). So no evicted client can
+//!   write to a sealed file.
+
+use super::{OpAttempt, Stop, Wait};
+use crate::client::op::Reply;
+use crate::format::Ino;
+use crate::format::item::Inode;
+use crate::mutant::{Mutant, is_active};
+use heapless::Vec;
+
+/// Pending files at one time. A further one waits for the sync of the others.
+const PENDING_MAX: usize = 32;
+
+/// The pending files, each with the edit count that must become durable.
+#[derive(Debug, Default)]
+pub(super) struct Pending(Vec<(Ino, u64), PENDING_MAX>);
+
+const SYNC: Wait = Wait::Synced { data_only: false };
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Seals a file, and answers with its version when that is durable.
+    pub(super) fn seal(&mut self, ino: Ino) -> Result<Reply, Stop> {
+        if self.task.sync.is_none() {
+            let inode = self.lock_archived(ino)?;
+            if !inode.sealed {
+                if !is_active(Mutant::RetainedFileSealed) {
+                    self.await_fence(ino)?;
+                }
+                self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
+            }
+            self.task.archive.answer = inode.data_version;
+            self.fs.release_locks(self.cx, self.task);
+        }
+        // An earlier seal, too, may not be durable yet.
+        if !is_active(Mutant::SealNotSynced) {
+            self.await_sync()?;
+        }
+        Ok(Reply::Offset(self.task.archive.answer))
+    }
+
+    /// Waits until the file's data may change on the device. If the file is sealed, the task must
+    /// have its exclusive claim and its write lock. `seen` is its inode as read in this attempt,
+    /// and has no offline data.
+    pub(super) fn unseal(&mut self, ino: Ino, seen: &Inode) -> Result<(), Stop> {
+        if seen.sealed {
+            self.reserve_pending()?;
+            let inode = self.archived_file(ino)?;
+            let mut new = Inode { sealed: false, data_version: inode.data_version + 1, ..inode };
+            // Programs that compare times must notice the change after a crash too.
+            self.touch(&mut new);
+            self.put_seal(ino, &inode, new, true)?;
+            self.note_pending(ino);
+            if is_active(Mutant::UnsealAwaitedOnce) {
+                self.fs.pending.0.clear();
+                return Err(SYNC.into());
+            }
+        }
+        self.forget_synced();
+        let is_pending = self.fs.pending.0.iter().any(|(file, _)| *file == ino);
+        if is_pending && !is_active(Mutant::WriteBeforeUnseal) { Err(SYNC.into()) } else { Ok(()) }
+    }
+
+    /// Sets or clears a seal. That leaves the content, so the task can still be aborted.
+    fn put_seal(&mut self, ino: Ino, old: &Inode, new: Inode, data: bool) -> Result<(), Stop> {
+        let changed = self.task.changed;
+        self.lock_indices(&[(Some(old), data)])?;
+        self.fs.changes.clear();
+        self.rewrite_inode(ino, old, new, data);
+        self.apply()?;
+        self.task.changed = changed;
+        Ok(())
+    }
+
+    /// Waits until one more file can be pending.
+    pub(super) fn reserve_pending(&mut self) -> Result<(), Stop> {
+        self.forget_synced();
+        if self.fs.pending.0.is_full() { Err(SYNC.into()) } else { Ok(()) }
+    }
+
+    /// Makes a file pending until all changes so far are durable.
+    pub(super) fn note_pending(&mut self, ino: Ino) {
+        let pending = &mut self.fs.pending.0;
+        pending.retain(|(file, _)| *file != ino);
+        pending.push((ino, self.cx.items.edits())).expect("room was reserved in this attempt");
+    }
+
+    fn forget_synced(&mut self) {
+        if !self.fs.pending.0.is_empty() {
+            let synced = self.edits_synced();
+            self.fs.pending.0.retain(|(_, edits)| *edits > synced);
+        }
+    }
+
+    /// Waits until the changes that preceded the task's first call of this are durable.
+    pub(super) fn await_sync(&mut self) -> Result<(), Stop> {
+        let edits = *self.task.sync.get_or_insert(self.cx.items.edits());
+        if self.edits_synced() < edits { Err(SYNC.into()) } else { Ok(()) }
+    }
+
+    fn edits_synced(&self) -> u64 {
+        match self.cx.items.usage().dirty_items {
+            0 => self.cx.items.edits(),
+            _ => self.cx.synced.all,
+        }
+    }
+}
