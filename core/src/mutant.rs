@@ -542,6 +542,8 @@ mutants! {
     EvictionFreesTrim,
     /// A returned trim loan counts as recently freed space.
     TrimMarksRegions,
+    /// A mount reports a waiter for offline data only once.
+    WaitersToldOnce,
     /// A usage counter is written one change later than the inode that it counts.
     ChargedApart,
     /// The deletion of an inode that is not counted lowers the usage counters.

@@ -16,6 +16,7 @@ mod man_pages;
 mod metrics;
 mod mkfs;
 mod mount;
+mod offline;
 pub(crate) mod output;
 mod print;
 mod probe;
@@ -36,6 +37,7 @@ mod tests;
 mod trim;
 mod tune;
 mod umount;
+mod waiters;
 mod walk_inodes;
 mod watchdog;
 
@@ -96,6 +98,14 @@ pub(crate) enum Command {
     WalkInodes(walk_inodes::Options),
     Changes(changes::Options),
     InoPath(ino_path::Options),
+    Seal(offline::SealOptions),
+    Release(offline::ReleaseOptions),
+    Stage(offline::StageOptions),
+    DataWaiting(waiters::ListOptions),
+    DataWaitErr(waiters::RefuseOptions),
+    Setattr(offline::SetattrOptions),
+    PunchOffline(offline::PunchOptions),
+    MoveBlocks(offline::MoveOptions),
     // A running daemon of version 0.1 may start this program under the alias.
     #[command(hide = true, alias = "witness")]
     Watchdog(watchdog::Options),
@@ -139,6 +149,14 @@ impl Command {
             | Command::WalkInodes(_)
             | Command::Changes(_)
             | Command::InoPath(_)
+            | Command::Seal(_)
+            | Command::Release(_)
+            | Command::Stage(_)
+            | Command::DataWaiting(_)
+            | Command::DataWaitErr(_)
+            | Command::Setattr(_)
+            | Command::PunchOffline(_)
+            | Command::MoveBlocks(_)
             | Command::Watchdog(_)
             | Command::Completions(_)
             | Command::Man(_) => None,
@@ -196,6 +214,14 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::WalkInodes(options) => walk_inodes::run(&options).map(|()| 0),
         Command::Changes(options) => changes::run(&options).map(|()| 0),
         Command::InoPath(options) => ino_path::run(&options).map(|()| 0),
+        Command::Seal(options) => offline::seal(&options).map(|()| 0),
+        Command::Release(options) => offline::release(&options).map(|()| 0),
+        Command::Stage(options) => offline::stage(&options).map(|()| 0),
+        Command::DataWaiting(options) => waiters::list(&options).map(|()| 0),
+        Command::DataWaitErr(options) => waiters::refuse(&options).map(|()| 0),
+        Command::Setattr(options) => offline::setattr(&options).map(|()| 0),
+        Command::PunchOffline(options) => offline::punch(&options).map(|()| 0),
+        Command::MoveBlocks(options) => offline::move_blocks(&options).map(|()| 0),
         Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
         Command::Man(options) => man_pages::man(&options).map(|()| 0),

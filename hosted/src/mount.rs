@@ -35,6 +35,7 @@
 //! * `starved`, then `pending`, then the buffer pool's lock.
 //! * `pending`, then the page records in [`coherence`].
 //! * The I/O workers' job queue, then the write-behind state.
+//! * The core's lock, then the schedule of waiters for offline data, then `pending`.
 //!
 //! While `queue` is held, a submission also briefly takes `pending` and the locks of the buffer
 //! pool, [`coherence`] and the invalidation pool. Nothing acquires `queue` or the core's lock under
@@ -51,6 +52,7 @@
 //! | `outrider.snapshot` | whether this is a snapshot mount, without a server | all |
 //! | `outrider.read_only` | whether the process rejects all changes | all |
 //! | `outrider.counters`, `outrider.statfs` | lines of a name and a value | root |
+//! | `outrider.identity` | the volume's UUID, features and a hash of its key | root |
 //! | `outrider.latencies` | a latency histogram for each operation | root |
 //! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP, as many as fit | privileged callers |
 //!
@@ -73,6 +75,7 @@ mod mirror;
 mod options;
 pub mod rejoin;
 mod state;
+mod waiters;
 
 pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;

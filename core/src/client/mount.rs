@@ -519,6 +519,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.sync_timeout(),
             self.compaction_timeout(),
             self.trim_timeout(),
+            self.waiter_timeout(),
             self.report_timeout(),
             self.shutdown_timeout(),
             self.freeze.deadline(),

@@ -123,6 +123,10 @@ tags! {
     Unreported = 75,
     /// A file lock request that is repeated after an eviction: the lock, the command, and its id.
     RepeatableLock = 76,
+    /// A request that waits for offline data: its id; its kind (a read, a read of pages, or 2 plus
+    /// the access of an open); inode, handle, offset and length; user, group, thread, and whether
+    /// they are mapped; milliseconds waited; and whether it is signalled, and has O_DIRECT.
+    Waiter = 84,
     /// A handle that caches the listing of a directory: the inode, and the handle.
     Listing = 80,
 }

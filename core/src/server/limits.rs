@@ -32,6 +32,8 @@ pub struct ServerLimits {
     pub file_locks: file_locks::server::Limits,
     /// The maximum number of concurrent readers of older roots. Each has its own connection.
     pub readers_max: u16,
+    /// The most waiters for offline data that are listed at a time, of all clients together.
+    pub waiters_max: u32,
 }
 
 /// The reason why limits are invalid.
@@ -133,6 +135,8 @@ impl ServerLimits {
             },
             file_locks: file_locks::server::Limits::SMALL,
             readers_max,
+            // 12 KiB.
+            waiters_max: 256,
         }
     }
 

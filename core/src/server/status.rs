@@ -1,16 +1,19 @@
-//! Services for admin connections: status reports and pinned roots.
+//! Services for admin connections: status reports and pinned roots; and the table of waiters.
 
 pub(super) mod readers;
 mod reports;
+mod waiters;
 
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
 use outrider_hal::Instant;
 use readers::Readers;
+use waiters::Waiters;
 
 /// The leader's state for admin connections.
 pub(super) struct AdminState<'m> {
     readers: Readers<'m>,
+    pub(super) waiters: Waiters<'m>,
     /// The time at which the leader began to serve.
     serving_since: Instant,
 }
@@ -20,12 +23,17 @@ impl<'m> AdminState<'m> {
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
     ) -> Result<AdminState<'m>, ArenaFull> {
-        Ok(AdminState { readers: Readers::carve(arena, limits)?, serving_since: Instant(0) })
+        Ok(AdminState {
+            readers: Readers::carve(arena, limits)?,
+            waiters: Waiters::carve(arena, limits.waiters_max)?,
+            serving_since: Instant(0),
+        })
     }
 
-    /// Drops all readers at the end of a term.
+    /// Drops all readers and waiters at the end of a term.
     pub(super) fn reset(&mut self) {
         self.readers.reset();
+        self.waiters.reset();
         self.serving_since = Instant(0);
     }
 

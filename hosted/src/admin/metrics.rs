@@ -126,6 +126,16 @@ fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
         "Requests waiting for a cluster lock",
         &[(&[], f64::from(status.lock_waiters))],
     );
+    page.gauge(
+        "outrider_data_waiters",
+        "Requests waiting for offline data, as the leader lists them",
+        &[(&[], f64::from(status.data_waiters))],
+    );
+    page.gauge(
+        "outrider_longest_data_wait_seconds",
+        "Age of the oldest request waiting for offline data",
+        &[(&[], Duration::from_millis(status.data_wait_ms.into()).as_secs_f64())],
+    );
     let longest = waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0);
     page.gauge(
         "outrider_longest_lock_wait_seconds",

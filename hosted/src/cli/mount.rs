@@ -38,6 +38,8 @@ Mount options:
   noserver=wait          Block requests while no server is reachable (the default), and wait
                          indefinitely for the first server instead of 60 s
   noserver=eio:SECONDS   Fail requests with EIO once no server has been reachable for this long
+  offline=wait           Block a request for offline data until it is staged (the default)
+  offline=error          Fail it with ENODATA
   rejoin=auto            After an eviction, join again (the default). Files that were open for
                          writing or locked fail with EIO until they are closed; until then, a
                          process that has lost a lock, and its children, can change nothing

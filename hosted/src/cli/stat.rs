@@ -1,11 +1,12 @@
 //! `outrider stat` and `outrider statfs`: Outrider-specific fields of an inode and of a volume.
 
+use super::offline::cannot;
 use super::output;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, query_failure, text};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
-use outrider_api::{Versions, versions};
+use outrider_api::{Extent, ExtentKind, FileKind, Versions, Volume, versions};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::mount::STATFS_XATTR;
 use outrider_hosted::sys::escape::plain;
@@ -23,6 +24,9 @@ pub(crate) struct StatOptions {
     #[arg(short = 's', long = "single-field", value_name = "FIELD", conflicts_with = "json")]
     #[arg(value_parser = FIELDS)]
     field: Option<String>,
+    /// Also show whether the file is sealed, and its extents. Needs root.
+    #[arg(long, conflicts_with = "field")]
+    extents: bool,
     /// Files of a mount.
     #[arg(required = true)]
     paths: Vec<PathBuf>,
@@ -55,6 +59,7 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
         let numbers = numbers(path)?;
         let fields = FIELDS.iter().zip(numbers);
         let name = path.display();
+        let layout = options.extents.then(|| layout(path)).transpose()?;
         match &options.field {
             Some(field) => {
                 for (_, number) in fields.filter(|(name, _)| *name == field) {
@@ -64,12 +69,31 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
             None if options.json => {
                 let mut value = Map::from_iter([("path".to_owned(), json!(name.to_string()))]);
                 value.extend(fields.map(|(name, number)| ((*name).to_owned(), number.into())));
+                if let Some((is_sealed, extents)) = layout {
+                    let show = |it: &Extent| {
+                        json!({
+                            "block": it.block,
+                            "blocks": it.blocks,
+                            "state": state(it),
+                            "device_block": it.device_block,
+                        })
+                    };
+                    value.insert("sealed".to_owned(), is_sealed.into());
+                    value.insert("extents".to_owned(), extents.iter().map(show).collect());
+                }
                 all.push(Value::Object(value));
             }
             None => {
                 let _ = writeln!(shown, "{:<17}{}", "path", plain(name));
                 for (name, number) in fields {
                     let _ = writeln!(shown, "{name:<17}{number}");
+                }
+                let Some((is_sealed, extents)) = layout else { continue };
+                let _ = writeln!(shown, "{:<17}{}", "sealed", if is_sealed { "yes" } else { "no" });
+                for extent @ Extent { block, blocks, device_block, .. } in &extents {
+                    let at = device_block.map_or(String::new(), |at| format!(" at {at}"));
+                    let _ =
+                        writeln!(shown, "{:<17}{block}+{blocks} {}{at}", "extent", state(extent));
                 }
             }
         }
@@ -78,6 +102,27 @@ pub(crate) fn stat(options: &StatOptions) -> Result<(), Failure> {
         return output::show(&json!({ "files": all }), true);
     }
     output::put(shown.as_bytes())
+}
+
+/// Whether a file is sealed, and its extents. Only a regular file has any.
+fn layout(path: &Path) -> Result<(bool, Vec<Extent>), Failure> {
+    if path.is_symlink() {
+        return Ok((false, Vec::new()));
+    }
+    let layout = Volume::open(path).and_then(|volume| {
+        let stat = volume.stat(volume.ino_at(path)?)?;
+        let extents = (stat.kind == FileKind::Regular).then(|| volume.extents(stat.ino));
+        Ok((stat.sealed, extents.transpose()?.unwrap_or_default()))
+    });
+    layout.map_err(cannot("list the extents of", path))
+}
+
+fn state(extent: &Extent) -> &'static str {
+    match extent.kind {
+        ExtentKind::Online => "online",
+        ExtentKind::Offline => "offline",
+        ExtentKind::Unwritten => "unwritten",
+    }
 }
 
 /// The values of a file, in the order of [`FIELDS`].

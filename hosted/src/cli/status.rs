@@ -271,6 +271,8 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
             "clients_quarantined": status.clients_quarantined,
             "locks": status.locks,
             "lock_waiters": status.lock_waiters,
+            "data_waiters": status.data_waiters,
+            "data_wait_ms": status.data_wait_ms,
             "blocks_quarantined": status.blocks_quarantined,
             "blocks": space.blocks,
             "blocks_free": space.blocks_free,

@@ -168,6 +168,7 @@ pub(crate) fn run(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failu
         priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;
     let node = runner.handle();
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
+    requests.fail_offline(config.options.fails_offline);
     // A successor's node has output at once, for which the connection must be there.
     let connect = || drop(requests_slot.set(Arc::clone(&requests)));
     if !lineage.is_successor() {

@@ -5,6 +5,7 @@
 //! * No input causes a panic. A short, unknown or out-of-range request is rejected with an errno.
 
 use super::buffer::Buffer;
+use super::calls::{self, CallFormat, Unchecked};
 use super::chattr::{self, FlagsAbi};
 use super::trim::{self, FITRIM, FstrimRange};
 use super::wire::{self, InHeader, fattr, opcode, open};
@@ -33,6 +34,8 @@ pub(super) enum Message {
     Lock(LockCommand, FileLock),
     /// `FITRIM`, with its argument.
     Trim(TrimRequest, FstrimRange),
+    /// An ioctl of an archive agent.
+    Call(Unchecked),
     /// The thread waiting for the request with this id has received a signal.
     Interrupt(u64),
     /// Make all changes of the mount durable.
@@ -76,6 +79,10 @@ pub(super) enum ReplyFormat {
     Ioctl(Option<&'static FlagsAbi>),
     /// The reply to `FITRIM` with this argument.
     Trim(FstrimRange),
+    /// The reply to an ioctl of an archive agent.
+    Call(CallFormat),
+    /// A failure has this error, which an archive agent has chosen.
+    Refused(Errno),
     /// An open file. The fields determine its `FOPEN_*` flags.
     File { writes: bool, direct: bool, caching: Caching },
 }
@@ -107,6 +114,8 @@ impl ReplyFormat {
             | ReplyFormat::Dir(_)
             | ReplyFormat::Statx
             | ReplyFormat::Trim(_)
+            | ReplyFormat::Call(_)
+            | ReplyFormat::Refused(_)
             | ReplyFormat::Ioctl(_) => self,
         }
     }
@@ -219,6 +228,11 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
                 && args.cmd == FITRIM
             {
                 return trim::decode(passed).map(|(request, range)| Message::Trim(request, range));
+            }
+            if let Ok((args, passed)) = wire::IoctlIn::read_from_prefix(parts.0)
+                && let Some(call) = calls::decode(ino, &args, passed)
+            {
+                return call.map(Message::Call);
             }
             let (op, getter) = chattr::decode(ino, &parts.record()?, parts.0)?;
             return Ok(Message::Operation(op, BufferSpec::None, ReplyFormat::Ioctl(getter)));
@@ -622,6 +636,7 @@ mod tests {
             | Message::Interrupt(_)
             | Message::Syncfs
             | Message::Trim(..)
+            | Message::Call(_)
             | Message::Destroy
             | Message::Lock(..) => Err(Errno::PROTO),
         }

@@ -13,6 +13,7 @@
 
 use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
+use super::calls::Scope;
 use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
 use super::mounting::{self, Detach, MountPoint, Options, Staging};
@@ -43,6 +44,7 @@ mod negotiate;
 mod reader;
 mod superblock;
 
+pub use reader::wall_clock;
 pub use superblock::{PendingReply, SuperblockHandler};
 
 /// Number of reader threads. One reads at a time.
@@ -71,6 +73,7 @@ pub(super) struct Device {
     /// Present if reads update access times.
     relatime: Option<Relatime>,
     superblock: Superblock,
+    scope: Scope,
 }
 
 /// The outcome of writing a reply.
@@ -149,6 +152,9 @@ impl Replies {
             Err(OpError::NotFound) if !ttl.names.is_zero() => {
                 encode::negative_entry(ttl, &mut body);
             }
+            Err(_) if let ReplyFormat::Refused(errno) = format => {
+                return self.0.refuse(id.0, errno);
+            }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
             Ok(reply) => encode::encode(&reply, format, op_buffer, ttl, &mut body),
         }
@@ -192,7 +198,14 @@ impl Replies {
     /// Whether the request is an ioctl, whose reply has no attributes.
     #[must_use]
     pub fn is_ioctl(&self, id: RequestId) -> bool {
-        matches!(self.0.in_flight().get(&id.0), Some(ReplyFormat::Ioctl(_)))
+        matches!(self.0.in_flight().get(&id.0), Some(ReplyFormat::Ioctl(_) | ReplyFormat::Call(_)))
+    }
+
+    /// Sets the error with which a request is about to fail.
+    pub fn set_errno(&self, id: RequestId, errno: Errno) {
+        if let Some(format) = self.0.in_flight().get_mut(&id.0) {
+            *format = ReplyFormat::Refused(errno);
+        }
     }
 
     /// Replies to a read. Fewer bytes than requested mean EOF.
@@ -311,6 +324,7 @@ impl Mount {
             has_locked: AtomicBool::new(false),
             relatime: relatime.map(|relatime| relatime.with_device(point.device())),
             superblock: Superblock::default(),
+            scope: Scope { device: point.device().to_owned(), is_subdir: options.subdir.is_some() },
         });
         Ok(Mount { device, point, flags: 0, anchor: None, readers: Mutex::default() })
     }

@@ -4,6 +4,7 @@
 //!
 //! * Every TTL in a message comes from its [`ReplyTtl`].
 
+use super::calls;
 use super::chattr;
 use super::decode::{Caching, ReplyFormat};
 use super::trim;
@@ -30,6 +31,9 @@ pub(super) fn encode(
     ttl: &ReplyTtl,
     body: &mut Vec<u8>,
 ) {
+    if let ReplyFormat::Call(format) = format {
+        return calls::encode(reply, format, op_buffer, body);
+    }
     match reply {
         Reply::Empty => {}
         Reply::Entry(attr) => body.extend(entry(attr, ttl).as_bytes()),
@@ -60,6 +64,8 @@ pub(super) fn encode(
             | ReplyFormat::Direct
             | ReplyFormat::Statx
             | ReplyFormat::Trim(_)
+            | ReplyFormat::Call(_)
+            | ReplyFormat::Refused(_)
             | ReplyFormat::Ioctl(_)
             | ReplyFormat::File { .. } => {
                 body.extend(op_buffer);
@@ -184,6 +190,8 @@ fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
         | ReplyFormat::UncachedEnd
         | ReplyFormat::Statx
         | ReplyFormat::Trim(_)
+        | ReplyFormat::Call(_)
+        | ReplyFormat::Refused(_)
         | ReplyFormat::Ioctl(_) => 0,
     };
     OpenOut { fh: handle.0, open_flags, backing_id: 0 }

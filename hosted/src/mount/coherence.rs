@@ -25,6 +25,7 @@ use crate::fuse::{Buffer, Caching, Notified};
 use crate::sync::locked;
 use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
+use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::handover::{ImportError, Sink, Tag};
@@ -213,6 +214,7 @@ impl Coherence {
             | Op::Setattr { ino, .. }
             | Op::Fallocate { ino, .. }
             | Op::Setxattr { ino, .. }
+            | Op::Archive(ArchiveOp::Move { ino, .. } | ArchiveOp::Restore { ino, .. })
             | Op::Removexattr { ino, .. } => Some(ino),
             _ => None,
         };
@@ -254,6 +256,39 @@ impl Coherence {
         }
     }
 
+    /// Takes back a request that has not come back from [`enqueue`](Self::enqueue) yet, so that it
+    /// can be failed. Returns whether it did.
+    pub fn withdraw(&self, id: RequestId, tracked: &Tracked) -> bool {
+        matches!(tracked.role, Role::Queued(ino) if locked(&self.pages).withdraw(ino, id))
+    }
+
+    /// Records whether a request waits for offline data. No invalidation waits for it meanwhile:
+    /// the stage may need that.
+    pub fn set_paused(&self, id: RequestId, tracked: &Tracked, is_paused: bool) {
+        match tracked.role {
+            Role::WritesBack(_) if is_paused => locked(&self.pages).end_write_back(id, true),
+            Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
+            Role::None | Role::Opens(..) | Role::Queued(_) => {}
+        }
+    }
+
+    /// Whether the kernel may have pages of a file.
+    pub fn has_pages(&self, ino: Ino) -> bool {
+        locked(&self.pages).has(ino)
+    }
+
+    /// Writes back and drops a file's pages, except those that are yet to be read. Can block.
+    pub async fn drop_pages(&self, kernel: &impl Kernel, ino: Ino) {
+        let ranges = locked(&self.pages).readable(ino);
+        for range in ranges {
+            // An error means that the connection has ended.
+            let _ = kernel.invalidate_pages(ino, range).await;
+        }
+        if kernel.writes_back_copies() {
+            self.await_write_backs(kernel, ino).await;
+        }
+    }
+
     /// Records a reply and has `write` send it, with the TTLs that it may carry and, for an open,
     /// the file's use of the page cache.
     pub fn reply(
@@ -268,6 +303,10 @@ impl Coherence {
             let is_stable = access == OpenAccess::Execute
                 || outcome.ttl.file_state.is_some_and(|file| file.immutable);
             let most = match policy.most {
+                // Through the cache, each page would wait by itself.
+                Caching::ReadThrough if outcome.ttl.file_state.is_some_and(|file| file.offline) => {
+                    Caching::Bypass
+                }
                 Caching::ReadThrough if !is_stable && !policy.caches_mutable_files => {
                     Caching::Bypass
                 }

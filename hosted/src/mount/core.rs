@@ -6,15 +6,18 @@ use super::control::status::VolumeStatus;
 use super::rejoin::{Inquiry, RejoinCounters, Task};
 use crate::platform::node::Handle;
 use outrider_core::client::mount::{Counters, Mount, MountState};
+use outrider_core::client::op::archive::Awaited;
 use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
+use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::TrimRequest;
 use outrider_core::lock::client::View;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::cell::Cell;
+use std::time::Duration;
 
 /// The operations that the dispatcher needs. [`Mount`] documents each.
 pub trait Core {
@@ -52,6 +55,19 @@ pub trait Core {
     /// If it cannot begin. It then gets no answer.
     fn submit_trim(&mut self, _: Instant, _: RequestId, _: TrimRequest) -> Result<(), OpError> {
         Err(OpError::NotSupported)
+    }
+
+    /// Records that a request waits for offline data. Returns the error of its refusal.
+    fn note_waiter(&mut self, _: Instant, _: RequestId, _: Awaited, _: Duration) -> Option<u16> {
+        None
+    }
+
+    /// Records that it no longer waits.
+    fn end_waiter(&mut self, _: Instant, _: RequestId) {}
+
+    /// The volume's super block, if the core has one.
+    fn volume(&self) -> Option<&Super> {
+        None
     }
 
     /// Releases an owner's fcntl(2) locks on a file.
@@ -155,6 +171,24 @@ impl Core for Client {
         range: TrimRequest,
     ) -> Result<(), OpError> {
         Mount::submit_trim(self, now, id, range)
+    }
+
+    fn note_waiter(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        awaited: Awaited,
+        waited: Duration,
+    ) -> Option<u16> {
+        Mount::note_waiter(self, now, id, awaited, waited)
+    }
+
+    fn end_waiter(&mut self, now: Instant, id: RequestId) {
+        Mount::end_waiter(self, now, id);
+    }
+
+    fn volume(&self) -> Option<&Super> {
+        Some(&self.config().volume)
     }
 
     fn close_file_locks(&mut self, ino: Ino, owner: u64) {

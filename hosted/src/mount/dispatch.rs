@@ -18,6 +18,7 @@
 //! A request has no thread of its own: the thread that unblocks it runs its next stages. Stage 5
 //! can therefore nest, because a completed request frees a slot or a buffer that another waits for.
 //! [`cancel`] ends requests early, and [`invalidation`] serves the core's lock revokes.
+//! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //!
 //! The [parent module](super) has the invariants and the lock order.
 
@@ -34,6 +35,7 @@ use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
 use super::io::workers::IoPool;
 use super::lock_holders::LockHolders;
+use super::waiters::Waiters;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use accounts::OwnListing;
@@ -47,7 +49,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::TrimRequest;
 use outrider_hal::Instant;
-use pending::{Pending, RequestKind, Signal};
+use pending::{Changed, Pending, RequestKind, Signal};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,10 +58,12 @@ use std::thread::JoinHandle;
 
 mod accounts;
 mod admission;
+mod calls;
 mod cancel;
 mod errno;
 mod handover;
 mod invalidation;
+mod offline;
 mod pending;
 mod reply;
 mod transfers;
@@ -91,6 +95,9 @@ pub struct Dispatcher<H: CoreHandle> {
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
     interrupts: Interrupts,
+    waiters: Waiters,
+    /// Requests that meet offline data fail instead of waiting.
+    fails_offline: AtomicBool,
     atimes: AtimeQueue,
     own_listing: OwnListing,
     failed_writes: FailedWrites,
@@ -126,6 +133,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             pending: Mutex::default(),
             starved: Mutex::default(),
             interrupts: Interrupts::default(),
+            waiters: Waiters::new(),
+            fails_offline: AtomicBool::new(false),
             atimes: AtimeQueue::default(),
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
@@ -160,6 +169,11 @@ impl<H: CoreHandle> Dispatcher<H> {
         dispatcher.spawn("atime".to_owned(), |this| {
             while let Some((id, update)) = this.atimes.next() {
                 this.register(id, update, None);
+            }
+        })?;
+        dispatcher.spawn("offline".to_owned(), |this| {
+            while let Some(id) = this.waiters.next() {
+                this.repeat(id);
             }
         })?;
         dispatcher.spawn("interrupts".to_owned(), |this| {
@@ -199,6 +213,7 @@ impl<H: CoreHandle> Dispatcher<H> {
     pub fn close(&self) {
         self.workers.close();
         self.interrupts.close();
+        self.waiters.close();
         self.atimes.close();
         for thread in std::mem::take(&mut *locked(&self.threads)) {
             // The panic hook has already reported a thread's panic.
@@ -218,6 +233,12 @@ impl<H: CoreHandle> Dispatcher<H> {
         loop {
             while let Some((id, answer)) = answers.pop_front() {
                 match answer {
+                    Answer::Done {
+                        result: Err(OpError::Offline(awaited)), buffer: None, ..
+                    } => {
+                        answers.extend(self.await_data(id, awaited));
+                        freed = true;
+                    }
                     Answer::Done { result, buffer, ttl } => {
                         self.complete(id, result, buffer, ttl);
                         freed = true;
@@ -262,12 +283,20 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Records a request, and passes it to admission once no cached page conflicts with it.
     fn register(&self, id: RequestId, mut request: Request<Buffer>, timer: Option<RequestTimer>) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
-        let is_ioctl = matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
+        let changed = Changed::of(&request.op);
+        let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
+            || !changed.is_empty())
             && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
         let tracked = self.coherence.begin(id, &request, is_ioctl);
         let is_direct_read = matches!(request.op, Op::Read { .. });
-        locked(&self.pending).insert(id, Pending { tracked, is_direct_read, ..pending });
+        let changed = if is_ioctl { changed } else { Changed::default() };
+        locked(&self.pending).insert(id, Pending { tracked, is_direct_read, changed, ..pending });
         match self.kernel.get() {
+            _ if !changed.is_empty() => {
+                self.after_invalidating(changed, move |this| {
+                    this.perform(Action::Submit(id, request))
+                });
+            }
             Some(kernel) => {
                 let actions = self.coherence.enqueue(kernel, id, request);
                 actions.into_iter().for_each(|action| self.perform(action));

@@ -62,6 +62,8 @@ pub struct MountOptions {
     /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
     /// a timeout.
     pub no_server: Option<NoServer>,
+    /// Requests that meet offline data fail instead of waiting.
+    pub fails_offline: bool,
     /// The behaviour after an eviction.
     pub rejoin: RejoinPolicy,
     /// The quorum slot of the embedded server.
@@ -110,6 +112,7 @@ impl Default for MountOptions {
             journal: true,
             discard: false,
             no_server: None,
+            fails_offline: false,
             rejoin: RejoinPolicy::Auto,
             quorum_slot: None,
             fence: None,
@@ -301,6 +304,9 @@ impl MountOptions {
                 self.log = Some(more.map_err(|_| wrong())?);
             }
             ("noserver", Some(value)) => self.no_server = Some(no_server(value).ok_or_else(wrong)?),
+            ("offline", Some("wait")) => self.fails_offline = false,
+            ("offline", Some("error")) => self.fails_offline = true,
+            ("offline", _) => return Err(wrong()),
             ("rejoin", value) => {
                 self.rejoin = match value {
                     Some("auto") => RejoinPolicy::Auto,

@@ -373,6 +373,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Script(scripted::trims::REPEATED))
         }
         Mutant::EvictionFreesTrim => (None, Detector::Script(scripted::trims::EVICTED)),
+        Mutant::WaitersToldOnce => (None, Detector::Script(scripted::waiters::LISTED)),
         Mutant::TrimMarksRegions => (None, Detector::Script(scripted::trims::BACKGROUND)),
         Mutant::ChargedApart | Mutant::AdmittedForgotten => {
             (None, Detector::Script(scripted::quotas::ONE_MOUNT))

@@ -26,6 +26,7 @@ pub mod retained;
 pub mod servers;
 pub mod settings;
 pub mod trims;
+pub mod waiters;
 
 use crate::check::Violation;
 use crate::scenario::{leader, readers, register, server};
@@ -141,6 +142,7 @@ pub const ALL: &[Script] = &[
     trims::EVICTED,
     trims::INTERRUPTED,
     trims::BACKGROUND,
+    waiters::LISTED,
     courtesy::RETURNS,
     courtesy::LOCK_NEEDED,
     courtesy::RECOVERY_NEEDED,

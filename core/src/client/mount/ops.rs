@@ -7,12 +7,14 @@ mod fills;
 mod listing;
 mod prefetch;
 pub(super) mod slots;
+mod waiters;
 mod zeroing;
 
 use super::MountLimits;
 use crate::arena::{Arena, ArenaFull};
 use feed::FeedState;
 use slots::Slots;
+use waiters::Waiters;
 use zeroing::Zeroing;
 
 /// State of the operations in progress.
@@ -20,6 +22,7 @@ pub(super) struct Ops<'m> {
     pub(super) slots: Slots<'m>,
     pub(super) zeroing: Zeroing<'m>,
     pub(super) feed: FeedState,
+    pub(super) waiters: Waiters<'m>,
     /// The slot of the listing of accounts that the reader is serving.
     listing: Option<usize>,
 }
@@ -35,6 +38,7 @@ impl<'m> Ops<'m> {
             slots: Slots::carve(arena, limits)?,
             zeroing: Zeroing::carve(arena, limits.zeroings, zeroing_tags)?,
             feed: FeedState::default(),
+            waiters: Waiters::carve(arena, limits.requests)?,
             listing: None,
         })
     }

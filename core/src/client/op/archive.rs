@@ -38,6 +38,8 @@ use crate::format::item::Time;
 use crate::format::key::FileBlock;
 use zerocopy::little_endian::{I64, U32, U64};
 
+pub use crate::format::wire::message::WaitKind;
+
 /// The highest version that [`ArchiveOp::Restore`] sets. It leaves room for every later change.
 pub const VERSION_MAX: u64 = i64::MAX as u64;
 
@@ -134,17 +136,6 @@ pub struct Awaited {
     pub block: FileBlock,
     /// Its purpose.
     pub kind: WaitKind,
-}
-
-/// The purpose for which a request needs offline data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum WaitKind {
-    /// To read a range.
-    Read,
-    /// To write, allocate, or map for stores. It needs the whole file.
-    Write,
-    /// To change the size. It needs the whole file.
-    Resize,
 }
 
 /// Whole blocks of a file, in bytes. The range is cut at the file's size. It must begin at a block

@@ -1,4 +1,5 @@
-//! Non-POSIX queries about inodes: change feeds, paths by inode number, and extended stat.
+//! Non-POSIX queries about inodes: change feeds, paths by inode number, extended stat, and the
+//! requests that wait for offline data.
 //!
 //! # Invariants
 //!
@@ -7,6 +8,7 @@
 //! * A [`Page`] is final for sequence numbers up to `stable`: no entry appears there later, on any
 //!   client. Entries disappear when their inode changes again or is deleted.
 
+use crate::format::wire::message::{Refusal, WaiterKey};
 use crate::format::{Ino, Seq};
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
@@ -146,6 +148,15 @@ pub enum Query {
         /// The inode.
         ino: Ino,
     },
+    /// The records of a [`WaiterList`](crate::format::wire::message::WaiterList): the waiters of
+    /// all clients, as the leader lists them. Root only, and only with the feature `archive`.
+    Waiters {
+        /// The first waiter to consider.
+        from: WaiterKey,
+    },
+    /// Has the leader refuse waiters, and answers with their number as
+    /// [`Reply::Offset`](super::Reply::Offset). It needs no buffer. Otherwise as the listing.
+    Refuse(Refusal),
 }
 
 /// Part of a feed.

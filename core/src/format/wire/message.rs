@@ -76,6 +76,8 @@ pub use status::{
     StatfsRecord, Status, StatusRecord, WaitList,
 };
 pub use trim::{TRIM_EXTENTS_MAX, TrimLoan, TrimLoanRecord, TrimRequest, TrimRequestRecord};
+#[cfg(test)]
+pub(super) use waiter::samples as waiter_samples;
 pub use waiter::{
     Refusal, RefusalRecord, WAITERS_MAX, WaitKind, WaiterKey, WaiterList, WaiterRecord,
 };
@@ -179,6 +181,15 @@ messages! {
         /// Returns the extents that the client has discarded, and borrows the next. Answered when
         /// it is durable. Requires `FEATURE_TRIM`.
         Trim = 35, ONE.term_scoped(), (request: TrimRequest) -> (loan: TrimLoan<'p>);
+        /// Reports the client's waiters for offline data that are new, due for renewal, or have
+        /// ended. The reply lists those that were refused. Sent only on a volume with
+        /// `INCOMPAT_ARCHIVE`, like the next two.
+        ReportWaiters = 40, ONE.term_scoped(),
+            (report: WaiterList<'p>) -> (refused: WaiterList<'p>);
+        /// Lists the waiters of all clients, from this one on. A list that is not full is the end.
+        ListWaiters = 41, ONE, (from: WaiterKey) -> (waiters: WaiterList<'p>);
+        /// Makes waiters fail. The reply is their number.
+        RefuseWaiters = 42, ONE, (refusal: Refusal) -> (count: u64);
     }
 
     /// A request from the server.

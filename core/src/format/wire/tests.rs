@@ -192,6 +192,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("request trim", payload(&ClientRequest::Trim(TrimRequest::SAMPLE)));
     vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
     vectors.extend(quota_messages());
+    vectors.extend(waiter_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
@@ -316,6 +317,18 @@ fn health_and_freeze() -> [(&'static str, Vec<u8>); 10] {
         ("answer quiesce", payload(&ClientAnswer::Quiesce)),
         ("request unfreeze", payload(&ServerRequest::Unfreeze)),
         ("answer unfreeze", payload(&ClientAnswer::Unfreeze)),
+    ]
+}
+
+fn waiter_messages() -> [(&'static str, Vec<u8>); 6] {
+    use super::message::waiter_samples::{KEY, LIST, REFUSAL};
+    [
+        ("request reportwaiters", payload(&ClientRequest::ReportWaiters(LIST))),
+        ("answer reportwaiters", payload(&ServerAnswer::ReportWaiters(LIST))),
+        ("request listwaiters", payload(&ClientRequest::ListWaiters(KEY))),
+        ("answer listwaiters", payload(&ServerAnswer::ListWaiters(LIST))),
+        ("request refusewaiters", payload(&ClientRequest::RefuseWaiters(REFUSAL))),
+        ("answer refusewaiters", payload(&ServerAnswer::RefuseWaiters(2))),
     ]
 }
 

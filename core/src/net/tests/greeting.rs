@@ -463,6 +463,8 @@ fn admin_connection_may_request_status_but_not_root() {
             locks: 0,
             lock_waiters: 0,
             blocks_quarantined: 0,
+            data_waiters: 0,
+            data_wait_ms: 0,
         };
         server.answer(session, ticket, &Outcome::Done(ServerAnswer::Status(answer))).unwrap();
         let output = drain_server(server, StreamId(1));

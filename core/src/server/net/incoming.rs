@@ -13,6 +13,7 @@ use crate::format::account::Shard;
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, Verdict,
+    WaiterList,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
@@ -172,6 +173,8 @@ impl Server<'_> {
         };
         let kind = request.kind();
         self.trace.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
+        let waiters;
+        let list = |page| WaiterList::new(page).expect("the server built this list");
         let answer = match request {
             ClientRequest::Transaction(_)
             | ClientRequest::Declare(_)
@@ -183,6 +186,7 @@ impl Server<'_> {
             | ClientRequest::FileLocks(_)
             | ClientRequest::CompactReady(_)
             | ClientRequest::Shard
+            | ClientRequest::ReportWaiters(_)
             | ClientRequest::AnnounceLimits(_)
             | ClientRequest::Compacted(_)
                 if !is_mounted =>
@@ -290,6 +294,21 @@ impl Server<'_> {
                 return self.report_holders(session, ticket, &asked);
             }
             // These are answered at once.
+            ClientRequest::ReportWaiters(_) if !self.config.volume.has_archive() => {
+                Outcome::Failed(ErrorCode::BadFeature, None)
+            }
+            ClientRequest::ReportWaiters(report) => {
+                waiters = self.leader.admin.waiters.report(now, client, &report);
+                Outcome::Done(ServerAnswer::ReportWaiters(list(&waiters)))
+            }
+            ClientRequest::ListWaiters(from) => {
+                waiters = self.leader.admin.waiters.page(now, from);
+                Outcome::Done(ServerAnswer::ListWaiters(list(&waiters)))
+            }
+            ClientRequest::RefuseWaiters(refusal) => {
+                let count = self.leader.admin.waiters.refuse(now, &refusal);
+                Outcome::Done(ServerAnswer::RefuseWaiters(count))
+            }
             ClientRequest::SetClientInfo(client_info) => {
                 self.leader.clients.set_info(now, client, &client_info);
                 Outcome::Done(ServerAnswer::SetClientInfo)

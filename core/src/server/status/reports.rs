@@ -47,7 +47,10 @@ impl Server<'_> {
     pub(in crate::server) fn status(&self, now: Instant) -> ServerAnswer<'static> {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let leading = now.since(self.leader.admin.serving_since).as_millis();
+        let (data_waiters, data_wait_ms) = self.leader.admin.waiters.summary(now);
         ServerAnswer::Status(Status {
+            data_waiters,
+            data_wait_ms,
             term: self.store.term(),
             commit: self.leader.progress.confirmed,
             leading_ms: u64::try_from(leading).unwrap_or(u64::MAX),

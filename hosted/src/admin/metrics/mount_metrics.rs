@@ -128,6 +128,10 @@ impl MountMetrics {
             let help = "Requests that wait because an evicted client may still write their file";
             page.gauge("outrider_mount_awaiting_fence", help, &[(&[], *value)]);
         }
+        for (.., value) in groups.iter().filter(|(of, ..)| *of == "offline") {
+            let help = "Requests that wait for offline data on this mount";
+            page.gauge("outrider_mount_awaiting_data", help, &[(&[], *value)]);
+        }
         for (.., value) in groups.iter().filter(|(of, ..)| *of == "lost_files") {
             let help = "Open files that fail with EIO since an eviction";
             page.gauge("outrider_mount_lost_files_open", help, &[(&[], *value)]);

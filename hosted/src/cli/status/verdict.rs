@@ -28,6 +28,8 @@ use std::time::Duration;
 
 /// A lock wait of this length is reported.
 const LONG_WAIT: Duration = Duration::from_secs(5);
+/// A wait for offline data of this length is reported.
+const LONG_DATA_WAIT: Duration = Duration::from_secs(60);
 /// A block read of this length marks the device as slow.
 const SLOW_READ: Duration = Duration::from_millis(500);
 /// Clock skew of this size is reported.
@@ -112,6 +114,7 @@ pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
             degraded.extend(health.and_then(|it| silence::frozen(observations.device, it)));
             degraded.extend(health.and_then(silence::link_down));
             degraded.extend(waits(observations, answer));
+            degraded.extend(data_waits(answer));
             degraded.extend(unresponsive(observations, answer));
             degraded.extend(evicted(observations, answer));
             degraded.extend(missing(observations));
@@ -300,6 +303,20 @@ fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> 
         )
     };
     blocked.into_iter().map(describe).collect()
+}
+
+/// Reports that offline data is not being staged.
+fn data_waits(answer: &LeaderStatus) -> Option<String> {
+    let (count, longest) = (answer.status.data_waiters, millis(answer.status.data_wait_ms));
+    let what =
+        if count == 1 { "1 request waits".to_owned() } else { format!("{count} requests wait") };
+    (longest >= LONG_DATA_WAIT).then(|| {
+        format!(
+            "{what} for offline data, the oldest for {}: check that the archiver runs and reaches \
+             its target; outrider data-waiting lists the files",
+            duration(longest)
+        )
+    })
 }
 
 /// Unresponsive clients.

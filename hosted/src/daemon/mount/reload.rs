@@ -302,6 +302,7 @@ fn explain(busy: Busy) -> String {
             "its requests keep waiting, for another host or for the device; see outrider locks, \
              and try again"
         }
+        Busy::Offline => "a write or truncation waits for offline data; see outrider data-waiting",
         Busy::Core(Obstacle::Commit | Obstacle::Background) => {
             "its changes are not committed in time; see outrider status, and try again"
         }

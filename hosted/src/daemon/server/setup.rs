@@ -130,7 +130,11 @@ pub(super) fn build_node(
     let device = device.map_err(|error| system_error(path, "open", &error))?;
     let network = TcpNetwork::new().map_err(|error| system_error(path, "serve", &error))?;
     let file_locks = outrider_core::file_locks::server::Limits::LARGE;
-    let limits = ServerLimits { file_locks, ..ServerLimits::of(&config.volume.fields().limits) };
+    let limits = ServerLimits {
+        file_locks,
+        waiters_max: 8192,
+        ..ServerLimits::of(&config.volume.fields().limits)
+    };
     // A connection that closes or is displaced keeps its stream a little longer.
     let streams = limits.sessions.slots() + 16;
     let pump = PumpLimits { streams, ..PumpLimits::DEFAULT };

@@ -11,11 +11,11 @@ use super::clone::clone_channel;
 use super::{Mount, Replies};
 use crate::fuse::Filesystem;
 use crate::fuse::atime::Relatime;
-use crate::fuse::decode::ReplyFormat;
+use crate::fuse::decode::{Caching, ReplyFormat};
 use crate::fuse::mounting::{MountPoint, Options};
 use crate::fuse::wire::init;
 use crate::sys::parcel::Parcel;
-use outrider_core::client::op::RequestId;
+use outrider_core::client::op::{Op, RequestId};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -37,6 +37,18 @@ impl Replies {
     /// Allows the reply to a file lock request that a predecessor has read.
     pub fn expect_reply(&self, id: RequestId) {
         self.0.in_flight().insert(id.0, ReplyFormat::Plain);
+    }
+
+    /// The same for a read, or an open for writing, that waits for offline data.
+    pub fn expect_waiter(&self, id: RequestId, op: &Op, direct: bool) {
+        let format = match op {
+            Op::Open { .. } => {
+                ReplyFormat::File { writes: true, direct, caching: Caching::DropAndBypass }
+            }
+            _ if direct => ReplyFormat::Direct,
+            _ => ReplyFormat::Plain,
+        };
+        self.0.in_flight().insert(id.0, format);
     }
 }
 

@@ -5,10 +5,11 @@ use super::Device;
 use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
 use crate::fuse::caller::{identify, identify_fully, visible_pid};
+use crate::fuse::calls::{Checked, Unchecked};
 use crate::fuse::decode::{self, BufferSpec, HEAD_BYTES, Message, ReplyFormat};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
-use outrider_core::client::op::{Op, OpBuffer, Request, RequestId};
+use outrider_core::client::op::{Caller, Op, OpBuffer, Request, RequestId};
 use outrider_core::file_locks::Family;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
@@ -129,6 +130,11 @@ impl<F: Filesystem> Reader<F> {
                 let caller = identify_fully(header);
                 self.filesystem.handle_trim(RequestId(header.unique), &caller, request);
             }
+            Message::Call(call) => {
+                if let Err(errno) = self.on_call(header, call) {
+                    let _ = self.device.refuse(header.unique, errno);
+                }
+            }
             Message::Forget(forgets) => {
                 for (ino, lookups) in forgets {
                     self.dispatch(header, Op::Forget { ino, lookups }, None);
@@ -147,6 +153,20 @@ impl<F: Filesystem> Reader<F> {
                 let _ = self.device.refuse(header.unique, errno);
             }
         }
+    }
+
+    /// Passes on the ioctl of an archive agent, if its caller may make it.
+    fn on_call(&self, header: &InHeader, call: Unchecked) -> Result<(), Errno> {
+        let Checked { op, buffer, format } =
+            call.check(&identify_fully(header), &self.device.scope)?;
+        if header.unique & RESENT != 0 && op.writes() {
+            return Err(Errno::IO);
+        }
+        self.device.in_flight().insert(header.unique, ReplyFormat::Call(format));
+        let request =
+            Request { caller: Caller::new(0, 0, header.pid), now: wall_clock(), op, buffer };
+        self.filesystem.handle_request(RequestId(header.unique), request);
+        Ok(())
     }
 
     fn alloc_buffer(&mut self, memory: BufferSpec) -> Option<OpBuffer<Buffer>> {
@@ -175,7 +195,9 @@ impl<F: Filesystem> Reader<F> {
     }
 }
 
-fn wall_clock() -> Time {
+/// The time for the timestamps of a request.
+#[must_use]
+pub fn wall_clock() -> Time {
     let now = clock_gettime(ClockId::Realtime);
     Time { sec: now.tv_sec, nsec: now.tv_nsec as u32 }
 }

@@ -267,6 +267,24 @@ impl Pages {
         next
     }
 
+    /// Drops a request that is held in its file's queue. Returns whether it was.
+    pub(super) fn withdraw(&mut self, ino: Ino, id: RequestId) -> bool {
+        let mut queue = self.files.get_mut(&ino).into_iter().flat_map(|file| &mut file.queue);
+        queue.find(|entry| entry.id == id).and_then(|entry| entry.held.take()).is_some()
+    }
+
+    /// Whether a file may have cached pages.
+    pub(super) fn has(&self, ino: Ino) -> bool {
+        self.cached.has(ino)
+    }
+
+    /// The ranges of a file in which no page read waits.
+    pub(super) fn readable(&self, ino: Ino) -> Vec<Range<u64>> {
+        let queue = self.files.get(&ino).into_iter().flat_map(|file| &file.queue);
+        let waiting = queue.filter(|entry| matches!(entry.act, Act::AwaitsLock { .. }));
+        without(&ALL, waiting.map(|entry| entry.range.clone()).collect())
+    }
+
     /// The core has started the request's transfer.
     pub(super) fn begin_transfer(&mut self, ino: Ino, id: RequestId) {
         if let Some(entry) = self.file(ino).queue.iter_mut().find(|entry| entry.id == id)

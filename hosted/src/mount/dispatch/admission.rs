@@ -3,7 +3,7 @@
 //! The core gives each user a share of its slots, so each user has a separate queue here. A user at
 //! the limit delays no other user's requests.
 
-use super::pending::Signal;
+use super::pending::{Repeat, Signal};
 use super::{Answers, Core, CoreHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
@@ -129,8 +129,11 @@ impl<H: CoreHandle> Dispatcher<H> {
 
     fn submit(&self, waiting: Waiting, answers: &mut Answers) -> Submitted {
         let Waiting { id, request } = waiting;
-        if locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Fatal) {
-            return Submitted::Refused(id, OpError::Interrupted, None);
+        match locked(&self.pending).get_mut(&id).filter(|pending| pending.signal != Signal::Fatal) {
+            Some(pending) => {
+                pending.repeat = pending.repeat.take().or_else(|| Repeat::of(&request))
+            }
+            None => return Submitted::Refused(id, OpError::Interrupted, None),
         }
         let buffer = self.alloc_op_buffer(&request);
         let Request { caller, now: time, op, buffer: payload } = request;

@@ -42,11 +42,16 @@ impl<H: CoreHandle> Dispatcher<H> {
     pub(super) fn cancel(&self, id: RequestId) {
         // A concurrent `submit` holds `queue`. It either sees this mark, or finishes before the
         // removal below.
-        match locked(&self.pending).get_mut(&id) {
-            Some(pending) => pending.signal = Signal::Fatal,
+        let was_held = match locked(&self.pending).get_mut(&id) {
+            Some(pending) => {
+                pending.signal = Signal::Fatal;
+                // It may be behind a request that waits for offline data.
+                self.coherence.withdraw(id, &pending.tracked)
+            }
             None => return,
-        }
-        let was_queued = locked(&self.queue).remove(id);
+        };
+        self.waiters.wake(id);
+        let was_queued = was_held || locked(&self.queue).remove(id);
         match was_queued {
             true => self.fail(id, OpError::Interrupted, None),
             false => self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted)),

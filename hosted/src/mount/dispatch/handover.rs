@@ -1,15 +1,16 @@
 //! Handover of a mount's state to another process: the core's, the open files, the records of the
-//! kernel's caches, and the requests that wait for file locks.
+//! kernel's caches, and the requests that wait for file locks or offline data.
 //!
 //! # Invariants
 //!
 //! * At an export no thread is reading, handling or answering a request, and none is invalidating.
 //!   Nor can one begin to, so none is in a call that waits for this mount, and execve(2) can end
 //!   them all.
-//! * The only requests without a reply are those that wait in the core for a file lock. The
-//!   successor answers them.
+//! * The only requests without a reply are those that wait in the core for a file lock, and
+//!   reads and opens that wait for offline data. The successor answers them.
 
 use super::Dispatcher;
+use super::offline::Inherited;
 use super::pending::{Pending, RequestKind, Signal};
 use crate::mount::client::Client;
 use crate::mount::coherence::{Coherence, Kernel};
@@ -30,12 +31,15 @@ pub enum Busy {
     Core(Obstacle),
     /// An invalidation is running. It may wait for a request that has not been read.
     Invalidating,
+    /// A request that changes a file waits for offline data.
+    Offline,
 }
 
 /// A record of the dispatcher's own.
 enum Own {
     LockCall(RequestId, u32, Signal),
     FailedWrite(OpenFile, u32),
+    Waiter(Box<Inherited>),
 }
 
 impl Own {
@@ -50,6 +54,7 @@ impl Own {
                 let [handle, thread] = known(fields)?;
                 Some(Own::FailedWrite(OpenFile(handle), narrow(thread)?))
             }
+            Tag::Waiter => Some(Own::Waiter(Box::new(Inherited::parse(fields)?))),
             _ => None,
         })
     }
@@ -79,24 +84,38 @@ impl Dispatcher<Handle<Client>> {
             return Err(Busy::Core(Obstacle::Ended));
         };
         self.core.with(|client, _| {
-            let _held = self.pool.hold().ok_or(Busy::Invalidating)?;
-            client.handover_obstacle().map_or(Ok(()), |obstacle| Err(Busy::Core(obstacle)))?;
-            let (mut state, calls) = (State::default(), client.file_lock_calls());
-            if replies.unanswered() != Some(calls) || !client.rejoin.is_at_rest() {
-                return Err(Busy::Core(Obstacle::Requests));
-            }
-            let sink = &mut |tag, fields: &[u64]| state.push(tag, fields);
-            client.mount.export(sink).map_err(Busy::Core)?;
-            client.rejoin.export(sink);
-            self.coherence.export(kernel.now(), sink);
-            self.failed_writes.export(sink);
-            for (id, pending) in locked(&self.pending).iter() {
-                if matches!(pending.kind, RequestKind::Lock) {
-                    let has_signal = pending.signal != Signal::None;
-                    sink(Tag::LockCall, &[id.0, pending.pid.into(), has_signal.into()]);
+            self.waiters.hold(|waiters| {
+                let _held = self.pool.hold().ok_or(Busy::Invalidating)?;
+                client.handover_obstacle().map_or(Ok(()), |obstacle| Err(Busy::Core(obstacle)))?;
+                let (mut state, calls) = (State::default(), client.file_lock_calls());
+                let mut inherited = Vec::new();
+                for id in waiters {
+                    let is_direct = replies.is_direct(*id);
+                    let pending = locked(&self.pending);
+                    let fields =
+                        pending.get(id).and_then(|it| Inherited::fields(*id, it, is_direct));
+                    inherited.push(fields.ok_or(Busy::Offline)?);
                 }
-            }
-            Ok(then(&state))
+                if replies.unanswered() != Some(calls + waiters.len())
+                    || !client.rejoin.is_at_rest()
+                {
+                    return Err(Busy::Core(Obstacle::Requests));
+                }
+                let sink = &mut |tag, fields: &[u64]| state.push(tag, fields);
+                client.mount.export(sink).map_err(Busy::Core)?;
+                client.rejoin.export(sink);
+                self.coherence.export(kernel.now(), sink);
+                self.failed_writes.export(sink);
+                for (id, pending) in locked(&self.pending).iter() {
+                    if matches!(pending.kind, RequestKind::Lock) {
+                        let has_signal = pending.signal != Signal::None;
+                        sink(Tag::LockCall, &[id.0, pending.pid.into(), has_signal.into()]);
+                    }
+                }
+                // Last, because the successor submits them as it imports them.
+                inherited.iter().for_each(|fields| sink(Tag::Waiter, fields));
+                Ok(then(&state))
+            })
         })
     }
 
@@ -110,6 +129,7 @@ impl Dispatcher<Handle<Client>> {
             match Own::parse(tag, fields)? {
                 Some(Own::LockCall(id, thread, signal)) => self.expect_lock(id, thread, signal),
                 Some(Own::FailedWrite(handle, thread)) => self.failed_writes.add(handle, thread),
+                Some(Own::Waiter(waiter)) => self.inherit(*waiter),
                 None => drop(self.coherence.import(tag, fields)?),
             }
             Ok(())

@@ -5,7 +5,9 @@ use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
 use crate::mount::coherence::failed_writes::write_handle;
 use crate::mount::control::status::RequestTimer;
-use outrider_core::client::op::{Handle as OpenFile, Op, Request};
+use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request};
+use outrider_core::format::Ino;
+use std::time::Instant;
 
 /// A request in flight.
 #[derive(Debug)]
@@ -18,6 +20,10 @@ pub(super) struct Pending {
     /// It is a read that bypasses the page cache.
     pub(super) is_direct_read: bool,
     pub(super) signal: Signal,
+    /// The files that it changes without the kernel's knowledge.
+    pub(super) changed: Changed,
+    /// Its copy, once it is submitted, if it can meet offline data.
+    pub(super) repeat: Option<Box<Repeat>>,
     /// Its latency timer. `None` for an access time update.
     pub(super) timer: Option<RequestTimer>,
 }
@@ -25,8 +31,71 @@ pub(super) struct Pending {
 impl Pending {
     /// A request that does not affect the kernel's caches.
     pub(super) fn new(pid: u32, kind: RequestKind, timer: Option<RequestTimer>) -> Pending {
-        let tracked = Tracked::default();
-        Pending { pid, kind, tracked, is_direct_read: false, signal: Signal::None, timer }
+        let (tracked, changed) = (Tracked::default(), Changed::default());
+        Pending {
+            pid,
+            kind,
+            tracked,
+            changed,
+            repeat: None,
+            is_direct_read: false,
+            signal: Signal::None,
+            timer,
+        }
+    }
+}
+
+/// What the next attempt of a request needs.
+#[derive(Debug)]
+pub(super) struct Repeat {
+    pub(super) caller: Caller,
+    pub(super) op: Op,
+    /// When it first met offline data, and when its caller was last checked.
+    pub(super) waiting: Option<(Instant, Instant)>,
+}
+
+impl Repeat {
+    /// The copy of a request that can meet offline data.
+    pub(super) fn of<B>(request: &Request<B>) -> Option<Box<Repeat>> {
+        let may_wait = match &request.op {
+            Op::Read { .. } | Op::ReadPages { .. } | Op::Write { .. } | Op::Fallocate { .. } => {
+                true
+            }
+            Op::Open { how, .. } => how.access.writes(),
+            Op::Setattr { set, .. } => set.size.is_some(),
+            _ => false,
+        };
+        let Request { caller, op, .. } = request;
+        may_wait.then(|| Box::new(Repeat { caller: caller.clone(), op: op.clone(), waiting: None }))
+    }
+}
+
+/// The files that a call changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Changed {
+    pub(super) files: [Option<Ino>; 2],
+    /// It changes their contents too.
+    pub(super) has_contents: bool,
+    /// The file whose waiters may have their data afterwards.
+    pub(super) fills: Option<Ino>,
+}
+
+impl Changed {
+    /// The files that an operation changes if it is an ioctl.
+    pub(super) fn of(op: &Op) -> Changed {
+        match op {
+            Op::Archive(op) => {
+                Changed { files: op.changed_files(), has_contents: true, fills: Some(op.ino()) }
+            }
+            Op::Setxattr { ino, .. } | Op::Removexattr { ino, .. } => {
+                Changed { files: [Some(*ino), None], ..Changed::default() }
+            }
+            _ => Changed::default(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.files == [None; 2]
     }
 }
 

@@ -1,7 +1,7 @@
 //! Completion of a request, and its reply to the kernel.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{CoreHandle, Dispatcher};
+use super::{Core, CoreHandle, Dispatcher};
 use crate::fuse::Replies;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Outcome;
@@ -36,7 +36,18 @@ impl<H: CoreHandle> Dispatcher<H> {
         if pending.as_ref().is_some_and(|pending| pending.signal == Signal::Received) {
             self.interrupts.remove(id);
         }
+        if pending.as_ref().and_then(|it| it.repeat.as_ref()).is_some_and(|it| it.waiting.is_some())
+        {
+            // This wakes the core's driver, which tells the leader.
+            self.core.with(|core, now| core.end_waiter(now, id));
+        }
         match pending {
+            Some(pending) if !pending.changed.is_empty() => {
+                self.after_invalidating(pending.changed, move |this| {
+                    pending.changed.fills.into_iter().for_each(|ino| this.waiters.wake_file(ino));
+                    this.send_reply(id, pending, result, op_buffer, ttl);
+                });
+            }
             Some(pending) => self.send_reply(id, pending, result, op_buffer, ttl),
             None => op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf)),
         }

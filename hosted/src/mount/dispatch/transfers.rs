@@ -61,7 +61,8 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Starts the transfer of a read that has its buffer.
     fn begin_read(&self, job: Job) -> Answers {
         let (id, replies) = (job.id, self.replies.get());
-        let is_busy = replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS);
+        let is_busy =
+            replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS + self.waiters.count());
         match self.workers.read(job, is_busy, || replies.is_some_and(Replies::hand_off)) {
             Some((data, result)) => self.end_transfer(id, Some(data), result),
             None => Answers::new(),

@@ -2,15 +2,32 @@
 
 use super::pending::RequestKind;
 use super::{Core, CoreHandle, Dispatcher};
-use crate::fuse::Buffer;
+use crate::fuse::{Buffer, token};
 use crate::mount::control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
     READ_ONLY_XATTR, SNAPSHOT_XATTR, STATFS_XATTR, report_file_locks, report_locks,
 };
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
+use blake2::digest::consts::U32;
+use blake2::{Blake2b, Digest};
+use outrider_api::xattr::{IDENTITY_XATTR, IdentityRecord, TOKEN_XATTR};
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
+use outrider_core::format::super_block::Super;
+use zerocopy::IntoBytes;
+
+/// The value of [`IDENTITY_XATTR`].
+fn identity(volume: &Super) -> Vec<u8> {
+    let hash = Blake2b::<U32>::new_with_prefix(b"outrider volume identity");
+    let record = IdentityRecord {
+        uuid: volume.fields().uuid,
+        fsid: volume.fsid().into(),
+        features: volume.settings().features.into(),
+        key_hash: hash.chain_update(volume.fields().cluster_key).finalize().into(),
+    };
+    record.as_bytes().to_vec()
+}
 
 impl<H: CoreHandle> Dispatcher<H> {
     /// The value of a status attribute. `None` for any other request. Every inode has them, because
@@ -21,9 +38,17 @@ impl<H: CoreHandle> Dispatcher<H> {
     ) -> Option<Result<Vec<u8>, OpError>> {
         let Op::Getxattr { name, .. } = &request.op else { return None };
         let name = std::str::from_utf8(name.bytes()).ok()?;
+        // Only under this very name has the kernel checked the caller.
+        if name == TOKEN_XATTR {
+            return Some(token().map(Vec::from).ok_or(OpError::NoData));
+        }
         let name = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
         if name == PID_XATTR {
             return Some(Ok(std::process::id().to_string().into_bytes()));
+        }
+        if name == IDENTITY_XATTR {
+            let value = self.core.with(|core, _| core.volume().map(identity));
+            return Some(value.filter(|_| request.caller.uid == 0).ok_or(OpError::NoData));
         }
         if name == SNAPSHOT_XATTR {
             // A mount with a server has its client id before it serves any request.
@@ -66,7 +91,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             .filter(|it| matches!(it.kind, RequestKind::Lock))
             .count();
         let rejoins = self.core.with(|core, _| core.rejoin_counters());
-        self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited })
+        let text = self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited });
+        format!("{text}offline.waiting {}\n", self.waiters.count())
     }
 
     /// The text of [`LATENCIES_XATTR`].

@@ -12,6 +12,7 @@
 use super::handles::{FileState, OpenFile, Usage};
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
 use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::{
     Answer, Caller, Handle, Op, OpError, OpenAccess, OpenHow, Reply, ReplyTtl, Request, RequestId,
     Resume, WriteAt,
@@ -513,6 +514,7 @@ fn file_of(op: &mut Op) -> Option<(Ino, &mut Handle)> {
         | Op::Flush { ino, handle }
         | Op::Fsync { ino, handle, .. }
         | Op::Fallocate { ino, handle, .. }
+        | Op::Archive(ArchiveOp::Stage { source: ino, handle, .. })
         | Op::Lseek { ino, handle, .. } => Some((*ino, handle)),
         _ => None,
     }

@@ -7,6 +7,7 @@
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
 use crate::client::mount::{Lifecycle, Mount, Violation};
+use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
 use crate::format::Term;
 use crate::format::file_set::FileSet;
@@ -177,6 +178,18 @@ impl<'m> Mount<'m> {
                     ServerAnswer::Trim(loan) => {
                         let retry_at = now.plus(self.config.timing.retry);
                         self.space.trimmer.handle_loan(&loan, retry_at)?;
+                        Received::Handled
+                    }
+                    ServerAnswer::ReportWaiters(refused) => {
+                        self.ops.waiters.on_refused(&refused);
+                        Received::Handled
+                    }
+                    ServerAnswer::ListWaiters(list) => {
+                        self.ops.on_waiter_answer(Ok(op::Reply::Bytes), list.bytes());
+                        Received::Handled
+                    }
+                    ServerAnswer::RefuseWaiters(count) => {
+                        self.ops.on_waiter_answer(Ok(op::Reply::Offset(count)), &[]);
                         Received::Handled
                     }
                     ServerAnswer::Shard(grant) => Received::Shard(grant),
@@ -355,6 +368,11 @@ impl<'m> Mount<'m> {
             Kind::Transaction => self.on_transaction_refused(now, error),
             Kind::Declare => self.on_declaration_refused(later),
             Kind::Trim => self.on_trim_refused(now, error),
+            // The waiters are reported again.
+            Kind::ReportWaiters => {}
+            Kind::ListWaiters | Kind::RefuseWaiters => {
+                self.ops.on_waiter_answer(Err(OpError::Io), &[])
+            }
             Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {
@@ -385,6 +403,7 @@ impl<'m> Mount<'m> {
         self.send_quota_requests(now);
         self.send_orphan_query(now);
         self.send_bad_block_report(now);
+        self.send_waiter_requests(now);
     }
 
     fn send_lock_messages(&mut self, now: Instant) {

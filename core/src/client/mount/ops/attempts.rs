@@ -77,6 +77,9 @@ impl Mount<'_> {
         if let (None, Op::Query(Query::Walk { .. })) = (body.deletes, &body.request.op) {
             return self.run_walk(at);
         }
+        if let Op::Query(Query::Waiters { .. } | Query::Refuse(_)) = body.request.op {
+            return self.run_waiter_query(at);
+        }
         if let Op::Quota(QuotaOp::List { .. }) = body.request.op {
             return self.run_listing(at);
         }

@@ -83,6 +83,8 @@ pub(in crate::client::mount) enum Park {
     Feed { question: u64 },
     /// The read of a feed page, which is in progress.
     Reading,
+    /// The leader's answer to a query about waiters for offline data.
+    Waiters,
     /// A retry at this time.
     Until(Instant),
 }

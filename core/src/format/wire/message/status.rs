@@ -1,6 +1,6 @@
 //! Payloads for status reports.
 
-use super::super::{Malformed, exact, reserved};
+use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::format::key::KeyBytes;
 use crate::format::{CommitNo, Ino, Term};
@@ -41,8 +41,10 @@ record! {
         lock_waiters: U32,
         /// Blocks quarantined until no evicted client can write to them.
         blocks_quarantined: U64,
-        /// Zero.
-        reserved: [u8; 8],
+        /// Waiters for offline data; 0 on a volume without `INCOMPAT_ARCHIVE`.
+        data_waiters: U32,
+        /// The longest wait among them, in milliseconds.
+        data_wait_ms: U32,
     }
 
     /// The status of a client.
@@ -328,6 +330,10 @@ pub struct Status {
     pub lock_waiters: u32,
     /// Blocks quarantined until no evicted client can write to them.
     pub blocks_quarantined: u64,
+    /// Waiters for offline data.
+    pub data_waiters: u32,
+    /// The longest wait among them, in milliseconds.
+    pub data_wait_ms: u32,
 }
 
 impl Content<'_> for Status {
@@ -336,7 +342,6 @@ impl Content<'_> for Status {
 
     fn parse(payload: &[u8]) -> Result<Status, Malformed> {
         let record: &StatusRecord = exact(payload)?;
-        reserved(&record.reserved)?;
         Ok(Status {
             term: record.term.into(),
             commit: record.commit.into(),
@@ -348,6 +353,8 @@ impl Content<'_> for Status {
             locks: record.locks.get(),
             lock_waiters: record.lock_waiters.get(),
             blocks_quarantined: record.blocks_quarantined.get(),
+            data_waiters: record.data_waiters.get(),
+            data_wait_ms: record.data_wait_ms.get(),
         })
     }
 
@@ -363,7 +370,8 @@ impl Content<'_> for Status {
             locks: self.locks.into(),
             lock_waiters: self.lock_waiters.into(),
             blocks_quarantined: self.blocks_quarantined.into(),
-            reserved: [0; 8],
+            data_waiters: self.data_waiters.into(),
+            data_wait_ms: self.data_wait_ms.into(),
         });
     }
 }
@@ -383,6 +391,8 @@ impl Status {
             locks: 1000,
             lock_waiters: 10,
             blocks_quarantined: 512,
+            data_waiters: 0,
+            data_wait_ms: 0,
         }
     }
 }

@@ -52,6 +52,8 @@ fn answer() -> LeaderStatus {
         clients_quarantined: 0,
         locks: 5,
         lock_waiters: 0,
+        data_waiters: 0,
+        data_wait_ms: 0,
         blocks_quarantined: 0,
     };
     let space = Statfs { blocks: 1 << 18, blocks_free: 1 << 17, ino_next: Ino(100) };
@@ -311,4 +313,14 @@ fn lost_and_recoverable_blocks_have_different_remedies() {
     let lost = ["block 301", "run 7", "and 1 more", "EIO", "`outrider repair /dev/sdb`"];
     assert_verdict(&with(&[true, false, false], 2), State::Degraded, &lost);
     assert_verdict(&with(&[], 3), State::Degraded, &["scrub found 3 errors", "outrider repair"]);
+}
+
+#[test]
+fn waiter_for_offline_data_is_reported_after_a_minute() {
+    let reason = |data_wait_ms| {
+        let status = Status { data_waiters: 2, data_wait_ms, ..answer().status };
+        super::data_waits(&LeaderStatus { status, ..answer() })
+    };
+    assert_eq!(reason(59_999), None);
+    assert!(reason(60_000).unwrap().starts_with("2 requests wait for offline data"));
 }

@@ -1,0 +1,247 @@
+//! The requests that wait for offline data: their reports to the leader, and the queries about the
+//! waiters of all clients.
+//!
+//! The platform keeps a request that has ended with [`OpError::Offline`], and submits it again. It
+//! [notes](Mount::note_waiter) it here after each such attempt, until it
+//! [ends](Mount::end_waiter).
+//!
+//! # Invariants
+//!
+//! * A waiter holds nothing in the core but its entry. Neither a new core nor a new leader needs to
+//!   be given any state: the next attempt and the next report restore it.
+//! * Each entry is reported at once, and then every [`RENEWAL`]. A refusal comes as the answer.
+//! * Nothing is sent for a volume without the feature `archive`, whose leader may be older.
+
+use super::Ops;
+use super::slots::{Park, PendingAnswer, Stage};
+use crate::arena::{Arena, ArenaFull};
+use crate::client::mount::{Lifecycle, Mount};
+use crate::client::op::archive::Awaited;
+use crate::client::op::query::Query;
+use crate::client::op::{Op, OpError, Reply, RequestId};
+use crate::format::ClientId;
+use crate::format::wire::Kind;
+use crate::format::wire::message::{
+    ClientRequest, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
+};
+use crate::indexed::{Indexed, Record};
+use crate::mutant::{Mutant, is_active};
+use core::ops::RangeInclusive;
+use core::time::Duration;
+use heapless::Vec;
+use outrider_hal::Instant;
+
+/// The interval between the reports of a waiter.
+const RENEWAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    /// The request; `None` if the entry only has to report that no request has its key.
+    id: Option<RequestId>,
+    key: WaiterKey,
+    /// The time that it had waited when it was entered, and the time of that.
+    waited: (Duration, Instant),
+    /// The time of its next report.
+    due: Option<Instant>,
+    /// The error with which it was refused.
+    errno: Option<u16>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lookup {
+    Request(RequestId),
+    /// By key, and by whether it is refused.
+    Key(WaiterKey, bool),
+    Due(Instant),
+}
+
+impl Record for Entry {
+    type Key = Lookup;
+
+    fn index_of(key: &Lookup) -> usize {
+        match key {
+            Lookup::Request(_) => 0,
+            Lookup::Key(..) => 1,
+            Lookup::Due(_) => 2,
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<Lookup> {
+        match index {
+            0 => self.id.map(Lookup::Request),
+            1 => Some(Lookup::Key(self.key, self.errno.is_some())),
+            _ => self.due.map(Lookup::Due),
+        }
+    }
+}
+
+fn due_by(time: Instant) -> RangeInclusive<Lookup> {
+    Lookup::Due(Instant(0))..=Lookup::Due(time)
+}
+
+/// This mount's waiters, and its query about all.
+pub(in crate::client::mount) struct Waiters<'m> {
+    entries: Indexed<'m, Entry, 3>,
+    /// The request whose query the leader has not answered yet.
+    asked: Option<RequestId>,
+}
+
+impl<'m> Waiters<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>, capacity: u32) -> Result<Waiters<'m>, ArenaFull> {
+        Ok(Waiters { entries: Indexed::carve(arena, capacity)?, asked: None })
+    }
+
+    fn note(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        key: WaiterKey,
+        waited: Duration,
+    ) -> Option<u16> {
+        match self.entries.find(Lookup::Request(id)).map(|slot| self.entries[slot]) {
+            Some(entry) if entry.key == key => return entry.errno,
+            Some(_) => self.end(now, id),
+            None => {}
+        }
+        let ended = self.entries.find(Lookup::Key(key, false));
+        if let Some(slot) = ended.filter(|slot| self.entries[*slot].id.is_none()) {
+            self.entries.remove(slot);
+        }
+        // Without room, it is entered after a later attempt.
+        let entry = Entry { id: Some(id), key, waited: (waited, now), due: Some(now), errno: None };
+        let _ = self.entries.insert(entry);
+        None
+    }
+
+    fn end(&mut self, now: Instant, id: RequestId) {
+        let Some(slot) = self.entries.find(Lookup::Request(id)) else { return };
+        let entry = self.entries.remove(slot);
+        if entry.errno.is_none() && self.entries.find(Lookup::Key(entry.key, false)).is_none() {
+            let _ = self.entries.insert(Entry { id: None, due: Some(now), ..entry });
+        }
+    }
+
+    /// Takes the records that are due.
+    fn take_report(&mut self, now: Instant) -> Vec<WaiterRecord, WAITERS_MAX> {
+        // Renewals fall on the same times, and so share messages.
+        let period = Instant(0).plus(RENEWAL).0;
+        let next = Instant(now.0 - now.0 % period).plus(RENEWAL);
+        let next = Some(next).filter(|_| !is_active(Mutant::WaitersToldOnce));
+        let mut records = Vec::new();
+        while !records.is_full()
+            && let Some(slot) = self.entries.first(due_by(now))
+        {
+            let Entry { id, key, waited: (before, since), .. } = self.entries[slot];
+            let waited = before.saturating_add(now.since(since)).as_millis();
+            records.extend([WaiterRecord {
+                waited_ms: u32::try_from(waited).unwrap_or(u32::MAX).into(),
+                flags: if id.is_some() { 0 } else { WaiterRecord::ENDED },
+                ..key.record()
+            }]);
+            match id {
+                Some(_) => self.entries.update(slot, |entry| entry.due = next),
+                None => _ = self.entries.remove(slot),
+            }
+        }
+        records
+    }
+
+    /// Handles the answer to a report.
+    pub(in crate::client::mount) fn on_refused(&mut self, refused: &WaiterList<'_>) {
+        for (key, record) in refused.iter().filter(|(_, record)| record.errno != 0) {
+            while let Some(slot) = self.entries.find(Lookup::Key(key, false)) {
+                let errno = Some(record.errno.get());
+                match self.entries[slot].id {
+                    Some(_) => self.entries.update(slot, |it| (it.errno, it.due) = (errno, None)),
+                    None => _ = self.entries.remove(slot),
+                }
+            }
+        }
+    }
+}
+
+impl Ops<'_> {
+    /// Handles the leader's answer to a query: its result, and the bytes for its buffer.
+    pub(in crate::client::mount) fn on_waiter_answer(
+        &mut self,
+        result: Result<Reply, OpError>,
+        bytes: &[u8],
+    ) {
+        // The request may have been interrupted.
+        let at = self.waiters.asked.take().and_then(|id| self.slots.find(id));
+        let Some(at) = at.filter(|at| self.slots.stage(*at) == Stage::Parked(Park::Waiters)) else {
+            return;
+        };
+        let buffer = self.slots.body(at).request.buffer.as_mut();
+        let result = match buffer.filter(|buffer| buffer.buf.len() >= bytes.len()) {
+            Some(buffer) => {
+                buffer.buf[..bytes.len()].copy_from_slice(bytes);
+                buffer.len = bytes.len();
+                result
+            }
+            None if result == Ok(Reply::Bytes) => Err(OpError::Range),
+            None => result,
+        };
+        self.set_answer(at, PendingAnswer::Done(result));
+    }
+}
+
+impl Mount<'_> {
+    /// Records that a request has ended with [`OpError::Offline`], has waited this long so far, and
+    /// will be submitted again. Returns the error number with which an agent has refused it.
+    pub fn note_waiter(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        Awaited { ino, block, kind }: Awaited,
+        waited: Duration,
+    ) -> Option<u16> {
+        let key = WaiterKey { ino, block: block.0, kind, client: ClientId(0) };
+        self.ops.waiters.note(now, id, key, waited)
+    }
+
+    /// Records that such a request no longer waits.
+    pub fn end_waiter(&mut self, now: Instant, id: RequestId) {
+        self.ops.waiters.end(now, id);
+    }
+
+    /// Begins a query about the waiters, which needs no lock.
+    pub(super) fn run_waiter_query(&mut self, at: usize) {
+        if self.ops.slots.body(at).request.caller.uid != 0 {
+            self.finish(at, Err(OpError::NotPermitted));
+        } else if self.snapshot.is_some() || !self.config.volume.has_archive() {
+            self.finish(at, Err(OpError::NotSupported));
+        } else {
+            self.ops.slots.set_stage(at, Stage::Parked(Park::Waiters));
+        }
+    }
+
+    /// The time of the next report, if one could be sent.
+    pub(in crate::client::mount) fn waiter_timeout(&self) -> Option<Instant> {
+        let entries = &self.ops.waiters.entries;
+        let due = entries[entries.first(due_by(Instant(u64::MAX)))?].due;
+        let is_served = self.lifecycle == Lifecycle::Mounted && self.link.is_up();
+        let may_send = is_served && self.config.volume.has_archive();
+        due.filter(|_| may_send && self.link.can_send(Kind::ReportWaiters))
+    }
+
+    /// Sends the report that is due, and then the oldest query.
+    pub(in crate::client::mount) fn send_waiter_requests(&mut self, now: Instant) {
+        if self.waiter_timeout().is_some_and(|due| due <= now) {
+            let records = self.ops.waiters.take_report(now);
+            let report = WaiterList::new(&records).expect("the mount built this list");
+            let is_sent = self.link.send(&ClientRequest::ReportWaiters(report));
+            assert!(is_sent, "can_request was checked");
+        }
+        if self.ops.waiters.asked.is_none()
+            && let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Waiters)
+        {
+            let request = match self.ops.slots.body(at).request.op {
+                Op::Query(Query::Waiters { from }) => ClientRequest::ListWaiters(from),
+                Op::Query(Query::Refuse(it)) if it.is_valid() => ClientRequest::RefuseWaiters(it),
+                _ => return self.finish(at, Err(OpError::Invalid)),
+            };
+            self.ops.waiters.asked = self.link.send(&request).then(|| self.ops.slots.id(at));
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! The ioctls of archive agents: the [calls](outrider_api::call) of Outrider's API, and ScoutFS's
+//! `STAT_MORE` and `MOVE_BLOCKS`, which versitygw uses.
+//!
+//! # Invariants
+//!
+//! * The kernel forwards an ioctl without checking the caller. Each needs `CAP_SYS_ADMIN` in the
+//!   mount's user namespace, and then runs as root's; user ID 0 alone is not enough. The exception
+//!   is `STAT_MORE`, which shows no more of its descriptor's file than `outrider stat` does.
+//! * A mount with `-o subdir` serves only ScoutFS's two, which name files by descriptors.
+//! * No input causes a panic.
+
+use super::buffer::Buffer;
+use super::credentials::verdict;
+use super::wire::{IoctlIn, IoctlOut};
+use crate::mount::rejoin::handles::Usage;
+use crate::sys::mountinfo::mounts_of;
+use crate::sys::procfs::Process;
+use outrider_api::call::{Call, IOCTL, PAGE_BYTES, ReplyRecord, Token};
+use outrider_core::client::op::archive::{ArchiveOp, ByteRange, InodeStatRecord};
+use outrider_core::client::op::query::{QUERY_BYTES_MAX, Query};
+use outrider_core::client::op::{
+    Caller, Capability, Handle, Op, OpBuffer, Question, Reply, Verdict,
+};
+use outrider_core::crc32c::crc32c;
+use outrider_core::format::Ino;
+use outrider_core::format::key::FileBlock;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::ioctl::opcode::{read, write};
+use rustix::process::Pid;
+use std::io::Read;
+use std::sync::LazyLock;
+use zerocopy::{FromBytes, IntoBytes};
+
+/// `struct scoutfs_ioctl_stat_more`: both sequence numbers, the data version, the online and the
+/// offline blocks, and the creation time's seconds and its 32 bits of nanoseconds.
+type StatMore = [u64; 7];
+/// `struct scoutfs_ioctl_move_blocks`: the source's descriptor and offset, the length, the target's
+/// offset, a data version, and flags.
+type MoveBlocks = [u64; 6];
+
+/// The numbers of the ioctls.
+#[allow(clippy::unnecessary_cast, reason = "not all systems number ioctls in 32 bits")]
+const NUMBERS: [u32; 3] =
+    [IOCTL as u32, read::<StatMore>(0xe8, 5) as u32, write::<MoveBlocks>(0xe8, 13) as u32];
+
+/// The names of the attributes that a call may change. The kernel acts on none of them.
+const TAGGED: &[u8] = b"scoutfs.";
+
+/// The [token](outrider_api::call) of this process; `None` if there is no source of randomness.
+#[must_use]
+pub fn token() -> Option<Token> {
+    static TOKEN: LazyLock<Option<Token>> = LazyLock::new(|| {
+        let mut token = Token::default();
+        std::fs::File::open("/dev/urandom").ok()?.read_exact(&mut token).ok()?;
+        Some(token)
+    });
+    *TOKEN
+}
+
+/// The format of the reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CallFormat {
+    /// A part of the result, after this many bytes.
+    Part(u32),
+    StatMore,
+    Empty,
+}
+
+/// A decoded ioctl whose caller has not been checked.
+#[derive(Debug)]
+pub(super) enum Unchecked {
+    Call(Box<Checked>, Token),
+    StatMore(Ino),
+    MoveBlocks { fd: u64, range: ByteRange, target: Ino, to: u64 },
+}
+
+/// An operation that may run as root's.
+#[derive(Debug)]
+pub(super) struct Checked {
+    pub(super) op: Op,
+    pub(super) buffer: Option<OpBuffer<Buffer>>,
+    pub(super) format: CallFormat,
+}
+
+/// The facts about a mount that a check needs.
+#[derive(Debug)]
+pub(super) struct Scope {
+    /// Its `major:minor`.
+    pub(super) device: String,
+    pub(super) is_subdir: bool,
+}
+
+fn output(bytes: usize) -> Option<OpBuffer<Buffer>> {
+    Some(OpBuffer { buf: Buffer::new(bytes), len: 0 })
+}
+
+/// Decodes an ioctl on a descriptor of this inode. `None` if it is none of these.
+pub(super) fn decode(ino: Ino, args: &IoctlIn, passed: &[u8]) -> Option<Result<Unchecked, Errno>> {
+    let file = (ino, Handle(args.fh));
+    Some(match NUMBERS.iter().position(|number| *number == args.cmd)? {
+        0 => decode_call(file, passed),
+        1 => Ok(Unchecked::StatMore(ino)),
+        _ => decode_move(file, passed),
+    })
+}
+
+fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked, Errno> {
+    let (call, record) = Call::parse(passed)?;
+    let change = |op| (Op::Archive(op), None);
+    let (op, buffer) = match call {
+        Call::Stat { ino } => (Op::Archive(ArchiveOp::Stat { ino }), output(PAGE_BYTES)),
+        Call::Extents { ino, block } => {
+            (Op::Archive(ArchiveOp::Extents { ino, from: FileBlock(block) }), output(PAGE_BYTES))
+        }
+        Call::ReadLink { ino } => (Op::Readlink { ino }, output(PAGE_BYTES)),
+        Call::Getxattr { ino, name } => (Op::Getxattr { ino, name }, output(QUERY_BYTES_MAX)),
+        Call::Listxattr { ino } => (Op::Listxattr { ino }, output(QUERY_BYTES_MAX)),
+        Call::Setxattr { ino, name, mode, value } if name.bytes().starts_with(TAGGED) => {
+            let payload = OpBuffer { buf: Buffer::copy(value), len: value.len() };
+            (Op::Setxattr { ino, name, mode }, Some(payload))
+        }
+        Call::Removexattr { ino, name } if name.bytes().starts_with(TAGGED) => {
+            (Op::Removexattr { ino, name }, None)
+        }
+        Call::Setxattr { .. } | Call::Removexattr { .. } => return Err(Errno::INVAL),
+        Call::Seal { ino } => change(ArchiveOp::Seal { ino }),
+        Call::Release { ino, range, version } => change(ArchiveOp::Release { ino, range, version }),
+        Call::Stage { from, ino, range, version } => {
+            change(ArchiveOp::Stage { source: own, handle, from, ino, range, version })
+        }
+        Call::Punch { ino, range, version } => change(ArchiveOp::Punch { ino, range, version }),
+        Call::Restore(to) => change(ArchiveOp::Restore { ino: own, to }),
+        Call::Move { range, ino, to } => change(ArchiveOp::Move { source: own, range, ino, to }),
+        Call::Waiters { from } => (Op::Query(Query::Waiters { from }), output(PAGE_BYTES)),
+        Call::Refuse(refusal) => (Op::Query(Query::Refuse(refusal)), None),
+    };
+    let format = CallFormat::Part(record.skip.get());
+    Ok(Unchecked::Call(Box::new(Checked { op, buffer, format }), record.token))
+}
+
+fn decode_move((target, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked, Errno> {
+    let ([fd, at, len, to, _, flags], _) =
+        MoveBlocks::read_from_prefix(passed).map_err(|_| Errno::INVAL)?;
+    match (flags, Usage::of(handle)) {
+        // The flag for staging. A stage needs the source's handle, which no descriptor shows.
+        (1, _) => Err(Errno::OPNOTSUPP),
+        (2.., _) => Err(Errno::INVAL),
+        (_, Usage::List) => Err(Errno::ISDIR),
+        (_, Usage::Read) => Err(Errno::BADF),
+        _ if at.max(to).checked_add(len).is_none() => Err(Errno::OVERFLOW),
+        _ => Ok(Unchecked::MoveBlocks { fd, range: ByteRange { at, len }, target, to }),
+    }
+}
+
+impl Unchecked {
+    /// Checks the caller. ENOKEY asks it for the token.
+    pub(super) fn check(self, caller: &Caller, scope: &Scope) -> Result<Checked, Errno> {
+        let is_admin = || verdict(caller, Question::Capable(Capability::SysAdmin));
+        match self {
+            Unchecked::Call(checked, shown) => match is_admin() {
+                Verdict::No => Err(Errno::PERM),
+                Verdict::Unknown if !is_token(shown) => Err(Errno::NOKEY),
+                Verdict::Yes | Verdict::Unknown if scope.is_subdir => Err(Errno::REMOTE),
+                Verdict::Yes | Verdict::Unknown => Ok(*checked),
+            },
+            Unchecked::StatMore(ino) => {
+                let op = Op::Archive(ArchiveOp::Stat { ino });
+                Ok(Checked { op, buffer: output(PAGE_BYTES), format: CallFormat::StatMore })
+            }
+            Unchecked::MoveBlocks { .. } if is_admin() != Verdict::Yes => Err(Errno::PERM),
+            Unchecked::MoveBlocks { fd, range, target: ino, to } => {
+                let source = writable_file(caller.pid, fd, &scope.device)?;
+                let op = Op::Archive(ArchiveOp::Move { source, range, ino, to });
+                Ok(Checked { op, buffer: None, format: CallFormat::Empty })
+            }
+        }
+    }
+}
+
+/// Compares in constant time.
+fn is_token(shown: Token) -> bool {
+    token().is_some_and(|own| u128::from_ne_bytes(own) ^ u128::from_ne_bytes(shown) == 0)
+}
+
+/// The inode that a thread's descriptor has open for writing, in the file system with this device
+/// number. Only `/proc` is read, so no file system can block this.
+fn writable_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
+    let process = Process::thread(thread).ok_or(Errno::BADF)?;
+    let info = process.read(&format!("fdinfo/{fd}")).map_err(|_| Errno::BADF)?;
+    let field = |name: &str, radix| {
+        let text = info.lines().find_map(|line| line.strip_prefix(name));
+        text.and_then(|text| u64::from_str_radix(text.trim(), radix).ok()).ok_or(Errno::BADF)
+    };
+    let (mount, flags) = (field("mnt_id:", 10)?, field("flags:", 8)?);
+    let pid = Pid::from_raw(thread.cast_signed()).ok_or(Errno::BADF)?;
+    let table = mounts_of(pid).map_err(|_| Errno::BADF)?;
+    if !table.iter().any(|entry| u64::from(entry.id) == mount && entry.device == device) {
+        return Err(Errno::XDEV);
+    }
+    match OFlags::from_bits_retain(flags as u32) & OFlags::ACCMODE {
+        OFlags::WRONLY | OFlags::RDWR => Ok(Ino(field("ino:", 10)?)),
+        _ => Err(Errno::BADF),
+    }
+}
+
+/// Appends the reply body. `bytes` is the contents of the operation's buffer.
+pub(super) fn encode(reply: &Reply, format: CallFormat, bytes: &[u8], body: &mut Vec<u8>) {
+    body.extend(IoctlOut::default().as_bytes());
+    match format {
+        CallFormat::Part(skip) => {
+            let result = match reply {
+                Reply::Bytes => bytes,
+                Reply::Offset(number) => &number.to_le_bytes(),
+                _ => &[],
+            };
+            let rest = result.get(skip as usize..).unwrap_or_default();
+            let (len, crc) = ((result.len() as u32).into(), crc32c(result).into());
+            body.extend(ReplyRecord { len, crc }.as_bytes());
+            body.extend(&rest[..rest.len().min(PAGE_BYTES)]);
+        }
+        CallFormat::StatMore => {
+            let Ok((stat, _)) = InodeStatRecord::read_from_prefix(bytes) else { return };
+            let InodeStatRecord { meta_seq, data_seq, data_version, crtime, .. } = stat;
+            let numbers =
+                [meta_seq, data_seq, data_version, stat.online_blocks, stat.offline_blocks];
+            body.extend(numbers.map(|number| number.get()).as_bytes());
+            body.extend(crtime.sec.get().as_bytes());
+            body.extend([crtime.nsec.get() as u32, 0].as_bytes());
+        }
+        CallFormat::Empty => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn ioctl(cmd: u32, passed: &[u8]) -> Option<Result<Unchecked, Errno>> {
+        decode(Ino(9), &IoctlIn { cmd, ..IoctlIn::default() }, passed)
+    }
+
+    #[test]
+    fn scoutfs_numbers_are_the_originals() {
+        assert_eq!(NUMBERS[1..], [0x8038_e805, 0x4030_e80d]);
+    }
+
+    #[test]
+    fn hidden_caller_needs_the_token_and_the_whole_volume() {
+        let checked = |token, is_subdir| {
+            let argument = Call::Seal { ino: Ino(5) }.emit(0, token).unwrap();
+            let call = ioctl(NUMBERS[0], &argument).unwrap().unwrap();
+            let scope = Scope { device: String::new(), is_subdir };
+            call.check(&Caller::checked(0, 0, 0), &scope).map(|checked| checked.op)
+        };
+        let own = token().unwrap();
+        assert_eq!(checked(own, false), Ok(Op::Archive(ArchiveOp::Seal { ino: Ino(5) })));
+        assert_eq!(checked(own, true), Err(Errno::REMOTE));
+        assert_eq!(checked([0; 16], false), Err(Errno::NOKEY));
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_ioctls_of_a_hidden_caller_are_refused(
+            cmd in prop_oneof![Just(NUMBERS[0]), Just(NUMBERS[2])],
+            code in 0..24u8,
+            rest in prop::collection::vec(prop_oneof![30 => Just(0), 1 => any::<u8>()], 0..300),
+        ) {
+            let decoded = ioctl(cmd, &[&[code][..], &rest].concat()).unwrap();
+            let scope = Scope { device: String::new(), is_subdir: false };
+            prop_assert!(decoded.and_then(|it| it.check(&Caller::checked(0, 0, 0), &scope)).is_err());
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Requests that meet offline data: they are kept, and submitted again until the data is back.
+//!
+//! # Invariants
+//!
+//! * Between its attempts a request holds no thread, slot, lock or pooled buffer. A page read and a
+//!   write keep their places in their file's queue, so that invalidation skips the locked page.
+//! * A request ends only by an attempt or a refusal. A cancellation or a failing mount makes the
+//!   next attempt fail.
+
+use super::pending::{Pending, Repeat, RequestKind, Signal};
+use super::{Answers, Core, CoreHandle, Dispatcher};
+use crate::fuse::{Filesystem, is_dying, wall_clock};
+use crate::mount::coherence::Action;
+use crate::sync::locked;
+use outrider_core::client::op::archive::Awaited;
+use outrider_core::client::op::{
+    Caller, Handle, Op, OpError, OpenAccess, OpenHow, Request, RequestId,
+};
+use outrider_core::format::Ino;
+use outrider_core::format::handover::{ImportError, known, narrow};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The interval at which a reader without O_DIRECT is checked for a fatal signal. The kernel
+/// reports that by itself, except for asynchronous reads.
+const SIGNAL_CHECK: Duration = Duration::from_secs(8);
+
+/// The kinds of access of an open that waits, at the positions that are their numbers in a handover.
+const ACCESSES: [OpenAccess; 4] =
+    [OpenAccess::Write, OpenAccess::Append, OpenAccess::ReadWrite, OpenAccess::ReadAppend];
+
+/// A waiting read or open, as it is passed on in a reload.
+pub(super) struct Inherited {
+    id: RequestId,
+    caller: Caller,
+    op: Op,
+    waited: Duration,
+    has_signal: bool,
+    is_direct: bool,
+}
+
+impl Inherited {
+    /// The fields of its record. `None` for a request that cannot be passed on.
+    pub(super) fn fields(id: RequestId, pending: &Pending, is_direct: bool) -> Option<[u64; 13]> {
+        let Repeat { caller, op, waiting } = pending.repeat.as_deref()?;
+        let [kind, ino, handle, at, len] = match *op {
+            Op::Read { ino, handle, at, len } => [0, ino.0, handle.0, at, len.into()],
+            Op::ReadPages { ino, handle, at, len, .. } => [1, ino.0, handle.0, at, len.into()],
+            Op::Open { ino, how } if !how.truncate => {
+                [2 + ACCESSES.iter().position(|it| *it == how.access)? as u64, ino.0, 0, 0, 0]
+            }
+            _ => return None,
+        };
+        let [uid, gid, pid] = [caller.uid, caller.gid, caller.pid].map(u64::from);
+        let waited = waiting.map_or(0, |(since, _)| since.elapsed().as_millis() as u64);
+        let [mapped, signal, direct] =
+            [caller.mapped, pending.signal != Signal::None, is_direct].map(u64::from);
+        Some([id.0, kind, ino, handle, at, len, uid, gid, pid, mapped, waited, signal, direct])
+    }
+
+    pub(super) fn parse(fields: &[u64]) -> Result<Inherited, ImportError> {
+        let [id, kind, ino, handle, at, len, uid, gid, pid, mapped, waited, signal, direct] =
+            known(fields)?;
+        let (ino, handle, len) = (Ino(ino), Handle(handle), narrow(len)?);
+        let op = match narrow::<usize>(kind)? {
+            0 => Op::Read { ino, handle, at, len },
+            1 => Op::ReadPages { ino, handle, at, len, stores: false },
+            kind => {
+                let access = ACCESSES.get(kind - 2).ok_or(ImportError::Unknown)?;
+                Op::Open { ino, how: OpenHow::new(*access) }
+            }
+        };
+        let caller = Caller::checked(narrow(uid)?, narrow(gid)?, narrow(pid)?);
+        Ok(Inherited {
+            id: RequestId(id),
+            caller: Caller { mapped: mapped != 0, ..caller },
+            op,
+            waited: Duration::from_millis(waited),
+            has_signal: signal != 0,
+            is_direct: direct != 0,
+        })
+    }
+}
+
+/// Whether a thread has exited. Readahead outlives its thread.
+fn has_exited(thread: u32) -> bool {
+    Pid::from_raw(thread.cast_signed()).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
+}
+
+impl<H: CoreHandle> Dispatcher<H> {
+    /// Sets whether requests that meet offline data fail with ENODATA instead of waiting.
+    pub fn fail_offline(&self, fails: bool) {
+        self.fails_offline.store(fails, Ordering::Relaxed);
+    }
+
+    /// Keeps a request whose attempt has met offline data, or fails it. Returns the core's answers.
+    #[must_use]
+    pub(super) fn await_data(&self, id: RequestId, awaited: Awaited) -> Answers {
+        let waits = !self.fails_offline.load(Ordering::Relaxed);
+        let Some((waited, is_page)) = waits.then(|| self.pause(id)).flatten() else {
+            self.fail(id, OpError::Offline(awaited), None);
+            return Answers::new();
+        };
+        let (mut refusal, answers) =
+            self.call_core(|core, now| core.note_waiter(now, id, awaited, waited));
+        if is_page {
+            refusal = self.waiters.page_refusal((awaited.ino, awaited.block), refusal);
+        }
+        if let Some((errno, replies)) = refusal.zip(self.replies.get()) {
+            replies.set_errno(id, Errno::from_raw_os_error(errno.into()));
+            self.fail(id, OpError::Io, None);
+            return answers;
+        }
+        self.waiters.park(id, awaited.ino, waited);
+        // A cancellation that has arrived during the attempt has had no effect.
+        let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
+        if signal == Some(Signal::Fatal) {
+            self.waiters.wake(id);
+        }
+        answers
+    }
+
+    /// Frees what a request holds. Returns how long it has waited, and whether it reads a page.
+    fn pause(&self, id: RequestId) -> Option<(Duration, bool)> {
+        let mut all = locked(&self.pending);
+        let pending = all.get_mut(&id)?;
+        let (repeat, now) = (pending.repeat.as_mut()?, Instant::now());
+        let (since, _) = *repeat.waiting.get_or_insert((now, now));
+        let is_page = matches!(repeat.op, Op::ReadPages { .. });
+        // Each attempt checks that instead, which costs less for many waiters.
+        pending.is_direct_read = false;
+        self.coherence.set_paused(id, &pending.tracked, true);
+        let buf =
+            if let RequestKind::Read { buf, .. } = &mut pending.kind { buf.take() } else { None };
+        drop(all);
+        buf.into_iter().for_each(|buf| self.release_buffer(buf));
+        Some((now.saturating_duration_since(since), is_page))
+    }
+
+    /// Makes the next attempt of a request.
+    pub(super) fn repeat(&self, id: RequestId) {
+        let is_direct = self.replies.get().is_some_and(|replies| replies.is_direct(id));
+        let mut all = locked(&self.pending);
+        let Some(Pending { repeat: Some(repeat), tracked, pid, .. }) = all.get_mut(&id) else {
+            return;
+        };
+        self.coherence.set_paused(id, tracked, false);
+        let checked_at = repeat.waiting.as_mut().map(|(_, checked_at)| checked_at);
+        let checked_at = checked_at.filter(|at| is_direct || at.elapsed() >= SIGNAL_CHECK);
+        let is_due = checked_at.map(|at| *at = Instant::now()).is_some();
+        let (caller, op, thread) = (repeat.caller.clone(), repeat.op.clone(), *pid);
+        drop(all);
+        let is_abandoned = match op {
+            Op::ReadPages { .. } => has_exited(thread),
+            Op::Read { .. } | Op::Write { .. } => is_due && is_dying(thread),
+            _ => false,
+        };
+        if is_abandoned {
+            self.cancel(id);
+        }
+        self.perform(Action::Submit(id, Request { caller, now: wall_clock(), op, buffer: None }));
+    }
+
+    /// Takes over a request that has waited in the previous program.
+    pub(super) fn inherit(&self, request: Inherited) {
+        let Inherited { id, caller, op, waited, has_signal, is_direct } = request;
+        self.replies
+            .get()
+            .into_iter()
+            .for_each(|replies| replies.expect_waiter(id, &op, is_direct));
+        self.handle_request(id, Request { caller, now: wall_clock(), op, buffer: None });
+        let (now, mut all) = (Instant::now(), locked(&self.pending));
+        if let Some(repeat) = all.get_mut(&id).and_then(|pending| pending.repeat.as_mut()) {
+            repeat.waiting = Some((now.checked_sub(waited).unwrap_or(now), now));
+        }
+        drop(all);
+        if has_signal {
+            self.handle_interrupt(id);
+        }
+    }
+}
