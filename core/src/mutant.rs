@@ -96,6 +96,8 @@ mutants! {
     OwnRunNotKept,
     /// A client's compaction reads blocks that the client has cached.
     CachedInputsReadAgain,
+    /// Attributes get a brief TTL under a contended lock that several threads use.
+    BriefTtlAmongThreads,
     /// A revoked lock lingers although its hosts take turns.
     LingerInTurns,
     /// A busy lock lingers no longer than any other, however slow a handover is.

@@ -392,6 +392,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::CachedInputsReadAgain
         | Mutant::LingerInTurns
         | Mutant::WriteNotExpected => (None, Detector::Script(scripted::handovers::IN_TURN)),
+        Mutant::BriefTtlAmongThreads => (None, Detector::Core("brief_ttl_among_threads_is_caught")),
         Mutant::WriteExpectedForEver => (None, Detector::Script(scripted::handovers::WRITES_END)),
         Mutant::BusyLockNotKept | Mutant::GraceExtended => {
             (None, Detector::Script(scripted::handovers::ONE_LOG))

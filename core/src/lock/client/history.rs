@@ -7,7 +7,7 @@
 //! |---|---|---|---|
 //! | quiet | no operation wanted the lock | none, unless one wants it now | the limit |
 //! | normal | one did, or there was no revoke | the limit | the limit |
-//! | busy | one did, and the next came within a commit's time | a commit's time | 16 commits |
+//! | busy | one did, and the next came within 2 commit times | 2 commits | 16 commits |
 //!
 //! Hosts that take turns therefore wait for no timer, and hosts that all work continuously spend
 //! little of their time on handovers, however slow the hosts or the device are.
@@ -22,8 +22,11 @@
 //! * A reader requests write access only if the client wrote in each of its last [`WRITE_STREAK`]
 //!   tenures. A tenure lasts from a grant until the mode is null. One without a write ends the
 //!   streak, so a wrong guess is made once.
+//! * A busy write lock that [one thread](LockClient::is_used_by_one_thread) uses may give brief
+//!   TTLs although it is contended. No other thread holds a kernel lock that this one could block
+//!   on before it has proved that it applied its reply.
 
-use super::{Limits, Lock, LockName, Mode};
+use super::{Limits, Lock, LockClient, LockName, Mode, Phase};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
@@ -59,6 +62,10 @@ pub(super) struct History {
     has_written: bool,
     /// Consecutive earlier tenures with a write.
     write_streak: u8,
+    /// The last thread that got entries or attributes under the lock; 0 for none.
+    thread: u32,
+    /// Another thread did too, in this tenure and in the one before.
+    has_threads: [bool; 2],
 }
 
 impl History {
@@ -68,6 +75,8 @@ impl History {
         is_prompt: false,
         has_written: false,
         write_streak: 0,
+        thread: 0,
+        has_threads: [false; 2],
     };
 
     /// Records that an operation was admitted.
@@ -81,7 +90,7 @@ impl History {
         if has_written || !is_active(Mutant::WriteExpectedForEver) {
             self.write_streak = if has_written { self.write_streak.saturating_add(1) } else { 0 };
         }
-        self.has_written = false;
+        (self.has_written, self.has_threads) = (false, [false, self.has_threads[0]]);
     }
 
     /// Whether a reader will probably be followed by a writer. One request then replaces two.
@@ -168,8 +177,32 @@ impl Histories {
         }
     }
 
-    /// Waiting in vain for this long costs about half of the handover that it may save.
+    /// Waiting in vain for this long costs about as much as the handover that it may save.
     fn busy_linger(&self, limits: &Limits) -> Duration {
-        self.commit_time.max(limits.linger)
+        (self.commit_time * 2).clamp(limits.linger, limits.grace)
+    }
+}
+
+impl LockClient<'_> {
+    /// Records the thread that a reply under the lock goes to.
+    pub fn note_thread(&mut self, name: &LockName, thread: u32) {
+        if let Some(slot) = self.table.find(name) {
+            let history = &mut self.locks[slot as usize].history;
+            history.has_threads[0] |= history.thread != thread && history.thread != 0;
+            history.thread = thread;
+        }
+    }
+
+    /// Whether the lock is busy and usable for writing, and one thread has had all replies under it
+    /// in this tenure and the one before.
+    #[must_use]
+    pub fn is_used_by_one_thread(&self, now: Instant, name: &LockName) -> bool {
+        let Some(slot) = self.table.find(name) else { return false };
+        let Lock { mode, revoke, history, .. } = &self.locks[slot as usize];
+        *mode == Mode::Write
+            && revoke.is_none_or(|revoke| matches!(revoke.phase, Phase::Grace { .. }))
+            && history.demand == Some(Demand::Busy)
+            && (history.has_threads == [false; 2] || is_active(Mutant::BriefTtlAmongThreads))
+            && !self.is_suspended(now)
     }
 }

@@ -21,7 +21,8 @@
 //!   time.
 //! * Under a new lock only attributes are cached, and [`BRIEF`]ly. Under a contended lock nothing
 //!   is: a thread with such a reply often blocks next on a kernel lock whose holder waits for this
-//!   lock, and could then not prove that it has applied the reply.
+//!   lock, and could then not prove that it has applied the reply. The exception is
+//!   [`LockClient::grant_getattr_ttl`].
 //! * A read lock that a listing uses is not new, unless it was contended recently.
 //! * Brief attributes and ACLs have their own invalidation, after the last user has left, so that
 //!   no reply follows it.
@@ -289,6 +290,15 @@ impl LockClient<'_> {
             let until = cached.brief.until.max(now.plus(BRIEF));
             self.invalidate_after_drain(slot, until);
         }
+    }
+
+    /// As [`grant_ttl`](Self::grant_ttl), for GETATTR. Without a TTL, each call that changes a
+    /// shared directory would ask for its attributes two or three times.
+    pub fn grant_getattr_ttl(&mut self, now: Instant, name: &LockName) -> Duration {
+        let is_cached = !(self.limits.ttl.is_zero() && self.limits.brief_lifetime.is_zero());
+        // This schedules the invalidation of brief attributes, even if it returns no TTL.
+        let ttl = self.grant_ttl(now, name);
+        if is_cached && self.is_used_by_one_thread(now, name) { ttl.max(BRIEF) } else { ttl }
     }
 
     /// Schedules an invalidation for when the lock's last user has left.

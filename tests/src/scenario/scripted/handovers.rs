@@ -21,10 +21,16 @@ fn in_turn() -> Result<(), Violation> {
     let cost = measure(Work::WriteThenReadInTurn, Latency::DEVICE, 40)?;
     let Cost { reads, writes, flushes, lock_messages, ms, .. } = cost;
     let is_cheap = reads <= 7.0 && writes <= 5.8 && flushes <= 3.4;
-    if is_cheap && lock_messages <= 2.2 && ms <= 13.5 {
+    // Without latencies, one linger time would more than double this.
+    let idle_ms = measure(Work::WriteThenRead, Latency::NONE, 20)?.ms;
+    if is_cheap && lock_messages <= 2.2 && ms <= 13.5 && idle_ms <= 0.8 {
         return Ok(());
     }
-    Err(Violation { at: Time(0), checker: "script", what: format!("a handover costs {cost:?}") })
+    Err(Violation {
+        at: Time(0),
+        checker: "script",
+        what: format!("a handover costs {cost:?}, or {idle_ms} ms"),
+    })
 }
 
 /// Two mounts stop writing in turn, and both go on reading.

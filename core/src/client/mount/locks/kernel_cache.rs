@@ -219,10 +219,14 @@ impl Mount<'_> {
     ) -> ReplyTtl {
         let invalidations = Some(self.locks.invalidations());
         let (locks, body) = (&mut self.locks, self.ops.slots.body(at));
-        let is_listing = matches!(body.request.op, Op::Readdir { .. });
-        let mut may = |ino: Ino| match is_listing {
-            true => locks.grant_listing_ttl(now, &LockName::inode(ino)),
-            false => locks.grant_ttl(now, &LockName::inode(ino)),
+        let mut may = |ino: Ino| {
+            let name = LockName::inode(ino);
+            locks.note_thread(&name, body.request.caller.pid);
+            match body.request.op {
+                Op::Readdir { .. } => locks.grant_listing_ttl(now, &name),
+                Op::Getattr { .. } => locks.grant_getattr_ttl(now, &name),
+                _ => locks.grant_ttl(now, &name),
+            }
         };
         let (names, attributes) = match (&body.request.op, result) {
             (

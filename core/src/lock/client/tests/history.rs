@@ -1,6 +1,7 @@
 //! Tests of the hold times and requested modes that follow from a lock's history.
 
 use super::*;
+use crate::lock::client::kernel_cache::BRIEF;
 
 /// Lets an operation use the lock at `now`, after a grant in the mode that the client requests.
 /// Returns that mode.
@@ -48,7 +49,7 @@ fn lock_that_is_used_in_turns_does_not_linger() {
 #[test]
 fn hold_time_of_a_busy_lock_follows_the_commit_time_up_to_a_bound() {
     for (commit, linger, grace) in
-        [(100, 500, 10_000), (2_000, 2_000, 32_000), (9_000_000, 10_000, 40_000)]
+        [(100, 500, 10_000), (2_000, 4_000, 32_000), (9_000_000, 10_000, 40_000)]
     {
         let mut client = mounted();
         client.note_commit_time(Duration::from_micros(commit));
@@ -74,4 +75,48 @@ fn reader_requests_write_access_only_after_a_recent_streak_of_writes() {
         assert_eq!(turn(&mut client, at(number * 5_000), number, mode).0, requested, "{number}");
     }
     assert_eq!(take(&mut client, at(2_000_000), 20, read), read);
+}
+
+/// The TTLs that GETATTR gets from these threads in the grace period of a busy write lock. The lock
+/// is not released before they are invalidated.
+fn getattr_ttls(threads: &[u32]) -> Vec<Duration> {
+    let mut client = new_client(&Limits { brief_lifetime: Duration::from_secs(1), ..LIMITS });
+    client.handle_greeting(TERM, false).unwrap();
+    client.handle_lease(START, FOREVER);
+    take(&mut client, at(0), 1, Mode::Write);
+    revoke(&mut client, at(0), 1, Mode::Null);
+    client.release_all(at(0), OpId(0));
+    let now = finish(&mut client, at(0), 1);
+    take(&mut client, now, 2, Mode::Write);
+    revoke(&mut client, now, 2, Mode::Null);
+    let mut ttl = |thread: &u32| {
+        client.note_thread(&name(), *thread);
+        client.grant_getattr_ttl(now, &name())
+    };
+    let ttls = threads.iter().map(&mut ttl).collect();
+    let end = now.plus(LIMITS.grace);
+    client.handle_timeout(end);
+    assert_eq!(client.grant_getattr_ttl(end, &name()), Duration::ZERO, "grace has ended");
+    client.release_all(end, OpId(0));
+    assert_eq!(client.poll_action(), None);
+    let invalidation = client.poll_invalidation().expect("attributes are cached");
+    client.invalidated(end, &invalidation);
+    assert_eq!(client.poll_action(), drops(Mode::Null, 0));
+    ttls
+}
+
+#[test]
+fn only_a_single_thread_caches_attributes_under_a_busy_lock() {
+    assert_eq!(
+        getattr_ttls(&[7, 7, 8, 8, 7]),
+        [BRIEF, BRIEF, Duration::ZERO, Duration::ZERO, Duration::ZERO]
+    );
+}
+
+#[test]
+fn brief_ttl_among_threads_is_caught() {
+    activate(Some(Mutant::BriefTtlAmongThreads));
+    let ttls = getattr_ttls(&[7, 8]);
+    activate(None);
+    assert_eq!(ttls, [BRIEF; 2]);
 }
