@@ -17,9 +17,9 @@
 //! * Everything that a reservation grants is available, so apply takes frames and blocks without
 //!   further checks. A reservation is used in the same attempt that made it, so no other request
 //!   intervenes.
-//! * Plans and margins count nodes. With redundancy a node has two blocks. They are written together
-//!   if a frame is spare for a copy, and otherwise one after the other. The node is clean only when
-//!   both writes have succeeded.
+//! * Plans and margins count nodes. With redundancy a node has two blocks. They are written
+//!   together if a frame is spare for a copy, and otherwise one after the other. The node is clean
+//!   only when both writes have succeeded.
 //! * Ordinary plans never use `margin`, which is reserved for closing the commit.
 //!
 //! The caller writes the root and makes the commit durable.

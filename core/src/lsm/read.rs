@@ -212,8 +212,8 @@ impl<'m> Fill<'m> {
         self.overlay = runs;
     }
 
-    /// Has all later fills read small level-0 runs whole. For a reader that has had an earlier root,
-    /// so that the runs which it has not cached are probably new.
+    /// Has all later fills read small level-0 runs whole. For a reader that has had an earlier
+    /// root, so that the runs which it has not cached are probably new.
     pub fn expect_new_runs(&mut self) {
         self.expects_new_runs = true;
     }
