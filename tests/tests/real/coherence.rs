@@ -1,6 +1,8 @@
 //! Two mounts of one volume see each other's changes.
 
 pub(crate) mod changes;
+pub(crate) mod data_cache;
 pub(crate) mod feeds;
+pub(crate) mod listings;
 pub(crate) mod pages;
 pub(crate) mod shared_directory;

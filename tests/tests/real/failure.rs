@@ -13,6 +13,6 @@ pub(crate) mod mount_process;
 pub(crate) mod no_server;
 mod rejoin;
 mod reload;
-mod restart;
+pub(crate) mod restart;
 mod retained;
 pub(crate) mod shutdown;

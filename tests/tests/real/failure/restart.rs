@@ -24,7 +24,7 @@ fn pid_of(at: &Path) -> rustix::io::Result<Pid> {
 }
 
 /// Kills the mount's process, and waits for the next. Returns false if there is none.
-fn crash(at: &Path) -> bool {
+pub(crate) fn crash(at: &Path) -> bool {
     let pid = pid_of(at).unwrap();
     // A commit takes turns of the node, in which the watchdog is told how to restart it.
     fs::create_dir(at.join(pid.as_raw_pid().to_string())).unwrap();
