@@ -14,6 +14,7 @@ use crate::sim::trace::HostId;
 use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use outrider_core::lock::LockName;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::{Caching, Notified};
 use outrider_hosted::mount::coherence::{
@@ -259,6 +260,12 @@ impl Host {
     /// Checks that the mount's locks cover everything that the kernel would use.
     pub(super) fn check_caches(&self, platform: &Platform) -> Result<(), String> {
         let modes = platform.mount.locks().map(|lock| (lock.name, lock.mode)).collect();
+        for (ino, _) in self.listings.borrow().iter().filter(|(_, listing)| listing.is_usable()) {
+            let name = LockName::inode(*ino);
+            if !platform.mount.locks().any(|lock| lock.name == name && lock.mode.reads()) {
+                return Err(format!("the listing of {ino:?} is cached without its lock"));
+            }
+        }
         self.caches.borrow().check(self.now(), &modes)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //!
+//! * A listing that an open handle can read is covered by its lock.
 //! * A listing has each name that was created before it began, unless its removal has begun.
 //! * It has no name that was removed before it began, and none twice.
 
@@ -17,6 +18,7 @@ use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{NewMode, NewNode, Op, Reply};
 use outrider_core::format::Ino;
+use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use outrider_hosted::mount::coherence::Kernel;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -71,7 +73,9 @@ fn spawn(hosts: &[Rc<Host>], seed: u64, rng: &mut Rng, threads: &mut Threads) {
         threads.spawn(async move {
             let (dir, file) = until(|| names.inodes.get()).await;
             let end = host.now().plus(BUSY);
-            let mut thread = Thread { host, names, id, rng, dir, file, created: 0, open: None };
+            let is_patient = seed % 4 == 1;
+            let mut thread =
+                Thread { host, names, id, rng, dir, file, created: 0, open: None, is_patient };
             while thread.host.now() < end {
                 if id == 1 { thread.change().await } else { thread.list().await }
             }
@@ -88,6 +92,8 @@ struct Thread {
     file: Ino,
     created: u32,
     open: Option<OpenDir>,
+    /// It takes the lock long before it lists, so that no reply has a brief TTL.
+    is_patient: bool,
 }
 
 impl Thread {
@@ -118,6 +124,11 @@ impl Thread {
     /// Lists through a new handle or a rewound one. The second thread rarely closes its handle.
     async fn list(&mut self) {
         self.pause(150 * MILLI).await;
+        if self.is_patient {
+            let dir = self.host.opendir(self.id, self.dir).await;
+            self.host.closedir(self.id, dir).await;
+            self.host.sleep(HOLD_TIME_MIN).await;
+        }
         let mut dir = match self.open.take() {
             Some(dir) => dir,
             None => self.host.opendir(self.id, self.dir).await,

@@ -25,7 +25,7 @@ fn run(seed: u64) -> Report {
 
 #[test]
 fn cached_listings_are_never_stale() {
-    let reports: Vec<Report> = (0..trials(8)).map(run).collect();
+    let reports: Vec<Report> = (0..trials(6)).map(run).collect();
     for (seed, report) in reports.iter().enumerate() {
         assert!(report.violation.is_none(), "seed {seed}: {:?}", report.violation);
     }

@@ -34,6 +34,8 @@ pub(in crate::scenario::coherence) struct Listing {
     /// The number of local changes: now, and when the cache was begun.
     changes: u64,
     begun_at: u64,
+    /// The caching handles that a program can use.
+    handles: u32,
 }
 
 impl Listing {
@@ -43,6 +45,12 @@ impl Listing {
 
     pub(super) fn note_change(&mut self) {
         self.changes += 1;
+    }
+
+    /// Whether a program can list it without a request.
+    pub(super) fn is_usable(&self) -> bool {
+        let is_intact = self.pages.contains(&0) && self.changes == self.begun_at;
+        self.is_complete && is_intact && self.handles > 0
     }
 
     fn end(&self) -> u64 {
@@ -108,10 +116,12 @@ impl Host {
         }
         let is_caching =
             matches!(caching, Some(Caching::ReadThrough | Caching::DropAndReadThrough));
+        self.with_listing(ino, |listing| listing.handles += u32::from(is_caching));
         OpenDir { ino, handle, is_caching, pos: 0 }
     }
 
     pub(in crate::scenario::coherence) async fn closedir(&self, thread: u32, dir: OpenDir) {
+        self.with_listing(dir.ino, |listing| listing.handles -= u32::from(dir.is_caching));
         let op = Op::Releasedir { ino: dir.ino, handle: dir.handle };
         self.request(thread, op, Vec::new()).await.0.expect("a close succeeds");
     }
