@@ -68,12 +68,13 @@ fn spawn(hosts: &[Rc<Host>], seed: u64, rng: &mut Rng, threads: &mut Threads) {
     });
     // The first host lists. In a third of the seeds it also makes the changes.
     let changer = &hosts[usize::from(!seed.is_multiple_of(3))];
-    for (id, host) in (1..).zip([changer, &hosts[0], &hosts[0], &hosts[0]]) {
+    let is_patient = seed % 4 == 1;
+    let ids = 1..=if is_patient { 2 } else { 4 };
+    for (id, host) in ids.zip([changer, &hosts[0], &hosts[0], &hosts[0]]) {
         let (host, names, rng) = (Rc::clone(host), Rc::clone(&names), Rng::new(rng.number()));
         threads.spawn(async move {
             let (dir, file) = until(|| names.inodes.get()).await;
             let end = host.now().plus(BUSY);
-            let is_patient = seed % 4 == 1;
             let mut thread =
                 Thread { host, names, id, rng, dir, file, created: 0, open: None, is_patient };
             while thread.host.now() < end {
@@ -92,7 +93,7 @@ struct Thread {
     file: Ino,
     created: u32,
     open: Option<OpenDir>,
-    /// It takes the lock long before it lists, so that no reply has a brief TTL.
+    /// It is the only one that lists, and takes the lock so early that no TTL is brief.
     is_patient: bool,
 }
 
@@ -136,10 +137,17 @@ impl Thread {
         if self.rng.below(4) > 0 {
             self.check_listing(&mut dir).await;
         }
-        if self.rng.below(8) < if self.id == 2 { 7 } else { 2 } {
+        let eighths_kept = match self.id {
+            2 if self.is_patient => 4,
+            2 => 7,
+            _ => 2,
+        };
+        if self.rng.below(8) < eighths_kept {
             self.open = Some(dir);
         } else {
             self.host.closedir(self.id, dir).await;
+            // Pages that were dropped before they were complete may stay so until then.
+            self.host.with_listing(self.dir, Listing::reclaim_if_partial);
         }
     }
 

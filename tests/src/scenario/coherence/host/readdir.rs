@@ -36,11 +36,20 @@ pub(in crate::scenario::coherence) struct Listing {
     begun_at: u64,
     /// The caching handles that a program can use.
     handles: u32,
+    /// All handles, from before their open until after their close.
+    users: u32,
 }
 
 impl Listing {
     pub(in crate::scenario::coherence) fn drop_pages(&mut self) {
         self.pages.clear();
+    }
+
+    /// Reclaims the directory's inode, unless it is in use or its listing is complete.
+    pub(in crate::scenario::coherence) fn reclaim_if_partial(&mut self) {
+        if self.users == 0 && !self.is_complete {
+            *self = Listing::default();
+        }
     }
 
     pub(super) fn note_change(&mut self) {
@@ -106,6 +115,7 @@ impl Host {
     }
 
     pub(in crate::scenario::coherence) async fn opendir(&self, thread: u32, ino: Ino) -> OpenDir {
+        self.with_listing(ino, |listing| listing.users += 1);
         let ((result, _), caching) = self.request_caching(thread, Op::Opendir { ino }).await;
         self.preempt().await;
         let Reply::Opened(handle) = result.expect("an open succeeds").reply else {
@@ -124,6 +134,7 @@ impl Host {
         self.with_listing(dir.ino, |listing| listing.handles -= u32::from(dir.is_caching));
         let op = Op::Releasedir { ino: dir.ino, handle: dir.handle };
         self.request(thread, op, Vec::new()).await.0.expect("a close succeeds");
+        self.with_listing(dir.ino, |listing| listing.users -= 1);
     }
 
     /// The next names; none at the end.
