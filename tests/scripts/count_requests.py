@@ -13,21 +13,21 @@ HERE, THERE = sys.argv[1:3]
 FILES = 200
 
 
-def requests():
+def requests(mount):
     # RELEASE arrives after close(2) has returned.
     time.sleep(0.02)
-    lines = os.getxattr(HERE, "outrider.counters").decode().splitlines()
+    lines = os.getxattr(mount, "outrider.counters").decode().splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith("fuse."))
 
 
-def run(command):
-    subprocess.run(command, shell=True, check=True, cwd=HERE, stdout=subprocess.DEVNULL)
+def run(command, mount=HERE):
+    subprocess.run(command, shell=True, check=True, cwd=mount, stdout=subprocess.DEVNULL)
 
 
-def count(name, command):
-    before = requests()
-    run(command)
-    print(f"{name} {(requests() - before) / FILES:.1f}", end="; ")
+def count(name, command, mount=HERE):
+    before = requests(mount)
+    run(command, mount)
+    print(f"{name} {(requests(mount) - before) / FILES:.1f}", end="; ")
 
 
 with tempfile.TemporaryDirectory() as source:
@@ -45,6 +45,8 @@ for name, command in [("git status", "git -C tree status"), ("cat", "cat copied/
     time.sleep(4)
     count(name, command)
     count("again", command)
+for name in ["find -ls on the other host", "again"]:
+    count(name, "find synced -ls", THERE)
 
 times = []
 for mode in 100 * [0o600, 0o640]:
