@@ -44,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 /// The arguments of `cargo xtask` for each task.
 fn tasks(minutes: u32, seed: u64) -> Vec<String> {
     /// Number of fuzz targets, which run in sequence.
-    const TARGETS: u32 = 8;
+    const TARGETS: u32 = 9;
     let seconds = minutes * 60 / TARGETS;
     vec![
         format!("sim --seed {seed} --seeds 500 --jobs 2 --twice --demand"),

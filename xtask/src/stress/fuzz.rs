@@ -4,8 +4,9 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 8] = [
+const TARGETS: [&str; 9] = [
     "blocks",
+    "calls",
     "frames_and_greetings",
     "items",
     "locks",
@@ -18,8 +19,8 @@ const TARGETS: [&str; 8] = [
 /// The targets and their duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Only this target: blocks, `frames_and_greetings`, items, locks, messages, records, repair,
-    /// volumes.
+    /// Only this target: blocks, calls, `frames_and_greetings`, items, locks, messages, records,
+    /// repair, volumes.
     target: Option<String>,
     /// Duration of each target.
     #[arg(long, default_value_t = 60)]

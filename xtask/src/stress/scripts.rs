@@ -42,6 +42,8 @@ enum Script {
     OneDirectory,
     /// Count the FUSE requests of common programs.
     CountRequests,
+    /// Run common programs on offline files, and measure other work beside 1,000 waiters.
+    Offline,
     /// Measure the space and memory that files take.
     Sizing,
 }
@@ -55,6 +57,7 @@ impl Script {
             Script::Online => "online.py",
             Script::OneDirectory => "one_directory.py",
             Script::CountRequests => "count_requests.py",
+            Script::Offline => "offline.py",
             Script::Sizing => "sizing.sh",
         })
     }
@@ -67,6 +70,7 @@ impl Script {
             Script::Online => &[IP, QEMU],
             Script::OneDirectory => &[],
             Script::CountRequests => &[RSYNC, GIT],
+            Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
         }
     }
@@ -115,6 +119,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         Script::Databases | Script::Syncs | Script::Online => standalone(&[]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
+        Script::Offline => {
+            on_mounts(2, format!(r#"python3 -B '{}' "$OUTRIDER" "$MNT0" "$MNT1""#, path.display()))
+        }
         Script::Sizing => on_mounts(1, format!("sh '{}'", path.display())),
     }
 }
