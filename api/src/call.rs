@@ -14,8 +14,10 @@
 //!   only to callers with that capability.
 
 use outrider_core::client::op::archive::{ByteRange, Restored};
+use outrider_core::client::op::tags::{Cursor, TagQuery};
 use outrider_core::client::op::{XattrMode, XattrNameBuf};
 use outrider_core::format::item::Time;
+use outrider_core::format::tag_key::{IndexEntry, TotalName};
 use outrider_core::format::wire::message::{Refusal, WaitKind, WaiterKey};
 use outrider_core::format::{ClientId, Ino};
 use rustix::io::Errno;
@@ -66,7 +68,7 @@ outrider_core::record! {
 
 /// A call. The method of [`Volume`](crate::Volume) with the same name describes it and its
 /// arguments. `Stage` and `Move` are made on a descriptor of the source, and `Restore` on one of
-/// the file.
+/// the file. `Tags` fetches one page of [`Matches`](crate::Matches).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the methods describe them")]
 pub enum Call<'a> {
@@ -85,6 +87,7 @@ pub enum Call<'a> {
     Move { range: ByteRange, ino: Ino, to: u64 },
     Waiters { from: WaiterKey },
     Refuse(Refusal),
+    Tags { query: TagQuery, from: Option<Cursor> },
 }
 
 /// The modes of `Setxattr`, by their numbers.
@@ -103,6 +106,7 @@ impl<'a> Call<'a> {
                 (6, vec![ino.0, MODES.iter().take_while(|other| *other != mode).count() as u64])
             }
             Call::Removexattr { ino, .. } => (7, vec![ino.0]),
+            Call::Tags { query, from } => tag_numbers(query, *from),
             Call::Seal { ino } => (8, vec![ino.0]),
             Call::Release { ino, range, version } => {
                 (9, vec![ino.0, range.at, range.len, *version])
@@ -129,7 +133,9 @@ impl<'a> Call<'a> {
     fn texts(&self) -> (&[u8], &[u8]) {
         match self {
             Call::Setxattr { name, value, .. } => (name.bytes(), value),
-            Call::Getxattr { name, .. } | Call::Removexattr { name, .. } => (name.bytes(), &[]),
+            Call::Getxattr { name, .. }
+            | Call::Removexattr { name, .. }
+            | Call::Tags { query: TagQuery::Search(name, _), .. } => (name.bytes(), &[]),
             _ => (&[], &[]),
         }
     }
@@ -172,6 +178,20 @@ impl<'a> Call<'a> {
                 let refusal = Refusal { ino, first: n[1], last: n[2], kinds, errno };
                 Call::Refuse(Some(refusal).filter(Refusal::is_valid).ok_or(Errno::INVAL)?)
             }
+            32..=35 => {
+                let [has_cursor, x, y, z, bounds @ .., _, _] = n;
+                let (first, last) = (&bounds[..3], &bounds[3..]);
+                let entry =
+                    |n: &[u64]| IndexEntry { major: n[0] as u8, minor: n[1], ino: Ino(n[2]) };
+                let total = |n: &[u64]| TotalName([n[0], n[1], n[2]]);
+                let query = match code {
+                    32 => TagQuery::Hidden(Ino(first[0])),
+                    33 => TagQuery::Search(name()?, Ino(first[0])),
+                    34 => TagQuery::Index(entry(first), entry(last)),
+                    _ => TagQuery::Totals(total(first), total(last)),
+                };
+                Call::Tags { query, from: (has_cursor != 0).then_some(Cursor([x, y, z])) }
+            }
             _ => return Err(Errno::NOTTY),
         })
     }
@@ -211,6 +231,19 @@ impl<'a> Call<'a> {
         let is_canonical = call.record(record.skip.get(), record.token) == record;
         is_canonical.then_some((call, record)).ok_or(Errno::INVAL)
     }
+}
+
+/// The code of a query about tags, and its numbers: whether it has a cursor, that, and its bounds.
+fn tag_numbers(query: &TagQuery, from: Option<Cursor>) -> (u32, Vec<u64>) {
+    let entry = |it: &IndexEntry| [it.major.into(), it.minor, it.ino.0];
+    let (code, first, last) = match query {
+        TagQuery::Hidden(ino) => (32, [ino.0, 0, 0], [0; 3]),
+        TagQuery::Search(_, first) => (33, [first.0, 0, 0], [0; 3]),
+        TagQuery::Index(first, last) => (34, entry(first), entry(last)),
+        TagQuery::Totals(first, last) => (35, first.0, last.0),
+    };
+    let cursor = from.map_or([0; 3], |from| from.0);
+    (code, [&[from.is_some().into()][..], &cursor, &first, &last].concat())
 }
 
 fn time_numbers(time: Option<Time>) -> [u64; 3] {

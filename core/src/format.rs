@@ -18,6 +18,7 @@ pub mod address;
 pub mod bad_block;
 pub mod block;
 pub mod btree;
+pub mod counter;
 pub mod extent;
 pub mod extents;
 pub mod features;
@@ -40,6 +41,8 @@ pub mod run;
 pub mod run_faults;
 pub mod settings;
 pub mod super_block;
+pub mod tag_key;
+pub mod tags;
 pub mod wire;
 
 pub use id::{ClientId, CommitNo, Ino, RunId, Seq, Term};

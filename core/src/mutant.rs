@@ -560,6 +560,16 @@ mutants! {
     ViewBeforeCommit,
     /// The blocks of writes in flight do not count against a limit.
     AdmittedForgotten,
+    /// The deletion of an inode leaves the entries and totals of its tagged attributes.
+    TagOutlivesInode,
+    /// The old value of a replaced attribute stays in its total.
+    TotalAddedTwice,
+    /// The attributes of an inode that have the same position share one index entry.
+    TagKeyShared,
+    /// A search reads the newest root that its mount knows, without the lock of tags.
+    SearchWithoutLock,
+    /// The quota scan ends at the inode number of a shard that was assigned before the feature.
+    ScanEndsEarly,
 }
 
 #[cfg(any(test, outrider_mutants))]

@@ -32,6 +32,7 @@ pub(crate) mod server;
 mod servers;
 mod stat;
 mod status;
+mod tags;
 #[cfg(test)]
 mod tests;
 mod trim;
@@ -106,6 +107,10 @@ pub(crate) enum Command {
     Setattr(offline::SetattrOptions),
     PunchOffline(offline::PunchOptions),
     MoveBlocks(offline::MoveOptions),
+    ListHiddenXattrs(tags::HiddenOptions),
+    SearchXattrs(tags::SearchOptions),
+    ReadXattrIndex(tags::IndexOptions),
+    ReadXattrTotals(tags::TotalsOptions),
     // A running daemon of version 0.1 may start this program under the alias.
     #[command(hide = true, alias = "witness")]
     Watchdog(watchdog::Options),
@@ -157,6 +162,10 @@ impl Command {
             | Command::Setattr(_)
             | Command::PunchOffline(_)
             | Command::MoveBlocks(_)
+            | Command::ListHiddenXattrs(_)
+            | Command::SearchXattrs(_)
+            | Command::ReadXattrIndex(_)
+            | Command::ReadXattrTotals(_)
             | Command::Watchdog(_)
             | Command::Completions(_)
             | Command::Man(_) => None,
@@ -221,6 +230,10 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::DataWaitErr(options) => waiters::refuse(&options).map(|()| 0),
         Command::Setattr(options) => offline::setattr(&options).map(|()| 0),
         Command::PunchOffline(options) => offline::punch(&options).map(|()| 0),
+        Command::ListHiddenXattrs(options) => tags::list_hidden(&options).map(|()| 0),
+        Command::SearchXattrs(options) => tags::search(&options).map(|()| 0),
+        Command::ReadXattrIndex(options) => tags::read_index(&options).map(|()| 0),
+        Command::ReadXattrTotals(options) => tags::read_totals(&options).map(|()| 0),
         Command::MoveBlocks(options) => offline::move_blocks(&options).map(|()| 0),
         Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),

@@ -14,6 +14,7 @@
 //! | [`tree`] | names are unique, and each linked inode is reachable from the root |
 //! | [`totals`] | inodes agree with their items, and the indices with the inodes |
 //! | [`usage`] | the usage counters of quotas agree with the inodes |
+//! | [`tags`] | the entries and totals of tags agree with the attributes |
 //!
 //! # Invariants
 //!
@@ -34,6 +35,7 @@ mod inodes;
 mod input;
 mod paths;
 mod survey;
+mod tags;
 mod totals;
 mod tree;
 mod usage;
@@ -75,6 +77,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     let seq = Seq(input.next_seq.max(survey.highest_seq + 1));
     let settled = totals::settle(&mut work, seq, survey.charges.is_complete)?;
     let quota_notes = usage::settle(&mut work, survey.charges)?;
+    let tag_note = tags::settle(&mut work, &survey.tags)?;
     let next_seq = seq.0.checked_add(settled.is_seq_used.into()).ok_or(Error::NoNumbers)?;
 
     let (files, gaps) = paths::report(&mut work, gaps, next_ino)?;
@@ -93,7 +96,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         next_seq,
         files,
         gaps,
-        notes: closed.into_iter().chain(notes).chain(quota_notes).collect(),
+        notes: closed.into_iter().chain(notes).chain(quota_notes).chain(tag_note).collect(),
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
 }

@@ -323,7 +323,7 @@ impl Model {
             | Op::Setxattr { .. }
             | Op::Listxattr { .. }
             | Op::Removexattr { .. } => self.xattr(asked),
-            Op::Quota(_) | Op::Archive(_) => Err(OpError::NotSupported),
+            Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) => Err(OpError::NotSupported),
             Op::Statfs { .. } => Ok(Reply::Statfs(self.statfs()).into()),
             Op::Query(_) => Err(OpError::NotSupported),
         }

@@ -1,4 +1,5 @@
-//! Compares the usage counters of quota accounts with the charges of their inodes.
+//! Compares the usage counters of quota accounts with the charges of their inodes, and the
+//! counters of totals with their attributes. Below, a total is one more kind of account.
 //!
 //! The counters sort before all inodes, and by account, so they fill a sorted table as they pass.
 //!
@@ -10,18 +11,22 @@
 use super::finding::{FindingQueue, Id, Place, Problem};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::BlockNo;
-use crate::format::account::{Account, QuotaKey};
+use crate::format::account::{QuotaKey, Shard};
+use crate::format::counter::Figure;
 use crate::format::extent::Extent;
 use crate::format::item::Inode;
-use crate::format::key::{NameSecret, name_hash};
+use crate::format::key::{ItemKey, KeyBytes, NameSecret, name_hash};
 use crate::format::quota::{Usage, accounts};
+use crate::format::tag_key::TotalName;
+use crate::format::tags::Total;
+use zerocopy::IntoBytes;
 
 /// The table has an entry for this many blocks of the volume.
 const BLOCKS_PER_ENTRY: u64 = 1024;
 
 #[derive(Clone, Copy)]
 struct Entry {
-    account: Account,
+    account: Figure,
     /// The location of its first counter.
     place: Place,
     stored: Usage,
@@ -31,8 +36,9 @@ struct Entry {
 pub(super) struct Accounts<'m> {
     secret: NameSecret,
     entries: LazyVec<'m, Entry>,
-    /// The first account that did not fit, and the weighted difference of those from it on.
-    rest: Option<(Account, Usage)>,
+    /// The first account that did not fit, and the weighted differences of the usage and of the
+    /// totals from it on.
+    rest: Option<(Figure, [Usage; 2])>,
     /// The volume has the mark that every inode is counted.
     is_complete: bool,
 }
@@ -52,13 +58,11 @@ impl<'m> Accounts<'m> {
         (self.rest, self.is_complete) = (None, false);
     }
 
-    /// Takes a quota item. An invalid value was already reported by the run check.
-    pub(super) fn take_item(&mut self, key: QuotaKey, value: &[u8], place: Place) {
-        let (account, stored) = match (key, Usage::parse(value)) {
-            (QuotaKey::Usage(account, _), Ok(stored)) => (account, stored),
-            (QuotaKey::Complete, _) => return self.is_complete = true,
-            (QuotaKey::Usage(..) | QuotaKey::Limits(_), _) => return,
-        };
+    /// Takes a quota item or a counter. An invalid value was already reported by the run check.
+    pub(super) fn take_item(&mut self, key: &ItemKey, value: &[u8], place: Place) {
+        self.is_complete |= *key == ItemKey::Quota(QuotaKey::Complete);
+        let Some((account, _)) = Figure::of(key) else { return };
+        let Ok(stored) = account.parse(value) else { return };
         let len = self.entries.len();
         if let Some(entry) = self.entries.last_mut().filter(|entry| entry.account == account) {
             entry.stored = entry.stored.plus(stored);
@@ -66,19 +70,48 @@ impl<'m> Accounts<'m> {
             let expected = Usage::ZERO;
             self.entries.grow_to(len + 1, || Entry { account, place, stored, expected });
         } else {
-            self.rest.get_or_insert((account, Usage::ZERO));
+            self.rest.get_or_insert((account, [Usage::ZERO; 2]));
             self.add_to_rest(account, stored);
         }
     }
 
-    fn add_to_rest(&mut self, account: Account, usage: Usage) {
-        let weight = (name_hash(&self.secret, &account.number().to_le_bytes()) | 1) as i64;
+    fn add_to_rest(&mut self, account: Figure, usage: Usage) {
+        let key = KeyBytes::from(account.key(Shard::FIRST));
+        let weight = (name_hash(&self.secret, key.as_bytes()) | 1) as i64;
         let weighted = Usage {
             inodes: usage.inodes.wrapping_mul(weight),
             blocks: usage.blocks.wrapping_mul(weight),
             offline_blocks: usage.offline_blocks.wrapping_mul(weight),
         };
-        self.rest = self.rest.map(|(first, sum)| (first, sum.plus(weighted)));
+        if let Some((_, sums)) = &mut self.rest {
+            let sum = &mut sums[usize::from(matches!(account, Figure::Total(_)))];
+            *sum = sum.plus(weighted);
+        }
+    }
+
+    /// Adds to what an account's counters must sum to. Returns false if it has none.
+    fn charge(&mut self, account: Figure, charge: Usage) -> bool {
+        match self.entries.binary_search_by_key(&account, |entry| entry.account) {
+            Ok(at) => self.entries[at].expected = self.entries[at].expected.plus(charge),
+            Err(_) if self.rest.is_some_and(|(first, _)| account >= first) => {
+                self.add_to_rest(account, Usage::ZERO.minus(charge));
+            }
+            Err(_) => return false,
+        }
+        true
+    }
+
+    /// Takes an attribute's part of a total, after all counters.
+    pub(super) fn take_part(
+        &mut self,
+        name: TotalName,
+        part: Total,
+        place: Place,
+        log: &mut FindingQueue,
+    ) {
+        if !self.charge(Figure::Total(name), part.into()) {
+            log.put_item(Id::TagTotal, place, Problem::MISMATCH);
+        }
     }
 
     /// Takes an inode, after all quota items.
@@ -91,13 +124,7 @@ impl<'m> Accounts<'m> {
         }
         let (charge, mut lacks_counters) = (Usage::of(inode), false);
         for account in accounts(inode) {
-            match self.entries.binary_search_by_key(&account, |entry| entry.account) {
-                Ok(at) => self.entries[at].expected = self.entries[at].expected.plus(charge),
-                Err(_) if self.rest.is_some_and(|(first, _)| account >= first) => {
-                    self.add_to_rest(account, Usage::ZERO.minus(charge));
-                }
-                Err(_) => lacks_counters = true,
-            }
+            lacks_counters |= !self.charge(account.into(), charge);
         }
         if lacks_counters {
             log.put_item(Id::UsageInodes, place, Problem::MISMATCH);
@@ -115,13 +142,15 @@ impl<'m> Accounts<'m> {
             numbers.into_iter().filter(|(_, stored, expected)| stored != expected)
         };
         let Some(entry) = self.entries.get(at) else {
-            let rest = self.rest.map_or(Usage::ZERO, |(_, sum)| sum);
-            for (id, ..) in differing(rest, Usage::ZERO) {
+            let [usage, totals] = self.rest.map_or([Usage::ZERO; 2], |(_, sums)| sums);
+            let ids = differing(usage, Usage::ZERO).map(|(id, ..)| id);
+            for id in ids.chain((totals != Usage::ZERO).then_some(Id::TagTotal)) {
                 log.put(id, Extent::new(BlockNo(0), 0), Problem::MISMATCH);
             }
             return false;
         };
         for (id, stored, expected) in differing(entry.stored, entry.expected) {
+            let id = if let Figure::Total(_) = entry.account { Id::TagTotal } else { id };
             let problem = match (u64::try_from(stored), u64::try_from(expected)) {
                 (Ok(stored), Ok(expected)) => Problem::Count { stored, expected },
                 (_, _) => Problem::MISMATCH,

@@ -13,7 +13,7 @@
 //! * Differences can be listed as long as they number no more than about half of [`BUCKETS`].
 
 use crate::arena::{Arena, ArenaFull};
-use crate::format::key::{Key, KeyBytes};
+use crate::format::key::{ItemKey, Key, KeyBytes, Zone};
 use siphasher::sip::SipHasher13;
 use zerocopy::IntoBytes;
 
@@ -36,6 +36,8 @@ pub(super) enum Pair {
     Data = 4,
     /// The orphan index, and inodes without links: inode.
     Orphan = 5,
+    /// The entries of tags, and tagged attributes: see [`Element::of_tag`].
+    Tag = 6,
 }
 
 /// An element of one of two sets.
@@ -81,6 +83,12 @@ pub(super) struct Differences<'m> {
 }
 
 impl Element {
+    /// The element for the key of a search or index entry.
+    pub(super) fn of_tag(key: &Key) -> Element {
+        let digest = u64::from(key.kind) << 8 | u64::from(key.fourth);
+        Element { pair: Pair::Tag, at: [key.first, key.second, key.third], digest }
+    }
+
     fn words(&self) -> [u64; 5] {
         let [a, b, c] = self.at;
         [self.pair as u64, a, b, c, self.digest]
@@ -88,7 +96,7 @@ impl Element {
 
     fn of(words: [u64; 5]) -> Option<Element> {
         let [pair, a, b, c, digest] = words;
-        let pairs = [Pair::Entry, Pair::Link, Pair::Meta, Pair::Data, Pair::Orphan];
+        let pairs = [Pair::Entry, Pair::Link, Pair::Meta, Pair::Data, Pair::Orphan, Pair::Tag];
         let pair = pairs.into_iter().find(|of| *of as u64 == pair)?;
         Some(Element { pair, at: [a, b, c], digest })
     }
@@ -106,6 +114,15 @@ impl Element {
             (Pair::Orphan, true) => Key::orphan(Ino(a)),
             (Pair::Meta | Pair::Data, false) => Key::inode(Ino(b)),
             (Pair::Orphan, false) => Key::inode(Ino(a)),
+            (Pair::Tag, _) => {
+                let (zone, kind, fourth) =
+                    (Zone::Index as u8, (self.digest >> 8) as u8, self.digest as u8);
+                let entry = Key { zone, first: a, kind, second: b, third: c, fourth };
+                match ItemKey::parse(&entry) {
+                    Ok(ItemKey::Tag(tag)) if !is_first => tag.ino().map_or(entry, Key::inode),
+                    Ok(_) | Err(_) => entry,
+                }
+            }
         }
     }
 }

@@ -158,6 +158,10 @@ ids! {
     UsageBlocks = "E-USAGE-BLOCKS",
     /// An inode is not counted, although the volume is marked as completely counted.
     Uncounted = "E-UNCOUNTED",
+    /// The search or index entries and the tagged attributes disagree.
+    TagEntry = "E-TAG-ENTRY",
+    /// The counters of a total do not add up to its attributes.
+    TagTotal = "E-TAG-TOTAL",
     /// Entries or indexes disagree in too many places to list individually.
     Unnamed = "E-UNNAMED",
 }

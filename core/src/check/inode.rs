@@ -158,6 +158,7 @@ impl InodeCheck {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_) => {}
         }
         None
@@ -235,6 +236,7 @@ impl InodeCheck {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }

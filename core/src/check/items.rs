@@ -29,6 +29,8 @@ use crate::format::extent::Extent;
 use crate::format::key::{ItemKey, Key, KeyBytes, NameSecret};
 use crate::format::run::{Items as ItemBlock, Value};
 use crate::format::super_block::Super;
+use crate::format::tag_key::TagKey;
+use crate::format::tags::Implied;
 use crate::format::{BlockNo, Ino};
 use crate::node::More;
 
@@ -137,7 +139,10 @@ impl<'m> Items<'m> {
             ItemKey::MetaSeq { seq, ino } => Some((Pair::Meta, [seq.0, ino.0, 0])),
             ItemKey::DataSeq { seq, ino } => Some((Pair::Data, [seq.0, ino.0, 0])),
             ItemKey::Orphan(ino) => Some((Pair::Orphan, [ino.0, 0, 0])),
-            ItemKey::Quota(quota) => return self.accounts.take_item(quota, value, (at.blkno, key)),
+            ItemKey::Quota(_) | ItemKey::Tag(TagKey::Counter(..)) => {
+                return self.accounts.take_item(&item, value, (at.blkno, key));
+            }
+            ItemKey::Tag(_) => return self.differences.put(&Element::of_tag(&key), true),
             ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Dirent { .. }
@@ -159,6 +164,12 @@ impl<'m> Items<'m> {
             }
         }
         let (log, differences) = (&mut *context.log, &mut self.differences);
+        if let Some(Implied { entries, part }) = Implied::by(&item, value) {
+            entries.iter().flatten().for_each(|key| differences.put(&Element::of_tag(key), false));
+            if let Some((name, part)) = part {
+                self.accounts.take_part(name, part, place, log);
+            }
+        }
         let extent = self.inode.take(&item, value, place, log, differences);
         // An extent outside the volume was already reported by the run check.
         if let Some(extent) = extent.filter(|extent| extent.is_inside(context.volume_blocks)) {
@@ -250,6 +261,7 @@ impl<'m> Items<'m> {
                 Pair::Meta => Id::MetaIndex,
                 Pair::Data => Id::DataIndex,
                 Pair::Orphan => Id::Orphan,
+                Pair::Tag => Id::TagEntry,
             };
             context.log.put_item(id, (blkno, found.key.into()), Problem::MISMATCH);
         }

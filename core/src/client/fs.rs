@@ -73,6 +73,8 @@ mod seals;
 mod space;
 mod sync;
 mod table;
+mod tag_queries;
+mod tags;
 mod xattrs;
 
 pub use changes::change_needs;
@@ -809,6 +811,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Query(query) => self.query(query),
             Op::Statfs { ino } => self.statfs(*ino),
             Op::Quota(op) => self.quota(op),
+            Op::Tags { query, from } => self.query_tags(query, *from),
             Op::Archive(op) => self.archive(op),
         }
     }

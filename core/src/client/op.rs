@@ -81,6 +81,7 @@ pub mod query;
 pub mod quota;
 mod reply;
 mod reply_ttl;
+pub mod tags;
 mod transfer;
 
 pub use arguments::{
@@ -476,7 +477,7 @@ pub enum Op {
     },
     /// Reads an extended attribute into the buffer. [`Reply::Bytes`], or [`Reply::Size`] without a
     /// buffer. [`NoData`](OpError::NoData); [`Range`](OpError::Range) if it does not fit. `user.`
-    /// needs read permission. `trusted.` needs root, and appears absent to other users.
+    /// needs read permission. `trusted.` and hidden names need root, and appear absent to others.
     Getxattr {
         /// The inode.
         ino: Ino,
@@ -489,7 +490,9 @@ pub enum Op {
     /// permission (on a sticky directory, ownership). `trusted.` and `security.` need root. The two
     /// ACLs in `system.` need ownership, and are kept in step with the mode bits;
     /// [`Invalid`](OpError::Invalid) for a malformed ACL, [`AccessDenied`](OpError::AccessDenied)
-    /// for a default ACL on a non-directory. Any other name is
+    /// for a default ACL on a non-directory. A [tagged](crate::format::tags) name needs
+    /// `CAP_SYS_ADMIN`, and is [`Invalid`](OpError::Invalid) if it or its value breaks the rules.
+    /// No protection flag applies to it, and a hidden one leaves ctime alone. Any other name is
     /// [`NotSupported`](OpError::NotSupported).
     Setxattr {
         /// The inode.
@@ -521,6 +524,16 @@ pub enum Op {
     },
     /// Reads or administers quotas.
     Quota(quota::QuotaOp),
+    /// Fills the buffer with one [page](tags::TagPage) of the answer to a query about tagged
+    /// attributes. Needs `CAP_SYS_ADMIN` ([`NotPermitted`](OpError::NotPermitted)) and the feature
+    /// `archive` ([`NotSupported`](OpError::NotSupported)). [`Reply::Bytes`];
+    /// [`Range`](OpError::Range) for less than [`PAGE_BYTES_MIN`](tags::PAGE_BYTES_MIN).
+    Tags {
+        /// The query.
+        query: tags::TagQuery,
+        /// `None` for the first page; then the cursor in the page before.
+        from: Option<tags::Cursor>,
+    },
     /// An operation of an archive agent.
     Archive(archive::ArchiveOp),
     /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
@@ -586,6 +599,7 @@ impl Op {
             | Op::Getxattr { .. }
             | Op::Listxattr { .. }
             | Op::Statfs { .. }
+            | Op::Tags { .. }
             | Op::Query(_) => false,
         }
     }

@@ -1,6 +1,6 @@
 //! The accounts of quotas, and the keys of their items.
 //!
-//! All have zone 1, `first` 1 and kind 0. Zone 1 from `first` 2 on is unassigned.
+//! All have zone 1, `first` 1 and kind 0.
 //!
 //! | item | second | third |
 //! |---|---|---|

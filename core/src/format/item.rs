@@ -647,6 +647,7 @@ impl<'a> Dirent<'a> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }

@@ -6,6 +6,7 @@
 //! | index by data change | 1 | 0 | 2 | seq | ino | 0 |
 //! | orphan | 1 | 0 | 8 | ino | 0 | 0 |
 //! | [quota item](super::account) | 1 | 1 | 0 | account | shard | 0 |
+//! | [item of tagged attributes](super::tag_key) | 1 | from 2 on | | | | |
 //! | inode | 3 | ino | 1 | 0 | 0 | 0 |
 //! | xattr part | 3 | ino | 2 | hash of the name | xattr ID | part |
 //! | directory entry by name | 3 | directory | 3 | hash of the name | position | 0 |
@@ -30,6 +31,7 @@
 //!   and [`ItemKey`] can hold only those.
 
 use super::account::{QUOTA_FIRST, QuotaKey};
+use super::tag_key::{TAGS_FIRST, TagKey};
 use super::{ClientId, Ino, Seq};
 use crate::error::Corruption;
 use crate::record;
@@ -257,6 +259,19 @@ impl Key {
         self.zone == Zone::Index as u8 && self.first == QUOTA_FIRST && self.kind == 0
     }
 
+    /// An entry or a counter of tagged attributes.
+    #[must_use]
+    pub const fn tag(key: TagKey) -> Key {
+        let (first, kind, second, third, fourth) = key.fields();
+        Key { zone: Zone::Index as u8, first, kind, second, third, fourth }
+    }
+
+    /// Whether the key is in the range of the items of tagged attributes.
+    #[must_use]
+    pub const fn is_tag(&self) -> bool {
+        self.zone == Zone::Index as u8 && self.first >= TAGS_FIRST
+    }
+
     /// The inode.
     #[must_use]
     pub const fn inode(ino: Ino) -> Key {
@@ -478,6 +493,8 @@ pub enum ItemKey {
     Orphan(Ino),
     /// Limits, a usage counter, or the mark that every inode is counted.
     Quota(QuotaKey),
+    /// An entry or a counter of tagged attributes.
+    Tag(TagKey),
     /// An inode.
     Inode(Ino),
     /// A part of an extended attribute.
@@ -541,6 +558,8 @@ impl ItemKey {
         let Key { zone, first, kind, second, third, fourth } = *key;
         let item = if key.is_quota() {
             ItemKey::Quota(QuotaKey::parse(second, third)?)
+        } else if key.is_tag() {
+            ItemKey::Tag(TagKey::parse((first, kind, second, third, fourth))?)
         } else if zone == Zone::Index as u8 {
             match IndexKind::parse(kind).ok_or(Corruption::Value)? {
                 IndexKind::MetaSeq => ItemKey::MetaSeq { seq: Seq(second), ino: ino(third)? },
@@ -578,6 +597,7 @@ impl ItemKey {
             ItemKey::DataSeq { seq, ino } => Key::data_seq(seq, ino),
             ItemKey::Orphan(ino) => Key::orphan(ino),
             ItemKey::Quota(key) => Key::quota(key),
+            ItemKey::Tag(key) => Key::tag(key),
             ItemKey::Inode(ino) => Key::inode(ino),
             ItemKey::Xattr { ino, hash, id, part } => Key::xattr(ino, hash, id, part),
             ItemKey::Dirent { dir, hash, pos } => Key::dirent(dir, hash, pos),

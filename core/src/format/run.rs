@@ -529,6 +529,7 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
             parse_empty(bytes)?;
         }
         ItemKey::Quota(key) => drop(QuotaValue::parse(key, bytes)?),
+        ItemKey::Tag(key) => super::tags::check_value(key, bytes)?,
         ItemKey::Inode(_) => drop(Inode::parse(bytes)?),
         ItemKey::Xattr { part: 0, .. } => drop(XattrHead::parse(bytes)?),
         ItemKey::Xattr { .. } | ItemKey::Symlink { .. } => part(bytes)?,

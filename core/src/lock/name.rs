@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | inode group | zone 3, inode with the low 10 bits cleared | all items of 1024 inodes |
 //! | index region | zone 1, kind, seq (orphans: inode), low 10 bits cleared | 1024 seqs or inodes |
+//! | tags | zone 1, `first` 2 | all entries and totals of tagged attributes |
 //! | private | zone 2, client | all items of that client |
 //! | rename | zone 4, kind 1 | only its own key |
 //!
@@ -16,6 +17,7 @@
 
 use crate::error::Corruption;
 use crate::format::key::{IndexKind, Key, KeyRange, RENAME_KIND, Zone};
+use crate::format::tag_key::TAGS_FIRST;
 use crate::format::{ClientId, Ino};
 use core::fmt;
 
@@ -24,6 +26,9 @@ pub const GROUP_KEYS: u64 = 1 << GROUP_BITS;
 
 const GROUP_BITS: u32 = 10;
 
+/// The `kind` of [`LockName::TAGS`]. It is in no key, and sorts after those of the index regions.
+const TAGS_KIND: u8 = u8::MAX;
+
 /// The objects that a lock covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Scope {
@@ -31,6 +36,8 @@ pub enum Scope {
     Group(Ino),
     /// [`GROUP_KEYS`] numbers of an index, starting at this one.
     Index(IndexKind, u64),
+    /// The entries and totals of tagged attributes.
+    Tags,
     /// A client's private zone.
     Private(ClientId),
     /// Renames between directories.
@@ -48,6 +55,9 @@ pub struct LockName {
 impl LockName {
     /// The lock that serializes renames between directories.
     pub const RENAME: LockName = LockName { zone: Zone::Lock, kind: RENAME_KIND, number: 0 };
+
+    /// The lock of the entries and totals of tagged attributes.
+    pub const TAGS: LockName = LockName { zone: Zone::Index, kind: TAGS_KIND, number: 0 };
 
     /// Returns the lock that covers all items of an inode.
     #[must_use]
@@ -71,7 +81,9 @@ impl LockName {
     /// Returns the lock whose range contains `key`.
     #[must_use]
     pub fn covering(key: &Key) -> Option<LockName> {
-        let name = if key.zone == Zone::Index as u8 {
+        let name = if key.is_tag() {
+            LockName::TAGS
+        } else if key.zone == Zone::Index as u8 {
             LockName::index(IndexKind::parse(key.kind)?, key.second)
         } else if key.zone == Zone::Private as u8 {
             LockName::private(ClientId(key.first))
@@ -93,6 +105,9 @@ impl LockName {
     #[must_use]
     pub const fn start(&self) -> Key {
         match self.zone {
+            Zone::Index if self.kind == TAGS_KIND => {
+                Key { zone: self.zone as u8, first: TAGS_FIRST, ..Key::MIN }
+            }
             Zone::Index => {
                 Key { zone: self.zone as u8, kind: self.kind, second: self.number, ..Key::MIN }
             }
@@ -108,6 +123,7 @@ impl LockName {
         let start = self.start();
         let last_number = self.number | (GROUP_KEYS - 1);
         let last = match self.zone {
+            Zone::Index if self.kind == TAGS_KIND => Key { zone: start.zone, ..Key::MAX },
             Zone::Index => Key { second: last_number, third: u64::MAX, fourth: u8::MAX, ..start },
             Zone::Private => Key { zone: start.zone, first: self.number, ..Key::MAX },
             Zone::Fs => Key { zone: start.zone, first: last_number, ..Key::MAX },
@@ -120,6 +136,7 @@ impl LockName {
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self.zone {
+            Zone::Index if self.kind == TAGS_KIND => Scope::Tags,
             Zone::Index => Scope::Index(
                 IndexKind::parse(self.kind).expect("the name was built from a valid kind"),
                 self.number,
@@ -183,6 +200,7 @@ mod tests {
             (kind, number.clone()).prop_map(|(kind, number)| LockName::index(kind, number)),
             number.prop_map(|client| LockName::private(ClientId(client))),
             Just(LockName::RENAME),
+            Just(LockName::TAGS),
         ]
     }
 
@@ -234,6 +252,7 @@ mod tests {
             LockName::inode(Ino(1024)),
             LockName::index(IndexKind::MetaSeq, 1024),
             LockName::index(IndexKind::DataSeq, 0),
+            LockName::TAGS,
         ];
         assert!(order.is_sorted_by_key(LockName::rank));
     }

@@ -11,6 +11,7 @@ use crate::volume::device::corruption_name;
 use outrider_core::check::{Finding, Id, Limit, Problem};
 use outrider_core::format::account::QuotaKey;
 use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::tag_key::TagKey;
 use outrider_hal::IoError;
 use serde_json::{Value, json};
 
@@ -77,6 +78,8 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::UsageInodes => "a quota account's counters do not match its number of inodes",
         Id::UsageBlocks => "a quota account's counters do not match the blocks of its inodes",
         Id::Uncounted => "the inode is not counted for quotas, although all are marked as counted",
+        Id::TagEntry => "a search or index entry lacks its tagged attribute, or the reverse",
+        Id::TagTotal => "the counters of a total do not match its attributes",
         Id::Unnamed => "entries or indices have too many differences to list",
     }
 }
@@ -104,6 +107,11 @@ fn item(key: &Key) -> String {
         ) => format!("inode {ino}"),
         Ok(ItemKey::Dirent { dir, pos, .. } | ItemKey::Readdir { dir, pos }) => {
             format!("inode {dir} entry {pos}")
+        }
+        Ok(ItemKey::Tag(TagKey::Counter(name, _))) => format!("total {name}"),
+        Ok(ItemKey::Tag(TagKey::Search { ino, .. })) => format!("search entry of inode {ino}"),
+        Ok(ItemKey::Tag(TagKey::Index { entry, .. })) => {
+            format!("index entry of inode {}", entry.ino)
         }
         Ok(ItemKey::Quota(QuotaKey::Complete)) => "the mark of complete counting".to_owned(),
         Ok(ItemKey::Quota(QuotaKey::Limits(account))) => format!("limits of {account}"),

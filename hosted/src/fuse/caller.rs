@@ -7,6 +7,7 @@ use super::wire::InHeader;
 use crate::sys::procfs::{self, Process, Status};
 use nix::libc::SYS_ftruncate;
 use outrider_core::client::op::{Caller, Op};
+use outrider_core::format::tags;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -31,6 +32,11 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
     }
     let needs_ids = match op {
         Op::Setattr { .. } | Op::Setxattr { .. } | Op::Listxattr { .. } | Op::Fallocate { .. } => {
+            true
+        }
+        Op::Getxattr { name, .. } | Op::Removexattr { name, .. }
+            if name.bytes().starts_with(tags::PREFIX) =>
+        {
             true
         }
         Op::Getxattr { name, .. } => {

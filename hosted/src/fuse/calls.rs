@@ -124,6 +124,7 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
             (Op::Removexattr { ino, name }, None)
         }
         Call::Setxattr { .. } | Call::Removexattr { .. } => return Err(Errno::INVAL),
+        Call::Tags { query, from } => (Op::Tags { query, from }, output(PAGE_BYTES)),
         Call::Seal { ino } => change(ArchiveOp::Seal { ino }),
         Call::Release { ino, range, version } => change(ArchiveOp::Release { ino, range, version }),
         Call::Stage { from, ino, range, version } => {

@@ -15,6 +15,9 @@ pub(super) const ROOT: Ino = Ino(1);
 /// The most entries in each table that grows with the corruption.
 pub(super) const LIMIT: usize = 1_000_000;
 
+/// The capacities for differences. A pass is repeated with the next if one is too small.
+pub(super) const CAPACITIES: [usize; 3] = [8192, 131_072, LIMIT];
+
 /// Fails if a table has outgrown [`LIMIT`].
 pub(super) fn check_limit(len: usize) -> Result<(), Error> {
     if len > LIMIT { Err(Error::TooCorrupt { limit: LIMIT }) } else { Ok(()) }

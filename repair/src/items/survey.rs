@@ -11,7 +11,8 @@
 
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks};
-use super::input::{Input, LIMIT, ROOT, check_limit, is_usable};
+use super::input::{CAPACITIES, Input, LIMIT, ROOT, check_limit, is_usable};
+use super::tags::Balance;
 use super::usage::Charges;
 use super::view::{Item, View};
 use super::work::{index_keys, position};
@@ -23,9 +24,6 @@ use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, parse_sym
 use outrider_core::format::key::{ItemKey, Key, KeyRange, NameSecret, name_hash};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The capacities for differences. The pass is repeated with the next if one is too small.
-const CAPACITIES: [usize; 3] = [8192, 131_072, LIMIT];
 
 /// The first word of an element: an index entry and its inode, an entry by name and by position, or
 /// an entry by position and its back reference.
@@ -56,6 +54,7 @@ pub(super) struct Survey {
     pub(super) inodes: u64,
     /// What those inodes are charged.
     pub(super) charges: Charges,
+    pub(super) tags: Balance,
 }
 
 pub(super) fn run(view: &mut View<'_>, input: &Input<'_>) -> Result<Survey, Error> {
@@ -193,6 +192,7 @@ impl<'a> Pass<'a> {
             highest_seq: 0,
             inodes: 0,
             charges: Charges::default(),
+            tags: Balance::new(name_hash(&secret, b"tags")),
         };
         let differences = Differences::new(capacity, name_hash(&secret, &capacity.to_le_bytes()));
         // The root directory is examined even if it has no item.
@@ -201,7 +201,12 @@ impl<'a> Pass<'a> {
     }
 
     fn take(&mut self, item: &Item, view: &View<'_>) -> Result<(), Error> {
+        self.survey.tags.take(item);
         match item.parsed {
+            ItemKey::Tag(key) => {
+                key.ino().into_iter().for_each(|ino| self.note_ino(ino));
+                Ok(())
+            }
             ItemKey::MetaSeq { seq, ino } | ItemKey::DataSeq { seq, ino } => {
                 self.note_seq(seq.0);
                 self.take_index(item, ino)
@@ -280,6 +285,7 @@ impl<'a> Pass<'a> {
             | ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_) => {}
         }
         Ok(())

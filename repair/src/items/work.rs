@@ -55,6 +55,7 @@ pub(super) fn position(key: &ItemKey) -> Option<(Ino, u64)> {
         ItemKey::MetaSeq { .. }
         | ItemKey::DataSeq { .. }
         | ItemKey::Orphan(_)
+        | ItemKey::Tag(_)
         | ItemKey::Quota(_)
         | ItemKey::Inode(_)
         | ItemKey::Xattr { .. }

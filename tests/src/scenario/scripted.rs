@@ -25,6 +25,7 @@ pub mod reservations;
 pub mod retained;
 pub mod servers;
 pub mod settings;
+pub mod tags;
 pub mod trims;
 pub mod waiters;
 
@@ -130,6 +131,11 @@ pub const ALL: &[Script] = &[
     quotas::ENABLED,
     quotas::MOVED_AWAY,
     quotas::FULL_VOLUME,
+    tags::BY_TURNS,
+    tags::REPLAYED,
+    tags::DELETED,
+    tags::QUOTAS_LATER,
+    tags::FEW_READS,
     settings::RESCANS,
     settings::FULL,
     settings::OLD_SIZE,

@@ -324,6 +324,7 @@ impl Platform {
                 Op::Readlink { .. }
                     | Op::Readdir { .. }
                     | Op::Quota(_)
+                    | Op::Tags { .. }
                     | Op::Archive(_)
                     | Op::Getxattr { .. }
                     | Op::Listxattr { .. }

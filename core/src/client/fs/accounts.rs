@@ -5,6 +5,9 @@
 //! the limit, beyond what its view of that account shows of its own changes. Then it needs a
 //! *refresh*: it commits those changes, and reads the view again.
 //!
+//! The table also holds this client's counters of [totals](crate::format::tags), as accounts without
+//! limits.
+//!
 //! # Invariants
 //!
 //! * This client alone writes the counters of its shard, so it writes them blindly, with no lock.
@@ -20,6 +23,7 @@ mod views;
 
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::account::{Account, Shard};
+use crate::format::counter::Figure;
 use crate::format::quota::{Limits, Usage};
 use crate::format::{CommitNo, Ino};
 use crate::mutant::{Mutant, is_active};
@@ -85,7 +89,7 @@ impl Tickets {
 /// An account in use.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry {
-    account: Account,
+    account: Figure,
     /// The counter of this client's shard.
     pub(super) own: Usage,
     others: Usage,
@@ -111,7 +115,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn new(account: Account) -> Entry {
+    fn new(account: Figure) -> Entry {
         Entry {
             account,
             own: Usage::ZERO,
@@ -163,8 +167,9 @@ pub(in crate::client) struct Accounts<'m> {
     entries: LazyVec<'m, Entry>,
     uses: u64,
     is_enabled: bool,
-    /// The shard, and the lowest inode number that was never lent when it was assigned.
-    shard: Option<(Shard, Ino)>,
+    shard: Option<Shard>,
+    /// The lowest inode number that was never lent, at a time when the volume had quotas.
+    scan_end: Option<Ino>,
     /// The newest known root, and the oldest that has all known changes of limits.
     root: CommitNo,
     root_min: CommitNo,
@@ -196,6 +201,7 @@ impl<'m> Accounts<'m> {
             uses: 0,
             is_enabled: false,
             shard: None,
+            scan_end: None,
             root: CommitNo(0),
             root_min: CommitNo(0),
             committed: 0,
@@ -221,14 +227,34 @@ impl<'m> Accounts<'m> {
         self.is_enabled = true;
     }
 
-    /// The shard, and the lowest inode number that was never lent when it was assigned.
-    pub(in crate::client) fn shard(&self) -> Option<(Shard, Ino)> {
+    /// Whether the volume has quotas, or a task has needed a total.
+    pub(in crate::client) fn is_in_use(&self) -> bool {
+        self.is_enabled || !self.entries.is_empty()
+    }
+
+    /// The shard.
+    pub(in crate::client) fn shard(&self) -> Option<Shard> {
         self.shard
     }
 
-    /// Records the shard, after the root that came with it.
-    pub(in crate::client) fn set_shard(&mut self, shard: Shard, ino_next: Ino) {
-        (self.shard, self.is_wake_due) = (Some((shard, ino_next)), true);
+    /// The inode number from which on every inode is counted from its creation.
+    pub(super) fn scan_end(&self) -> Option<Ino> {
+        self.scan_end
+    }
+
+    /// Whether the shard must be requested: for the first time, or again because of quotas.
+    pub(in crate::client) fn needs_shard(&self) -> bool {
+        if self.is_enabled {
+            self.scan_end.is_none()
+        } else {
+            self.is_in_use() && self.shard.is_none()
+        }
+    }
+
+    /// Records the shard, after the root that came with it. `scan_end` is the lowest inode number
+    /// that was never lent, if the volume was known to have quotas when the shard was requested.
+    pub(in crate::client) fn set_shard(&mut self, shard: Shard, scan_end: Option<Ino>) {
+        (self.shard, self.scan_end, self.is_wake_due) = (Some(shard), scan_end, true);
     }
 
     /// The newest known root.
@@ -280,16 +306,16 @@ impl<'m> Accounts<'m> {
         core::mem::take(&mut self.is_wake_due)
     }
 
-    fn position(&self, account: Account) -> Result<usize, usize> {
-        self.entries.binary_search_by_key(&account, |entry| entry.account)
+    fn position(&self, account: impl Into<Figure>) -> Result<usize, usize> {
+        self.entries.binary_search_by_key(&account.into(), |entry| entry.account)
     }
 
     /// The entry of an account that was [required](Self::require) in this attempt.
-    pub(super) fn entry(&self, account: Account) -> &Entry {
+    pub(super) fn entry(&self, account: impl Into<Figure>) -> &Entry {
         &self.entries[self.position(account).expect("the account was required")]
     }
 
-    fn entry_mut(&mut self, account: Account) -> &mut Entry {
+    fn entry_mut(&mut self, account: impl Into<Figure>) -> &mut Entry {
         let at = self.position(account).expect("the account was required");
         &mut self.entries[at]
     }
@@ -298,7 +324,7 @@ impl<'m> Accounts<'m> {
     pub(super) fn require(
         &mut self,
         now: Instant,
-        accounts: &[Account],
+        accounts: &[impl Into<Figure> + Copy],
         need: Need,
     ) -> Result<(), Unavailable> {
         self.uses += 1;
@@ -331,7 +357,11 @@ impl<'m> Accounts<'m> {
         match (entry.view, need) {
             (None, _) => false,
             (Some(_), Need::Counters) => true,
-            (Some(_), Need::Views(_)) if entry.account.id == 0 => true,
+            (Some(_), Need::Views(_))
+                if matches!(entry.account, Figure::Usage(Account { id: 0, .. })) =>
+            {
+                true
+            }
             (Some((root, at)), Need::Views(root_min)) => {
                 root >= root_min.max(self.root_min)
                     && (root >= self.root || now < at.plus(VIEW_AGE))
@@ -340,7 +370,7 @@ impl<'m> Accounts<'m> {
     }
 
     /// Adds the accounts that are missing, as far as there is room.
-    fn insert(&mut self, accounts: &[Account]) {
+    fn insert(&mut self, accounts: &[impl Into<Figure> + Copy]) {
         // A full table takes the accounts of one task at a time, which it then finds together.
         let may_evict = !self.entries.iter().any(|entry| entry.view.is_none() && entry.is_wanted);
         for account in accounts {
@@ -351,7 +381,7 @@ impl<'m> Accounts<'m> {
                 false => may_evict.then(|| self.victim()).flatten(),
             };
             let Some(free) = free else { return };
-            let entry = Entry { is_wanted: true, used: self.uses, ..Entry::new(*account) };
+            let entry = Entry { is_wanted: true, used: self.uses, ..Entry::new((*account).into()) };
             self.entries.grow_to(free + 1, || entry);
             self.entries[free] = entry;
             match free < at {
@@ -379,7 +409,7 @@ impl<'m> Accounts<'m> {
     }
 
     /// Records an applied change of an account's counter, after which there are `edits` edits.
-    pub(super) fn record(&mut self, account: Account, change: Usage, edits: u64) {
+    pub(super) fn record(&mut self, account: Figure, change: Usage, edits: u64) {
         self.changed = edits;
         let entry = self.entry_mut(account);
         (entry.own, entry.changed) = (entry.own.plus(change), edits);
@@ -400,7 +430,7 @@ impl<'m> Accounts<'m> {
     }
 
     /// Begins a refresh, unless one is in progress or would gain nothing.
-    pub(super) fn refresh(&mut self, account: Account) {
+    pub(super) fn refresh(&mut self, account: impl Into<Figure>) {
         let entry = self.entry_mut(account);
         if entry.refresh.is_none() && entry.grown != [0; 2] {
             let edits = if is_active(Mutant::ViewBeforeCommit) { 0 } else { entry.changed };

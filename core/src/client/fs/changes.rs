@@ -14,8 +14,9 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Edit, Needs};
 use crate::client::op::OpError;
+use crate::format::counter::Figure;
 use crate::format::item::{Dirent, FileExtent, FileKind, INODE_BYTES_MAX, Inode, VALUE_BYTES_MAX};
-use crate::format::key::{Key, XATTR_PARTS_MAX};
+use crate::format::key::{ItemKey, Key, XATTR_PARTS_MAX};
 use crate::format::run::RunItemHeader;
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::LockName;
@@ -23,7 +24,8 @@ use heapless::Vec;
 use zerocopy::IntoBytes;
 
 /// Edits in the largest change: all parts of an xattr, the inode, and its move in two indices.
-/// Changes with usage counters or limits have fewer.
+/// An xattr moves it in only one, which leaves room for the two items that tags imply. Changes with
+/// usage counters or limits have fewer.
 const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 5;
 
 /// Total value bytes in such a change.
@@ -203,8 +205,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (mut added, mut removed) = (0, 0);
         for at in 0..self.fs.changes.entries.len() {
             let Entry { kind, key, len, .. } = self.fs.changes.entries[at];
-            // A usage counter nearly always replaces an earlier version.
-            if key.is_quota() {
+            // A counter nearly always replaces an earlier version.
+            if key.is_quota() || ItemKey::parse(&key).is_ok_and(|key| Figure::of(&key).is_some()) {
                 continue;
             }
             if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace) {

@@ -1,4 +1,5 @@
-//! Counting: the usage counters that a change writes along with an inode.
+//! Counting: the usage counters that a change writes along with an inode, and the counter of a
+//! total that it writes along with an attribute.
 //!
 //! # Invariants
 //!
@@ -11,20 +12,18 @@
 use super::accounts::{Need, Unavailable};
 use super::{OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
-use crate::format::account::{Account, QuotaKey};
+use crate::format::counter::Figure;
 use crate::format::item::Inode;
-use crate::format::key::Key;
 use crate::format::quota::{Usage, accounts};
 use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
-use zerocopy::IntoBytes;
 
 /// The accounts of one inode before and after a change, or those of two inodes.
 const ACCOUNTS_MAX: usize = 6;
 
-/// The changes of accounts in one change.
+/// The changes of accounts in one change, or that of a total.
 #[derive(Debug, Default)]
-pub(super) struct Charges(Vec<(Account, Usage), ACCOUNTS_MAX>);
+pub(super) struct Charges(Vec<(Figure, Usage), ACCOUNTS_MAX>);
 
 impl Charges {
     pub(super) fn clear(&mut self) {
@@ -32,11 +31,13 @@ impl Charges {
     }
 
     fn add(&mut self, inode: &Inode, change: Usage) {
-        for account in accounts(inode) {
-            match self.0.iter_mut().find(|(known, _)| *known == account) {
-                Some((_, sum)) => *sum = sum.plus(change),
-                None => self.0.push((account, change)).expect("a change has few accounts"),
-            }
+        accounts(inode).into_iter().for_each(|account| self.add_to(account.into(), change));
+    }
+
+    pub(super) fn add_to(&mut self, figure: Figure, change: Usage) {
+        match self.0.iter_mut().find(|(known, _)| *known == figure) {
+            Some((_, sum)) => *sum = sum.plus(change),
+            None => self.0.push((figure, change)).expect("a change has few accounts"),
         }
         self.0.retain(|(_, change)| *change != Usage::ZERO);
     }
@@ -81,17 +82,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let (table, changes) = (&mut self.fs.accounts, &mut self.fs.changes);
         let charges = changes.charges.0.clone();
-        table.enable();
-        let needed: Vec<_, ACCOUNTS_MAX> = charges.iter().map(|(account, _)| *account).collect();
+        let needed: Vec<_, ACCOUNTS_MAX> = charges.iter().map(|(figure, _)| *figure).collect();
+        if needed.iter().any(|figure| matches!(figure, Figure::Usage(_))) {
+            table.enable();
+        }
         table.require(self.cx.now, &needed, Need::Counters)?;
-        let (shard, _) = table.shard().ok_or(Wait::Account)?;
-        for (account, change) in charges {
-            let (key, own) =
-                (Key::quota(QuotaKey::Usage(account, shard)), table.entry(account).own);
+        let shard = table.shard().ok_or(Wait::Account)?;
+        for (figure, change) in charges {
+            let (key, own) = (figure.key(shard), table.entry(figure).own);
             // The mutant leaves each change to the next write of the counter.
             match if is_active(Mutant::ChargedApart) { own } else { own.plus(change) } {
                 Usage::ZERO => changes.delete_blind(key),
-                counter => changes.put_blind(key, counter.emit().as_bytes()),
+                counter => changes.put_blind(key, &figure.emit(counter)),
             }
         }
         Ok(())
@@ -100,8 +102,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Records the charges of the change that has just been applied.
     pub(super) fn record_charges(&mut self) {
         let edits = self.cx.items.edits();
-        while let Some((account, change)) = self.fs.changes.charges.0.pop() {
-            self.fs.accounts.record(account, change, edits);
+        while let Some((figure, change)) = self.fs.changes.charges.0.pop() {
+            self.fs.accounts.record(figure, change, edits);
         }
     }
 

@@ -13,12 +13,13 @@ use super::read::value_buf;
 use super::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
-use crate::format::item::{FileKind, Inode, symlink_parts};
-use crate::format::key::{FileBlock, IndexKind, Key};
+use crate::format::item::{FileKind, Inode, XattrHead, symlink_parts};
+use crate::format::key::{FileBlock, IndexKind, Key, XATTR_PARTS_MAX};
+use crate::format::tags::Implied;
 use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 
-/// Number of xattr items deleted per change.
+/// Number of xattr items deleted per change, unless one xattr has more.
 const BATCH: usize = 64;
 
 impl OpAttempt<'_, '_, '_, '_> {
@@ -67,24 +68,30 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Deletes one batch of xattr items. Returns whether there may be more.
+    /// Deletes one batch of whole xattrs, of which only the first may be tagged. Returns whether
+    /// there may be more.
     fn delete_xattrs(&mut self, ino: Ino) -> Result<bool, Stop> {
         self.fs.changes.clear();
         let last = Key::xattr(ino, u64::MAX, u64::MAX, u8::MAX);
         let mut first = Key::xattr(ino, 0, 0, 0);
-        let mut count = 0;
-        while count < BATCH
-            && let Some(item) = self.next(first, last, &mut value_buf())?
-        {
-            let key = item.key.key();
+        let (mut count, mut value) = (0, value_buf());
+        let has_more = loop {
+            let Some(item) = self.next(first, last, &mut value)? else { break false };
+            let (key, implied) = (item.key.key(), Implied::by(&item.key, item.value));
+            let head = XattrHead::parse(item.value).ok().filter(|_| key.fourth == 0);
+            let is_full = head.is_some_and(|head| count + usize::from(head.parts()) > BATCH);
+            if count > 0 && (is_full || implied.is_some()) || count == XATTR_PARTS_MAX.into() {
+                break true;
+            }
+            implied.map_or(Ok(()), |implied| self.delete_implied(&implied))?;
             self.fs.changes.delete(key);
             first = key.next().ok_or(OpError::Io)?;
             count += 1;
-        }
+        };
         if count > 0 {
             self.apply()?;
         }
-        Ok(count == BATCH)
+        Ok(has_more)
     }
 
     fn delete_inode(&mut self, ino: Ino) -> Result<(), Stop> {

@@ -163,7 +163,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn count(&mut self) -> Result<Reply, Stop> {
-        let (_, Ino(end)) = self.fs.accounts.shard().ok_or(Wait::Account)?;
+        let Ino(end) = self.fs.accounts.scan_end().ok_or(Wait::Account)?;
         let from = *self.task.at.get_or_insert(self.fs.accounts.counted_below.max(ROOT.0));
         self.reply_progress(from, end)?;
         if self.task.sync.is_none() {

@@ -193,6 +193,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
@@ -214,6 +215,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Tag(_)
             | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }

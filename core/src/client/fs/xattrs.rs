@@ -1,4 +1,5 @@
-//! Extended attributes. Access control lists are interpreted in [`acls`](super::acls).
+//! Extended attributes. Access control lists are interpreted in [`acls`](super::acls), and tags in
+//! [`tags`](super::tags).
 //!
 //! # Invariants
 //!
@@ -13,6 +14,7 @@ use crate::format::Ino;
 use crate::format::item::VALUE_BYTES_MAX as PART_BYTES;
 use crate::format::item::{FileKind, Inode, ValueBuf, Xattr, XattrHead, XattrName};
 use crate::format::key::{ItemKey, Key, name_hash};
+use crate::format::tags::Tags;
 use crate::lock::Mode;
 
 const TRUSTED: &[u8] = b"trusted.";
@@ -46,6 +48,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         name: XattrName<'_>,
         mask: u8,
     ) -> Result<(), Stop> {
+        if self.is_tagged(name) {
+            return self.check_tagged(inode, name, mask);
+        }
         if mask == WRITE {
             may_alter(inode)?;
         }
@@ -154,7 +159,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let before = self.find_xattr(ino, name)?;
         mode.check(before.is_some())?;
-        let mut new = Inode { ctime: self.now, ..inode };
+        let mut new = Inode { ctime: self.ctime_after(&inode, name), ..inode };
         self.lock_indices(&[(Some(&inode), false)])?;
         self.fs.changes.clear();
         self.edit_xattr(ino, &mut new, name, before.as_ref(), Some(value))?;
@@ -180,6 +185,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let old_parts = before.map_or(0, |stored| stored.parts);
         let new_parts = if value.is_some() { xattr.parts() } else { 0 };
         let hash = name_hash(&self.fs.secret, name.bytes());
+        let old = before.map(Stored::head).transpose()?.map(|head| head.start);
+        self.edit_tags(name, (ino, hash, id), old, value)?;
         let mut buf = [0; PART_BYTES];
         for part in 0..new_parts.max(old_parts) {
             let key = Key::xattr(ino, hash, id, part);
@@ -195,7 +202,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn removexattr(&mut self, ino: Ino, name: XattrName<'_>) -> Result<Reply, Stop> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
-        may_add(&inode)?;
+        if !self.is_tagged(name) {
+            may_add(&inode)?;
+        }
         // The kernel removes capabilities on behalf of any writer, and rejects other unprivileged
         // callers itself.
         if name.bytes() != CAPABILITY {
@@ -219,7 +228,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         self.lock_indices(&[(Some(inode), false)])?;
         self.fs.changes.clear();
-        let mut new = Inode { ctime: self.now, ..*inode };
+        let mut new = Inode { ctime: self.ctime_after(inode, name), ..*inode };
         self.edit_xattr(ino, &mut new, name, Some(stored), None)?;
         self.rewrite_inode(ino, inode, new, false);
         self.apply()
@@ -252,7 +261,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Err(OpError::Io.into());
             };
             let head = XattrHead::parse(item.value)?;
-            if !head.name.bytes().starts_with(TRUSTED) || self.is_capable(Capability::SysAdmin)? {
+            let name = head.name.bytes();
+            if !Tags::hides(name)
+                && (!name.starts_with(TRUSTED) || self.is_capable(Capability::SysAdmin)?)
+            {
                 self.list_name(head.name)?;
             }
             self.task.cursor = Some(Key::xattr(ino, hash, id, u8::MAX));

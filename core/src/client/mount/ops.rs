@@ -7,6 +7,7 @@ mod fills;
 mod listing;
 mod prefetch;
 pub(super) mod slots;
+mod tag_scans;
 mod waiters;
 mod zeroing;
 
@@ -23,7 +24,7 @@ pub(super) struct Ops<'m> {
     pub(super) zeroing: Zeroing<'m>,
     pub(super) feed: FeedState,
     pub(super) waiters: Waiters<'m>,
-    /// The slot of the listing of accounts that the reader is serving.
+    /// The slot of the listing of accounts, or the scan of tags, that the reader is serving.
     listing: Option<usize>,
 }
 

@@ -71,6 +71,8 @@ pub struct Counters {
     pub revokes: u64,
     /// Keys that could not be read.
     pub reads_failed: u64,
+    /// Blocks of metadata that were read from the device.
+    pub blocks_read: u64,
     /// Bad blocks met.
     pub bad_blocks: u64,
     /// Flushes of the device that failed, each of which may have lost data of any file.
@@ -143,6 +145,7 @@ impl Mount<'_> {
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters {
+            blocks_read: self.reader.counters().reads,
             compaction: self.space.compactor.counters(),
             journal: self.journal.counters(),
             awaiting_fence: self.ops.slots.waiting(|park| *park == Park::Fence) as u64,

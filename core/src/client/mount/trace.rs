@@ -324,6 +324,7 @@ fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
         Op::Listxattr { ino, .. } => ("listxattr", ino),
         Op::Removexattr { ino, .. } => ("removexattr", ino),
         Op::Statfs { .. } => return ("statfs", None),
+        Op::Tags { .. } => return ("tags", None),
         Op::Quota(_) => return ("quota", None),
         Op::Archive(op) => return ("archive", Some(op.ino())),
         Op::Query(_) => return ("query", None),

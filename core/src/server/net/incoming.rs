@@ -212,7 +212,9 @@ impl Server<'_> {
             ClientRequest::Trim(request) => {
                 return self.begin_request(now, session, Work::Trim(TrimState::new(request)), 0);
             }
-            ClientRequest::Shard if self.config.volume.has_quotas() => {
+            ClientRequest::Shard
+                if self.config.volume.has_quotas() || self.config.volume.has_archive() =>
+            {
                 return self.begin_request(now, session, Work::Shard(Shard::FIRST), 0);
             }
             ClientRequest::Shard => Outcome::Failed(ErrorCode::BadFeature, None),

@@ -17,6 +17,8 @@ use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, Xatt
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::run::Value as Stored;
+use outrider_core::format::tag_key::TagKey;
+use outrider_core::format::tags::Total;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
 
@@ -141,6 +143,9 @@ pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
         ItemKey::Quota(QuotaKey::Complete) => "quota-complete",
         ItemKey::Quota(QuotaKey::Limits(_)) => "quota-limits",
         ItemKey::Quota(QuotaKey::Usage(..)) => "quota-usage",
+        ItemKey::Tag(TagKey::Search { .. }) => "tag-search",
+        ItemKey::Tag(TagKey::Index { .. }) => "tag-index",
+        ItemKey::Tag(TagKey::Counter(..)) => "tag-total",
         ItemKey::Inode(_) => "inode",
         ItemKey::Xattr { .. } => "xattr",
         ItemKey::Dirent { .. } => "dirent",
@@ -153,6 +158,21 @@ pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
 
 fn time(time: Time) -> String {
     format!("{}.{:09}", time.sec, time.nsec)
+}
+
+fn describe_tag(key: TagKey, bytes: &[u8]) -> Result<Value, Corruption> {
+    Ok(match key {
+        TagKey::Search { hash, ino, id } => {
+            json!({ "hash": format!("{hash:016x}"), "ino": ino.0, "id": id })
+        }
+        TagKey::Index { entry, id } => {
+            json!({ "major": entry.major, "minor": entry.minor, "ino": entry.ino.0, "id": id })
+        }
+        TagKey::Counter(name, shard) => {
+            let Total { sum, count } = Total::parse(bytes)?;
+            json!({ "name": name.to_string(), "shard": shard.0, "sum": sum, "count": count })
+        }
+    })
 }
 
 fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
@@ -174,6 +194,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "blocks": blocks, "inodes": inodes, "offline_blocks": offline_blocks,
             })
         }
+        ItemKey::Tag(key) => describe_tag(*key, bytes)?,
         ItemKey::Inode(ino) => {
             let inode = Inode::parse(bytes)?;
             json!({

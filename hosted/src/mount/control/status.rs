@@ -104,6 +104,7 @@ pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
             Scope::Index(IndexKind::DataSeq, number) => ("data_seq", number),
             Scope::Index(IndexKind::Orphan, number) => ("orphans", number),
             Scope::Private(client) => ("private", client.0),
+            Scope::Tags => ("tags", 0),
             Scope::Rename => ("rename", 0),
         };
         let (mode, requested) = (mode_name(lock.mode), mode_name(lock.asked));
@@ -194,7 +195,7 @@ const fn index(op: &Op) -> usize {
         Op::Listxattr { .. } => 27,
         Op::Removexattr { .. } => 28,
         Op::Statfs { .. } => 29,
-        Op::Query(_) | Op::Quota(_) | Op::Archive(_) => 30,
+        Op::Query(_) | Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) => 30,
         Op::Find { .. } => 31,
         Op::Tmpfile { .. } => 32,
     }
@@ -317,6 +318,7 @@ impl RequestStats {
             transactions_durable,
             revokes,
             reads_failed,
+            blocks_read,
             bad_blocks,
             flushes_failed,
             items_lost,
@@ -348,6 +350,7 @@ impl RequestStats {
             ("commits", transactions_durable),
             ("revokes", revokes),
             ("reads_failed", reads_failed),
+            ("blocks_read", blocks_read),
             ("bad_blocks", bad_blocks),
             ("flushes_failed", flushes_failed),
             ("items_lost", items_lost),

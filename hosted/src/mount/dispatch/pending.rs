@@ -132,7 +132,11 @@ impl RequestKind {
     pub(super) fn of(request: &mut Request<Buffer>) -> RequestKind {
         let Request { op, buffer, .. } = request;
         match op {
-            Op::Getxattr { .. } | Op::Listxattr { .. } | Op::Query(_) | Op::Quota(_) => {
+            Op::Getxattr { .. }
+            | Op::Listxattr { .. }
+            | Op::Query(_)
+            | Op::Quota(_)
+            | Op::Tags { .. } => {
                 RequestKind::Sized(buffer.as_ref().map_or(0, |op_buffer| op_buffer.buf.len()))
             }
             Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {

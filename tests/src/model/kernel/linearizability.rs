@@ -214,6 +214,7 @@ fn is_read_only(op: &Op) -> bool {
         | Op::Lseek { .. }
         | Op::Getxattr { .. }
         | Op::Listxattr { .. }
+        | Op::Tags { .. }
         | Op::Query(_)
         | Op::Statfs { .. } => true,
         Op::Quota(op) => !op.writes(),
@@ -562,7 +563,9 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Query(_) | Op::Quota(_) | Op::Archive(_) | Op::Statfs { .. } => Vec::new(),
+        Op::Query(_) | Op::Tags { .. } | Op::Quota(_) | Op::Archive(_) | Op::Statfs { .. } => {
+            Vec::new()
+        }
     }
 }
 
@@ -601,6 +604,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Setxattr { .. }
         | Op::Listxattr { .. }
         | Op::Removexattr { .. }
+        | Op::Tags { .. }
         | Op::Query(_)
         | Op::Quota(_)
         | Op::Archive(_)

@@ -1,6 +1,6 @@
 //! Scripts in which usage is counted and limits are enforced.
 
-mod cluster;
+pub(super) mod cluster;
 
 use super::calls::{File, begin, call, fsync, write};
 use super::journals::stage::{OTHER, WRITER, name, writer};

@@ -106,7 +106,9 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Statfs { .. } | Op::Quota(_) | Op::Archive(_) | Op::Query(_) => vec![],
+        Op::Statfs { .. } | Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Query(_) => {
+            vec![]
+        }
     }
 }
 

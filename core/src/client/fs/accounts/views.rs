@@ -9,7 +9,8 @@
 use super::{Accounts, Entry};
 use crate::error::Corruption;
 use crate::format::CommitNo;
-use crate::format::account::{Account, QuotaKey};
+use crate::format::account::QuotaKey;
+use crate::format::counter::Figure;
 use crate::format::key::{ItemKey, Key};
 use crate::format::quota::{Limits, Usage};
 use outrider_hal::Instant;
@@ -17,7 +18,7 @@ use outrider_hal::Instant;
 /// The read of a view.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reading {
-    account: Account,
+    account: Figure,
     root: CommitNo,
     is_refresh: bool,
     /// The first key that has not been read.
@@ -27,17 +28,13 @@ pub(super) struct Reading {
     limits: Limits,
 }
 
-fn last_key(account: Account) -> Key {
-    Key::quota_range(account.number(), account.number()).1
-}
-
 impl Accounts<'_> {
     /// The first and last key of the next scan. The same ones are returned until it is reported.
     pub(in crate::client) fn next_scan(&mut self) -> Option<(Key, Key)> {
         if self.reading.is_none() {
             self.reading = self.begin_reading();
         }
-        self.reading.map(|reading| (reading.from, last_key(reading.account)))
+        self.reading.map(|reading| (reading.from, reading.account.range().1))
     }
 
     fn begin_reading(&mut self) -> Option<Reading> {
@@ -53,7 +50,7 @@ impl Accounts<'_> {
             account,
             root: self.root,
             is_refresh,
-            from: Key::quota_range(account.number(), account.number()).0,
+            from: account.range().0,
             own: Usage::ZERO,
             others: Usage::ZERO,
             limits: Limits::default(),
@@ -71,7 +68,7 @@ impl Accounts<'_> {
         if items.try_for_each(|(key, value)| self.add_item(&mut reading, &key, value)).is_err() {
             return self.on_scan_failed(now);
         }
-        if let Some(from) = through.next().filter(|_| through < last_key(reading.account)) {
+        if let Some(from) = through.next().filter(|_| through < reading.account.range().1) {
             self.reading = Some(Reading { from, ..reading });
             return;
         }
@@ -90,12 +87,12 @@ impl Accounts<'_> {
     fn add_item(&self, reading: &mut Reading, key: &Key, value: &[u8]) -> Result<(), Corruption> {
         match ItemKey::parse(key)? {
             ItemKey::Quota(QuotaKey::Limits(_)) => reading.limits = Limits::parse(value)?,
-            ItemKey::Quota(QuotaKey::Usage(_, shard)) => {
-                let is_own = self.shard.is_some_and(|(own, _)| own == shard);
+            key => {
+                let (figure, shard) = Figure::of(&key).ok_or(Corruption::Value)?;
+                let is_own = self.shard == Some(shard);
                 let sum = if is_own { &mut reading.own } else { &mut reading.others };
-                *sum = sum.plus(Usage::parse(value)?);
+                *sum = sum.plus(figure.parse(value)?);
             }
-            _ => return Err(Corruption::Value),
         }
         Ok(())
     }

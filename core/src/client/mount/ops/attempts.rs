@@ -2,6 +2,7 @@
 
 use super::Ops;
 use super::slots::{Park, PendingAnswer, Stage};
+use super::tag_scans::AWAITS_READER;
 use crate::client::fs::{Context, Step, Wait};
 use crate::client::mount::{Mount, context};
 use crate::client::op::query::Query;
@@ -97,6 +98,9 @@ impl Mount<'_> {
             // No agent can stage into a snapshot.
             Step::Done(Err(OpError::Offline(_))) if self.snapshot.is_some() => {
                 self.finish(at, Err(OpError::NoData));
+            }
+            Step::Done(Ok(_)) if self.next_tag_scan(at).is_some() => {
+                self.ops.slots.set_stage(at, AWAITS_READER);
             }
             Step::Done(result) => {
                 self.ops.slots.body(at).ttl = self.reply_ttl(now, at, &result);

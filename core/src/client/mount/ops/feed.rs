@@ -203,6 +203,9 @@ impl Mount<'_> {
             if let Op::Quota(QuotaOp::List { first, last }) = self.ops.slots.body(at).request.op {
                 return self.read_listing(at, &first, &last);
             }
+            if let Some((first, last)) = self.next_tag_scan(at) {
+                return self.read_listing(at, &first, &last);
+            }
             let request = &mut self.ops.slots.body(at).request;
             let (Op::Query(Query::Walk { feed, first, last }), Some(op_buffer)) =
                 (&request.op, &mut request.buffer)

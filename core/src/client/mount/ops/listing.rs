@@ -49,6 +49,9 @@ impl Mount<'_> {
     pub(super) fn on_listing_scanned(&mut self, result: Result<(), Error>) {
         let waits = |at: &usize| self.ops.slots.stage(*at) == Stage::Parked(Park::Reading);
         let Some(at) = self.ops.listing.take().filter(waits) else { return };
+        if let Op::Tags { .. } = self.ops.slots.body(at).request.op {
+            return self.on_tags_scanned(at, result);
+        }
         let request = &mut self.ops.slots.body(at).request;
         let (Op::Quota(QuotaOp::List { first, last }), Some(buffer), Ok(()), Some(found)) =
             (&mut request.op, &mut request.buffer, result, self.reader.scanned())

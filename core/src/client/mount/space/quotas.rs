@@ -5,6 +5,7 @@
 //!
 //! * All of this state is a cache. A fresh mount asks for its shard, and gets the one that its
 //!   client record has.
+//! * Without quotas it asks only when it first changes a total, and again if they are enabled.
 //! * A mount that may write reads no account before it has its shard and that shard's root.
 //! * No task waits for another client for longer than [`DELETIONS_MAX`] or [`ANNOUNCEMENT_MAX`].
 
@@ -15,6 +16,7 @@ use crate::client::mount::{Mount, Violation};
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientRequest, ManifestRoot, ShardGrant};
+use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -52,7 +54,8 @@ struct Announcement {
 /// The state of the mount's requests for quotas.
 #[derive(Debug, Default)]
 pub(in crate::client::mount) struct QuotaState {
-    is_shard_requested: bool,
+    /// The shard is requested; and the volume was then known to have quotas.
+    shard_request: Option<bool>,
     /// The shard is not requested before this time.
     shard_at: Instant,
     /// The reader's scan is for a view.
@@ -76,14 +79,13 @@ impl Mount<'_> {
     /// Advances what tasks wait for, and wakes them.
     pub(in crate::client::mount) fn step_quotas(&mut self, now: Instant) -> More {
         self.note_quota_root();
-        if !self.fs.accounts.is_enabled() {
-            return More::No;
-        }
-        self.fs.accounts.note_committed(self.journal.recorded());
-        self.read_view();
-        let has_ended = [self.step_recheck(now), self.step_announcement(now)].contains(&true);
-        if self.fs.accounts.poll_wake() || has_ended {
-            self.ops.slots.wake(|park| *park == Park::Account);
+        if self.fs.accounts.is_in_use() {
+            self.fs.accounts.note_committed(self.journal.recorded());
+            self.read_view();
+            let has_ended = [self.step_recheck(now), self.step_announcement(now)].contains(&true);
+            if self.fs.accounts.poll_wake() || has_ended {
+                self.ops.slots.wake(|park| *park == Park::Account);
+            }
         }
         if core::mem::take(&mut self.space.quotas.has_begun_scan) { More::Yes } else { More::No }
     }
@@ -173,7 +175,9 @@ impl Mount<'_> {
     /// Sends the requests that are due.
     pub(in crate::client::mount) fn send_quota_requests(&mut self, now: Instant) {
         if self.shard_timeout().is_some_and(|at| at <= now) {
-            self.space.quotas.is_shard_requested = self.link.send(&ClientRequest::Shard);
+            let has_quotas = self.fs.accounts.is_enabled() || is_active(Mutant::ScanEndsEarly);
+            self.space.quotas.shard_request =
+                self.link.send(&ClientRequest::Shard).then_some(has_quotas);
         }
         if let Some(announcement) = &mut self.space.quotas.announcement
             && announcement.ask_at.is_some_and(|at| at <= now)
@@ -188,13 +192,14 @@ impl Mount<'_> {
     /// The time at which the shard is requested.
     fn shard_timeout(&self) -> Option<Instant> {
         let (table, state) = (&self.fs.accounts, &self.space.quotas);
-        let is_needed = table.is_enabled() && table.shard().is_none() && !self.config.read_only;
-        (is_needed && !state.is_shard_requested && self.is_operating()).then_some(state.shard_at)
+        let is_needed = table.needs_shard() && !self.config.read_only;
+        (is_needed && state.shard_request.is_none() && self.is_operating())
+            .then_some(state.shard_at)
     }
 
     /// The next deadline of quotas.
     pub(in crate::client::mount) fn quota_timeout(&self) -> Option<Instant> {
-        if !self.fs.accounts.is_enabled() || !self.may_submit() {
+        if !self.fs.accounts.is_in_use() || !self.may_submit() {
             return None;
         }
         let QuotaState { recheck, announcement, .. } = self.space.quotas;
@@ -213,9 +218,9 @@ impl Mount<'_> {
         &mut self,
         grant: &ShardGrant,
     ) -> Result<(), Violation> {
-        self.space.quotas.is_shard_requested = false;
+        let had_quotas = self.space.quotas.shard_request.take() == Some(true);
         self.note_root(&grant.root)?;
-        self.fs.accounts.set_shard(grant.shard, grant.ino_next);
+        self.fs.accounts.set_shard(grant.shard, had_quotas.then_some(grant.ino_next));
         Ok(())
     }
 
@@ -225,7 +230,7 @@ impl Mount<'_> {
             self.fs.accounts.on_shard_denied(now);
         }
         let retry_at = now.plus(self.config.timing.retry);
-        (self.space.quotas.is_shard_requested, self.space.quotas.shard_at) = (false, retry_at);
+        (self.space.quotas.shard_request, self.space.quotas.shard_at) = (None, retry_at);
     }
 
     /// Handles the answer to an announcement: this many clients have not acknowledged it.

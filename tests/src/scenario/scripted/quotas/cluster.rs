@@ -1,4 +1,4 @@
-//! The cluster of the quota scripts, and the calls that they make on it.
+//! The cluster of the scripts about quotas and tags, and the calls that they make on it.
 
 use super::super::calls::{File, begin_with, call, outcome};
 use super::super::journals::stage::{Fixture, WRITER, name};
@@ -28,9 +28,9 @@ use zerocopy::{FromBytes, IntoBytes};
 const SERVERS: u16 = WRITER.0;
 
 /// Two servers and some mounts.
-pub(super) struct Cluster {
+pub(in crate::scenario::scripted) struct Cluster {
     stage: Fixture,
-    pub(super) mounts: Vec<HostId>,
+    pub(in crate::scenario::scripted) mounts: Vec<HostId>,
 }
 
 impl Deref for Cluster {
@@ -48,7 +48,7 @@ impl DerefMut for Cluster {
 }
 
 /// The operation that creates and opens a file.
-pub(super) fn create_op(dir: Ino, file: &str) -> Op {
+pub(in crate::scenario::scripted) fn create_op(dir: Ino, file: &str) -> Op {
     let how = OpenHow::new(OpenAccess::ReadWrite);
     let mode = NewMode { permissions: 0o644, umask: 0 };
     Op::Create { dir, name: name(file), mode, how, exclusive: true }
@@ -56,7 +56,10 @@ pub(super) fn create_op(dir: Ino, file: &str) -> Op {
 
 impl Cluster {
     /// Starts all hosts, on a volume that has quotas or does not yet.
-    pub(super) fn start(mounts: u16, has_quotas: bool) -> Result<Cluster, Violation> {
+    pub(in crate::scenario::scripted) fn start(
+        mounts: u16,
+        has_quotas: bool,
+    ) -> Result<Cluster, Violation> {
         let (image, volume) = if has_quotas { formatted_with_quotas } else { formatted }(SERVERS);
         let mut world = World::fault_free(45, image);
         for me in 0..SERVERS {
@@ -73,7 +76,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    pub(super) fn add_mount(&mut self) -> HostId {
+    pub(in crate::scenario::scripted) fn add_mount(&mut self) -> HostId {
         let program = MountProgram::new(self.volume, MountLimits::small());
         let host = self.world.add_host("mount", program);
         self.mounts.push(host);
@@ -81,14 +84,14 @@ impl Cluster {
     }
 
     /// Boots what is down, and waits for all mounts.
-    pub(super) fn await_mounts(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn await_mounts(&mut self) -> Result<(), Violation> {
         self.world.hosts().for_each(|host| self.world.boot(host));
         let mut mounts = self.mounts.clone().into_iter();
         mounts.try_for_each(|host| self.await_state(host, MountState::Mounted))
     }
 
     /// Asks the leader to enable quotas. Returns the host that waits for the answer.
-    pub(super) fn begin_enabling(&mut self) -> HostId {
+    pub(in crate::scenario::scripted) fn begin_enabling(&mut self) -> HostId {
         let program = ConfigurerProgram(self.volume);
         let host = self.world.add_host("operator", program);
         self.world.boot(host);
@@ -98,7 +101,7 @@ impl Cluster {
     }
 
     /// Makes a call, which must end.
-    pub(super) fn attempt(
+    pub(in crate::scenario::scripted) fn attempt(
         &mut self,
         host: HostId,
         op: Op,
@@ -111,7 +114,12 @@ impl Cluster {
         Ok(ended.expect("it has ended"))
     }
 
-    pub(super) fn create(&mut self, host: HostId, dir: Ino, file: &str) -> Result<File, Violation> {
+    pub(in crate::scenario::scripted) fn create(
+        &mut self,
+        host: HostId,
+        dir: Ino,
+        file: &str,
+    ) -> Result<File, Violation> {
         match call(&mut self.world, host, create_op(dir, file))?.reply {
             Reply::Created(attr, handle) => Ok(File { host, ino: attr.ino, handle }),
             reply => panic!("unexpected reply to create: {reply:?}"),
@@ -119,14 +127,21 @@ impl Cluster {
     }
 
     /// Closes and forgets a file, so that unlinking deletes it.
-    pub(super) fn close(&mut self, File { host, ino, handle }: File) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn close(
+        &mut self,
+        File { host, ino, handle }: File,
+    ) -> Result<(), Violation> {
         call(&mut self.world, host, Op::Release { ino, handle })?;
         begin_with(&mut self.world, host, Op::Forget { ino, lookups: 1 }, &[]);
         Ok(())
     }
 
     /// Begins to append blocks to a file.
-    pub(super) fn begin_append(&mut self, File { host, ino, handle }: File, blocks: usize) -> u64 {
+    pub(in crate::scenario::scripted) fn begin_append(
+        &mut self,
+        File { host, ino, handle }: File,
+        blocks: usize,
+    ) -> u64 {
         let data = vec![7; blocks * BLOCK_BYTES];
         let (at, len) = (WriteAt::End, data.len() as u32);
         let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
@@ -134,7 +149,11 @@ impl Cluster {
     }
 
     /// Appends blocks to a file. Returns the error, if any.
-    pub(super) fn append(&mut self, to: File, blocks: usize) -> Result<Option<OpError>, Violation> {
+    pub(in crate::scenario::scripted) fn append(
+        &mut self,
+        to: File,
+        blocks: usize,
+    ) -> Result<Option<OpError>, Violation> {
         let id = self.begin_append(to, blocks);
         let ended = outcome(&mut self.world, to.host, id, MINUTE)?;
         self.require("a write ends", ended.is_some())?;
@@ -142,7 +161,11 @@ impl Cluster {
     }
 
     /// Makes a directory in the root.
-    pub(super) fn mkdir(&mut self, host: HostId, dir: &str) -> Result<Ino, Violation> {
+    pub(in crate::scenario::scripted) fn mkdir(
+        &mut self,
+        host: HostId,
+        dir: &str,
+    ) -> Result<Ino, Violation> {
         let (name, mode) = (name(dir), NewMode { permissions: 0o777, umask: 0 });
         match call(&mut self.world, host, Op::Mkdir { dir: ROOT, name, mode })?.reply {
             Reply::Entry(attr) => Ok(attr.ino),
@@ -151,21 +174,32 @@ impl Cluster {
     }
 
     /// Makes a directory in the root that is the top of this project.
-    pub(super) fn project(&mut self, account: Account) -> Result<Ino, Violation> {
+    pub(in crate::scenario::scripted) fn project(
+        &mut self,
+        account: Account,
+    ) -> Result<Ino, Violation> {
         let ino = self.mkdir(WRITER, &account.id.to_string())?;
         let assign = QuotaOp::Assign { ino, dir: ROOT, project: account.id };
         call(&mut self.world, WRITER, Op::Quota(assign))?;
         Ok(ino)
     }
 
-    pub(super) fn limit(&mut self, of: Account, blocks: u64, inodes: u64) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn limit(
+        &mut self,
+        of: Account,
+        blocks: u64,
+        inodes: u64,
+    ) -> Result<(), Violation> {
         let record = NewLimitsRecord::new(of, &Limits { blocks, inodes, top: Ino(0) });
         let set = self.attempt(WRITER, Op::Quota(QuotaOp::SetLimits), record.as_bytes())?;
         self.require("the limits are set", set.is_ok())
     }
 
     /// The usage of an account, after all mounts have had time to commit.
-    pub(super) fn usage(&mut self, account: Account) -> Result<Usage, Violation> {
+    pub(in crate::scenario::scripted) fn usage(
+        &mut self,
+        account: Account,
+    ) -> Result<Usage, Violation> {
         run(&mut self.world, 3 * SECOND)?;
         let list = Op::Quota(QuotaOp::list(account.number(), account.number()));
         let listed = call(&mut self.world, WRITER, list)?.data;
@@ -174,7 +208,7 @@ impl Cluster {
     }
 
     /// Requires these inodes and blocks of an account.
-    pub(super) fn expect(
+    pub(in crate::scenario::scripted) fn expect(
         &mut self,
         of: Account,
         inodes: i64,
@@ -185,7 +219,7 @@ impl Cluster {
     }
 
     /// Counts one more lock group. Returns whether every inode is counted.
-    pub(super) fn scan(&mut self, host: HostId) -> Result<bool, Violation> {
+    pub(in crate::scenario::scripted) fn scan(&mut self, host: HostId) -> Result<bool, Violation> {
         let done = call(&mut self.world, host, Op::Quota(QuotaOp::Count))?.data;
         let (progress, _) = ProgressRecord::read_from_prefix(&done).expect("a record");
         Ok(progress.next.get() >= progress.end.get())
@@ -193,7 +227,7 @@ impl Cluster {
 
     /// Keeps a call in flight for each host in `hosts`, until each was refused for its quota.
     /// `begin` gets the index in `hosts`. `fault` runs after each success, with their number.
-    pub(super) fn race(
+    pub(in crate::scenario::scripted) fn race(
         &mut self,
         hosts: &[HostId],
         mut begin: impl FnMut(&mut Cluster, usize) -> u64,
@@ -227,7 +261,7 @@ impl Cluster {
     }
 
     /// Requires that the counters are the sums of the inodes.
-    pub(super) fn verify(&mut self) -> Result<(), Violation> {
+    pub(in crate::scenario::scripted) fn verify(&mut self) -> Result<(), Violation> {
         run(&mut self.world, 3 * SECOND)?;
         self.volume = amended(&self.world.disk().image(), &self.volume);
         self.audit_volume()

@@ -21,6 +21,7 @@ pub(super) fn audit(world: &World<'_>) -> usize {
         match key {
             ItemKey::MetaSeq { seq, ino } => assert!(metas.insert(ino, seq).is_none()),
             ItemKey::DataSeq { seq, ino } => assert!(datas.insert(ino, seq).is_none()),
+            ItemKey::Tag(key) => panic!("no attribute has tags: {key:?}"),
             ItemKey::Quota(key) => panic!("the volume has no quotas: {key:?}"),
             ItemKey::Orphan(ino) => panic!("an orphan is left: {ino}"),
             ItemKey::Inode(ino) => {

@@ -1,0 +1,273 @@
+//! Scripts in which tagged attributes are changed and queried.
+
+use super::calls::{begin, begin_with, call, end, fsync};
+use super::journals::stage::{OTHER, WRITER, name, writer};
+use super::quotas::cluster::Cluster;
+use super::{Script, run};
+use crate::check::Violation;
+use crate::scenario::configurer::Configurer;
+use crate::scenario::mount::reloads::try_reload;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MILLI, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::{self, MountLimits, MountState};
+use outrider_core::client::op::tags::{TagPage, TagQuery};
+use outrider_core::client::op::{Op, XattrMode, XattrNameBuf};
+use outrider_core::format::Ino;
+use outrider_core::format::account::Account;
+use outrider_core::format::tag_key::{IndexEntry, TotalName};
+
+const FOUND: &str = "scoutfs.srch.found";
+
+fn xattr(name: &str) -> XattrNameBuf {
+    XattrNameBuf::parse(name.as_bytes()).expect("a name")
+}
+
+fn counters(world: &World, host: HostId) -> mount::Counters {
+    world.guest::<Platform>(host).expect("it runs").mount.counters()
+}
+
+/// All that the scans answer: the inodes with [`FOUND`], the index, and the totals.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Answers {
+    found: Vec<Ino>,
+    index: Vec<(u8, u64, Ino)>,
+    /// The last number of each name, the sum and the count.
+    totals: Vec<(u64, u64, u64)>,
+}
+
+impl Cluster {
+    fn begin_set(&mut self, host: HostId, ino: Ino, name: &str, value: &[u8]) -> u64 {
+        let op = Op::Setxattr { ino, name: xattr(name), mode: XattrMode::Any };
+        begin_with(&mut self.world, host, op, value)
+    }
+
+    fn set(&mut self, host: HostId, ino: Ino, name: &str, value: &str) -> Result<(), Violation> {
+        let id = self.begin_set(host, ino, name, value.as_bytes());
+        end(&mut self.world, host, id).map(drop)
+    }
+
+    fn unset(&mut self, host: HostId, ino: Ino, name: &str) -> Result<(), Violation> {
+        call(&mut self.world, host, Op::Removexattr { ino, name: xattr(name) }).map(drop)
+    }
+
+    /// The answer to a query, which must fit one page.
+    fn ask<T>(
+        &mut self,
+        host: HostId,
+        query: TagQuery,
+        parse: impl Fn(TagPage<'_>) -> T,
+    ) -> Result<T, Violation> {
+        let bytes = call(&mut self.world, host, Op::Tags { query, from: None })?.data;
+        let page = TagPage::parse(&bytes).expect("a page");
+        self.require("the answer has one page", page.next.is_none())?;
+        Ok(parse(page))
+    }
+
+    fn search(&mut self, host: HostId) -> Result<Vec<Ino>, Violation> {
+        self.ask(host, TagQuery::Search(xattr(FOUND), Ino(0)), |page| page.inodes().collect())
+    }
+
+    /// Requires these answers at once.
+    fn expect_answers(&mut self, host: HostId, wanted: &Answers) -> Result<(), Violation> {
+        let index = TagQuery::Index(IndexEntry::FIRST, IndexEntry::LAST);
+        let totals = TagQuery::Totals(TotalName::FIRST, TotalName::LAST);
+        let found = Answers {
+            found: self.search(host)?,
+            index: self.ask(host, index, |page| {
+                page.entries().map(|it| (it.major, it.minor, it.ino)).collect()
+            })?,
+            totals: self.ask(host, totals, |page| {
+                page.totals().map(|(name, sum, count)| (name.0[2], sum, count)).collect()
+            })?,
+        };
+        self.require(&format!("{host} answers {wanted:?}, not {found:?}"), found == *wanted)
+    }
+}
+
+/// Two mounts set, replace and remove attributes by turns. Each sees every change at once.
+pub const BY_TURNS: Script = Script { name: "two mounts change tags by turns", run: by_turns };
+
+fn by_turns() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(2, false)?;
+    let (a, b) = (cluster.mkdir(WRITER, "a")?, cluster.mkdir(WRITER, "b")?);
+    let mut wanted = Answers::default();
+    cluster.expect_answers(OTHER, &wanted)?;
+    cluster.set(WRITER, a, FOUND, "")?;
+    cluster.set(OTHER, b, FOUND, &"long".repeat(16_384))?;
+    cluster.set(WRITER, b, FOUND, "replaced")?;
+    cluster.set(WRITER, b, "scoutfs.srch.other", "")?;
+    cluster.set(OTHER, a, "scoutfs.indx.one.7.9", "")?;
+    cluster.set(WRITER, a, "scoutfs.hide.srch.indx.two.7.9", "")?;
+    cluster.set(WRITER, b, "scoutfs.indx.7.8", "")?;
+    cluster.set(WRITER, a, "scoutfs.totl.0.0.1", "10")?;
+    cluster.set(OTHER, b, "scoutfs.hide.totl.b.0.0.1", "0x20")?;
+    cluster.set(OTHER, a, "scoutfs.totl.0.0.1", "3")?;
+    cluster.set(OTHER, a, "scoutfs.totl.0.0.2", "0")?;
+    wanted = Answers {
+        found: vec![a.min(b), a.max(b)],
+        index: vec![(7, 8, b), (7, 9, a)],
+        totals: vec![(1, 35, 2), (2, 0, 1)],
+    };
+    cluster.expect_answers(WRITER, &wanted)?;
+    cluster.expect_answers(OTHER, &wanted)?;
+
+    cluster.unset(WRITER, a, "scoutfs.indx.one.7.9")?;
+    cluster.unset(OTHER, a, FOUND)?;
+    cluster.unset(WRITER, a, "scoutfs.totl.0.0.2")?;
+    (wanted.found, wanted.totals) = (vec![b], vec![(1, 35, 2)]);
+    cluster.expect_answers(OTHER, &wanted)?;
+    cluster.set(WRITER, a, FOUND, "")?;
+    cluster.unset(OTHER, a, "scoutfs.hide.srch.indx.two.7.9")?;
+    (wanted.found, wanted.index) = (vec![a.min(b), a.max(b)], vec![(7, 8, b)]);
+    cluster.expect_answers(WRITER, &wanted)?;
+    cluster.verify()
+}
+
+/// A mount crashes with synced changes in its journal, and is restarted and reloaded.
+pub const REPLAYED: Script = Script { name: "a search waits for a replay", run: replayed };
+
+fn replayed() -> Result<(), Violation> {
+    const TOTAL: &str = "scoutfs.totl.0.0.1";
+    let mut cluster = Cluster::start(2, false)?;
+    let mut wanted = Answers::default();
+    let mut put = |cluster: &mut Cluster| {
+        let count = wanted.found.len() as u64 + 1;
+        let file = cluster.create(WRITER, ROOT, &count.to_string())?;
+        cluster.set(WRITER, file.ino, FOUND, "")?;
+        cluster.set(WRITER, file.ino, TOTAL, "5")?;
+        wanted.found.push(file.ino);
+        wanted.found.sort();
+        wanted.totals = vec![(1, 5 * count, count)];
+        call(&mut cluster.world, WRITER, fsync(file))?;
+        Ok(Answers {
+            found: wanted.found.clone(),
+            index: Vec::new(),
+            totals: wanted.totals.clone(),
+        })
+    };
+    (0..3).try_for_each(|_| put(&mut cluster).map(drop))?;
+    let before = writer(&cluster.world).counters().journal.entries;
+    let synced = put(&mut cluster)?;
+    let is_logged = writer(&cluster.world).counters().journal.entries > before;
+    cluster.require("the last change is only in the journal", is_logged)?;
+    cluster.world.crash(WRITER);
+    cluster.expect_answers(OTHER, &synced)?;
+    cluster.await_mounts()?;
+    put(&mut cluster)?;
+    while !try_reload(&mut cluster.world, WRITER, MountLimits::small(), true) {
+        run(&mut cluster.world, MILLI)?;
+    }
+    let all = put(&mut cluster)?;
+    let leader = cluster.leader();
+    cluster.world.crash(leader);
+    cluster.expect_answers(OTHER, &all)?;
+    cluster.verify()
+}
+
+/// A mount dies while it deletes an inode with many tagged attributes, and more totals than its
+/// table holds. Another finishes the deletion.
+pub const DELETED: Script = Script { name: "a mount dies while it deletes tags", run: deleted };
+
+fn deleted() -> Result<(), Violation> {
+    const EACH: u64 = 70;
+    let mut cluster = Cluster::start(2, false)?;
+    let (kept, file) = (cluster.mkdir(OTHER, "kept")?, cluster.create(WRITER, ROOT, "file")?);
+    cluster.set(OTHER, kept, "scoutfs.totl.0.0.1", "4")?;
+    cluster.set(WRITER, file.ino, FOUND, &"x".repeat(40_000))?;
+    cluster.set(WRITER, file.ino, "user.long", &"x".repeat(40_000))?;
+    for at in 0..EACH {
+        cluster.set(WRITER, file.ino, &format!("scoutfs.srch.indx.1.{at}"), "")?;
+        cluster.set(WRITER, file.ino, &format!("scoutfs.totl.0.0.{at}"), "1")?;
+    }
+    let mut wanted = Answers {
+        found: vec![file.ino],
+        index: (0..EACH).map(|at| (1, at, file.ino)).collect(),
+        totals: (0..EACH).map(|at| if at == 1 { (1, 5, 2) } else { (at, 1, 1) }).collect(),
+    };
+    call(&mut cluster.world, WRITER, Op::Unlink { dir: ROOT, name: name("file") })?;
+    cluster.expect_answers(OTHER, &wanted)?;
+
+    cluster.close(file)?;
+    let asked = writer(&cluster.world).counters().orphan_questions;
+    cluster.until("it may be deleted", |world| counters(world, WRITER).orphan_questions > asked)?;
+    let before = writer(&cluster.world).counters().transactions_durable;
+    cluster
+        .until("a part is committed", |it| counters(it, WRITER).transactions_durable > before)?;
+    cluster.require("the deletion has not ended", counters(&cluster.world, WRITER).deleted == 0)?;
+    cluster.world.crash(WRITER);
+    let index = TagQuery::Index(IndexEntry::FIRST, IndexEntry::LAST);
+    let left = cluster.ask(OTHER, index, |page| page.entries().count() as u64)?;
+    cluster.require("some entries are left", (1..EACH).contains(&left))?;
+    cluster.verify()?;
+
+    cluster.await_mounts()?;
+    let deleted = |world: &World| counters(world, WRITER).deleted + counters(world, OTHER).deleted;
+    cluster.until("the deletion ends", |world| deleted(world) > 0)?;
+    wanted = Answers { totals: vec![(1, 4, 1)], ..Answers::default() };
+    cluster.expect_answers(OTHER, &wanted)?;
+    cluster.verify()
+}
+
+/// A mount gets its shard for a total. Later it scans the volume for quotas, which must include the
+/// inodes that were created in between.
+pub const QUOTAS_LATER: Script = Script { name: "quotas follow totals", run: quotas_later };
+
+fn quotas_later() -> Result<(), Violation> {
+    let mut cluster = Cluster::start(1, false)?;
+    cluster.set(WRITER, ROOT, "scoutfs.totl.0.0.1", "1")?;
+    let late = cluster.add_mount();
+    cluster.await_mounts()?;
+    let dir = cluster.mkdir(late, "late")?;
+    cluster.create(late, dir, "file")?;
+    let operator = cluster.begin_enabling();
+    let answer = |world: &World| world.guest::<Configurer>(operator)?.obstacles.clone();
+    cluster.until("the change is answered", |world| answer(world).is_some())?;
+    run(&mut cluster.world, SECOND)?;
+    while !cluster.scan(WRITER)? {}
+    cluster.expect(Account::user(0), 3, 0)?;
+    cluster.set(WRITER, dir, "scoutfs.totl.0.0.1", "2")?;
+    cluster.expect_answers(late, &Answers { totals: vec![(1, 3, 2)], ..Answers::default() })?;
+    cluster.verify()
+}
+
+/// Ten inodes are found while other entries are written and merged. With an empty cache, that takes
+/// few of the blocks that the entries fill.
+pub const FEW_READS: Script = Script { name: "a search reads few blocks", run: few_reads };
+
+fn few_reads() -> Result<(), Violation> {
+    /// The other entries fill 50 blocks, and their attributes as many again.
+    const ROUNDS: usize = 10;
+    const EACH: usize = 700;
+    /// A manifest block, and an index block and one or two item blocks of a few runs.
+    const READS_MAX: u64 = 16;
+    let mut cluster = Cluster::start(1, false)?;
+    let mut wanted = Vec::new();
+    for round in 0..ROUNDS {
+        let ino = cluster.mkdir(WRITER, &round.to_string())?;
+        cluster.set(WRITER, ino, FOUND, "")?;
+        wanted.push(ino);
+        wanted.sort();
+        let mut set =
+            |at| cluster.begin_set(WRITER, ino, &format!("scoutfs.srch.{round}.{at}"), &[]);
+        let calls: Vec<u64> = (0..EACH).map(&mut set).collect();
+        calls.into_iter().try_for_each(|id| end(&mut cluster.world, WRITER, id).map(drop))?;
+        let found = cluster.search(WRITER)?;
+        cluster.require("a search finds each inode once", found == wanted)?;
+        begin(&mut cluster.world, WRITER, Op::Forget { ino, lookups: 1 });
+    }
+    run(&mut cluster.world, 3 * SECOND)?;
+    let cold = cluster.add_mount();
+    cluster.world.boot(cold);
+    cluster.await_state(cold, MountState::Mounted)?;
+    run(&mut cluster.world, SECOND)?;
+    let before = counters(&cluster.world, cold).blocks_read;
+    let found = cluster.search(cold)?;
+    let reads = counters(&cluster.world, cold).blocks_read - before;
+    std::eprintln!("READS {reads}");
+    let is_cheap = found == wanted && (1..=READS_MAX).contains(&reads);
+    cluster.require(&format!("{reads} reads find the ten inodes"), is_cheap)?;
+    cluster.verify()
+}
