@@ -49,6 +49,9 @@ pub use superblock::{PendingReply, SuperblockHandler};
 
 /// Number of reader threads. One reads at a time.
 const READERS: usize = 4;
+/// A reply body up to this size is copied behind its header, because the kernel pins each part of a
+/// message separately. Entries and attributes fit.
+const JOINED_BYTES_MAX: usize = 304;
 /// The environment variable that makes a debug build ignore [`init::HAS_RESEND`].
 const NO_RESEND: &str = "OUTRIDER_TEST_NO_RESEND";
 
@@ -101,10 +104,18 @@ impl Device {
         let bytes: usize = body.iter().map(|part| part.len()).sum();
         let len = (size_of::<OutHeader>() + bytes) as u32;
         let header = OutHeader { len, error, unique };
-        let mut parts = Vec::with_capacity(1 + body.len());
-        parts.push(IoSlice::new(header.as_bytes()));
-        parts.extend(body.iter().map(|part| IoSlice::new(part)));
-        match self.write(&parts) {
+        self.token.release_for_reply(unique);
+        let written = if bytes <= JOINED_BYTES_MAX {
+            let (mut message, mut end) = ([0; size_of::<OutHeader>() + JOINED_BYTES_MAX], 0);
+            for part in [IoSlice::new(header.as_bytes())].iter().chain(body) {
+                message[end..end + part.len()].copy_from_slice(part);
+                end += part.len();
+            }
+            rustix::io::write(&self.fd, &message[..end]).map(drop)
+        } else {
+            self.write(&[&[IoSlice::new(header.as_bytes())], body].concat())
+        };
+        match written {
             Ok(()) => Delivery::Done,
             Err(_) => Delivery::Gone,
         }

@@ -2,33 +2,46 @@
 //!
 //! ```text
 //!   follower -- a request arrives, token is free --> holder: reads, dispatches, ...
-//!      ^                                               | hands off           ^
-//!      +---- token is taken ---- blocks on the disk <--+---- token is free --+
+//!      ^                                               | releases, hands off ^
+//!      +---- token is taken ---- replies, or blocks <--+---- token is free --+
 //! ```
 //!
-//! The core handles one request at a time, so a second reading thread would only add wake-ups.
+//! The core handles one request at a time. But writing a reply wakes its caller, which can take as
+//! long as the request, so the holder releases the token first. While requests of several threads
+//! [queue up](backlog), a second reader stays awake and takes it. Otherwise the same reader takes
+//! it back, and no other is woken.
 //!
 //! # Invariants
 //!
 //! * One thread holds the token from before it reads a request until the file system has received
 //!   it. So requests arrive in the kernel's order: a close before the next lock request, and the
-//!   parts of an append in sequence.
+//!   parts of an append in sequence. The reply to that request proves its receipt.
+//! * The next request, also of the same caller, can be dispatched while a reply is being written.
+//! * At most one reader polls for the token, and for at most [`PATIENCE`] at a time. Progress never
+//!   depends on it.
 //! * The holder blocks only for the next request. A hand-off leaves a follower, which the next
 //!   request wakes. After a release without a wake-up, the token is taken within [`POLL_INTERVAL`].
 
+use backlog::Backlog;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fd::OwnedFd;
 use std::cell::Cell;
 use std::io;
 use std::mem::MaybeUninit;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::thread::sleep;
-use std::time::Duration;
+use std::thread::{available_parallelism, sleep, yield_now};
+use std::time::{Duration, Instant};
+
+mod backlog;
 
 /// How often a follower checks whether the token is free.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
+/// How long a reader polls for the token before it sleeps.
+const PATIENCE: Duration = Duration::from_micros(50);
+/// With fewer CPUs, a second reader only takes time from the callers.
+const CPUS_MIN: usize = 3;
 /// Number and interval of polls while waiting for the kernel's queue to empty, or for the holder.
 const DRAIN_POLLS_MAX: u32 = 10_000;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -44,6 +57,8 @@ enum Role {
 
 std::thread_local! {
     static ROLE: Cell<Role> = const { Cell::new(Role::None) };
+    /// The request that the thread has read last, and its calling thread.
+    static REQUEST: Cell<Option<(u64, u32)>> = const { Cell::new(None) };
 }
 
 /// The token shared by the readers of one connection.
@@ -58,14 +73,38 @@ pub(super) struct ReaderToken {
     hand_offs_left: AtomicUsize,
     /// Odd while a request is being read and dispatched.
     sequence: AtomicU64,
+    /// An eventfd in `epoll` that wakes a follower. `None` if there are too few CPUs.
+    summons: Option<OwnedFd>,
+    backlog: Backlog,
+    /// Readers that are not asleep on `epoll`.
+    awake: AtomicUsize,
+    is_polled: AtomicBool,
 }
 
 impl ReaderToken {
     /// A token for this many readers.
     pub(super) fn new(readers: usize) -> io::Result<ReaderToken> {
+        ReaderToken::with_cpus(readers, available_parallelism().map_or(1, usize::from))
+    }
+
+    fn with_cpus(readers: usize, cpus: usize) -> io::Result<ReaderToken> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-        let hand_offs_left = readers.saturating_sub(2).into();
-        Ok(ReaderToken { is_taken: false.into(), epoll, hand_offs_left, sequence: 0.into() })
+        let mut summons = None;
+        if cpus >= CPUS_MIN {
+            let fd = summons.insert(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+            // Each write is an edge, so the counter is never read.
+            epoll::add(&epoll, fd, EventData::new_u64(0), EventFlags::IN | EventFlags::ET)?;
+        }
+        Ok(ReaderToken {
+            is_taken: false.into(),
+            epoll,
+            hand_offs_left: readers.saturating_sub(2).into(),
+            sequence: 0.into(),
+            summons,
+            backlog: Backlog::default(),
+            awake: readers.into(),
+            is_polled: false.into(),
+        })
     }
 
     /// Blocks until the calling thread holds the token.
@@ -76,9 +115,11 @@ impl ReaderToken {
         }
         self.hand_offs_left.fetch_add(usize::from(before == Role::HandedOff), SeqCst);
         let mut is_armed = before == Role::HandedOff;
-        while self.is_taken.swap(true, SeqCst) {
+        while self.is_taken.swap(true, SeqCst) && !self.poll_for_token() {
+            self.awake.fetch_sub(1, SeqCst);
             // Check the token again, whatever ended the wait.
             let _ = epoll::wait(&self.epoll, &mut [MaybeUninit::uninit()], Some(&POLL_INTERVAL));
+            self.awake.fetch_add(1, SeqCst);
             is_armed = false;
         }
         if is_armed {
@@ -87,13 +128,59 @@ impl ReaderToken {
         }
     }
 
+    /// Polls for the token while there is a backlog. Returns whether the caller holds it.
+    fn poll_for_token(&self) -> bool {
+        if !self.backlog.lasts() || self.is_polled.swap(true, SeqCst) {
+            return false;
+        }
+        let (until, mut is_held) = (Instant::now() + PATIENCE, false);
+        while !is_held && self.backlog.lasts() && Instant::now() < until {
+            // The holder or a caller may be waiting for this CPU.
+            yield_now();
+            is_held = !self.is_taken.load(SeqCst) && !self.is_taken.swap(true, SeqCst);
+        }
+        self.is_polled.store(false, SeqCst);
+        is_held
+    }
+
     /// Marks the start of a read.
     pub(super) fn begin(&self) {
         self.sequence.fetch_add(1, SeqCst);
     }
 
+    /// Records the request that the holder has read.
+    pub(super) fn note_request(&self, unique: u64, thread: u32) {
+        REQUEST.set(Some((unique, thread)));
+    }
+
+    /// Records that the holder has found no request.
+    pub(super) fn note_empty_queue(&self) {
+        self.backlog.note_empty_queue();
+    }
+
+    /// Releases the token if the caller holds it for this request, whose reply it is about to write.
+    /// Wakes a follower if a backlog has built up.
+    pub(super) fn release_for_reply(&self, unique: u64) {
+        let Some(summons) = &self.summons else { return };
+        let Some((_, thread)) = REQUEST.get().filter(|(own, _)| *own == unique) else { return };
+        REQUEST.set(None);
+        let needs_reader = self.backlog.note_reply(thread);
+        self.release();
+        if needs_reader && self.awake.load(SeqCst) == 1 {
+            // If this fails, the caller goes on alone.
+            let _ = rustix::io::write(summons, &1u64.to_ne_bytes());
+        }
+    }
+
     /// Marks that the request has been dispatched.
     pub(super) fn end(&self) {
+        if REQUEST.take().is_some_and(|(_, thread)| thread != 0) {
+            self.backlog.note_deferred();
+        }
+        self.end_dispatch();
+    }
+
+    fn end_dispatch(&self) {
         if ROLE.get() == Role::Holder {
             self.sequence.fetch_add(1, SeqCst);
         }
@@ -103,7 +190,7 @@ impl ReaderToken {
     /// follower.
     pub(super) fn release(&self) {
         if ROLE.get() == Role::Holder {
-            self.end();
+            self.end_dispatch();
             ROLE.set(Role::Released);
             self.is_taken.store(false, SeqCst);
         }

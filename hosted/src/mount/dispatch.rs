@@ -33,7 +33,7 @@ use super::control::status::{RequestStats, RequestTimer};
 use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
-use super::io::workers::IoPool;
+use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
 use crate::fuse::{Buffer, Filesystem, Replies, verdict};
@@ -72,9 +72,6 @@ mod virtual_xattrs;
 
 pub use handover::Busy;
 
-/// Number of I/O workers. Further transfers wait in their queue.
-const IO_WORKERS: usize = 8;
-
 /// A transfer that waits for a buffer.
 struct Starved {
     id: RequestId,
@@ -92,6 +89,8 @@ pub struct Dispatcher<H: CoreHandle> {
     buffers: BufferPool,
     workers: Arc<IoPool>,
     queue: Mutex<Queue>,
+    /// `queue` may have a request.
+    has_queued: AtomicBool,
     pending: Mutex<BTreeMap<RequestId, Pending>>,
     starved: Mutex<VecDeque<Starved>>,
     interrupts: Interrupts,
@@ -130,6 +129,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             buffers,
             workers: IoPool::new(device),
             queue: Mutex::default(),
+            has_queued: AtomicBool::new(false),
             pending: Mutex::default(),
             starved: Mutex::default(),
             interrupts: Interrupts::default(),
@@ -147,7 +147,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             has_locked: AtomicBool::new(false),
             stats: RequestStats::default(),
         });
-        for index in 0..IO_WORKERS {
+        for index in 0..WORKERS {
             dispatcher.spawn(format!("io-{index}"), |this| {
                 this.workers.run(
                     |id, data, result| {
@@ -162,9 +162,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             })?;
         }
         dispatcher.spawn("io-uring".to_owned(), |this| {
-            this.workers.run_ring(|id, data, end| {
-                this.handle_answers(&mut this.end_transfer(id, Some(data), end));
-            });
+            this.workers.run_ring(|reads| this.handle_answers(&mut this.end_reads(reads)));
         })?;
         dispatcher.spawn("atime".to_owned(), |this| {
             while let Some((id, update)) = this.atimes.next() {

@@ -46,6 +46,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 /// The pump of a node on Linux.
 pub type HostedPump<N> = Pump<'static, N, FileDevice, TcpNetwork, BootClock>;
@@ -118,12 +119,30 @@ impl From<Wake> for NextTurn {
 /// not delay its own reply with long work for others.
 const STEPS: u32 = 4;
 
+/// Most calls hold the node's lock for less than this, and sleeping for it would cost more.
+const LOCK_SPIN: Duration = Duration::from_micros(10);
+
 impl<N> Shared<N> {
     fn lock(&self) -> MutexGuard<'_, Driven<N>> {
         let queue = locked(&self.queue);
-        let driven = locked(&self.driven);
+        let driven = self.spin_for_lock().unwrap_or_else(|| locked(&self.driven));
         drop(queue);
         driven
+    }
+
+    /// Tries to lock the node for up to [`LOCK_SPIN`].
+    fn spin_for_lock(&self) -> Option<MutexGuard<'_, Driven<N>>> {
+        let mut until = None;
+        loop {
+            if let Ok(driven) = self.driven.try_lock() {
+                return Some(driven);
+            }
+            let now = std::time::Instant::now();
+            if now >= *until.get_or_insert(now + LOCK_SPIN) {
+                return None;
+            }
+            (0..16).for_each(|_| std::hint::spin_loop());
+        }
     }
 }
 

@@ -62,6 +62,9 @@ impl<F: Filesystem> Reader<F> {
                 let received = len.saturating_sub(HEAD_BYTES);
                 self.on_bytes(&head[..len - received], received, &mut message);
             }
+            if read == Err(Errno::AGAIN) {
+                device.token.note_empty_queue();
+            }
             device.token.end();
             drop(busy);
             match read {
@@ -85,6 +88,7 @@ impl<F: Filesystem> Reader<F> {
     /// scratch space for joining the two.
     fn on_bytes(&mut self, head: &[u8], received: usize, message: &mut Vec<u8>) {
         let Ok((mut header, body)) = InHeader::read_from_prefix(head) else { return };
+        self.device.token.note_request(header.unique, header.pid);
         header.pid = visible_pid(&header);
         let decoded = if header.opcode == opcode::WRITE {
             decode::decode(&header, body, received)

@@ -12,7 +12,7 @@ use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Entries that are recorded at a time: about 8 MiB.
@@ -80,7 +80,8 @@ pub(super) struct Records {
     acls: BTreeMap<LockName, Acls>,
     entry_count: usize,
     /// The sources and targets of renames in flight.
-    renaming: BTreeSet<EntryKey>,
+    /// They are counted: a rename ends after its reply, and so possibly after the next has begun.
+    renaming: BTreeMap<EntryKey, u32>,
     longest_ttl: Duration,
     expires_by: Instant,
 }
@@ -177,10 +178,14 @@ impl Records {
         if is_cached && !is_active(Mutant::RenameTargetNotRecorded) {
             self.insert_entry(to.clone(), Expiry::AfterRename);
         }
-        self.renaming.insert(to.clone());
+        *self.renaming.entry(to.clone()).or_default() += 1;
     }
 
     pub(super) fn end_rename(&mut self, now: Instant, to: &EntryKey) {
+        if let Some(count @ 2..) = self.renaming.get_mut(to) {
+            *count -= 1;
+            return;
+        }
         self.renaming.remove(to);
         let last = self.last_expiry(now);
         let cached = self.locks.get_mut(&LockName::inode(to.0));
@@ -191,7 +196,7 @@ impl Records {
 
     /// Whether this name is being renamed; without a name, whether any in the directory is.
     pub(super) fn is_renaming(&self, dir: Ino, name: Option<&[u8]>) -> bool {
-        self.renaming.iter().any(|at| at.0 == dir && name.is_none_or(|name| *at.1 == *name))
+        self.renaming.keys().any(|at| at.0 == dir && name.is_none_or(|name| *at.1 == *name))
     }
 
     /// Removes and returns what an invalidation covers. The first invalidation of a revoke covers
@@ -301,6 +306,17 @@ mod tests {
             ENTRIES_MAX / 2
         );
         assert_eq!(records.limit_entry_ttl(1, long), long);
+    }
+
+    #[test]
+    fn late_end_of_a_rename_does_not_end_the_next_one() {
+        let (mut records, name) = (Records::default(), (Ino(1), b"a".as_slice().into()));
+        records.begin_rename(&name, true);
+        records.begin_rename(&name, true);
+        records.end_rename(Instant(1), &name);
+        assert!(records.is_renaming(Ino(1), Some(b"a")));
+        records.end_rename(Instant(1), &name);
+        assert!(!records.is_renaming(Ino(1), None));
     }
 
     #[test]

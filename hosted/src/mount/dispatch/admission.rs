@@ -2,6 +2,12 @@
 //!
 //! The core gives each user a share of its slots, so each user has a separate queue here. A user at
 //! the limit delays no other user's requests.
+//!
+//! # Invariants
+//!
+//! * `Dispatcher::has_queued` is set under the core's lock when the core rejects a request, and
+//!   cleared under the queue's lock when that is empty. So a thread that has freed a slot and finds
+//!   it clear has nothing to admit, and need not wait for the queue's lock.
 
 use super::pending::{Repeat, Signal};
 use super::{Answers, Core, CoreHandle, Dispatcher};
@@ -11,6 +17,7 @@ use crate::sync::locked;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, OpBuffer, OpError, Request, RequestId, WriteAt};
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// A request that waits for admission.
 pub(super) struct Waiting {
@@ -99,6 +106,9 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Submits queued requests while the core accepts them, and then `new`.
     pub(super) fn admit(&self, new: Option<Waiting>) -> Answers {
         let mut answers = Answers::new();
+        if new.is_none() && !self.has_queued.load(SeqCst) {
+            return answers;
+        }
         let (mut refused, mut unused) = (Vec::new(), Vec::new());
         let mut offer = |waiting| match self.submit(waiting, &mut answers) {
             Submitted::Taken => None,
@@ -119,6 +129,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             new.into_iter().for_each(|waiting| queue.push(waiting));
             queue.offer(&mut offer);
         }
+        self.has_queued.store(!queue.waiting.is_empty(), SeqCst);
         drop(queue);
         unused.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf));
         for (id, error, op_buffer) in refused {
@@ -140,9 +151,16 @@ impl<H: CoreHandle> Dispatcher<H> {
         let request = Request { caller, now: time, op, buffer };
         let ((refused, state), produced) = self.call_core(|core, now| {
             let refused = core.submit(now, id, request).err();
+            if refused.is_some() {
+                self.has_queued.store(true, SeqCst);
+            }
             (refused, core.state())
         });
-        answers.extend(produced);
+        if answers.is_empty() {
+            *answers = produced;
+        } else {
+            answers.extend(produced);
+        }
         let Some(Request { caller, now, op, buffer }) = refused else { return Submitted::Taken };
         match state {
             MountState::Joining | MountState::Mounted | MountState::Suspended => {

@@ -6,7 +6,7 @@ use super::{Answers, Core, CoreHandle, Dispatcher, Starved};
 use crate::fuse::Replies;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::io::transfer::block_start;
-use crate::mount::io::workers::{Data, Job};
+use crate::mount::io::workers::{Data, Finished, Job};
 use crate::sync::locked;
 use outrider_core::client::op::{RequestId, Resume, Transfer};
 use outrider_hal::{BLOCK_BYTES, IoError};
@@ -139,6 +139,22 @@ impl<H: CoreHandle> Dispatcher<H> {
         returned: Option<Data>,
         result: Result<(), IoError>,
     ) -> Answers {
+        self.return_buffer(id, returned);
+        self.resume_transfers([(id, result)])
+    }
+
+    /// Like [`end_transfer`](Self::end_transfer) for several reads, with one call into the core.
+    #[must_use]
+    pub(super) fn end_reads(&self, reads: Vec<Finished>) -> Answers {
+        let mut results = Vec::with_capacity(reads.len());
+        for (id, data, result) in reads {
+            self.return_buffer(id, Some(data));
+            results.push((id, result));
+        }
+        self.resume_transfers(results)
+    }
+
+    fn return_buffer(&self, id: RequestId, returned: Option<Data>) {
         let mut all = locked(&self.pending);
         let left = match (all.get_mut(&id).map(|pending| &mut pending.kind), returned) {
             (Some(RequestKind::Read { buf, .. }), Some(Data::Read(pooled))) => buf.replace(pooled),
@@ -151,9 +167,17 @@ impl<H: CoreHandle> Dispatcher<H> {
         };
         drop(all);
         left.into_iter().for_each(|pooled| self.release_buffer(pooled));
+    }
+
+    fn resume_transfers(
+        &self,
+        results: impl IntoIterator<Item = (RequestId, Result<(), IoError>)>,
+    ) -> Answers {
         let resumed = self.call_core(|core, now| {
             core.note_write_behind(self.workers.has_pending_writes());
-            core.resume(now, id, Resume::Transferred(result));
+            for (id, result) in results {
+                core.resume(now, id, Resume::Transferred(result));
+            }
         });
         resumed.1
     }

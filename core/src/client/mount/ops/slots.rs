@@ -22,6 +22,7 @@
 //!   order.
 //! * No query scans the operations that wait for a lock, an inode or a commit: each [`Park`]
 //!   without parameters has its own queue.
+//! * A query about empty queues searches nothing. Each step makes dozens of them.
 //! * One user cannot take all slots: see [`FairShare`].
 
 use crate::arena::{Arena, ArenaFull, LazyVec};
@@ -181,6 +182,61 @@ enum Queue {
     Mixed,
 }
 
+/// The number of queues other than [`Queue::Parked`].
+const FIXED_QUEUES: usize = 5;
+const _: () = assert!(FIXED_QUEUES + QUEUED.len() <= u32::BITS as usize);
+
+impl Queue {
+    /// Its position in [`Lengths`].
+    fn number(self) -> usize {
+        match self {
+            Queue::Running => 0,
+            Queue::Backlog => 1,
+            Queue::Answering => 2,
+            Queue::Away => 3,
+            Queue::Mixed => 4,
+            Queue::Parked(at) => FIXED_QUEUES + usize::from(at),
+        }
+    }
+}
+
+/// The number of operations in each queue.
+#[derive(Default)]
+struct Lengths {
+    counts: [u32; FIXED_QUEUES + QUEUED.len()],
+    /// A bit for each count that is not 0.
+    occupied: u32,
+}
+
+impl Lengths {
+    fn of(&self, queue: Queue) -> u32 {
+        self.counts[queue.number()]
+    }
+
+    fn add(&mut self, queue: Queue) {
+        self.counts[queue.number()] += 1;
+        self.occupied |= 1 << queue.number();
+    }
+
+    fn remove(&mut self, queue: Queue) {
+        self.counts[queue.number()] -= 1;
+        self.occupied &= !(u32::from(self.of(queue) == 0) << queue.number());
+    }
+
+    /// Whether any operation is parked.
+    fn has_parked(&self) -> bool {
+        self.occupied >> Queue::Mixed.number() != 0
+    }
+
+    /// The queues that are not empty, of the wait reasons that match `sort`.
+    fn parked<F: Fn(&Park) -> bool>(&self, sort: F) -> impl Iterator<Item = Queue> + use<F> {
+        let occupied = self.occupied >> FIXED_QUEUES;
+        let end = (u32::BITS - occupied.leading_zeros()) as u8;
+        let matches = move |at: &u8| occupied >> at & 1 == 1 && sort(&QUEUED[usize::from(*at)]);
+        (0..end).filter(matches).map(Queue::Parked)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lookup {
     /// By queue, group within the queue, and age.
@@ -248,11 +304,6 @@ fn group_of(queue: Queue, group: u64, age: u64) -> RangeInclusive<Lookup> {
     Lookup::Queue(queue, group, age)..=Lookup::Queue(queue, group, u64::MAX)
 }
 
-/// The queues of the wait reasons that match `sort`.
-fn queues_of(sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = Queue> {
-    (0..QUEUED.len()).filter(move |at| sort(&QUEUED[*at])).map(|at| Queue::Parked(at as u8))
-}
-
 const DELETIONS: RangeInclusive<Lookup> = Lookup::Request(None)..=Lookup::Request(None);
 
 /// An operation.
@@ -305,8 +356,7 @@ pub(in crate::client::mount) struct Slots<'m> {
     /// No deletion may begin.
     are_deletions_paused: bool,
     active: u32,
-    /// Operations in [`Queue::Mixed`]. Each step queries them several times.
-    mixed: u32,
+    lengths: Lengths,
     ages: u64,
     reached: LimitLog,
 }
@@ -328,7 +378,7 @@ impl<'m> Slots<'m> {
             prefetches_max: limits.prefetches,
             are_deletions_paused: false,
             active: 0,
-            mixed: 0,
+            lengths: Lengths::default(),
             ages: 0,
             reached: LimitLog::default(),
         })
@@ -454,6 +504,7 @@ impl<'m> Slots<'m> {
             awaited: Ino(0),
             has_baton: false,
         };
+        self.lengths.add(state.queue());
         let at = self.states.insert(state).expect("the limits were checked") as usize;
         match self.bodies.get_mut(at) {
             Some(body) => *body = Body::idle(),
@@ -468,7 +519,7 @@ impl<'m> Slots<'m> {
         self.deletions -= u32::from(state.request.is_none());
         self.prefetches -= u32::from(self.bodies[at].task.is_prefetch());
         self.active -= u32::from(state.is_active);
-        self.mixed -= u32::from(state.queue() == Queue::Mixed);
+        self.lengths.remove(state.queue());
         self.bodies[at].request.buffer.take()
     }
 
@@ -498,12 +549,13 @@ impl<'m> Slots<'m> {
     }
 
     fn update(&mut self, at: usize, change: impl FnOnce(&mut State)) {
-        let counts = |state: &State| (state.is_active, state.queue() == Queue::Mixed);
+        let counts = |state: &State| (state.is_active, state.queue());
         let before = counts(self.state(at));
         self.states.update(at as u32, change);
         let after = counts(self.state(at));
         self.active = self.active + u32::from(after.0) - u32::from(before.0);
-        self.mixed = self.mixed + u32::from(after.1) - u32::from(before.1);
+        self.lengths.remove(before.1);
+        self.lengths.add(after.1);
     }
 
     /// Moves an operation to a stage other than [`Stage::Free`].
@@ -524,7 +576,9 @@ impl<'m> Slots<'m> {
 
     /// Wakes the oldest operation from this age on that waits for an inode, and hands it the baton.
     pub(in crate::client::mount) fn wake_busy(&mut self, ino: Ino, age: u64) {
-        if let Some(slot) = self.states.first(group_of(BUSY, ino.0, age)) {
+        if self.lengths.of(BUSY) > 0
+            && let Some(slot) = self.states.first(group_of(BUSY, ino.0, age))
+        {
             self.update(slot as usize, |it| (it.stage, it.has_baton) = (Stage::Ready, true));
         }
     }
@@ -547,7 +601,7 @@ impl<'m> Slots<'m> {
     }
 
     fn first(&self, queue: Queue) -> Option<usize> {
-        self.slots(all_of(queue)).next()
+        if self.lengths.of(queue) == 0 { None } else { self.slots(all_of(queue)).next() }
     }
 
     fn oldest_of(&self, slots: impl Iterator<Item = usize>) -> Option<usize> {
@@ -556,7 +610,7 @@ impl<'m> Slots<'m> {
 
     /// The operations in [`Queue::Mixed`] whose wait matches `sort`.
     fn mixed(&self, sort: impl Fn(&Park) -> bool) -> impl Iterator<Item = usize> {
-        let mixed = self.slots(all_of(Queue::Mixed)).take(self.mixed as usize);
+        let mixed = self.slots(all_of(Queue::Mixed)).take(self.lengths.of(Queue::Mixed) as usize);
         mixed.filter(move |at| self.state(*at).is_parked(&sort))
     }
 
@@ -599,7 +653,10 @@ impl<'m> Slots<'m> {
         &self,
         sort: impl Fn(&Park) -> bool,
     ) -> Option<usize> {
-        let heads = queues_of(&sort).filter_map(|queue| self.first(queue));
+        if !self.lengths.has_parked() {
+            return None;
+        }
+        let heads = self.lengths.parked(&sort).filter_map(|queue| self.first(queue));
         self.oldest_of(heads.chain(self.mixed(&sort).next()))
     }
 
@@ -653,13 +710,13 @@ impl<'m> Slots<'m> {
 
     /// Wakes all operations whose wait matches `sort`.
     pub(in crate::client::mount) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
-        for queue in queues_of(&sort) {
+        for queue in self.lengths.parked(&sort) {
             while let Some(at) = self.first(queue) {
                 self.set_stage(at, Stage::Ready);
             }
         }
         let mut age = 0;
-        for _ in 0..self.mixed {
+        for _ in 0..self.lengths.of(Queue::Mixed) {
             let Some(slot) = self.states.first(group_of(Queue::Mixed, 0, age)) else { break };
             age = self.states[slot].age + 1;
             if self.states[slot].is_parked(&sort) {
@@ -675,7 +732,7 @@ impl<'m> Slots<'m> {
 
     /// Number of operations whose wait matches `sort`.
     pub(in crate::client::mount) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
-        let queued: u32 = queues_of(&sort).map(|queue| self.states.count(all_of(queue))).sum();
+        let queued: u32 = self.lengths.parked(&sort).map(|queue| self.lengths.of(queue)).sum();
         queued as usize + self.mixed(&sort).count()
     }
 

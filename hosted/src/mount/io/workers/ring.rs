@@ -73,8 +73,9 @@ impl Ring {
         queue.waker.iter().for_each(Waker::wake);
     }
 
-    /// The thread's main loop. Calls `on_done` for each read, with whether it was read in full.
-    pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Job, bool)) {
+    /// The thread's main loop. Calls `on_done` with the reads that complete together, and whether
+    /// each was read in full.
+    pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Vec<(Job, bool)>)) {
         let opened = open_ring(&device.file, device.blocks(), DEPTH as u32).zip(Waker::new().ok());
         let Some(((mut ring, readiness), waker)) = opened else { return };
         self.queue().waker = Some(waker.clone());
@@ -107,10 +108,14 @@ impl Ring {
                     wait(&waker, &[readiness.as_fd()], now, (!is_taken).then(|| now.plus(RETRY)));
                 self.queue().is_asleep = false;
             }
+            let mut completed = Vec::new();
             for done in ring.completion() {
                 let Read { job, len, .. } =
                     in_flight.remove(&done.user_data()).expect("a completion has a read in flight");
-                on_done(job, usize::try_from(done.result()) == Ok(len));
+                completed.push((job, usize::try_from(done.result()) == Ok(len)));
+            }
+            if !completed.is_empty() {
+                on_done(completed);
             }
         }
     }
