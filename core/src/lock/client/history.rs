@@ -9,6 +9,8 @@
 //! | normal | one did, or there was no revoke | the limit | the limit |
 //! | busy | one did, and the next came within 2 commit times | 2 commits | 16 commits |
 //!
+//! An operation that just missed the lock and then waited long also counts as having wanted it.
+//!
 //! Hosts that take turns therefore wait for no timer, and hosts that all work continuously spend
 //! little of their time on handovers, however slow the hosts or the device are.
 //!
@@ -54,11 +56,11 @@ enum Demand {
 pub(super) struct History {
     /// The demand that applies to the revoke in progress; `None` before the server's first.
     demand: Option<Demand>,
-    /// An operation wanted the lock during the last revoke.
+    /// An operation wanted the lock during the last revoke, or soon after and then waited long.
     is_wanted: bool,
     /// The last operation that found the lock gone came soon after its last use.
     is_prompt: bool,
-    /// A writer was admitted in this tenure.
+    /// A writer was admitted in this tenure, or waits for an upgrade.
     has_written: bool,
     /// Consecutive earlier tenures with a write.
     write_streak: u8,
@@ -145,10 +147,18 @@ impl Histories {
             return;
         }
         lock.history.is_wanted |= lock.revoke.is_some();
+        lock.history.has_written |= mode == Mode::Write && lock.mode == Mode::Read;
         if lock.waiters.is_empty() {
             lock.history.is_prompt =
                 lock.is_used() || now <= lock.used_at.plus(self.busy_linger(limits));
         }
+    }
+
+    /// Records a grant. If the lock was missed at once and then stayed away for much longer than a
+    /// handover, the other host did not take a turn: it competes, and this one must too.
+    pub(super) fn on_grant(&self, now: Instant, lock: &mut Lock, limits: &Limits) {
+        let long = (self.busy_linger(limits) * 4).max(limits.grace / 2);
+        lock.history.is_wanted |= lock.history.is_prompt && now > lock.used_at.plus(long);
     }
 
     /// Records the server's revoke of a lock that has none in progress. Returns its grace period.
@@ -172,8 +182,9 @@ impl Histories {
     pub(super) fn linger(&self, lock: &Lock, limits: &Limits) -> Duration {
         match lock.history.demand {
             Some(Demand::Quiet) if !lock.history.is_wanted => Duration::ZERO,
-            Some(Demand::Busy) => self.busy_linger(limits),
-            Some(Demand::Quiet | Demand::Normal) | None => limits.linger,
+            // A thread that waits for an upgrade cannot use it meanwhile.
+            Some(Demand::Busy) if !lock.has_waiting_writer() => self.busy_linger(limits),
+            Some(Demand::Quiet | Demand::Normal | Demand::Busy) | None => limits.linger,
         }
     }
 

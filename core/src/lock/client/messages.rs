@@ -151,6 +151,7 @@ impl LockClient<'_> {
             lock.refresh = self.refresh;
             lock.cached = CachedState::since(now);
         }
+        self.histories.on_grant(now, lock, &self.limits);
         lock.requested = Mode::Null;
         lock.retries = 0;
         lock.generation = generation;

@@ -77,6 +77,31 @@ fn reader_requests_write_access_only_after_a_recent_streak_of_writes() {
     assert_eq!(take(&mut client, at(2_000_000), 20, read), read);
 }
 
+#[test]
+fn lock_that_was_just_missed_and_stayed_away_is_busy() {
+    for (away, linger) in [(3_000, 0), (20_000, 2_000)] {
+        let mut client = mounted();
+        client.note_commit_time(Duration::from_millis(1));
+        turn(&mut client, at(0), 1, Mode::Read);
+        client.acquire(at(600), OpId(0), name(), Mode::Read, Class::Ordinary).unwrap();
+        let lingered = turn(&mut client, at(away), 2, Mode::Read).1;
+        assert_eq!(lingered, Duration::from_micros(linger));
+    }
+}
+
+#[test]
+fn wait_for_an_upgrade_continues_the_streak_of_writes() {
+    let mut client = mounted();
+    turn(&mut client, at(0), 1, Mode::Write);
+    take(&mut client, at(5_000), 2, Mode::Read);
+    revoke(&mut client, at(5_000), 2, Mode::Null);
+    client.release_all(at(5_000), OpId(0));
+    client.acquire(at(5_000), OpId(0), name(), Mode::Write, Class::Ordinary).unwrap();
+    let now = finish(&mut client, at(5_000), 2);
+    turn(&mut client, now, 3, Mode::Write);
+    assert_eq!(take(&mut client, at(10_000), 4, Mode::Read), Mode::Write);
+}
+
 /// The TTLs that GETATTR gets from these threads in the grace period of a busy write lock. The lock
 /// is not released before they are invalidated.
 fn getattr_ttls(threads: &[u32]) -> Vec<Duration> {
