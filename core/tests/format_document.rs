@@ -105,6 +105,7 @@ structures! { items:
     item::ExtentRecord,
     outrider_core::format::quota::LimitsRecord,
     outrider_core::format::quota::UsageRecord,
+    outrider_core::format::tags::TotalRecord,
     run::RunHeader,
     run::RunItemHeader,
     parity::ParityHeader,

@@ -994,6 +994,7 @@ impl Model {
             Op::Listxattr { ino } => {
                 let names = self.node(*ino)?.xattrs.keys();
                 let shown = names.filter(|name| user.is_root() || !name.starts_with(b"trusted."));
+                let shown = shown.filter(|name| !is_hidden(name));
                 let list = shown.flat_map(|name| name.iter().copied().chain([0])).collect();
                 sized_reply(list, asked.reply_capacity)
             }
@@ -1011,7 +1012,7 @@ impl Model {
                     | (XattrMode::Replace, true) => {}
                 }
                 node.xattrs.insert(name.bytes().to_vec(), asked.data.to_vec());
-                node.attr.ctime = now;
+                node.attr.ctime = if is_hidden(name.bytes()) { node.attr.ctime } else { now };
                 Ok(Reply::Empty.into())
             }
             Op::Removexattr { ino, name } => {
@@ -1020,7 +1021,7 @@ impl Model {
                     check_xattr(node, user, name, WRITE)?;
                 }
                 node.xattrs.remove(name.bytes()).ok_or(OpError::NoData)?;
-                node.attr.ctime = now;
+                node.attr.ctime = if is_hidden(name.bytes()) { node.attr.ctime } else { now };
                 Ok(Reply::Empty.into())
             }
             _ => Err(OpError::Invalid),
@@ -1087,6 +1088,8 @@ fn check_xattr(node: &Node, user: &User, name: &XattrNameBuf, mask: u8) -> Resul
             node.may(user, mask)?;
         }
         b"trusted." => allowed(user.is_root())?,
+        b"scoutfs." if mask == READ && !is_hidden(bytes) => node.may(user, mask)?,
+        b"scoutfs." => allowed(user.is_root())?,
         b"security." => allowed(user.is_root() || mask == READ)?,
         b"system." => return Err(OpError::NotSupported),
         _ => {
@@ -1095,6 +1098,11 @@ fn check_xattr(node: &Node, user: &User, name: &XattrNameBuf, mask: u8) -> Resul
         }
     }
     if prefix == bytes { Err(OpError::Invalid) } else { Ok(()) }
+}
+
+/// Whether the first tag is `hide`. The model takes all tagged names and values for valid.
+fn is_hidden(name: &[u8]) -> bool {
+    name.starts_with(b"scoutfs.hide.")
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod holes;
 mod inconsistent;
+mod tags;
 mod volume;
 
 use outrider_core::format::Ino;

@@ -454,11 +454,23 @@ impl Application {
 
     /// Makes a call on extended attributes that every kind of inode may have.
     async fn xattr(&self, path: &Path) -> Result<(), Failure> {
-        let names = [&b"trusted.a"[..], b"trusted.b"];
-        let name = XattrNameBuf::parse(names[self.below(2) as usize]).expect("a name");
+        const NAMES: [&str; 6] = [
+            "trusted.a",
+            "scoutfs.hide.srch.a",
+            "scoutfs.srch.indx.1.2",
+            "scoutfs.indx.b.1.2",
+            "scoutfs.totl.1.2.3",
+            "scoutfs.hide.srch.totl.1.2.3",
+        ];
+        let text = NAMES[self.below(NAMES.len() as u64) as usize];
+        let name = XattrNameBuf::parse(text.as_bytes()).expect("a name");
         let modes = [XattrMode::Any, XattrMode::Create, XattrMode::Replace];
         let mode = modes[self.below(5).saturating_sub(2) as usize];
-        let value = vec![self.below(256) as u8; self.below(1000) as usize];
+        let value = match (self.below(256), self.below(1000)) {
+            _ if text.contains("indx") => Vec::new(),
+            (_, number) if text.contains("totl") => number.to_string().into_bytes(),
+            (byte, len) => vec![byte as u8; len as usize],
+        };
         let name = || name.clone();
         match self.below(8) {
             0..4 => {

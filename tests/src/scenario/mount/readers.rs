@@ -9,7 +9,9 @@ use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::Op;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
+use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::format::item::Time;
+use outrider_core::format::tag_key::IndexEntry;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,6 +25,8 @@ struct Reader {
     host: HostId,
     boots: u32,
     feed: Feed,
+    /// Its call, or its next one, reads the index of tags. That revokes the lock of their writers.
+    reads_tags: bool,
     /// Start of its next page.
     first: Position,
     /// The call in flight, and when it started.
@@ -47,6 +51,7 @@ impl<W: Workload> Readers<W> {
             host: *host,
             boots: 0,
             feed: Feed::Meta,
+            reads_tags: false,
             first: Position::FIRST,
             call: None,
             next: Moment(0),
@@ -68,12 +73,16 @@ impl Reader {
             (self.call, self.next) = (None, now.plus(PAUSE));
             // A failed request is retried.
             let Ok(done) = result else { return };
+            if std::mem::take(&mut self.reads_tags) {
+                let page = TagPage::parse(&done.data).expect("the mount has made it");
+                return assert!(page.entries().is_sorted_by(|a, b| a < b), "each entry comes once");
+            }
             let page = Page::parse(&done.data).expect("the mount has made it");
             log.borrow_mut().read(host, (self.feed, self.first), (begun, now), &page);
             match page.through.next().filter(|_| !page.end) {
                 Some(next) => self.first = next,
                 None => {
-                    self.first = Position::FIRST;
+                    (self.first, self.reads_tags) = (Position::FIRST, self.feed == Feed::Data);
                     self.feed = if self.feed == Feed::Meta { Feed::Data } else { Feed::Meta };
                 }
             }
@@ -85,9 +94,16 @@ impl Reader {
         if !matches!(state, Some(MountState::Mounted | MountState::Suspended)) {
             return;
         }
-        let query = Query::Walk { feed: self.feed, first: self.first, last: Position::LAST };
+        let op = match self.reads_tags {
+            true => {
+                Op::Tags { query: TagQuery::Index(IndexEntry::FIRST, IndexEntry::LAST), from: None }
+            }
+            false => {
+                Op::Query(Query::Walk { feed: self.feed, first: self.first, last: Position::LAST })
+            }
+        };
         let time = Time { sec: 1, nsec: 0 };
-        let call = Call { user: User::ROOT, now: time, op: Op::Query(query), data: Vec::new() };
+        let call = Call { user: User::ROOT, now: time, op, data: Vec::new() };
         let call = world.with(host, |at: &mut Platform, _| at.call(call));
         self.call = call.map(|call| (call, now));
     }

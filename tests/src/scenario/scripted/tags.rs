@@ -88,6 +88,7 @@ impl Cluster {
 }
 
 /// Two mounts set, replace and remove attributes by turns. Each sees every change at once.
+/// Then an inode is deleted.
 pub const BY_TURNS: Script = Script { name: "two mounts change tags by turns", run: by_turns };
 
 fn by_turns() -> Result<(), Violation> {
@@ -123,6 +124,12 @@ fn by_turns() -> Result<(), Violation> {
     cluster.unset(OTHER, a, "scoutfs.hide.srch.indx.two.7.9")?;
     (wanted.found, wanted.index) = (vec![a.min(b), a.max(b)], vec![(7, 8, b)]);
     cluster.expect_answers(WRITER, &wanted)?;
+
+    call(&mut cluster.world, WRITER, Op::Rmdir { dir: ROOT, name: name("b") })?;
+    begin(&mut cluster.world, WRITER, Op::Forget { ino: b, lookups: 1 });
+    cluster.until("the directory is deleted", |world| counters(world, WRITER).deleted > 0)?;
+    wanted = Answers { found: vec![a], index: Vec::new(), totals: vec![(1, 3, 1)] };
+    cluster.expect_answers(OTHER, &wanted)?;
     cluster.verify()
 }
 
@@ -266,7 +273,6 @@ fn few_reads() -> Result<(), Violation> {
     let before = counters(&cluster.world, cold).blocks_read;
     let found = cluster.search(cold)?;
     let reads = counters(&cluster.world, cold).blocks_read - before;
-    std::eprintln!("READS {reads}");
     let is_cheap = found == wanted && (1..=READS_MAX).contains(&reads);
     cluster.require(&format!("{reads} reads find the ten inodes"), is_cheap)?;
     cluster.verify()

@@ -5,6 +5,7 @@
 use outrider_core::check::{ATTEMPTS, Holder, Id};
 use outrider_core::format::account::{QuotaKey, Shard};
 use outrider_core::format::block::{self, Magic, header};
+use outrider_core::format::counter::Figure;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::item::{FileKind, Mapping};
@@ -16,6 +17,8 @@ use outrider_core::format::records::{
     ManifestKey, Pool,
 };
 use outrider_core::format::root::RootBlock;
+use outrider_core::format::tag_key::{TagKey, TotalName};
+use outrider_core::format::tags::Total;
 use outrider_core::format::{ClientId, Ino, Seq};
 use outrider_hal::{Block, BlockNo};
 use outrider_tests::crash::parts::{Part, Place, parts};
@@ -76,6 +79,12 @@ pub(crate) fn count(draft: &mut Draft, error: Usage) {
 }
 
 /// Removes a key of the draft's items.
+/// Adds a counter of the total 1.2.3.
+fn total(draft: &mut Draft, shard: u16, sum: u64, count: i64) {
+    let total = Figure::Total(TotalName([1, 2, 3]));
+    draft.items.insert(total.key(Shard(shard)), total.emit(Total { sum, count }.into()).to_vec());
+}
+
 fn remove(draft: &mut Draft, key: Key) {
     assert!(draft.items.remove(&key).is_some(), "{key}");
 }
@@ -391,6 +400,19 @@ fn inodes() -> Vec<Case> {
         }),
         draft(Id::XattrName, &[], |draft| draft.attribute(7, "user.short", b"again")),
         draft(Id::XattrNumber, &[], |draft| draft.change(7, |inode| inode.next_xattr_id = 1)),
+        draft(Id::TagEntry, &[], |draft| draft.attribute(7, "scoutfs.srch.indx.1.2", b"")),
+        draft(Id::TagEntry, &[], |draft| {
+            draft
+                .items
+                .insert(Key::tag(TagKey::Search { hash: 1, ino: Ino(7), id: 0 }), Vec::new());
+        }),
+        draft(Id::TagTotal, &[], |draft| draft.attribute(7, "scoutfs.totl.1.2.3", b"5")),
+        draft(Id::TagTotal, &[], |draft| total(draft, 1, 0, 1)),
+        draft(Id::TagTotal, &[], |draft| {
+            draft.attribute(7, "scoutfs.totl.1.2.3", b"5");
+            total(draft, 1, 9, 2);
+            total(draft, 2, u64::MAX, -1);
+        }),
         draft(Id::Symlink, &[], |draft| draft.change(4, |inode| inode.size = 1201)),
         draft(Id::Symlink, &[], |draft| remove(draft, Key::symlink(Ino(4), 2))),
         // A target of the right length with a NUL byte.
