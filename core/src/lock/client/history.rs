@@ -180,10 +180,11 @@ impl Histories {
 
     /// The time for which a lock in grace is kept after its last use.
     pub(super) fn linger(&self, lock: &Lock, limits: &Limits) -> Duration {
+        // A thread that waits for an upgrade cannot use the lock meanwhile.
+        let awaits_upgrade = lock.mode != Mode::Write && lock.has_waiting_writer();
         match lock.history.demand {
             Some(Demand::Quiet) if !lock.history.is_wanted => Duration::ZERO,
-            // A thread that waits for an upgrade cannot use it meanwhile.
-            Some(Demand::Busy) if !lock.has_waiting_writer() => self.busy_linger(limits),
+            Some(Demand::Busy) if !awaits_upgrade => self.busy_linger(limits),
             Some(Demand::Quiet | Demand::Normal | Demand::Busy) | None => limits.linger,
         }
     }
