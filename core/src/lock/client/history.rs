@@ -37,7 +37,7 @@ use outrider_hal::Instant;
 /// The grace period of a busy lock, in commit times. A handover takes about two.
 const GRACE_COMMITS: u32 = 16;
 /// Upper bound of that period, as a multiple of [`Limits::grace`].
-const GRACE_FACTOR_MAX: u32 = 4;
+const GRACE_FACTOR_MAX: u32 = 2;
 /// Consecutive tenures with a write after which readers request write access.
 const WRITE_STREAK: u8 = 3;
 /// The history of a lock that is not held expires this long after its last use.

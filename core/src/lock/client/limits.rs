@@ -14,7 +14,7 @@ pub struct Limits {
     /// Idle locks kept. Beyond this, the longest idle one is released.
     pub idle: u32,
     /// The time for which local operations may keep using a lock after its revoke arrives.
-    /// A busy lock gets up to four times as long if commits are slow.
+    /// A busy lock gets up to twice as long if commits are slow.
     pub grace: Duration,
     /// The time, within the grace period, for which an unused lock is kept for the next local
     /// operation. A writer's next write arrives sooner than a lock can move between hosts. The

@@ -114,7 +114,7 @@ struct Share {
 /// No call waits for more than the longest grace period and a handover of each other mount, and
 /// no mount makes less than a third of the calls of another.
 fn require_fairness(cluster: &Cluster, shares: &[Share]) -> Result<(), Violation> {
-    let longest = 220 * MILLI * (shares.len() as u32 - 1);
+    let longest = 130 * MILLI * (shares.len() as u32 - 1);
     let most = shares.iter().map(|share| share.calls).max().unwrap_or(0);
     let is_fair = shares.iter().all(|share| share.longest <= longest && share.calls * 3 >= most);
     cluster.require(&format!("no mount starves: {shares:?}"), is_fair && most > 0)

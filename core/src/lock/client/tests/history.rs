@@ -49,7 +49,7 @@ fn lock_that_is_used_in_turns_does_not_linger() {
 #[test]
 fn hold_time_of_a_busy_lock_follows_the_commit_time_up_to_a_bound() {
     for (commit, linger, grace) in
-        [(100, 500, 10_000), (2_000, 4_000, 32_000), (9_000_000, 10_000, 40_000)]
+        [(100, 500, 10_000), (1_000, 2_000, 16_000), (9_000_000, 10_000, 20_000)]
     {
         let mut client = mounted();
         client.note_commit_time(Duration::from_micros(commit));
