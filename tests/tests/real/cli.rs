@@ -12,6 +12,7 @@ pub(crate) mod mount_helpers;
 pub(crate) mod named_volume;
 pub(crate) mod odd_names;
 pub(crate) mod offline;
+pub(crate) mod offline_data;
 pub(crate) mod online;
 pub(crate) mod quota;
 pub(crate) mod remount;

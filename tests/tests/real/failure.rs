@@ -12,7 +12,7 @@ pub(crate) mod journals;
 pub(crate) mod mount_process;
 pub(crate) mod no_server;
 mod rejoin;
-mod reload;
+pub(crate) mod reload;
 pub(crate) mod restart;
 mod retained;
 pub(crate) mod shutdown;
