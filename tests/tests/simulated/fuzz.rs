@@ -1,4 +1,4 @@
-//! Fuzz tests of every decoder of bytes from a device or a peer.
+//! Fuzz tests of every decoder of bytes from a device, a peer or an ioctl.
 //!
 //! Inputs are mutations of valid data: the core's golden vectors, and the blocks and records of a
 //! volume. Each test is one target with a fixed number of inputs. With `FUZZ_SECONDS` set it runs
@@ -14,6 +14,9 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use crate::storage::repair::disk::{Disk, spoiled};
+use outrider_api::call::{Call, Token};
+use outrider_api::{ByteRange, Ino, Restored, Time, XattrMode};
+use outrider_core::client::op::XattrNameBuf;
 use outrider_core::format::block::{header, seal};
 use outrider_core::format::btree::{self, Node};
 use outrider_core::format::item::{
@@ -31,8 +34,8 @@ use outrider_core::format::run::{Filter, Index, Items, RunBlock};
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::wire::greeting::{Challenge, Hello, Proof, Welcome};
 use outrider_core::format::wire::message::{
-    ClientAnswer, ClientRequest, Emitter, HeldRecord, LockRecord, Payload, ServerAnswer,
-    ServerRequest,
+    ClientAnswer, ClientRequest, Emitter, HeldRecord, LockRecord, Payload, Refusal, ServerAnswer,
+    ServerRequest, WaiterKey,
 };
 use outrider_core::format::wire::{ErrorCode, Frame, Kind};
 use outrider_core::format::{BLOCK_BYTES, Block, RunId, parity};
@@ -486,6 +489,42 @@ fn repair() {
                 return false;
             }
         }
+        true
+    });
+}
+
+#[test]
+fn calls() {
+    let (ino, range, version) = (Ino(0x401), ByteRange { at: 4096, len: 8192 }, 7);
+    let name = || XattrNameBuf::parse(b"scoutfs.hide.name").unwrap();
+    let (mtime, ctime, crtime) = (None, Some(Time { sec: -5, nsec: 6 }), Some(Time::default()));
+    let calls = [
+        Call::Stat { ino },
+        Call::Extents { ino, block: 3 },
+        Call::ReadLink { ino },
+        Call::Getxattr { ino, name: name() },
+        Call::Listxattr { ino },
+        Call::Setxattr { ino, name: name(), mode: XattrMode::Replace, value: b"value" },
+        Call::Removexattr { ino, name: name() },
+        Call::Seal { ino },
+        Call::Release { ino, range, version },
+        Call::Stage { from: 1 << 20, ino, range, version },
+        Call::Punch { ino, range, version },
+        Call::Restore(Restored { size: 9, version, offline: true, mtime, ctime, crtime }),
+        Call::Move { range, ino, to: 1 << 20 },
+        Call::Waiters { from: WaiterKey::FIRST },
+        Call::Refuse(Refusal { ino, first: 1, last: 2, kinds: 5, errno: 5 }),
+    ];
+    let seeds = calls.map(|call| {
+        let bytes = call.emit(0, Token::default()).unwrap();
+        assert_eq!(Call::parse(&bytes).unwrap().0, call);
+        bytes[..160].to_vec()
+    });
+    fuzz_bytes("calls", 20_000, &seeds, |bytes| {
+        let Ok((call, record)) = Call::parse(bytes) else { return false };
+        let used =
+            size_of_val(&record) + usize::from(record.name_len.get() + record.value_len.get());
+        assert_eq!(call.emit(record.skip.get(), record.token).unwrap()[..used], bytes[..used]);
         true
     });
 }

@@ -340,7 +340,7 @@ fn mounts_that_cannot_wait_fail_their_requests() {
     let mut reader = start(READ, &here.join("f"));
     file.expect(&[WaitKind::Read]);
     assert_fails(&here, "$O seal f", "read-only");
-    sh(&there, &format!("$O umount --force {}", here.display()));
+    sh(&there, &format!("$O umount -f {}", here.display()));
     assert!(!reader.wait().success());
     mount.process.wait();
     file.expect(&[]);
