@@ -270,7 +270,8 @@ mod tests {
         ) {
             let decoded = ioctl(cmd, &[&[code][..], &rest].concat()).unwrap();
             let scope = Scope { device: String::new(), is_subdir: false };
-            prop_assert!(decoded.and_then(|it| it.check(&Caller::checked(0, 0, 0), &scope)).is_err());
+            let checked = decoded.and_then(|it| it.check(&Caller::checked(0, 0, 0), &scope));
+            prop_assert!(checked.is_err());
         }
     }
 }

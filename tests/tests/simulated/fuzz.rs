@@ -17,6 +17,7 @@ use crate::storage::repair::disk::{Disk, spoiled};
 use outrider_api::call::{Call, Token};
 use outrider_api::{ByteRange, Ino, Restored, Time, XattrMode};
 use outrider_core::client::op::XattrNameBuf;
+use outrider_core::client::op::tags::{Cursor, TagQuery};
 use outrider_core::format::block::{header, seal};
 use outrider_core::format::btree::{self, Node};
 use outrider_core::format::item::{
@@ -512,6 +513,8 @@ fn calls() {
         Call::Punch { ino, range, version },
         Call::Restore(Restored { size: 9, version, offline: true, mtime, ctime, crtime }),
         Call::Move { range, ino, to: 1 << 20 },
+        Call::Tags { query: TagQuery::Search(name(), ino), from: Some(Cursor([1, 2, 3])) },
+        Call::Tags { query: TagQuery::Hidden(ino), from: None },
         Call::Waiters { from: WaiterKey::FIRST },
         Call::Refuse(Refusal { ino, first: 1, last: 2, kinds: 5, errno: 5 }),
     ];

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 /// reports that by itself, except for asynchronous reads.
 const SIGNAL_CHECK: Duration = Duration::from_secs(8);
 
-/// The kinds of access of an open that waits, at the positions that are their numbers in a handover.
+/// The kinds of access of an open that waits, in the order of their numbers in a handover.
 const ACCESSES: [OpenAccess; 4] =
     [OpenAccess::Write, OpenAccess::Append, OpenAccess::ReadWrite, OpenAccess::ReadAppend];
 

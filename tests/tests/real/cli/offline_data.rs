@@ -257,8 +257,9 @@ fn calls_need_the_capability_and_the_whole_volume() {
         "data-waiting",
         "data-wait-err -I 1",
     ];
-    let moves = "python3 -c 'import fcntl, struct; f = open(\"d/f\", \"r+\"); fcntl.ioctl(\
-                 open(\"d/g\", \"r+\"), 0x4030e80d, struct.pack(\"6Q\", f.fileno(), 0, 5, 0, 0, 0))'";
+    let moves = r#"python3 -c 'import fcntl, struct
+source, target = open("d/f", "r+"), open("d/g", "r+")
+fcntl.ioctl(target, 0x4030e80d, struct.pack("6Q", source.fileno(), 0, 5, 0, 0, 0))'"#;
     // Root without the capability, and root with all capabilities of another user namespace.
     let callers = ["setpriv --bounding-set -sys_admin", "unshare --user --map-root-user"];
     for caller in callers {
