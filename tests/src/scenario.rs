@@ -63,6 +63,7 @@ pub const ALL: &[Scenario] = &[
     mount::SCENARIO,
     mount::growth::SCENARIO,
     mount::trims::SCENARIO,
+    mount::archive::SCENARIO,
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,

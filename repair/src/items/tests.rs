@@ -2,6 +2,7 @@
 
 mod holes;
 mod inconsistent;
+mod offline;
 mod tags;
 mod volume;
 

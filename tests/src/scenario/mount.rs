@@ -55,6 +55,7 @@ use users::{Log, MountChecker, Users};
 use vanishing::CompactionCrashes;
 
 pub mod applications;
+pub mod archive;
 pub mod freezes;
 pub mod growth;
 mod links;
@@ -310,8 +311,16 @@ fn formatted_with_features(
     is_redundant: bool,
     added: u64,
 ) -> (DiskImage, Super) {
-    let (recipe, features) = (recipe(servers, blocks, is_redundant), INCOMPAT_DEFAULT | added);
-    let mut image = DiskImage::new(blocks);
+    format(recipe(servers, blocks, is_redundant), INCOMPAT_DEFAULT | added)
+}
+
+/// As [`formatted`], without these features.
+pub(super) fn formatted_without(servers: u16, features: u64) -> (DiskImage, Super) {
+    format(recipe(servers, BLOCKS, true), INCOMPAT_DEFAULT & !features)
+}
+
+fn format(recipe: MkfsParams, features: u64) -> (DiskImage, Super) {
+    let mut image = DiskImage::new(recipe.identity.blocks);
     let mut measure = Arena::measuring();
     drop(Mkfs::carve_with_features(&mut measure, &recipe, features));
     let mut region = vec![MaybeUninit::uninit(); measure.bytes_used() + REGION_ALIGN];

@@ -18,6 +18,7 @@ pub mod freezes;
 pub mod handovers;
 pub mod journals;
 mod kernel_cache;
+pub mod offline;
 mod pages;
 pub mod quotas;
 pub mod reloads;
@@ -119,6 +120,22 @@ pub const ALL: &[Script] = &[
     retained::FEW_DECLARATIONS,
     retained::ENABLED_IN_USE,
     retained::random::HOSTS_DIE,
+    offline::WAITS,
+    offline::CHANGES,
+    offline::ARGUMENTS,
+    offline::MANY_WAITERS,
+    offline::REMOVED,
+    offline::AGENTS,
+    offline::MAPPED,
+    offline::FLUSH_FAILS,
+    offline::ENABLED,
+    offline::crashes::VERSION_GOES_BACK,
+    offline::crashes::POWER_CUTS,
+    offline::crashes::NO_SYNC,
+    offline::crashes::WRITER_DIES,
+    offline::moves::APPENDED,
+    offline::moves::CROSSED,
+    quotas::offline::NO_ROOM,
     reloads::KEEPS_CHANGES,
     reloads::KEEPS_ORPHANS,
     reloads::KEEPS_FILE_LOCKS,

@@ -505,9 +505,12 @@ impl<'m> Table<'m> {
         self.get(ino).is_some_and(|slot| slot.opens > 0)
     }
 
-    /// Whether this handle has a write error to report.
+    /// Whether an unreported write error may have lost data of this handle's file. One that preceded
+    /// the file's first write has not.
     pub(super) fn has_write_error(&self, handle: Handle) -> bool {
-        self.opened(handle).is_some_and(|id| self.handles[id].errors_seen < self.errors)
+        let Some(opened) = self.opened(handle).map(|id| &self.handles[id]) else { return false };
+        let written = self.get(opened.ino).and_then(|slot| slot.errors_seen);
+        written.unwrap_or(opened.errors_seen) < self.errors
     }
 
     /// Whether this handle has a write error to report. Marks the error as reported.

@@ -219,7 +219,7 @@ pub enum ArchiveOp {
     },
     /// Syncs `source`, then moves its blocks to wherever the range is offline. The rest of the
     /// range and of the source stays, so a stage that comes second does nothing. The source gets
-    /// holes and a new version. `Io` if an fsync through the handle would report an error.
+    /// holes and a new version. `Io` if a write of it may have failed, and no fsync has said so.
     /// `Invalid` if the source is the target, is too short, has offline blocks, or lacks data for
     /// an offline block. No quota refuses it.
     Stage {

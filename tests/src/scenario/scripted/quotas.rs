@@ -1,6 +1,7 @@
 //! Scripts in which usage is counted and limits are enforced.
 
 pub(super) mod cluster;
+pub mod offline;
 
 use super::calls::{File, begin, call, fsync, write};
 use super::journals::stage::{OTHER, WRITER, name, writer};

@@ -23,7 +23,7 @@ fn first_runs(index: usize) -> &'static [[Report; 2]] {
     // A run of whole clusters takes a hundred times as long as one of the small scenarios.
     let seeds = match scenario.name {
         "counter" | "scrub" => 40,
-        "full" => 1,
+        "full" | "archive" => 1,
         _ => 2,
     };
     let run_twice = |seed| {

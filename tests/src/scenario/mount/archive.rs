@@ -1,0 +1,171 @@
+//! The scenario `archive`: on each of three mounts a user reads and changes a few files, while an
+//! agent copies, releases and stages them. Mounts and leaders die, and the power fails.
+//!
+//! # Invariants
+//!
+//! * A version that a seal has answered has one content.
+//! * Every offline file has a version of which there is a copy.
+//! * A read returns what was last synced, or something written later: releases and stages are
+//!   invisible. When the faults have stopped, every file can be read.
+//!
+//! The faults leave out what a seal cannot cover: writes that land after the I/O lifetime, and
+//! flushes that leave a dead host's writes in the device's cache.
+
+mod programs;
+mod session;
+
+pub use programs::{RELEASED, STAGED, WAITED};
+
+use super::freezes::Freezes;
+use super::reloads::{self, Reloads};
+use super::{
+    BLOCKS, MOUNTS, MountProgram, SERVERS, ServerProgram, Workloads, formatted_with_features,
+};
+use crate::check::Checker;
+use crate::check::late_writes::LateWriteChecker;
+use crate::check::volume::VolumeChecker;
+use crate::scenario::Scenario;
+use crate::sim::faults::{Fault, FaultBudget, FaultSet};
+use crate::sim::platform::Platform;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::format::features::INCOMPAT_QUOTAS;
+use programs::{Model, Program};
+use session::{Process, Session};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The scenario.
+pub const SCENARIO: Scenario = Scenario {
+    name: "archive",
+    required_faults: || FaultSet::of(&[Fault::NodeCrash, Fault::NetDrop, Fault::NetReset]),
+    required_work: &[RELEASED, STAGED, WAITED],
+    goals: &[(RELEASED, 100_000), (STAGED, 100_000)],
+    world,
+    ..super::SCENARIO
+};
+
+fn world(seed: u64) -> World {
+    let survives = FaultSet::harmless().without(FaultSet::of(&[
+        Fault::DiskNarrowFlush,
+        Fault::DiskSlow,
+        Fault::NodePause,
+        Fault::NodePauseAtEffect,
+        Fault::NodePauseAtWrite,
+    ]));
+    // With fewer outages, more work is done between the crashes.
+    let outages = FaultSet::of(&[
+        Fault::NetStall,
+        Fault::NetOneWay,
+        Fault::NetPartition,
+        Fault::DiskPathDead,
+        Fault::DiskFull,
+        Fault::DiskReset,
+        Fault::NodeCrashAtEffect,
+        Fault::NodeClockJump,
+        Fault::PowerLoss,
+    ]);
+    let (survives, hosts_impaired_max) =
+        if seed.is_multiple_of(2) { (survives.without(outages), 1) } else { (survives, 3) };
+    let promise = FaultBudget { survives, hosts_impaired_max, ..FaultBudget::nothing() };
+    let quotas = if seed % 3 == 1 { INCOMPAT_QUOTAS } else { 0 };
+    let (image, volume) = formatted_with_features(SERVERS, BLOCKS, true, quotas);
+    let (mut world, rng) = (World::new(seed, promise, image), Rng::new(seed));
+    (0..SERVERS).for_each(|me| _ = world.add_host("server", ServerProgram::new(me, volume)));
+    let mut limits = MountLimits::small();
+    limits.journal_blocks = [0, 64, 256, 256][rng.fork("journals").below(4) as usize];
+    let evicts_at_random = rng.fork("memory").below(2) == 0;
+    let program = || MountProgram { evicts_at_random, ..MountProgram::new(volume, limits) };
+    let hosts: Vec<_> = (0..MOUNTS).map(|_| world.add_host("mount", program())).collect();
+    let (judge, reloaded) = (Judge::default(), reloads::Count::default());
+    let mut workloads: Vec<Box<dyn Workload>> =
+        vec![Box::new(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()))];
+    if rng.fork("freezes").below(3) == 0 {
+        workloads.push(Box::new(Freezes::new(volume, rng.fork("freeze times"))));
+    }
+    let (model, processes) = (Rc::clone(&judge.0), BTreeMap::new());
+    workloads.push(Box::new(Hosts { hosts, processes, model, rng: rng.fork("programs") }));
+    world.set_workload(Workloads::new(workloads));
+    world.add_checker(judge);
+    world.add_checker(reloaded);
+    world.add_checker(LateWriteChecker);
+    world.add_checker(VolumeChecker::new(volume));
+    world
+}
+
+/// Runs a user and an agent on each mount, and restarts evicted mounts.
+struct Hosts {
+    hosts: Vec<HostId>,
+    processes: BTreeMap<HostId, [Process; 2]>,
+    model: Rc<RefCell<Model>>,
+    rng: Rng,
+}
+
+impl Hosts {
+    fn start(&mut self, boots: u32, is_user: bool) -> Process {
+        let (session, model) = (Rc::new(Session::default()), Rc::clone(&self.model));
+        let (rng, until) = (Rng::new(self.rng.number()), Time(0).plus(SCENARIO.faulty));
+        let program = Program { session: Rc::clone(&session), model, rng, until };
+        let mut process = Process { boots, session, call: None, program: None };
+        process.program = match is_user {
+            true => Some(Box::pin(program.user())),
+            false => Some(Box::pin(program.agent())),
+        };
+        process
+    }
+}
+
+impl Workload for Hosts {
+    fn tick(&mut self, world: &mut World) -> Option<Duration> {
+        for host in self.hosts.clone() {
+            if world
+                .guest(host)
+                .is_some_and(|at: &Platform| at.mount.state() == MountState::Evicted)
+            {
+                world.crash(host);
+                world.boot(host);
+            }
+            let boots = world.boots(host);
+            if self.processes.get(&host).is_none_or(|[user, _]| user.boots != boots) {
+                let started = [true, false].map(|is_user| self.start(boots, is_user));
+                self.processes.insert(host, started);
+            }
+            let processes = self.processes.get_mut(&host).into_iter().flatten();
+            processes.for_each(|process| process.poll(world, host));
+        }
+        let is_done = self.processes.values().all(|[user, _]| user.program.is_none());
+        self.model.borrow_mut().is_done = is_done;
+        (!is_done).then_some(MILLI * 5)
+    }
+}
+
+/// Reports what the model has found.
+#[derive(Default)]
+struct Judge(Rc<RefCell<Model>>);
+
+impl Checker for Judge {
+    fn name(&self) -> &'static str {
+        "archive"
+    }
+
+    fn after_step(&mut self, _: &World, _: HostId) -> Result<(), String> {
+        self.0.borrow().violation.clone().map_or(Ok(()), Err)
+    }
+
+    fn at_rest(&mut self, world: &World) -> Result<(), String> {
+        self.after_step(world, HostId(0))
+    }
+
+    fn unsettled(&self, _: &World) -> Option<String> {
+        (!self.0.borrow().is_done).then(|| "a user has not read all files".to_owned())
+    }
+
+    fn stats(&self) -> Vec<(&'static str, u64)> {
+        self.0.borrow().counts.iter().map(|(name, count)| (*name, *count)).collect()
+    }
+}
