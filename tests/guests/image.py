@@ -16,13 +16,15 @@ from typing import Any
 INSIDE = Path(__file__).parent / "inside"
 RELEASE = "bookworm"
 PACKAGES = """systemd-sysv udev kmod iproute2 procps fuse3 busybox-static python3 open-iscsi
-    sg3-utils nvme-cli multipath-tools postgresql gcc libc6-dev make""".split()
+    sg3-utils nvme-cli multipath-tools postgresql gcc libc6-dev make rsync fio
+    ocfs2-tools gfs2-utils corosync dlm-controld""".split()
 # The suite of each kernel. NVMe targets have reservations from Linux 6.13 on.
-KERNELS = {"stable": RELEASE, "backports": "trixie-backports"}
+KERNELS = {"stable": RELEASE, "trixie": "trixie", "backports": "trixie-backports"}
 # Services that only slow down the boot. The scenarios start the storage services that they need.
 MASKED = """apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer
     e2scrub_reap.service fstrim.timer getty.target postgresql.service
     nvmf-autoconnect.service open-iscsi.service systemd-udev-settle.service""".split()
+DISABLED = "multipathd iscsid corosync dlm o2cb ocfs2 fio rsync".split()
 # initdb takes many minutes in an emulated guest, so the image has an empty database.
 DATABASE = "/var/lib/postgresql/empty"
 AGENT_UNIT = """[Unit]
@@ -68,7 +70,7 @@ class Image:
 
     def build(self) -> None:
         """Builds the image, unless it was built from the same lists of packages and kernels."""
-        recipe = repr((PACKAGES, KERNELS, MASKED, DATABASE, AGENT_UNIT, INIT)).encode()
+        recipe = repr((PACKAGES, KERNELS, MASKED, DISABLED, DATABASE, AGENT_UNIT, INIT)).encode()
         digest = hashlib.sha256(recipe + (INSIDE / "agent.py").read_bytes()).hexdigest()
         stamp = self.directory / "recipe"
         if stamp.exists() and stamp.read_text() == digest:
@@ -178,7 +180,7 @@ def configure(root: Path) -> None:
     shutil.copy(INSIDE / "agent.py", root / "usr/local/bin")
     (root / "etc/systemd/system/agent.service").write_text(AGENT_UNIT)
     run("chroot", root, "systemctl", "-q", "enable", "agent")
-    run("chroot", root, "systemctl", "-q", "disable", "multipathd", "iscsid")
+    run("chroot", root, "systemctl", "-q", "disable", *DISABLED)
     run("chroot", root, "systemctl", "-q", "mask", *MASKED)
     for name in "etc/hostname", "etc/nvme/hostid", "etc/nvme/hostnqn":
         (root / name).unlink(missing_ok=True)

@@ -1,7 +1,7 @@
 """A cluster of Linux guests on a shared disk. `cargo xtask guests` runs this; it needs root.
 
-With incidents, it runs them and exits. Otherwise it mounts a volume at /data in each host, and runs
-a command or stays until Ctrl-C.
+With incidents or --compare, it runs them and exits. Otherwise it mounts a volume at /data in each
+host, and runs a command or stays until Ctrl-C.
 """
 
 import argparse
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import control
 from cluster import Cluster, Software, Stopwatch
+from comparison import compare
 from guest import Failure, Hardware, create_networks
 from image import KERNELS, Image
 from incidents import INCIDENTS
@@ -33,6 +34,7 @@ def parse() -> argparse.Namespace:
     add("--accel", choices=["tcg", "kvm"], default="tcg", help="QEMU's accelerator")
     add("--mkfs", default="", metavar="OPTIONS", help="further options for `outrider mkfs`")
     add("--run", metavar="COMMAND", help="run this with sh; $GUEST acts on the guests")
+    add("--compare", type=int, metavar="ROUNDS", help="benchmark beside OCFS2 and GFS2")
     add("--package", type=Path, help="install this Debian package, instead of building one")
     add("--program", type=Path, help="replace the package's program with this one")
     add("--directory", type=Path, required=True, help="for the image and the logs")
@@ -48,6 +50,8 @@ def parse() -> argparse.Namespace:
             parser.error(f"{name} needs --disk iscsi or --disk nvme")
     if virtio and options.multipath:
         parser.error("--multipath needs --disk iscsi or --disk nvme")
+    if options.compare is not None and (options.compare < 1 or options.hosts != 2):
+        parser.error("--compare needs at least one round, and two hosts")
     if os.geteuid() != 0:
         parser.error("the guests' image and networks need root")
     return options
@@ -98,6 +102,9 @@ def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> in
         cluster.boot()
         kernel = cluster.hosts[0].sh("uname -r")
         print(f"{options.hosts} hosts with Linux {kernel} are up after {watch():.0f} s", flush=True)
+        if options.compare:
+            compare(cluster, options.compare)
+            return 0
         if not options.incidents:
             return run_command(cluster, options.run)
         return run_incidents(cluster, options.incidents, logs)

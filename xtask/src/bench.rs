@@ -8,6 +8,7 @@ mod quotas;
 mod repair;
 
 use crate::cluster::{self, Kind};
+use crate::guests;
 use crate::stress::simulate;
 use crate::tools::{Failure, GETFATTR, Tools, root};
 
@@ -21,6 +22,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const IDLE: &str = "idle";
     const LOCKS: &str = "locks";
     const MOUNT: &str = "mount";
+    const PEERS: &str = "peers";
     const QUOTAS: &str = "quotas";
     const REPAIR: &str = "repair";
     const SERVER: &str = "server";
@@ -30,6 +32,10 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),
         Some((MOUNT, options)) => return mount::run(tools, options),
+        Some((PEERS, options)) => {
+            // A later `--compare` overrides this number of rounds.
+            return guests::run(tools, &[&["--compare=3".to_owned()], options].concat());
+        }
         Some((QUOTAS, options)) => return quotas::run(tools, options),
         Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),

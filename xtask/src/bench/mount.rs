@@ -6,11 +6,14 @@
 //!   other load on the machine affects them all. Each ratio compares samples of the same round, and
 //!   is reported with its quartiles.
 //! * CPU time and context switches are the scheduler's counts for the workload threads and the
-//!   serving processes. Kernel threads are not included.
-//! * Nothing is asserted.
+//!   serving processes. Kernel threads, and the programs that a phase starts, are not included.
+//! * No rate is asserted. A stale read or a lost line fails the benchmark.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
+mod applications;
 mod cpu;
+mod groups;
+mod operations;
 mod passthrough;
 mod phases;
 mod results;
@@ -20,7 +23,9 @@ use crate::guest::Scratch;
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, Tools, build_program};
 use clap::Parser;
-use phases::{GROUPS, Group, Phase, Placement, Worker};
+use groups::{APPLICATIONS, GROUPS, Group, Placement};
+use operations::{Place, Worker};
+use phases::Phase;
 use results::Results;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
@@ -34,7 +39,7 @@ use systems::System;
 #[command(name = "cargo xtask bench mount", about = "Compare a mount with other file systems")]
 struct Options {
     /// Run only the groups of phases whose names contain one of these words: names, directories,
-    /// small, synced, fresh, mounts, one, large, transfers.
+    /// small, synced, fresh, mounts, one, sharing, applications, large, transfers.
     phases: Vec<String>,
     /// Number of times that each phase is measured.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -45,6 +50,9 @@ struct Options {
     /// Also measure this `outrider` program, such as an older build; may be repeated.
     #[arg(long, value_name = "PROGRAM")]
     beside: Vec<PathBuf>,
+    /// Measure this `outrider` program, instead of building one.
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "dev")]
+    program: Option<PathBuf>,
     /// Skip ext4 and passthrough_hp.
     #[arg(long)]
     alone: bool,
@@ -67,10 +75,14 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         return Err(Failure::new("no group of phases has that name; see --help"));
     }
     tools.need_mounts()?;
-    let outrider = build_program(options.dev)?;
+    let outrider = options.program.clone().map_or_else(|| build_program(options.dev), Ok)?;
     let passthrough = if options.alone { None } else { passthrough::build() };
     let interrupt = Interrupt::catch()?;
     let scratch = Scratch::new("bench-mount").map_err(Failure)?;
+    let sources = &scratch.0.join("sources.tar");
+    if groups.iter().any(|group| group.name == APPLICATIONS) {
+        applications::prepare(tools, sources)?;
+    }
     let mut systems = vec![System::outrider("this mount", &outrider, &scratch.0.join("this"))?];
     for (number, other) in options.beside.iter().enumerate() {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
@@ -91,9 +103,10 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
             for threads in group.threads {
                 for turn in 0..systems.len() {
                     let index = (turn + round as usize) % systems.len();
-                    let mut run = Run { group, threads: *threads, time, interrupt: &interrupt };
+                    let (threads, interrupt) = (*threads, &interrupt);
+                    let mut run = Run { group, threads, time, sources, interrupt };
                     run.on(&mut systems[index], |phase, sample| {
-                        results.add(group, phase, *threads, index, sample);
+                        results.add(group, phase, threads, index, sample);
                     })?;
                 }
             }
@@ -101,7 +114,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     }
     drop(systems);
     results.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
-    if let Ok(took) = phases::bare_sync(&scratch.0.join("bare"), time) {
+    if let Ok(took) = operations::bare_sync(&scratch.0.join("bare"), time) {
         println!("  the bare disk writes and flushes 4 KiB in {} us", took.as_micros());
     }
     Ok(())
@@ -123,6 +136,7 @@ struct Run<'a> {
     group: &'a Group,
     threads: usize,
     time: Duration,
+    sources: &'a Path,
     interrupt: &'a Interrupt,
 }
 
@@ -137,13 +151,15 @@ impl Run<'_> {
         let fail = |error: std::io::Error| Failure(format!("{}: {error}", top_dir.display()));
         fs::create_dir(&top_dir).map_err(fail)?;
         let mut made = vec![0; self.threads];
+        let mut last_host = 0;
         for phase in self.group.phases {
             if self.interrupt.is_requested() {
                 return Err(Failure::new("interrupted"));
             }
-            if phase.fresh {
+            if phase.fresh || (phase.host > last_host && system.dirs.len() == 1) {
                 system.remount()?;
             }
+            last_host = last_host.max(phase.host);
             match self.phase(phase, system, top, &mut made) {
                 Ok(sample) if phase.is_measured() => add(phase, sample),
                 Ok(_) => {}
@@ -173,11 +189,15 @@ impl Run<'_> {
         for thread in 0..self.threads {
             let (mount, dir) = match self.group.placement {
                 Placement::Directories => (0, top.join(thread.to_string())),
-                Placement::Mounts => (thread % system.dirs.len(), top.join(thread.to_string())),
-                Placement::OneDirectory => (thread % system.dirs.len(), top.to_path_buf()),
+                Placement::Mounts => (thread, top.join(thread.to_string())),
+                Placement::OneDirectory => (thread, top.to_path_buf()),
             };
             let below = system.below.as_ref().map(|below| below.join(&dir));
-            workers.push(Worker::new(&system.dirs[mount].join(&dir), below, thread)?);
+            let on =
+                |mount: usize| system.dirs[(phase.host + mount) % system.dirs.len()].join(&dir);
+            let sources = self.sources.to_path_buf();
+            let place = Place { dir: on(mount), remote: on(mount + 1), below, sources };
+            workers.push(Worker::new(place, thread)?);
         }
         // passthrough_hp keeps a descriptor for each file.
         let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;

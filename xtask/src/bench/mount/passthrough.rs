@@ -12,7 +12,8 @@ use std::process::{Command, Stdio};
 
 /// Builds the program if necessary. If that fails, prints the reason and returns `None`.
 pub(super) fn build() -> Option<PathBuf> {
-    let dir = target().join("passthrough");
+    // Named after its build options, so that a program built without them is not reused.
+    let dir = target().join("passthrough-xattr-utime");
     let program = dir.join("passthrough_hp");
     if program.exists() {
         return Some(program);
@@ -41,7 +42,7 @@ fn build_in(dir: &Path) -> Result<(), Failure> {
     let script = "dpkg-deb --extract libfuse3-dev_*.deb dev
         mkdir -p source
         tar --extract --strip-components 1 --directory source --file fuse3_*.orig.tar.*z
-        c++ -std=c++17 -O2 -pthread -D_FILE_OFFSET_BITS=64 -DHAVE_SETXATTR \
+        c++ -std=c++17 -O2 -pthread -D_FILE_OFFSET_BITS=64 -DHAVE_SETXATTR -DHAVE_UTIMENSAT \
             -I dev/usr/include/fuse3 source/example/passthrough_hp.cc \
             -l:libfuse3.so.3 -o passthrough_hp";
     let mut build = Command::new("sh");

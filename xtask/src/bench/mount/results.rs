@@ -1,7 +1,8 @@
 //! The table of results over all rounds.
 
 use super::Sample;
-use super::phases::{Group, Phase};
+use super::groups::{APPLICATIONS, Group};
+use super::phases::Phase;
 use std::time::Duration;
 
 /// The samples of each phase, by file system and round.
@@ -61,31 +62,48 @@ impl Results {
             }
             lines.push(row.line());
         }
+        lines.extend(self.mean_of_applications());
         lines.push(format!(
             "  CPU and context switches are listed for: {}",
             self.systems.join(", ")
         ));
         lines
     }
+
+    /// The geometric means of the applications' median ratios.
+    fn mean_of_applications(&self) -> Option<String> {
+        let rows: Vec<&Row> = self.rows.iter().filter(|row| row.group == APPLICATIONS).collect();
+        let mut line = format!("  {:<46}", "applications, geometric mean");
+        for system in 1..self.systems.len() {
+            let logs = rows.iter().map(|row| Some(row.ratios(system)?[1].ln()));
+            let mean = logs.sum::<Option<f64>>()? / rows.len() as f64;
+            line.push_str(&format!("  {:>20.2}", mean.exp()));
+        }
+        (!rows.is_empty()).then_some(line)
+    }
 }
 
 impl Row {
+    /// The quartiles of the first file system's rates over another's, if that has any.
+    fn ratios(&self, system: usize) -> Option<[f64; 3]> {
+        let pairs = self.samples[0].iter().zip(&self.samples[system]);
+        let ratios: Vec<f64> = pairs.map(|(ours, theirs)| ours.rate / theirs.rate).collect();
+        (!ratios.is_empty()).then(|| quartiles(ratios))
+    }
+
     fn line(&self) -> String {
         let column = |index: usize, of: fn(&Sample) -> f64| -> Vec<f64> {
             self.samples[index].iter().map(of).collect()
         };
-        let ours = column(0, |sample| sample.rate);
-        let rate = quartiles(ours.clone())[1];
-        let mut line = format!("    {:<26}{:>8}{rate:>10.0}", self.phase, self.threads);
-        for index in 1..self.samples.len() {
-            let theirs = column(index, |sample| sample.rate);
-            if theirs.is_empty() {
-                line.push_str(&format!("  {:>20}", "-"));
-                continue;
-            }
-            let ratios = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
-            let [low, middle, high] = quartiles(ratios);
-            line.push_str(&format!("  {:>20}", format!("{middle:.2} ({low:.2}-{high:.2})")));
+        let rate = quartiles(column(0, |sample| sample.rate))[1];
+        let digits = usize::from(rate < 100.0);
+        let mut line = format!("    {:<26}{:>8}{rate:>10.digits$}", self.phase, self.threads);
+        for system in 1..self.samples.len() {
+            let cell = match self.ratios(system) {
+                Some([low, middle, high]) => format!("{middle:.2} ({low:.2}-{high:.2})"),
+                None => "-".to_owned(),
+            };
+            line.push_str(&format!("  {cell:>20}"));
         }
         let costs = |of: fn(&Sample) -> f64| {
             let cost = |index| match column(index, of) {

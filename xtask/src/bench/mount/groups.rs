@@ -1,0 +1,184 @@
+//! The benchmark's phases, in groups that run in sequence on the same files.
+
+use super::applications::{COMMIT, COPY, FIND, GREP, REMOVE, RSYNC, STATUS, UNPACK, sh};
+use super::operations::{
+    append_line, chmod, count_lines, create, getxattr, list, list_and_stat, mkdir, open,
+    overwrite_durable, read_direct, read_kept, read_large, read_small, rename, rmdir, setxattr,
+    stat, stat_missing, unlink, use_image_apart, use_image_together, write_direct, write_durable,
+    write_images, write_large, write_new_blocks, write_small, write_then_read,
+};
+use super::phases::{Pattern, Phase, phase};
+
+/// The name of the group that runs whole programs.
+pub(super) const APPLICATIONS: &str = "applications";
+
+/// A sequence of phases on the same files.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) name: &'static str,
+    /// The thread counts to measure.
+    pub(super) threads: &'static [usize],
+    pub(super) placement: Placement,
+    pub(super) phases: &'static [Phase],
+}
+
+/// The distribution of threads over directories and mounts.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Placement {
+    /// One directory for each thread, all on one mount.
+    Directories,
+    /// One directory for each thread, and one mount for each if there are several.
+    Mounts,
+    /// One directory for all threads, and one mount for each if there are several.
+    OneDirectory,
+}
+
+const FEW_AND_MANY: &[usize] = &[1, 4];
+const PAIRS: &[Phase] = &[
+    phase("create", Pattern::Grows, create),
+    phase("rename", Pattern::Repeats, rename),
+    phase("unlink", Pattern::Ends, unlink),
+];
+const SYNCED: Phase = phase("create, 4 KiB, fsync", Pattern::Grows, write_durable);
+
+pub(super) const GROUPS: &[Group] = &[
+    Group {
+        name: "names",
+        threads: FEW_AND_MANY,
+        placement: Placement::Directories,
+        phases: &[
+            phase("create", Pattern::Grows, create),
+            phase("stat, the first", Pattern::Once, stat),
+            phase("stat, warm", Pattern::Repeats, stat),
+            phase("missing name, the first", Pattern::Once, stat_missing),
+            phase("missing name, warm", Pattern::Repeats, stat_missing),
+            phase("open, close", Pattern::Repeats, open),
+            phase("chmod", Pattern::Repeats, chmod),
+            phase("setxattr", Pattern::Repeats, setxattr),
+            phase("getxattr", Pattern::Repeats, getxattr),
+            phase("rename", Pattern::Repeats, rename),
+            phase("entries listed", Pattern::Repeats, list),
+            phase("entries listed, stat", Pattern::Repeats, list_and_stat),
+            phase("unlink", Pattern::Ends, unlink),
+        ],
+    },
+    Group {
+        name: "directories",
+        threads: FEW_AND_MANY,
+        placement: Placement::Directories,
+        phases: &[phase("mkdir", Pattern::Grows, mkdir), phase("rmdir", Pattern::Ends, rmdir)],
+    },
+    Group {
+        name: "small files",
+        threads: FEW_AND_MANY,
+        placement: Placement::Directories,
+        phases: &[
+            phase("create, write 4 KiB, close", Pattern::Grows, write_small),
+            phase("open, read 4 KiB, close", Pattern::Repeats, read_small),
+            phase("", Pattern::Once, read_small),
+            phase("open, read 4 KiB, warm", Pattern::Repeats, read_small),
+        ],
+    },
+    Group {
+        name: "small files, synced",
+        threads: FEW_AND_MANY,
+        placement: Placement::Directories,
+        phases: &[SYNCED, phase("overwrite, fdatasync", Pattern::Repeats, overwrite_durable)],
+    },
+    Group {
+        name: "four mounts, synced",
+        threads: &[4],
+        placement: Placement::Mounts,
+        phases: &[SYNCED],
+    },
+    Group {
+        name: "fresh mount",
+        threads: &[1],
+        placement: Placement::Directories,
+        phases: &[
+            phase("", Pattern::Grows, create),
+            phase("stat after a fresh mount", Pattern::Once, stat).after_remount(),
+        ],
+    },
+    Group { name: "two mounts", threads: &[2], placement: Placement::Mounts, phases: PAIRS },
+    Group {
+        name: "two mounts, one directory",
+        threads: &[2],
+        placement: Placement::OneDirectory,
+        phases: PAIRS,
+    },
+    Group {
+        name: "sharing, in turn",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[phase("write on A, read on B", Pattern::Counts, write_then_read)],
+    },
+    Group {
+        name: "sharing, a log",
+        threads: &[2],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("lines appended", Pattern::Counts, append_line),
+            phase("", Pattern::Checks, count_lines),
+        ],
+    },
+    Group {
+        name: "sharing, an image each",
+        threads: &[2],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, write_images),
+            phase("", Pattern::Repeats, use_image_apart),
+            phase("in two directories", Pattern::Repeats, use_image_apart),
+            phase("", Pattern::Repeats, use_image_together),
+            phase("in one directory", Pattern::Repeats, use_image_together),
+        ],
+    },
+    Group {
+        name: APPLICATIONS,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("tar x", Pattern::Prepares, |worker, _| sh(worker, UNPACK)),
+            phase("find -ls, cold", Pattern::Prepares, |worker, _| sh(worker, FIND)).on_host(1),
+            phase("find -ls, warm", Pattern::Repeats, |worker, _| sh(worker, FIND)).on_host(1),
+            phase("grep -r, cold", Pattern::Prepares, |worker, _| sh(worker, GREP)).on_host(2),
+            phase("grep -r, warm", Pattern::Repeats, |worker, _| sh(worker, GREP)).on_host(2),
+            phase("cp -a", Pattern::Prepares, |worker, _| sh(worker, COPY)),
+            phase("rsync, no changes", Pattern::Repeats, |worker, _| sh(worker, RSYNC)),
+            phase("git add, commit", Pattern::Prepares, |worker, _| sh(worker, COMMIT)),
+            phase("git status", Pattern::Repeats, |worker, _| sh(worker, STATUS)),
+            phase("rm -rf", Pattern::Prepares, |worker, _| sh(worker, REMOVE)),
+        ],
+    },
+    Group {
+        name: "large file",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("MiB written, synced", Pattern::Repeats, write_large),
+            phase("MiB read cold", Pattern::Repeats, read_large),
+        ],
+    },
+    Group {
+        name: "large file, kept",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, write_large),
+            phase("", Pattern::Repeats, read_kept),
+            phase("MiB read warm", Pattern::Repeats, read_kept),
+        ],
+    },
+    Group {
+        name: "direct transfers",
+        threads: &[32],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, write_large),
+            phase("4 KiB read, O_DIRECT", Pattern::Repeats, read_direct),
+            phase("4 KiB written, O_DIRECT", Pattern::Repeats, write_direct),
+            phase("4 KiB to new blocks", Pattern::Repeats, write_new_blocks),
+        ],
+    },
+];
