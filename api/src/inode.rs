@@ -180,27 +180,33 @@ impl Volume {
     pub fn extents(&self, ino: Ino) -> Result<Vec<Extent>> {
         let (mut extents, mut next) = (Vec::new(), 0);
         loop {
-            let bytes = self.call(&Call::Extents { ino, block: next })?;
-            let page =
-                <[FileExtentRecord]>::ref_from_bytes(&bytes).map_err(|_| Error::Malformed)?;
-            if page.is_empty() {
-                return Ok(extents);
-            }
-            for record in page {
-                // An extent may have grown since the last page.
-                let (first, block) = (record.first.get(), record.first.get().max(next));
-                let end = first.checked_add(record.blocks.get()).filter(|end| *end > block);
-                next = end.ok_or(Error::Malformed)?;
-                let kind = match record.flags.get() {
-                    flags if flags & EXTENT_OFFLINE != 0 => ExtentKind::Offline,
-                    flags if flags & EXTENT_UNWRITTEN != 0 => ExtentKind::Unwritten,
-                    _ => ExtentKind::Online,
-                };
-                let start = Some(record.blkno.get()).filter(|start| *start != 0);
-                let device_block = start.map(|start| start.saturating_add(block - first));
-                extents.push(Extent { block, blocks: next - block, device_block, kind });
-            }
+            let page = self.extents_from(ino, next)?;
+            let Some(last) = page.last() else { return Ok(extents) };
+            next = last.block + last.blocks;
+            extents.extend(page);
         }
+    }
+
+    /// One page of them, from a block on. It is empty only if there are no more.
+    pub fn extents_from(&self, ino: Ino, block: u64) -> Result<Vec<Extent>> {
+        let bytes = self.call(&Call::Extents { ino, block })?;
+        let page = <[FileExtentRecord]>::ref_from_bytes(&bytes).map_err(|_| Error::Malformed)?;
+        let (mut extents, mut next) = (Vec::new(), block);
+        for record in page {
+            // An extent may have grown since the last page.
+            let (first, block) = (record.first.get(), record.first.get().max(next));
+            let end = first.checked_add(record.blocks.get()).filter(|end| *end > block);
+            next = end.ok_or(Error::Malformed)?;
+            let kind = match record.flags.get() {
+                flags if flags & EXTENT_OFFLINE != 0 => ExtentKind::Offline,
+                flags if flags & EXTENT_UNWRITTEN != 0 => ExtentKind::Unwritten,
+                _ => ExtentKind::Online,
+            };
+            let start = Some(record.blkno.get()).filter(|start| *start != 0);
+            let device_block = start.map(|start| start.saturating_add(block - first));
+            extents.push(Extent { block, blocks: next - block, device_block, kind });
+        }
+        Ok(extents)
     }
 
     /// The target of a symlink.

@@ -1,1 +1,64 @@
-//! The archiver.
+//! The archiver: it moves the file data of a volume to a directory or an S3 bucket, brings it back
+//! when a program needs it, and rebuilds a lost volume.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `volume`, `store` | the two traits that the policy is written against |
+//! | `mounted`, `target` | their real implementations |
+//! | `names`, `record`, `objects`, `catalog`, `state` | the formats |
+//! | `copy`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps without threads |
+//! | `daemon` | the threads that run those steps |
+//! | `verify`, `prune`, `rebuild`, `status`, `cli` | the other commands |
+//!
+//! # Invariants
+//!
+//! * Only a version that was read back, and that a committed catalog names, is released.
+//! * Only bytes with the recorded hash are staged.
+//! * All state is in the volume and the target. A process may be killed at any point.
+
+mod agent;
+mod backlog;
+mod batch;
+mod catalog;
+mod cli;
+mod context;
+mod copy;
+mod daemon;
+mod error;
+mod mounted;
+mod mutant;
+mod names;
+mod objects;
+mod parallel;
+mod prune;
+mod rebuild;
+mod record;
+mod release;
+mod report;
+mod stage;
+mod state;
+mod status;
+mod store;
+mod target;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod volume;
+
+use clap::Parser;
+use std::process::ExitCode;
+
+/// Runs the command that the process's arguments name. A rustls provider must be installed.
+#[must_use]
+pub fn run() -> ExitCode {
+    let program = cli::Program::parse();
+    // Objects hold the data of all users.
+    rustix::process::umask(rustix::fs::Mode::from(0o077));
+    match program.run() {
+        Ok(code) => code.into(),
+        Err(error) => {
+            report::log(&error.to_string());
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,5 +1,6 @@
 //! The command-line interface: one module per command, with its options and its output.
 
+mod archive;
 mod changes;
 mod check;
 mod counters;
@@ -99,6 +100,7 @@ pub(crate) enum Command {
     WalkInodes(walk_inodes::Options),
     Changes(changes::Options),
     InoPath(ino_path::Options),
+    Archive(archive::Options),
     Seal(offline::SealOptions),
     Release(offline::ReleaseOptions),
     Stage(offline::StageOptions),
@@ -154,6 +156,7 @@ impl Command {
             | Command::WalkInodes(_)
             | Command::Changes(_)
             | Command::InoPath(_)
+            | Command::Archive(_)
             | Command::Seal(_)
             | Command::Release(_)
             | Command::Stage(_)
@@ -235,6 +238,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::ReadXattrIndex(options) => tags::read_index(&options).map(|()| 0),
         Command::ReadXattrTotals(options) => tags::read_totals(&options).map(|()| 0),
         Command::MoveBlocks(options) => offline::move_blocks(&options).map(|()| 0),
+        Command::Archive(options) => Err(archive::run(&options)),
         Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
         Command::Man(options) => man_pages::man(&options).map(|()| 0),

@@ -7,6 +7,7 @@
 //! * No package script stops a mount or a server.
 //! * The systemd services and the udev rule run the packaged program.
 
+mod archiver;
 mod image;
 mod licences;
 mod tree;
@@ -49,6 +50,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         made.push(rpm(&dir, &tree)?);
     }
     made.push(deb(&dir, &tree, "xz")?);
+    made.push(archiver::deb(&dir, options.dev, "xz")?);
     if options.image {
         made.push(image::deb(&dir, options.dev)?);
     }
@@ -64,6 +66,11 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
 pub(crate) fn uncompressed(tools: &Tools, dev: bool) -> Result<PathBuf, Failure> {
     let (dir, tree) = stage(tools, dev)?;
     deb(&dir, &tree, "none")
+}
+
+/// Builds the archiver's package without compression, from the tests' build of the program.
+pub(crate) fn check_archiver() -> Result<(), Failure> {
+    archiver::deb(&target().join("packages"), true, "none").map(drop)
 }
 
 /// Stages the files to install. Returns the output directory and the tree.
@@ -109,10 +116,13 @@ fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
+/// Debian's name for this machine's architecture.
+fn architecture() -> Result<String, Failure> {
+    Ok(output("dpkg", Command::new("dpkg").arg("--print-architecture"))?.trim().to_owned())
+}
+
 fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
-    let mut architecture = Command::new("dpkg");
-    let architecture = output("dpkg", architecture.arg("--print-architecture"))?;
-    let architecture = architecture.trim();
+    let architecture = &architecture()?;
     let whole = dir.join("deb");
     tree.copy_to(&whole)?;
     let from = root().join("packaging/debian");
@@ -122,7 +132,7 @@ fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
     let control = read(&from.join("control"))?
         .replace("@VERSION@", VERSION)
         .replace("@ARCHITECTURE@", architecture)
-        .replace("@LIBRARIES@", &libraries(dir, &whole)?)
+        .replace("@LIBRARIES@", &libraries(dir, &whole.join("usr/bin/outrider"))?)
         .replace("@KIB@", &tree.kib()?.to_string());
     write(&whole.join("DEBIAN/control"), &control, 0o644)?;
     let path = dir.join(format!("outrider_{VERSION}_{architecture}.deb"));
@@ -132,14 +142,14 @@ fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-/// The packaged program's library dependencies, as versioned Debian packages.
-fn libraries(dir: &Path, package: &Path) -> Result<String, Failure> {
+/// A packaged program's library dependencies, as versioned Debian packages.
+fn libraries(dir: &Path, program: &Path) -> Result<String, Failure> {
     // dpkg-shlibdeps requires a source package.
     let source = dir.join("source");
     let control = "Source: outrider\n\nPackage: outrider\nArchitecture: any\n";
     write(&source.join("debian/control"), control, 0o644)?;
     let mut command = Command::new(SHLIBDEPS.program);
-    command.current_dir(&source).arg("-O").arg(package.join("usr/bin/outrider"));
+    command.current_dir(&source).arg("-O").arg(program);
     let printed = output(SHLIBDEPS.program, &mut command)?;
     let found = printed.trim().strip_prefix("shlibs:Depends=").map(str::to_owned);
     found.ok_or_else(|| {

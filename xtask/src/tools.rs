@@ -71,6 +71,16 @@ pub(crate) fn build_program(dev: bool) -> Result<PathBuf, Failure> {
     Ok(target().join("release/outrider"))
 }
 
+/// Builds `outrider-archive`, and returns its path.
+pub(crate) fn build_archiver(dev: bool) -> Result<PathBuf, Failure> {
+    const NAME: &str = "outrider-archive";
+    if dev {
+        return build_test_program(NAME);
+    }
+    succeed("building the archiver", cargo_build().args(["--release", "--package", NAME]))?;
+    Ok(target().join("release").join(NAME))
+}
+
 /// Builds a program as the tests do, and returns its path. `--workspace` selects the same
 /// dependency features as the tests' build, whose artifacts are then reused.
 pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {

@@ -1,5 +1,6 @@
 //! The commands of the program.
 
+pub(crate) mod archiver;
 pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
 pub(crate) mod debug_log;

@@ -51,6 +51,7 @@ pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     }
     times.time("audit of the image", image::run)?;
     times.time("the package", || package::uncompressed(tools, true).map(drop))?;
+    times.time("the archiver's package", package::check_archiver)?;
     // The dev build that came with the tests is fast enough; a release build would take longer.
     let sim = build_test_program("sim")?;
     for (scenario, seeds) in SMOKE {

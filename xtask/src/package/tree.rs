@@ -50,7 +50,7 @@ impl Tree {
     /// Stages the tree with this program at `at`, replacing any previous one.
     pub(super) fn stage(at: &Path, program: &Path) -> Result<Tree, Failure> {
         clear(at)?;
-        let tree = Tree { root: at.to_owned() };
+        let tree = Tree::at(at);
         tree.put("usr/bin/outrider", [])?;
         // The symbols remain in the build directory.
         let mut strip = Command::new("strip");
@@ -72,11 +72,19 @@ impl Tree {
         let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
         tree.put("usr/lib/udev/rules.d/61-outrider.rules", rule.replace("PROGRAM", PROGRAM))?;
         tree.put_manuals(program)?;
+        // The archiver's package has the real page of that name.
+        let page = at.join(MANUALS).join("man1/outrider-archive.1.gz");
+        fs::remove_file(&page).map_err(|error| failed(&page, error))?;
         tree.put_documents()?;
         Ok(tree)
     }
 
-    fn put_manuals(&self, program: &Path) -> Result<(), Failure> {
+    /// The tree that is at this path.
+    pub(super) fn at(root: &Path) -> Tree {
+        Tree { root: root.to_owned() }
+    }
+
+    pub(super) fn put_manuals(&self, program: &Path) -> Result<(), Failure> {
         let pages = self.root.join(MANUALS).join("man1");
         fs::create_dir_all(&pages).map_err(|error| failed(&pages, error))?;
         run_quietly("outrider man", Command::new(program).arg("man").arg(&pages))?;
@@ -187,7 +195,7 @@ pub(super) fn unit(name: &str) -> Result<String, Failure> {
     }
 }
 
-fn chmod(path: &Path, mode: &str) -> Result<(), Failure> {
+pub(super) fn chmod(path: &Path, mode: &str) -> Result<(), Failure> {
     run_quietly("chmod", Command::new("chmod").args(["--recursive", mode]).arg(path))
 }
 

@@ -31,11 +31,12 @@ pub(super) struct Program {
     path: PathBuf,
 }
 
-/// Builds all test programs, and `outrider`. That includes the unikernel's unit tests, but not its
-/// image.
+/// Builds all test programs, `outrider` and its archiver. That includes the unikernel's unit tests,
+/// but not its image.
 pub(super) fn build() -> Result<Vec<Program>, Failure> {
     let mut command = cargo();
     command.args(["build", "--quiet", "--workspace", "--tests", "--bin", "outrider"]);
+    command.args(["--bin", "outrider-archive"]);
     command.args(["--message-format", "json-render-diagnostics"]);
     let messages = output("building all tests", &mut command)?;
     let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();

@@ -1,0 +1,371 @@
+//! The agent of a term: it schedules copies, writes catalogs, and marks files as releasable.
+//!
+//! ```text
+//!   copy, read back -> record -> catalog, read back -> commit of the state -> mark -> release
+//! ```
+//!
+//! # Invariants
+//!
+//! * A file is marked only after a catalog with its record was stored and committed.
+//! * A catalog describes only what is durable in the volume.
+//! * Each attempt to store a catalog has a new name, so a put that lands late replaces nothing.
+//! * Every file that has a new record but no mark is in `pending`, and the next catalog takes all
+//!   of those. After a crash they are either in the head or behind the feed's position.
+//! * The base moves only when the catalogs since the new base describe every file with a record.
+
+use crate::backlog::Backlog;
+use crate::batch::Batch;
+use crate::catalog::{self, Catalog, Header};
+use crate::context::Context;
+use crate::copy::Job;
+use crate::error::{Error, Result, unless_stale};
+use crate::mutant::Mutant;
+use crate::names::Serial;
+use crate::objects::{self, FORMAT, Owner};
+use crate::parallel::lock;
+use crate::record::{Attributes, MARKER, Mark, retry_attribute};
+use crate::report::{Activity, log};
+use crate::state::{self, SWEEP_REQUEST, SYNC_REQUEST, State, Sweep, Term};
+use crate::volume::{Feed, Ino, Position, ROOT};
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+/// The state is one attribute, so it can list only so many.
+const UNREADABLE_MAX: usize = 100;
+
+pub(crate) struct Agent<'a> {
+    cx: &'a Context<'a>,
+    term: Term,
+    archive: String,
+    /// The name of the next catalog.
+    next: Serial,
+    /// The committed state, or a later one that needed no commit.
+    state: State,
+    backlog: Backlog,
+    pending: BTreeSet<Ino>,
+    /// Everything that was done before its start is in transactions up to this one.
+    barrier: u64,
+    sync_request: u64,
+    sweep_request: u64,
+    catalog_due_ms: u64,
+    retries_due_ms: u64,
+}
+
+impl<'a> Agent<'a> {
+    /// Claims a term. `None` if another volume owns the archive.
+    pub(crate) fn start(cx: &'a Context<'a>) -> Result<Option<Agent<'a>>> {
+        let (volume, store) = (cx.volume, cx.store);
+        let found = State::read(volume)?;
+        let owner = match Owner::read(store)? {
+            Some(owner) => owner,
+            None if found.archive.is_some() || !catalog::list(store)?.is_empty() => {
+                return Err(objects::no_owner());
+            }
+            // Two agents of a volume write the same, so they may race.
+            None => Owner::write(store, &volume.identity(), volume.identity())?,
+        };
+        if !found.owns(volume, store)? {
+            return Ok(None);
+        }
+        let stored = catalog::list(store)?.last().map_or(0, |(last, _)| last.term);
+        let (term, mut state) = Term::claim(volume, stored)?;
+        let mut pending = BTreeSet::new();
+        match read_head(cx, &state) {
+            Ok(head) => pending.extend(head),
+            Err(error @ Error::Object { .. }) => {
+                log(&format!("{error}; beginning a new chain of catalogs"));
+                state = State::default();
+            }
+            Err(error) => return Err(error),
+        }
+        state.archive = Some(owner.archive.clone());
+        term.commit(volume, &state)?;
+        Ok(Some(Agent {
+            cx,
+            term,
+            archive: owner.archive,
+            next: Serial { term: term.0, number: 1 },
+            backlog: Backlog::new(state.data),
+            state,
+            pending,
+            barrier: state::barrier(volume)?,
+            sync_request: 0,
+            sweep_request: 0,
+            catalog_due_ms: 0,
+            retries_due_ms: 0,
+        }))
+    }
+
+    /// Whether space is short or a user waits, so that nothing is put off.
+    fn is_urgent(&self) -> bool {
+        self.cx.is_pressed.load(Ordering::Relaxed) || self.sync_request > self.state.synced
+    }
+
+    /// Schedules copies. Returns whether more are waiting for room in the backlog.
+    pub(crate) fn follow(&mut self, now_ms: u64) -> Result<bool> {
+        let cx = self.cx;
+        self.term.check(cx.volume)?;
+        let request = state::read(cx.volume, SYNC_REQUEST)?.unwrap_or(0);
+        self.sweep_request = state::read(cx.volume, SWEEP_REQUEST)?.unwrap_or(0);
+        if request > self.sync_request.max(self.state.synced) {
+            self.backlog.retry_until(now_ms.saturating_add(cx.policy.retry_file_ms));
+        } else if now_ms >= self.retries_due_ms {
+            self.backlog.retry_until(now_ms);
+            self.retries_due_ms = now_ms.saturating_add(cx.policy.catalog_ms);
+        }
+        self.sync_request = self.sync_request.max(request);
+        if self.pending.len() >= cx.policy.catalog_inodes {
+            return Ok(false);
+        }
+        self.backlog.read_retries(cx, self.state.data, self.next)?;
+        let settle_ms = if self.is_urgent() { 0 } else { cx.policy.settle_ms };
+        let has_more = self.backlog.read_feed(cx, now_ms, settle_ms, self.next)?;
+        cx.report().queued = self.backlog.len() as u64;
+        Ok(has_more)
+    }
+
+    pub(crate) fn take_job(&mut self) -> Option<Job> {
+        self.backlog.take()
+    }
+
+    pub(crate) fn jobs(&self) -> usize {
+        self.backlog.len()
+    }
+
+    /// Takes the result of [`copy`](crate::copy::copy).
+    pub(crate) fn finish(&mut self, now_ms: u64, job: Job, result: Result<bool>) -> Result<()> {
+        let (cx, ino) = (self.cx, job.ino);
+        let result = match result {
+            Ok(true) => {
+                self.pending.insert(ino);
+                cx.report().problems.retain(|old| old.ino != ino || old.object.is_some());
+                Ok(())
+            }
+            Ok(false) => Ok(()),
+            Err(error) if error.is_transient() || error == Error::Deposed => Err(error),
+            // The fault is the file's only if the mount works.
+            Err(error) => cx.volume.sync().and_then(|()| {
+                cx.report().add_problem(now_ms, ino, &error);
+                self.retry_at(ino, now_ms.saturating_add(cx.policy.retry_file_ms).max(now_ms + 1))
+            }),
+        };
+        self.backlog.finish(job, result.is_err());
+        if result.is_err() || self.pending.contains(&ino) || self.backlog.len() == 0 {
+            cx.report().set_error(Activity::Copy, result.as_ref().err());
+        }
+        result.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
+    }
+
+    fn retry_at(&self, ino: Ino, time_ms: u64) -> Result<()> {
+        let volume = self.cx.volume;
+        let attempt = || {
+            let mut old = Attributes::list(volume, ino)?;
+            old.retries.retain(|old| *old != time_ms);
+            volume.create_xattr(ino, &retry_attribute(time_ms), &[])?;
+            old.remove_retries(volume, ino)
+        };
+        match unless_stale(attempt()) {
+            // The inode is unreadable. The next sweep finds that it has no copy.
+            Err(error) if !error.is_transient() => volume.sync(),
+            result => result.map(drop),
+        }
+    }
+
+    /// Writes a catalog if one is due and has anything to say. Returns whether the next one is due
+    /// at once.
+    pub(crate) fn catalog(&mut self, now_ms: u64) -> Result<bool> {
+        let cx = self.cx;
+        self.pending.append(&mut lock(&cx.staged));
+        let is_due = now_ms >= self.catalog_due_ms
+            || self.is_urgent()
+            || self.pending.len() >= cx.policy.catalog_inodes
+            || self.sweep_request > self.state.swept
+            || self.state.base.is_none();
+        if !is_due {
+            return Ok(false);
+        }
+        let (mut batch, mut state) = (Batch::default(), self.state.clone());
+        self.begin_sweep(now_ms, &mut batch, &mut state)?;
+        let mut has_more = self.add_changes(now_ms, &mut batch, &mut state)?;
+        for ino in self.pending.iter().chain(&self.state.unreadable) {
+            batch.add_if_absent(cx, now_ms, *ino)?;
+        }
+        has_more |= self.sweep(now_ms, &mut batch, &mut state)?;
+        if batch.unreadable.len() > UNREADABLE_MAX {
+            return Err(Error::Refused(
+                "too many inodes are unreadable; run outrider check".into(),
+            ));
+        }
+        state.unreadable = batch.unreadable.iter().copied().collect();
+        self.schedule_missed(now_ms, &batch)?;
+        state.data = self.backlog.done();
+        let is_synced = state.data.min(state.meta) >= Position::end_of(self.sync_request);
+        if is_synced && state.base.is_some() {
+            state.synced = state.synced.max(self.sync_request);
+        }
+        if Mutant::ReleaseBeforeCatalog.is_active() {
+            self.mark(now_ms, &batch)?;
+        }
+        if !batch.lines().is_empty() || state.base != self.state.base {
+            self.store(now_ms, &batch, &mut state)?;
+        }
+        let news = |state: &State| (state.head, state.synced, state.unreadable.len());
+        if news(&state) != news(&self.state) {
+            self.term.commit(cx.volume, &state)?;
+        }
+        self.state = state;
+        let unmarked = batch.lines().into_iter().filter(|line| line.unmarked.is_some());
+        self.pending = unmarked.map(|line| line.entry.ino).collect();
+        self.mark(now_ms, &batch)?;
+        self.pending.clear();
+        self.catalog_due_ms =
+            if has_more { 0 } else { now_ms.saturating_add(cx.policy.catalog_ms) };
+        Ok(has_more)
+    }
+
+    /// Adds what the metadata feed has got since the last catalog. Returns whether it has more.
+    fn add_changes(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<bool> {
+        self.add_feed(now_ms, batch, &mut state.meta, Position::end_of(u64::MAX))
+    }
+
+    /// Adds the stable entries from `at` to `until`, as far as they fit. Returns whether some
+    /// remain.
+    fn add_feed(
+        &self,
+        now_ms: u64,
+        batch: &mut Batch,
+        at: &mut Position,
+        until: Position,
+    ) -> Result<bool> {
+        let mut added = 0;
+        while *at < until {
+            let page = self.cx.volume.changes(Feed::Meta, *at)?;
+            for entry in page.entries.iter().take_while(|entry| **entry <= until) {
+                if added == self.cx.policy.catalog_inodes || added > 0 && batch.is_large() {
+                    return Ok(true);
+                }
+                batch.add(self.cx, now_ms, entry.1)?;
+                (*at, added) = (*entry, added + 1);
+            }
+            if page.entries.last().is_none_or(|last| *last > until) {
+                *at = until.min(Position::end_of(page.stable)).max(*at);
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    fn begin_sweep(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<()> {
+        let is_due = state.base.is_none()
+            || self.sweep_request > state.swept
+            || now_ms.saturating_sub(state.swept_ms) >= self.cx.policy.sweep_ms;
+        if state.sweep.is_some() || !is_due {
+            return Ok(());
+        }
+        let (at, request) = (Position::default(), self.sweep_request);
+        if state.base.is_none() {
+            // A chain's first sweep reads all that is stable, so the ordinary reader need not.
+            state.meta = Position::end_of(self.cx.volume.changes(Feed::Meta, at)?.stable);
+        }
+        state.sweep = Some(Sweep { first: self.next, at, until: state.meta, searched: 0, request });
+        batch.add(self.cx, now_ms, ROOT)
+    }
+
+    /// Continues the sweep, and moves the base at its end. Returns whether it can go on at once.
+    fn sweep(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<bool> {
+        let (cx, Some(sweep)) = (self.cx, &mut state.sweep) else { return Ok(false) };
+        if self.add_feed(now_ms, batch, &mut sweep.at, sweep.until)? {
+            return Ok(true);
+        }
+        // A base must have all that existed when this agent began, such as a rebuilt tree.
+        if sweep.at < sweep.until || state.meta < Position::end_of(self.barrier) {
+            return Ok(false);
+        }
+        // The feed misses the files that keep changing.
+        let mut visited = 0;
+        loop {
+            let found = cx.volume.search(MARKER, sweep.searched)?;
+            if found.is_empty() {
+                break;
+            }
+            for ino in found {
+                if visited == cx.policy.catalog_inodes || visited > 0 && batch.is_large() {
+                    return Ok(true);
+                }
+                let stat = cx.volume.stat(ino);
+                if !stat.is_ok_and(|stat| Position(stat.meta_seq, ino) <= state.meta) {
+                    batch.add_if_absent(cx, now_ms, ino)?;
+                }
+                (sweep.searched, visited) = (ino, visited + 1);
+            }
+        }
+        // Only the older catalogs may describe an inode that is unreadable now.
+        if batch.unreadable.is_empty() || state.base.is_none() {
+            (state.base, state.swept) = (Some(sweep.first), sweep.request);
+            (state.sweep, state.swept_ms) = (None, now_ms);
+        }
+        Ok(false)
+    }
+
+    /// Schedules the files that the data feed has passed in vain, because they had no name then.
+    fn schedule_missed(&mut self, now_ms: u64, batch: &Batch) -> Result<()> {
+        for Position(seq, ino) in batch.lines().into_iter().filter_map(|line| line.uncopied) {
+            let is_passed = Position(seq, ino) <= self.backlog.read;
+            if is_passed && self.backlog.schedule(ino, self.state.data, self.next) {
+                // For a successor, since no feed leads to this file again.
+                self.retry_at(ino, now_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn store(&mut self, now_ms: u64, batch: &Batch, state: &mut State) -> Result<()> {
+        let (cx, name) = (self.cx, self.next);
+        self.next.number += 1;
+        let header = Header {
+            outrider_catalog: FORMAT,
+            archive: self.archive.clone(),
+            name,
+            parent: state.head,
+            base: state.base,
+            time_ms: now_ms,
+        };
+        let bytes = Catalog::emit(&header, batch.lines().into_iter().map(|line| &line.entry));
+        cx.volume.sync()?;
+        self.term.check(cx.volume)?;
+        if !state.owns(cx.volume, cx.store)? {
+            return Err(Error::Deposed);
+        }
+        objects::put_verified(cx.store, &name.object(), &bytes.into())?;
+        cx.report().counters.catalogs += 1;
+        (state.head, state.head_ms) = (Some(name), now_ms);
+        state.settled = self.backlog.settled(self.next);
+        Ok(())
+    }
+
+    fn mark(&self, now_ms: u64, batch: &Batch) -> Result<()> {
+        let volume = self.cx.volume;
+        for line in batch.lines() {
+            let (Some(old), Some(copy)) = (&line.unmarked, &line.entry.copy) else { continue };
+            let (ino, mark) = (line.entry.ino, Mark { version: copy.version, time_ms: now_ms });
+            let attempt = || {
+                old.iter().try_for_each(|old| volume.remove_xattr(ino, &old.attribute()))?;
+                volume.create_xattr(ino, &mark.attribute(), &[])
+            };
+            unless_stale(attempt())?;
+        }
+        Ok(())
+    }
+}
+
+/// The files with copies in the state's head. The last agent may not have marked them.
+fn read_head(cx: &Context<'_>, state: &State) -> Result<Vec<Ino>> {
+    let Some(head) = state.head else { return Ok(Vec::new()) };
+    if let Some(first) = state.base.or(state.sweep.as_ref().map(|sweep| sweep.first))
+        && cx.store.size(&first.object())?.is_none()
+    {
+        return Err(objects::missing(cx.store, &first.object()));
+    }
+    let entries = Catalog::read(cx.store, head)?.entries;
+    Ok(entries.iter().filter(|entry| entry.copy.is_some()).map(|entry| entry.ino).collect())
+}

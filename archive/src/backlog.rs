@@ -1,0 +1,142 @@
+//! The files that wait for their copy: those of the data feed, and those to try again.
+//!
+//! # Invariants
+//!
+//! * [`Backlog::done`] passes a file only when its job has finished.
+//! * A file has at most one job. If it is named again meanwhile, the job runs once more.
+
+use crate::context::Context;
+use crate::copy::Job;
+use crate::error::Result;
+use crate::names::Serial;
+use crate::record::RETRY;
+use crate::volume::{Feed, Ino, Position};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The feed is not read while there are this many jobs.
+const JOBS_MAX: usize = 1024;
+
+#[derive(Debug)]
+struct Scheduled {
+    /// Where a successor must resume the feed to meet this file.
+    resume: Position,
+    begun: Serial,
+    again: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    /// All entries up to here have got a job.
+    pub(crate) read: Position,
+    jobs: BTreeMap<Ino, Scheduled>,
+    ready: VecDeque<Job>,
+    /// The feed's stable transaction at various times. Only the first may be older than the
+    /// settle time.
+    stable: VecDeque<(u64, u64)>,
+    /// The place in the index of retries, while it is being read, and the time up to which.
+    retrying: Option<((u64, Ino), u64)>,
+}
+
+impl Backlog {
+    pub(crate) fn new(read: Position) -> Backlog {
+        let (jobs, ready, stable) = Default::default();
+        Backlog { read, jobs, ready, stable, retrying: None }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.jobs.len()
+    }
+
+    pub(crate) fn done(&self) -> Position {
+        self.jobs.values().map(|job| job.resume).fold(self.read, Position::min)
+    }
+
+    /// The lowest name that a copy in progress can have, if new ones get `next`.
+    pub(crate) fn settled(&self, next: Serial) -> Serial {
+        self.jobs.values().map(|job| job.begun).fold(next, Serial::min)
+    }
+
+    /// Returns whether the file had no job.
+    pub(crate) fn schedule(&mut self, ino: Ino, resume: Position, begun: Serial) -> bool {
+        if let Some(job) = self.jobs.get_mut(&ino) {
+            job.again = true;
+            return false;
+        }
+        self.jobs.insert(ino, Scheduled { resume, begun, again: false });
+        self.ready.push_back(Job { ino, begun });
+        true
+    }
+
+    pub(crate) fn take(&mut self) -> Option<Job> {
+        self.ready.pop_front()
+    }
+
+    pub(crate) fn finish(&mut self, job: Job, must_repeat: bool) {
+        let again = self.jobs.get_mut(&job.ino).is_some_and(|job| std::mem::take(&mut job.again));
+        match again || must_repeat {
+            true => self.ready.push_back(job),
+            false => drop(self.jobs.remove(&job.ino)),
+        }
+    }
+
+    /// Schedules the files whose last change was stable `settle_ms` ago. Returns whether there are
+    /// more.
+    pub(crate) fn read_feed(
+        &mut self,
+        cx: &Context<'_>,
+        now_ms: u64,
+        settle_ms: u64,
+        begun: Serial,
+    ) -> Result<bool> {
+        let is_old = |(time_ms, _): &(u64, u64), age| now_ms.saturating_sub(*time_ms) >= age;
+        while self.jobs.len() < JOBS_MAX {
+            let page = cx.volume.changes(Feed::Data, self.read)?;
+            if self.stable.back().is_none_or(|(_, stable)| *stable < page.stable) {
+                self.stable.push_back((now_ms, page.stable));
+            }
+            while self.stable.get(1).is_some_and(|next| is_old(next, cx.policy.settle_ms)) {
+                self.stable.pop_front();
+            }
+            let Some((_, seq)) = self.stable.iter().rfind(|sample| is_old(sample, settle_ms))
+            else {
+                return Ok(false);
+            };
+            let limit = Position::end_of(page.stable.min(*seq));
+            for entry in page.entries.iter().take_while(|entry| **entry <= limit) {
+                self.schedule(entry.1, self.read, begun);
+                self.read = *entry;
+            }
+            if page.entries.last().is_none_or(|last| *last > limit) {
+                self.read = self.read.max(limit);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Begins a pass over the retries that are due by a time.
+    pub(crate) fn retry_until(&mut self, due_ms: u64) {
+        let (after, until) = self.retrying.unwrap_or_default();
+        self.retrying = Some((after, until.max(due_ms)));
+    }
+
+    /// Continues that pass.
+    pub(crate) fn read_retries(
+        &mut self,
+        cx: &Context<'_>,
+        resume: Position,
+        begun: Serial,
+    ) -> Result<()> {
+        while let Some((after, due_ms)) = self.retrying
+            && self.jobs.len() < JOBS_MAX
+        {
+            let entries = cx.volume.index(RETRY, after)?;
+            for (_, ino) in entries.iter().take_while(|(time_ms, _)| *time_ms <= due_ms) {
+                self.schedule(*ino, resume, begun);
+            }
+            let last = entries.last().filter(|(time_ms, _)| *time_ms <= due_ms);
+            self.retrying = last.map(|last| (*last, due_ms));
+        }
+        Ok(())
+    }
+}

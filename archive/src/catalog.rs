@@ -1,0 +1,238 @@
+//! Catalogs: JSON lines that describe inodes, and the chains that they form.
+//!
+//! ```text
+//!   base <- ... <- parent <- head          read from the head: an inode's first line is its newest
+//! ```
+//!
+//! # Invariants
+//!
+//! * A catalog is parsed whole before any of it is used. An error names its line.
+//! * No name in a parsed catalog is empty, `.` or `..`, or contains a slash or a zero byte.
+//! * A parent's name is lower than its child's, so every chain ends.
+
+use crate::error::{Error, Result};
+use crate::names::{self, CATALOGS, Hash, Serial, Text};
+use crate::objects::{self, FORMAT, OBJECT_BYTES_MAX};
+use crate::record::{self, Record};
+use crate::store::Store;
+use crate::volume::{Ino, LOCK_FILE, ROOT, Time};
+use rustix::fs::FileType;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The first line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) outrider_catalog: u32,
+    pub(crate) archive: String,
+    pub(crate) name: Serial,
+    pub(crate) parent: Option<Serial>,
+    /// The catalogs from this one back to the base describe the whole volume. `None` until the
+    /// chain's first sweep is complete.
+    pub(crate) base: Option<Serial>,
+    pub(crate) time_ms: u64,
+}
+
+/// The last line.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Trailer {
+    /// Of all other lines.
+    blake3: Hash,
+}
+
+/// The line of an inode.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Entry {
+    pub(crate) ino: Ino,
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) size: u64,
+    pub(crate) atime: Time,
+    pub(crate) mtime: Time,
+    pub(crate) crtime: Time,
+    pub(crate) links: Vec<(Ino, Text)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) rdev: (u32, u32),
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) immutable: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) append_only: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) target: Text,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) xattrs: Vec<(Text, Text)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) copy: Option<Record>,
+    /// The file has changed since that copy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) outdated: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Entry {
+    pub(crate) fn kind(&self) -> FileType {
+        FileType::from_raw_mode(self.mode)
+    }
+
+    /// The first rule that it breaks.
+    pub(crate) fn fault(&self) -> Option<&'static str> {
+        let kind = self.kind();
+        let is_string =
+            |text: &Text, max| (1..=max).contains(&text.0.len()) && !text.0.contains(&0);
+        let is_link = |(parent, name): &(Ino, Text)| {
+            is_string(name, 255)
+                && !name.0.contains(&b'/')
+                && !matches!(&name.0[..], b"." | b"..")
+                && (*parent != ROOT || name.0 != LOCK_FILE.as_bytes())
+        };
+        let is_xattr = |(name, value): &(Text, Text)| {
+            is_string(name, 255) && !record::is_own(&name.0) && value.0.len() <= 1 << 16
+        };
+        let has_links = match (self.ino, kind) {
+            (ROOT, _) => kind == FileType::Directory && self.links.is_empty(),
+            (_, FileType::Directory) => self.links.len() == 1,
+            _ => !self.links.is_empty(),
+        };
+        let has_target = match kind {
+            FileType::Symlink => is_string(&self.target, 4095),
+            _ => self.target.0.is_empty(),
+        };
+        let is_copy = |copy: &Record| kind == FileType::RegularFile && copy.is_valid();
+        let times = [self.atime, self.mtime, self.crtime];
+        let rules = [
+            (self.ino != 0, "invalid inode number"),
+            (kind != FileType::Unknown && self.mode <= 0xffff, "invalid mode"),
+            (self.uid != u32::MAX && self.gid != u32::MAX, "invalid owner"),
+            (times.iter().all(|time| time.1 < 1_000_000_000), "invalid time"),
+            (self.links.iter().all(is_link), "invalid name"),
+            (has_links, "wrong number of links"),
+            (has_target, "invalid target of a symbolic link"),
+            (self.xattrs.iter().all(is_xattr), "invalid extended attribute"),
+            (self.copy.as_ref().is_none_or(is_copy), "invalid record of a copy"),
+        ];
+        rules.into_iter().find(|(holds, _)| !holds).map(|(_, rule)| rule)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    pub(crate) header: Header,
+    /// In the order in which they were read from the volume.
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) hash: Hash,
+}
+
+impl Catalog {
+    pub(crate) fn emit<'e>(header: &Header, entries: impl Iterator<Item = &'e Entry>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for line in std::iter::once(names::json(header)).chain(entries.map(names::json)) {
+            bytes.extend_from_slice(&line);
+            bytes.push(b'\n');
+        }
+        let trailer = Trailer { blake3: Hash::of(&bytes) };
+        bytes.extend(names::json(&trailer));
+        bytes.push(b'\n');
+        bytes
+    }
+
+    pub(crate) fn parse(name: Serial, bytes: &[u8]) -> Result<Catalog> {
+        let at = |number: usize, what: &str| {
+            Error::object(&name.object(), format!("line {number}: {what}"))
+        };
+        let mut lines = (1..).zip(bytes.split_inclusive(|byte| *byte == b'\n')).peekable();
+        let first = lines.next().map_or(&[][..], |(_, line)| line);
+        let header: Header = parse_line(first).map_err(|what| at(1, &what))?;
+        if header.outrider_catalog != FORMAT {
+            return Err(at(1, "another format; upgrade outrider-archive"));
+        }
+        let reaches = |base| base == name || header.parent.is_some_and(|parent| base <= parent);
+        if header.name != name || header.parent >= Some(name) || !header.base.is_none_or(reaches) {
+            return Err(at(1, "wrong name, parent or base"));
+        }
+        let (mut entries, mut inos) = (Vec::new(), std::collections::HashSet::new());
+        while let Some((number, line)) = lines.next() {
+            if lines.peek().is_none() {
+                let trailer = parse_line::<Trailer>(line).ok();
+                let hash = trailer.ok_or_else(|| at(number, TRUNCATED))?.blake3;
+                return match hash == Hash::of(&bytes[..bytes.len() - line.len()]) {
+                    true => Ok(Catalog { header, entries, hash }),
+                    false => Err(at(number, "the hash of the lines before it differs")),
+                };
+            }
+            let entry: Entry = parse_line(line).map_err(|what| at(number, &what))?;
+            if let Some(fault) = entry.fault() {
+                return Err(at(number, fault));
+            }
+            if !inos.insert(entry.ino) {
+                return Err(at(number, "a second line for this inode"));
+            }
+            entries.push(entry);
+        }
+        Err(at(1, TRUNCATED))
+    }
+
+    pub(crate) fn read(store: &dyn Store, name: Serial) -> Result<Catalog> {
+        let bytes = store.get(&name.object(), OBJECT_BYTES_MAX)?;
+        Catalog::parse(name, &bytes.ok_or_else(|| objects::missing(store, &name.object()))?)
+    }
+}
+
+const TRUNCATED: &str = "the catalog is truncated here";
+
+fn parse_line<T: DeserializeOwned>(line: &[u8]) -> std::result::Result<T, String> {
+    serde_json::from_slice(line.strip_suffix(b"\n").ok_or(TRUNCATED)?).map_err(|error| {
+        // The message can quote any amount of the line.
+        error.to_string().replace(" at line 1 column", " at column").chars().take(200).collect()
+    })
+}
+
+/// The stored catalogs in order, each with the time at which it was written.
+pub(crate) fn list(store: &dyn Store) -> Result<Vec<(Serial, u64)>> {
+    let mut found = Vec::new();
+    store.list(CATALOGS, &mut |object| {
+        found.extend(Serial::of_object(&object.name).map(|name| (name, object.time_ms)));
+        Ok(())
+    })?;
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// The newest catalog that has a base.
+pub(crate) fn newest_complete(store: &dyn Store) -> Result<Option<Header>> {
+    for (name, _) in list(store)?.into_iter().rev() {
+        let header = Catalog::read(store, name)?.header;
+        if header.base.is_some() {
+            return Ok(Some(header));
+        }
+    }
+    Ok(None)
+}
+
+/// Calls `each` with the catalogs from `head` back to its base.
+pub(crate) fn walk_chain(
+    store: &dyn Store,
+    head: &Header,
+    mut each: impl FnMut(Catalog) -> Result<()>,
+) -> Result<()> {
+    let at = |name: Serial, what: &str| Error::object(&name.object(), format!("line 1: {what}"));
+    let base = head.base.ok_or_else(|| at(head.name, "it describes only part of a volume"))?;
+    let mut name = head.name;
+    loop {
+        let catalog = Catalog::read(store, name)?;
+        if catalog.header.archive != head.archive {
+            return Err(at(name, "it belongs to another archive"));
+        }
+        let parent = catalog.header.parent.filter(|parent| *parent >= base);
+        each(catalog)?;
+        if name == base {
+            return Ok(());
+        }
+        name = parent.ok_or_else(|| at(name, "its parent does not lead to the base"))?;
+    }
+}

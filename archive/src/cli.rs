@@ -1,0 +1,310 @@
+//! The command line: options, and the output of each command.
+
+mod metrics;
+mod requests;
+mod run;
+
+use crate::context::{Context, Policy};
+use crate::daemon::now_ms;
+use crate::error::{Error, Result};
+use crate::mounted::Mounted;
+use crate::report::one_line;
+use crate::status::Status;
+use crate::target::{self, Target};
+use crate::{prune, rebuild, verify};
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Move the file data of an Outrider volume to a directory or an S3 bucket, and back on demand.
+///
+/// All commands need root. A TIME has a unit, as in 500ms, 10s, 5m, 2h or 30d.
+#[derive(Debug, Parser)]
+#[command(name = "outrider-archive", bin_name = "outrider archive", version)]
+#[command(max_term_width = 100, subcommand_required = true)]
+pub(crate) struct Program {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run an agent: copy changed files, write catalogs, release, and stage on demand.
+    ///
+    /// One agent is active for a volume. Further ones, on any host, stand by.
+    Run {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        options: run::Options,
+    },
+    /// Show the state of the volume's archiving. Exits with 3 if it is degraded, 4 if it is down.
+    Status {
+        /// A path in the mount.
+        path: PathBuf,
+        /// Report as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the same as metrics in Prometheus' text format.
+    Metrics {
+        /// A path in the mount.
+        path: PathBuf,
+        /// Serve them at http://ADDRESS:PORT/metrics until interrupted.
+        #[arg(long, value_name = "ADDRESS:PORT")]
+        listen: Option<SocketAddr>,
+    },
+    /// Wait until the archive has everything that was changed before this command.
+    Sync {
+        #[command(flatten)]
+        options: requests::Options,
+        /// Also describe all files again, so that a rebuild brings back no deleted one.
+        #[arg(long)]
+        sweep: bool,
+    },
+    /// Wait until the volume is below its high watermark. A fast writer calls this between files.
+    Wait(requests::Options),
+    /// Read all copies and the catalogs, and rewrite bad objects from data that is still online.
+    ///
+    /// Exits with 3 if a bad object remains.
+    Verify {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        pass: Pass,
+    },
+    /// Delete old catalogs, and the copies of files that were changed or deleted long ago.
+    Prune {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        pass: Pass,
+        /// Keep what is needed to rebuild any state of this recent time.
+        #[arg(long, value_name = "TIME", default_value = "30d")]
+        #[arg(value_parser = humantime::parse_duration)]
+        keep: Duration,
+    },
+    /// Fill an empty volume with the archive's files, offline. Run it again to resume it.
+    ///
+    /// Exits with 3 if a file is missing or incomplete.
+    Rebuild {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        options: rebuild::Options,
+        /// Report as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Make this volume the owner of its archive, in place of the volume that it is a copy of.
+    Adopt(Place),
+    /// Write the manual pages into a directory.
+    #[command(hide = true)]
+    Man { dir: PathBuf },
+}
+
+#[derive(Debug, Args)]
+struct Place {
+    /// A path in the mount.
+    path: PathBuf,
+    #[command(flatten)]
+    target: target::Options,
+}
+
+#[derive(Debug, Args)]
+struct Pass {
+    /// Only report.
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Work on this many objects at a time.
+    #[arg(long, value_name = "NR", default_value = "8")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    threads: u16,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Place {
+    fn open(&self, may_create: bool) -> Result<(Mounted, Target)> {
+        let target = Target::open(&self.target)?;
+        let volume = Mounted::open(&self.path, may_create)?;
+        if target.directory().is_some_and(|directory| volume.contains(directory)) {
+            return Err(Error::Refused("the target is in the volume; specify another".into()));
+        }
+        Ok((volume, target))
+    }
+}
+
+/// The exit code of a command that has worked, but found something wrong.
+const FOUND_PROBLEMS: u8 = 3;
+const DOWN: u8 = 4;
+
+impl Program {
+    /// Runs the command, and returns its exit code.
+    pub(crate) fn run(self) -> Result<u8> {
+        match self.command {
+            Command::Run { place, options } => {
+                let name = place.target.target.to_string_lossy().into_owned();
+                let policy = options.policy()?;
+                let (volume, target) = place.open(true)?;
+                Err(options.daemon(place.path, target, &name, policy).run(volume))
+            }
+            Command::Status { path, json } => {
+                let status = Status::read(&Mounted::open(&path, false)?)?;
+                show(json, &status, &status.lines())?;
+                Ok(if status.state == "down" { DOWN } else { code(status.state == "ok") })
+            }
+            Command::Metrics { path, listen } => {
+                let collect = || Status::read(&Mounted::open(&path, false)?)?.metrics();
+                let text = collect()?;
+                listen.map_or_else(|| put(&text), |at| metrics::serve(at, &collect)).map(|()| 0)
+            }
+            Command::Sync { options, sweep } => requests::sync(&options, sweep).map(|()| 0),
+            Command::Wait(options) => requests::wait(&options).map(|()| 0),
+            Command::Verify { place, pass } => run_verify(&place, &pass),
+            Command::Prune { place, pass, keep } => run_prune(&place, &pass, keep),
+            Command::Rebuild { place, options, json } => run_rebuild(&place, &options, json),
+            Command::Adopt(place) => {
+                let (volume, target) = place.open(false)?;
+                requests::adopt(&volume, &target).map(|()| 0)
+            }
+            Command::Man { dir } => clap_mangen::generate_to(Program::command(), &dir)
+                .map(|()| 0)
+                .map_err(|error| Error::Refused(format!("{}: {error}", dir.display()))),
+        }
+    }
+}
+
+fn code(is_well: bool) -> u8 {
+    if is_well { 0 } else { FOUND_PROBLEMS }
+}
+
+fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
+    let (volume, target) = place.open(false)?;
+    let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
+    let bar = progress("{spinner} verifying: {bytes}, {bytes_per_sec}, {elapsed}");
+    let found = verify::verify(&cx, pass.dry_run, &bar)?;
+    drop(bar);
+    let line = |bad: &verify::Bad| {
+        let file = bad.path.clone().or(bad.ino.map(|ino| format!("inode {ino}")));
+        let object = bad.object.iter().map(|name| format!("object {name}"));
+        let names: Vec<String> = file.into_iter().chain(object).collect();
+        let outcome = match bad.ino {
+            _ if bad.repaired => "; rewritten",
+            None if !pass.dry_run => "; the agent is asked for new catalogs",
+            _ => "",
+        };
+        format!("{}: {}{outcome}", names.join(": "), bad.problem)
+    };
+    let left = found.bad.iter().filter(|bad| !bad.repaired).count();
+    let mut lines: Vec<String> = found.bad.iter().map(line).collect();
+    lines.push(format!(
+        "{} files, {}, {} catalogs: {} bad objects, {} rewritten",
+        found.files,
+        HumanBytes(found.bytes),
+        found.catalogs,
+        found.bad.len(),
+        found.bad.len() - left
+    ));
+    show(pass.json, &found, &lines).map(|()| code(left == 0))
+}
+
+fn run_prune(place: &Place, pass: &Pass, keep: Duration) -> Result<u8> {
+    let (volume, target) = place.open(false)?;
+    let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
+    let since_ms = now_ms().saturating_sub(run::millis(keep));
+    let bar = progress("{spinner} {msg}: {human_pos}, {elapsed}");
+    let done = prune::prune(&cx, since_ms, pass.dry_run, &bar)?;
+    drop(bar);
+    let line = |verb, catalogs, objects, bytes| {
+        format!("{verb} {catalogs} catalogs, and {objects} objects with {}", HumanBytes(bytes))
+    };
+    let verb = if pass.dry_run { "would delete" } else { "deleted" };
+    let lines = [
+        line(verb, done.deleted_catalogs, done.deleted_objects, done.deleted_bytes),
+        line("kept", done.kept_catalogs, done.kept_objects, done.kept_bytes),
+    ];
+    show(pass.json, &done, &lines).map(|()| 0)
+}
+
+fn run_rebuild(place: &Place, options: &rebuild::Options, json: bool) -> Result<u8> {
+    let (volume, target) = place.open(true)?;
+    // `status` holds the lock for a moment.
+    let mut attempts = 0..20;
+    while !volume.try_lock()? {
+        let busy = || Error::Refused("an agent or a rebuild is running; stop it first".into());
+        attempts.next().ok_or_else(busy)?;
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let bar = progress("{msg}: {wide_bar} {human_pos}/{human_len} inodes, {per_sec:.0}, {eta}");
+    let done = rebuild::rebuild(&volume, &target, options, &bar).map_err(|error| match error {
+        Error::Object { .. } => Error::Refused(format!("{error}; choose an older one: --catalog")),
+        error => error,
+    })?;
+    drop(bar);
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(done.time_ms.min(1 << 47));
+    let mut lines = vec![format!(
+        "rebuilt {} directories and {} files, with {} offline, from catalog {} of {}",
+        done.directories,
+        done.files,
+        HumanBytes(done.offline_bytes),
+        done.catalog,
+        humantime::format_rfc3339_seconds(time)
+    )];
+    let displaced = format!("lost their names, and are in displaced-{}", done.catalog);
+    let notes = [
+        (done.outdated, "have older content"),
+        (done.uncopied, "are missing, because they were never copied"),
+        (done.failed, "are incomplete"),
+        (done.displaced, &displaced),
+    ];
+    let notes = notes.iter().filter(|(count, _)| *count > 0);
+    lines.extend(notes.map(|(count, what)| format!("{count} files {what}")));
+    show(json, &done, &lines).map(|()| code(done.uncopied + done.failed == 0))
+}
+
+/// A progress bar that shows only on a terminal, and vanishes when it is dropped.
+fn progress(template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the templates are constants");
+    ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+fn show(json: bool, report: &impl serde::Serialize, lines: &[String]) -> Result<()> {
+    match json {
+        true => put(&(String::from_utf8_lossy(&crate::names::json(report)) + "\n")),
+        false => put(&lines.iter().map(|line| one_line(line) + "\n").collect::<String>()),
+    }
+}
+
+fn put(text: &str) -> Result<()> {
+    match std::io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(Error::Refused(format!("cannot write the report: {error}")))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Program;
+    use clap::CommandFactory;
+
+    #[test]
+    fn page_has_every_command_and_option() {
+        let page = include_str!("../../docs/reference/archive.md");
+        let mut program = Program::command();
+        program.build();
+        let commands = program.get_subcommands();
+        for command in commands.filter(|it| !it.is_hide_set() && it.get_name() != "help") {
+            assert!(page.contains(&format!("\n## {}\n", command.get_name())), "{command}");
+            for long in command.get_arguments().filter_map(|option| option.get_long()) {
+                assert!(page.contains(&format!("`--{long}")), "--{long}");
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The commands that wait for the agent, and `adopt`.
+
+use super::run::parse_interval;
+use crate::catalog;
+use crate::error::{Error, Result};
+use crate::mounted::Mounted;
+use crate::objects::{self, Owner};
+use crate::report::{Report, log};
+use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
+use crate::status::{Status, failing_files};
+use crate::store::Store;
+use crate::volume::Volume;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+const PAUSE: Duration = Duration::from_millis(50);
+/// How often a waiting command looks for a reason to tell.
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+#[group(id = "request")]
+pub(super) struct Options {
+    /// A path in the mount.
+    path: PathBuf,
+    /// Fail after this time [default: never]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    timeout: Option<Duration>,
+}
+
+/// Polls until a condition holds, and logs what is in its way.
+fn until(
+    options: &Options,
+    volume: &Mounted,
+    mut holds: impl FnMut() -> Result<bool>,
+) -> Result<()> {
+    let (start, mut explained, mut said) = (Instant::now(), Instant::now(), None);
+    loop {
+        match holds() {
+            Ok(true) => return Ok(()),
+            Err(error) if !error.is_transient() => return Err(error),
+            Ok(false) | Err(_) => {}
+        }
+        let is_late = options.timeout.is_some_and(|timeout| start.elapsed() > timeout);
+        if is_late || explained.elapsed() > EXPLAIN_INTERVAL {
+            let reason = Status::read(volume)?.reasons.into_iter().next();
+            if is_late {
+                let reason = reason.as_deref().unwrap_or("the agent is working; wait longer");
+                return Err(Error::Refused(format!("timed out: {reason}")));
+            }
+            if let Some(reason) = reason.as_ref().filter(|_| reason != said) {
+                log(&format!("waiting: {reason}"));
+            }
+            (explained, said) = (Instant::now(), reason);
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
+    // The agent may be starting at this moment.
+    let volume = &Mounted::open(&options.path, true)?;
+    let mut known = None;
+    until(options, volume, || {
+        let barrier = match known {
+            Some(barrier) => barrier,
+            None => *known.insert(state::barrier(volume)?),
+        };
+        // Another command may have replaced the request by a lower one.
+        for request in [SWEEP_REQUEST, SYNC_REQUEST].into_iter().skip((!sweep).into()) {
+            if state::read::<u64>(volume, request)? < Some(barrier) {
+                state::write(volume, request, &barrier)?;
+            }
+        }
+        let state = State::read(volume)?;
+        Ok(state.synced >= barrier && (!sweep || state.swept >= barrier))
+    })?;
+    match failing_files(volume, &State::read(volume)?)? {
+        0 => Ok(()),
+        count => Err(Error::Refused(format!(
+            "{count} files are not archived; see outrider archive status"
+        ))),
+    }
+}
+
+pub(super) fn wait(options: &Options) -> Result<()> {
+    let volume = &Mounted::open(&options.path, true)?;
+    until(options, volume, || {
+        let Some(report) = state::read::<Report>(volume, STATUS)? else { return Ok(false) };
+        let space = volume.space()?;
+        // Metadata is never released, so a watermark of 0 cannot be reached.
+        Ok(space.used < space.percent(report.high.max(10)))
+    })
+}
+
+pub(super) fn adopt(volume: &Mounted, store: &dyn Store) -> Result<()> {
+    let archive = match Owner::read(store) {
+        Ok(Some(owner)) => owner.archive,
+        Ok(None) | Err(Error::Object { .. }) => {
+            catalog::newest_complete(store)?.ok_or_else(objects::no_owner)?.archive
+        }
+        Err(error) => return Err(error),
+    };
+    if State::read(volume)?.archive.as_ref() != Some(&archive) {
+        let text = "this volume has never used that archive; use outrider archive rebuild";
+        return Err(Error::Refused(text.into()));
+    }
+    Owner::write(store, &archive, volume.identity()).map(drop)
+}

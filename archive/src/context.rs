@@ -1,0 +1,91 @@
+//! What the activities of one agent share.
+
+use crate::parallel::{Semaphore, lock};
+use crate::record::WINDOW_BYTES_MAX;
+use crate::report::Report;
+use crate::store::Store;
+use crate::volume::{Ino, Volume};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, MutexGuard};
+
+/// The policy's parameters. The options of `run` explain them.
+#[derive(Debug, Clone)]
+pub(crate) struct Policy {
+    pub(crate) high: u8,
+    pub(crate) low: u8,
+    pub(crate) settle_ms: u64,
+    pub(crate) catalog_ms: u64,
+    pub(crate) sweep_ms: u64,
+    pub(crate) retry_ms: u64,
+    pub(crate) retry_file_ms: u64,
+    pub(crate) min_resident_ms: u64,
+    pub(crate) space_timeout_ms: u64,
+    pub(crate) stage_timeout_ms: Option<u64>,
+    pub(crate) threads: usize,
+    pub(crate) stage_threads: usize,
+    pub(crate) window_bytes: u64,
+    /// The most inodes that each source adds to one catalog.
+    pub(crate) catalog_inodes: usize,
+}
+
+impl Policy {
+    /// For the commands that do not follow the feeds.
+    pub(crate) fn with_threads(threads: usize) -> Policy {
+        Policy {
+            high: 100,
+            low: 100,
+            settle_ms: 0,
+            catalog_ms: 0,
+            sweep_ms: u64::MAX,
+            retry_ms: 0,
+            retry_file_ms: 0,
+            min_resident_ms: 0,
+            space_timeout_ms: 0,
+            stage_timeout_ms: None,
+            threads,
+            stage_threads: threads,
+            window_bytes: WINDOW_BYTES_MAX,
+            catalog_inodes: 5000,
+        }
+    }
+}
+
+pub(crate) struct Context<'a> {
+    pub(crate) volume: &'a dyn Volume,
+    pub(crate) store: &'a dyn Store,
+    pub(crate) policy: Policy,
+    /// Bounds the windows in memory that are being copied or verified.
+    pub(crate) transfers: Semaphore,
+    pub(crate) is_stopping: AtomicBool,
+    /// The volume has passed the high watermark, and not yet come down to the low one.
+    pub(crate) is_pressed: AtomicBool,
+    /// A stage has found no space.
+    pub(crate) is_starved: AtomicBool,
+    /// When each file was last wanted or staged, for those that must not be released yet.
+    pub(crate) in_use: Mutex<BTreeMap<Ino, u64>>,
+    /// Staged files. The next catalog takes them without waiting for the feed.
+    pub(crate) staged: Mutex<BTreeSet<Ino>>,
+    report: Mutex<Report>,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(volume: &'a dyn Volume, store: &'a dyn Store, policy: Policy) -> Context<'a> {
+        Context {
+            volume,
+            store,
+            transfers: Semaphore::new(policy.threads),
+            policy,
+            is_stopping: AtomicBool::new(false),
+            is_pressed: AtomicBool::new(false),
+            is_starved: AtomicBool::new(false),
+            in_use: Mutex::default(),
+            staged: Mutex::default(),
+            report: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn report(&self) -> MutexGuard<'_, Report> {
+        lock(&self.report)
+    }
+}

@@ -1,0 +1,188 @@
+//! Copying one file to the target, and rewriting the objects of a copy.
+//!
+//! # Invariants
+//!
+//! * A file gets a record only after each object was read back, and only if it still had the
+//!   sealed version after its last byte was read.
+//! * An object is rewritten only with bytes that have the recorded hash.
+
+use crate::context::Context;
+use crate::error::{Error, Result, unless_stale};
+use crate::names::{self, CopyId, Hash, Serial};
+use crate::objects::put_verified;
+use crate::parallel::{self, lock};
+use crate::record::{Attributes, MARKER, Record, Window, bytes_of};
+use crate::state::Term;
+use crate::volume::{Ino, Reader, Stat, data_ranges};
+use bytes::Bytes;
+use rustix::fs::FileType;
+use rustix::io::Errno;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+
+/// Windows of one file that are transferred at a time.
+const STREAMS: usize = 4;
+const CHANGED: Error = Error::Volume { call: "copy a file", errno: Errno::STALE };
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Job {
+    pub(crate) ino: Ino,
+    pub(crate) begun: Serial,
+}
+
+/// Copies a file unless its version has a copy. Returns whether it has one now. A file that changes
+/// meanwhile is left for its next entry in the feed.
+pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
+    let (volume, ino) = (cx.volume, job.ino);
+    let attempt = || {
+        let (stat, attributes) = (volume.stat(ino)?, Attributes::list(volume, ino)?);
+        let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
+        let version = match has_data {
+            true if attributes.records.contains(&stat.version) => Some(stat.version),
+            // Offline data without a record is another program's.
+            true if stat.nlink > 0 && stat.offline_blocks == 0 && ino != volume.lock_file() => {
+                if !attributes.has_marker {
+                    volume.create_xattr(ino, MARKER, &[])?;
+                }
+                Some(copy_version(cx, job)?)
+            }
+            true => None,
+            false => Some(stat.version),
+        };
+        version.map_or(Ok(()), |version| attributes.remove_older(volume, ino, version))?;
+        attributes.remove_retries(volume, ino)?;
+        Ok(has_data && version.is_some())
+    };
+    Ok(unless_stale(attempt())?.unwrap_or(false))
+}
+
+fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
+    let (volume, ino) = (cx.volume, job.ino);
+    let version = volume.seal(ino)?;
+    let stat = stat_of_version(cx, ino, version)?;
+    if stat.size == 0 {
+        return Err(CHANGED);
+    }
+    let id = CopyId { random: names::random()?, begun: job.begun };
+    let (reader, written) = (volume.open(ino)?, Mutex::new(Vec::new()));
+    let put_window = |ranges: &Vec<Range<u64>>| {
+        let data = read(cx, &reader, ranges)?;
+        stat_of_version(cx, ino, version)?;
+        let name = id.object(ranges[0].start);
+        put_verified(cx.store, &name, &data)?;
+        lock(&written).push(name);
+        Ok(Window { ranges: ranges.clone(), blake3: Hash::of(&data) })
+    };
+    let windows = parallel::map(STREAMS.min(cx.policy.threads), &layout(cx, ino, &stat)?, |each| {
+        cx.transfers.with_permit(|| put_window(each))
+    });
+    drop(reader);
+    if windows.as_ref().is_err_and(Error::is_stale) {
+        lock(&written).iter().try_for_each(|name| cx.store.delete(name))?;
+    }
+    let windows = windows?;
+    // A file that is all holes has had no check yet.
+    stat_of_version(cx, ino, version)?;
+    let bytes = windows.iter().map(Window::bytes).sum();
+    let (list, blake3) = match &windows[..] {
+        [only] if bytes == stat.size => (false, only.blake3),
+        _ => {
+            let list = Bytes::from(names::json(&windows));
+            put_verified(cx.store, &id.object("list"), &list)?;
+            (true, Hash::of(&list))
+        }
+    };
+    let record = Record { id, version, size: stat.size, mtime: stat.mtime, bytes, list, blake3 };
+    // A successor may take this copy for abandoned.
+    Term(job.begun.term).check(volume)?;
+    if volume.create_xattr(ino, &Record::attribute(version), &names::json(&record))? {
+        let counters = &mut cx.report().counters;
+        counters.copied_files += 1;
+        counters.copied_bytes += bytes;
+    }
+    Ok(version)
+}
+
+fn stat_of_version(cx: &Context<'_>, ino: Ino, version: u64) -> Result<Stat> {
+    Some(cx.volume.stat(ino)?).filter(|stat| stat.version == version).ok_or(CHANGED)
+}
+
+/// Divides a file's data into the ranges of each window.
+fn layout(cx: &Context<'_>, ino: Ino, stat: &Stat) -> Result<Vec<Vec<Range<u64>>>> {
+    let (mut windows, mut room) = (Vec::<Vec<Range<u64>>>::new(), 0);
+    for mut range in data_ranges(cx.volume, ino, &(0..stat.size), false)? {
+        while !range.is_empty() {
+            if room == 0 {
+                windows.push(Vec::new());
+                room = cx.policy.window_bytes;
+            }
+            let len = room.min(range.end - range.start);
+            let last = windows.len() - 1;
+            windows[last].push(range.start..range.start + len);
+            (range.start, room) = (range.start + len, room - len);
+        }
+    }
+    Ok(windows)
+}
+
+fn read(cx: &Context<'_>, reader: &Reader<'_>, ranges: &[Range<u64>]) -> Result<Bytes> {
+    if cx.is_stopping.load(Ordering::Relaxed) {
+        return Err(Error::Deposed);
+    }
+    let (mut data, mut at) = (vec![0; bytes_of(ranges) as usize], 0);
+    for range in ranges {
+        let len = (range.end - range.start) as usize;
+        reader(range.start, &mut data[at..at + len])?;
+        at += len;
+    }
+    Ok(data.into())
+}
+
+/// Rewrites a window's object from the file. Returns false if the file no longer has that data
+/// online.
+pub(crate) fn rewrite_window(
+    cx: &Context<'_>,
+    ino: Ino,
+    record: &Record,
+    window: &Window,
+) -> Result<bool> {
+    let attempt = || {
+        stat_of_version(cx, ino, record.version)?;
+        for range in &window.ranges {
+            if !data_ranges(cx.volume, ino, range, true)?.is_empty() {
+                return Ok(false);
+            }
+        }
+        let data = read(cx, &cx.volume.open(ino)?, &window.ranges)?;
+        if Hash::of(&data) != window.blake3 {
+            return Ok(false);
+        }
+        put_verified(cx.store, &record.id.object(window.start()), &data).map(|()| true)
+    };
+    Ok(unless_stale(cx.transfers.with_permit(attempt))?.unwrap_or(false))
+}
+
+/// Rewrites a copy's list from the file, which must be wholly online, and returns its windows.
+pub(crate) fn rewrite_list(
+    cx: &Context<'_>,
+    ino: Ino,
+    record: &Record,
+) -> Result<Option<Vec<Window>>> {
+    let attempt = || {
+        let stat = stat_of_version(cx, ino, record.version)?;
+        if stat.offline_blocks > 0 {
+            return Ok(None);
+        }
+        let (reader, mut windows) = (cx.volume.open(ino)?, Vec::new());
+        for ranges in layout(cx, ino, &stat)? {
+            windows.push(Window { blake3: Hash::of(&read(cx, &reader, &ranges)?), ranges });
+        }
+        let list = Bytes::from(names::json(&windows));
+        if Hash::of(&list) != record.blake3 {
+            return Ok(None);
+        }
+        put_verified(cx.store, &record.id.object("list"), &list).map(|()| Some(windows))
+    };
+    Ok(unless_stale(cx.transfers.with_permit(attempt))?.flatten())
+}

@@ -1,0 +1,252 @@
+//! The threads of a running agent, and its life as a standby.
+//!
+//! ```text
+//!   standby --- gets the lock ---> session: catalogs, copies, releases, stages, report
+//!      ^---- deposed, or the mount fails ---+
+//! ```
+//!
+//! # Invariants
+//!
+//! * The agent may be killed at any moment, so it handles no signal.
+//! * Staging has its own threads, and needs neither a term nor a writable target.
+//! * A session that meets a failure of the mount forgets all that is not committed.
+
+use crate::agent::Agent;
+use crate::context::{Context, Policy};
+use crate::copy::{self, Job};
+use crate::error::{Error, Result};
+use crate::mounted::Mounted;
+use crate::parallel::lock;
+use crate::release::release;
+use crate::report::{Activity, Report, log};
+use crate::stage::Stager;
+use crate::state::{self, REBUILD, STATUS};
+use crate::target::Target;
+use crate::volume::Volume;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Condvar, Mutex, mpsc};
+use std::time::{Duration, Instant, SystemTime};
+
+pub(crate) struct Daemon {
+    pub(crate) path: PathBuf,
+    pub(crate) target: Target,
+    pub(crate) target_name: String,
+    pub(crate) policy: Policy,
+    pub(crate) poll: Duration,
+    pub(crate) stage_poll: Duration,
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
+impl Daemon {
+    /// Runs until an error that only the operator can correct.
+    pub(crate) fn run(&self, first: Mounted) -> Error {
+        let (mut opened, mut said) = (Ok(first), String::new());
+        loop {
+            let news = match opened.map(|mounted| self.try_session(&mounted)) {
+                Ok(Err(error @ Error::Refused(_))) => return error,
+                Ok(Ok(why)) => format!("standing by: {why}"),
+                Ok(Err(error)) | Err(error) => format!("standing by: {error}"),
+            };
+            if said != news {
+                log(&news);
+                said = news;
+            }
+            std::thread::sleep(self.poll);
+            opened = Mounted::open(&self.path, true);
+        }
+    }
+
+    /// Works for as long as it can. Returns the reason if it cannot begin.
+    fn try_session(&self, mounted: &Mounted) -> Result<&'static str> {
+        // A rebuild holds the lock too, and must get it back after an interruption.
+        if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
+            return Ok("the volume's rebuild is not complete");
+        }
+        if !mounted.try_lock()? {
+            return Ok("another agent is active");
+        }
+        if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
+            return Ok("the volume's rebuild is not complete");
+        }
+        let cx = Context::new(mounted, &self.target, self.policy.clone());
+        let last: Report = state::read(mounted, STATUS).ok().flatten().unwrap_or_default();
+        let mut report = cx.report();
+        report.host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        (report.pid, report.target) = (std::process::id(), self.target_name.clone());
+        (report.high, report.low) = (self.policy.high, self.policy.low);
+        (report.counters, report.problems) = (last.counters, last.problems);
+        drop(report);
+        let session =
+            Session { daemon: self, cx: &cx, end: Mutex::new(None), ended: Condvar::new() };
+        Err(session.run())
+    }
+}
+
+struct Session<'a> {
+    daemon: &'a Daemon,
+    cx: &'a Context<'a>,
+    /// The first error that a thread could not handle.
+    end: Mutex<Option<Error>>,
+    ended: Condvar,
+}
+
+impl Session<'_> {
+    fn run(&self) -> Error {
+        let (cx, daemon, stager) = (self.cx, self.daemon, &Stager::default());
+        let (to_copy, jobs) = mpsc::channel();
+        let (to_finish, results) = mpsc::channel();
+        let jobs = &Mutex::new(jobs);
+        std::thread::scope(|scope| {
+            let mut is_staging = false;
+            // Not before the target is known to be the right one, lest readers be refused.
+            let mut begin_staging = || {
+                if std::mem::replace(&mut is_staging, true) {
+                    return;
+                }
+                scope.spawn(|| self.every(daemon.stage_poll, || stager.poll(cx, now_ms())));
+                for _ in 0..cx.policy.stage_threads {
+                    let work = || stager.work(cx, &now_ms, daemon.poll).map(drop);
+                    scope.spawn(move || self.every(Duration::ZERO, work));
+                }
+                scope.spawn(|| self.every(daemon.poll, || self.release()));
+            };
+            scope.spawn(|| self.every(daemon.poll, || self.publish()));
+            for _ in 0..cx.policy.threads {
+                let to_finish = to_finish.clone();
+                scope.spawn(move || self.copy_jobs(jobs, &to_finish));
+            }
+            self.every(Duration::from_millis(cx.policy.retry_ms), || {
+                let started = Agent::start(cx);
+                // An outage or a full volume says nothing against the target.
+                if started.as_ref().map_or_else(Error::is_transient, |_| true) {
+                    begin_staging();
+                }
+                let Some(agent) = self.note(Activity::Catalog, started)? else { return Ok(()) };
+                let was_stage_only =
+                    std::mem::replace(&mut cx.report().stage_only, agent.is_none());
+                match agent {
+                    Some(agent) => return self.coordinate(agent, &to_copy, &results),
+                    None if was_stage_only => {}
+                    None => log("another volume owns the archive: this agent only stages"),
+                }
+                Ok(())
+            });
+            drop(to_copy);
+        });
+        lock(&self.end).take().unwrap_or(Error::Deposed)
+    }
+
+    fn is_over(&self) -> bool {
+        self.cx.is_stopping.load(Ordering::Relaxed)
+    }
+
+    fn sleep(&self, time: Duration) {
+        drop(self.ended.wait_timeout_while(lock(&self.end), time, |end| end.is_none()));
+    }
+
+    /// Repeats a step until the session ends. An error ends it.
+    fn every(&self, pause: Duration, mut step: impl FnMut() -> Result<()>) {
+        while !self.is_over() {
+            if let Err(error) = step() {
+                lock(&self.end).get_or_insert(error);
+                self.cx.is_stopping.store(true, Ordering::Relaxed);
+                self.ended.notify_all();
+            }
+            self.sleep(pause);
+        }
+    }
+
+    /// Reports the outcome of an activity. `None` if it should be tried again.
+    fn note<T>(&self, activity: Activity, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if error.is_transient() || matches!(error, Error::Object { .. }) => {
+                self.cx.report().set_error(activity, Some(&error));
+                Ok(None)
+            }
+            Err(error) => Err(error),
+            Ok(value) => {
+                self.cx.report().set_error(activity, None);
+                Ok(Some(value))
+            }
+        }
+    }
+
+    fn release(&self) -> Result<()> {
+        self.note(Activity::Release, release(self.cx, now_ms())).map(drop)
+    }
+
+    /// Stores the report for `status`, if it has changed.
+    fn publish(&self) -> Result<()> {
+        let volume = self.cx.volume;
+        self.cx.report().expire_problems(now_ms());
+        let report = self.cx.report().clone().emit();
+        if volume.xattr(volume.lock_file(), STATUS.as_bytes())?.as_ref() == Some(&report) {
+            return Ok(());
+        }
+        match volume.set_xattr(volume.lock_file(), STATUS, &report) {
+            // The next round tries again.
+            Err(error) if error.is_transient() => Ok(()),
+            result => result,
+        }
+    }
+
+    fn copy_jobs(&self, jobs: &Mutex<mpsc::Receiver<Job>>, done: &mpsc::Sender<Finished>) {
+        loop {
+            let job = lock(jobs).recv().ok().filter(|_| !self.is_over());
+            let Some(job) = job else { return };
+            let result = copy::copy(self.cx, job);
+            let must_pause = result.as_ref().is_err_and(Error::is_transient);
+            if done.send((job, result)).is_err() || must_pause {
+                self.sleep(Duration::from_millis(self.cx.policy.retry_ms));
+            }
+        }
+    }
+
+    fn coordinate(
+        &self,
+        mut agent: Agent<'_>,
+        to_copy: &mpsc::Sender<Job>,
+        results: &mpsc::Receiver<Finished>,
+    ) -> Result<()> {
+        let (daemon, policy) = (self.daemon, &self.cx.policy);
+        log(&format!("archiving {} to {}", daemon.path.display(), daemon.target_name));
+        let (mut follow_at, mut catalog_at, mut has_more) = (Instant::now(), Instant::now(), false);
+        while !self.is_over() {
+            if Instant::now() >= follow_at || has_more && agent.jobs() <= 4 * policy.threads {
+                has_more = agent.follow(now_ms())?;
+                follow_at = Instant::now() + daemon.poll;
+            }
+            while let Some(job) = agent.take_job() {
+                to_copy.send(job).map_err(|_| Error::Deposed)?;
+            }
+            if Instant::now() >= catalog_at {
+                let written = match agent.catalog(now_ms()) {
+                    // Staging must go on.
+                    Err(error @ Error::Refused(_)) => {
+                        self.cx.report().set_error(Activity::Catalog, Some(&error));
+                        None
+                    }
+                    result => self.note(Activity::Catalog, result)?,
+                };
+                let pause = match written {
+                    Some(true) => Duration::ZERO,
+                    Some(false) => daemon.poll,
+                    None => Duration::from_millis(policy.retry_ms),
+                };
+                catalog_at = Instant::now() + pause;
+            }
+            let wait = follow_at.min(catalog_at).saturating_duration_since(Instant::now());
+            for (job, result) in results.recv_timeout(wait).into_iter().chain(results.try_iter()) {
+                agent.finish(now_ms(), job, result)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+type Finished = (Job, Result<bool>);

@@ -1,0 +1,267 @@
+//! A real mount as the policy's volume.
+
+use crate::error::{During, Error, Result};
+use crate::volume::{
+    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
+};
+use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+/// The entries in one page of a search or an index.
+const PAGE_ENTRIES: usize = 1000;
+
+/// Names the call that an error of the API came from.
+pub(crate) trait Call<T> {
+    fn call(self, call: &'static str) -> Result<T>;
+}
+
+impl<T> Call<T> for api::Result<T> {
+    fn call(self, call: &'static str) -> Result<T> {
+        self.map_err(|error| Error::Volume { call, errno: error.errno() })
+    }
+}
+
+pub(crate) struct Mounted {
+    pub(crate) api: api::Volume,
+    identity: String,
+    lock: File,
+    lock_ino: Ino,
+}
+
+impl Mounted {
+    /// Opens the mount that contains `path`, and its lock file, which it creates if told to.
+    pub(crate) fn open(path: &Path, may_create: bool) -> Result<Mounted> {
+        let refused = |what: &dyn std::fmt::Display| {
+            Error::Refused(format!("cannot use {}: {what}", path.display()))
+        };
+        let api = api::Volume::open(path).map_err(|error| refused(&error))?;
+        let identity = api.identity().map_err(|error| refused(&error))?;
+        if !identity.has_archive {
+            return Err(refused(&api::Error::NotSupported));
+        }
+        // This fails on a mount of a subdirectory, which must not get a lock file.
+        api.stat(api::ROOT).map_err(|error| refused(&error))?;
+        let create = if may_create { OFlags::CREATE } else { OFlags::empty() };
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | create;
+        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, Mode::from(0o600)) {
+            Ok(lock) => File::from(lock),
+            Err(Errno::NOENT) => {
+                return Err(refused(&"it has no archive yet; start outrider archive run"));
+            }
+            Err(errno) => {
+                return Err(refused(&format!("{LOCK_FILE}: {}", api::Error::from(errno))));
+            }
+        };
+        let found = lock.metadata().during("examine the lock file")?;
+        if !found.is_file() || found.uid() != 0 || found.nlink() != 1 {
+            return Err(refused(&format!("{LOCK_FILE} is not the archiver's file; remove it")));
+        }
+        let hash =
+            blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
+        Ok(Mounted { api, identity: hash.to_hex().to_string(), lock, lock_ino: found.ino() })
+    }
+
+    /// Takes the agents' lock if it is free, and holds it until this is dropped.
+    pub(crate) fn try_lock(&self) -> Result<bool> {
+        self.flock(FlockOperation::NonBlockingLockExclusive)
+    }
+
+    /// Whether a process on any host holds that lock.
+    pub(crate) fn is_locked(&self) -> Result<bool> {
+        let is_free = self.flock(FlockOperation::NonBlockingLockShared)?;
+        self.flock(FlockOperation::Unlock).map(|_| !is_free)
+    }
+
+    fn flock(&self, operation: FlockOperation) -> Result<bool> {
+        match rustix::fs::flock(&self.lock, operation) {
+            Err(Errno::WOULDBLOCK) => Ok(false),
+            result => result.map(|()| true).during("lock the volume"),
+        }
+    }
+
+    /// Whether an existing path is in this mount.
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        self.api.ino_at(path).is_ok()
+    }
+}
+
+impl Volume for Mounted {
+    fn identity(&self) -> String {
+        self.identity.clone()
+    }
+
+    fn lock_file(&self) -> Ino {
+        self.lock_ino
+    }
+
+    fn space(&self) -> Result<Space> {
+        let space = self.api.space().call("get the free space")?;
+        Ok(Space { total: space.bytes, used: space.bytes.saturating_sub(space.bytes_free) })
+    }
+
+    fn sync(&self) -> Result<()> {
+        // Feeds and links are read by path, which must still lead to this mount.
+        self.api.ino_at(self.api.path()).call("find the mount")?;
+        // An fsync covers all changes of its mount, and fails after an eviction took the lock.
+        self.lock.sync_all().during("sync the volume")
+    }
+
+    fn changes(&self, feed: Feed, after: Position) -> Result<Page> {
+        let feed = match feed {
+            Feed::Meta => api::Feed::Meta,
+            Feed::Data => api::Feed::Data,
+        };
+        let mut after = api::Position { seq: api::Seq(after.0), ino: api::Ino(after.1) };
+        loop {
+            let first = after.next().unwrap_or(api::Position::LAST);
+            let page = self.api.changes(feed, first, api::Position::LAST).call("read a feed")?;
+            if page.end || !page.entries.is_empty() || page.resume_after() <= after {
+                let entries = page.entries.iter().map(|at| Position(at.seq.0, at.ino.0)).collect();
+                return Ok(Page { entries, stable: page.stable.0 });
+            }
+            after = page.resume_after();
+        }
+    }
+
+    fn stat(&self, ino: Ino) -> Result<Stat> {
+        let stat = self.api.stat(api::Ino(ino)).call("get attributes")?;
+        let time = |time: api::Time| (time.sec, time.nsec);
+        Ok(Stat {
+            mode: stat.kind.mode() | u32::from(stat.permissions),
+            nlink: stat.nlink,
+            uid: stat.uid,
+            gid: stat.gid,
+            rdev: (rustix::fs::major(stat.rdev.into()), rustix::fs::minor(stat.rdev.into())),
+            immutable: stat.protection.immutable,
+            append_only: stat.protection.append_only,
+            size: stat.size,
+            atime: time(stat.atime),
+            mtime: time(stat.mtime),
+            crtime: time(stat.crtime),
+            meta_seq: stat.meta_seq.0,
+            data_seq: stat.data_seq.0,
+            version: stat.data_version,
+            online_blocks: stat.online_blocks,
+            offline_blocks: stat.offline_blocks,
+        })
+    }
+
+    fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>> {
+        let links = self.api.links(api::Ino(ino)).call("find names")?;
+        Ok(links.into_iter().map(|link| (link.dir.0, link.name.into_vec())).collect())
+    }
+
+    fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
+        Ok(self.api.read_link(api::Ino(ino)).call("read a symlink")?.into_os_string().into_vec())
+    }
+
+    fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
+        let listed = self.api.listxattr(api::Ino(ino)).call("list extended attributes")?;
+        let hidden: api::Result<Vec<_>> = self.api.hidden_xattrs(api::Ino(ino)).collect();
+        let hidden = hidden.call("list extended attributes")?;
+        Ok(listed.into_iter().chain(hidden).map(OsStringExt::into_vec).collect())
+    }
+
+    fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.api.getxattr(api::Ino(ino), OsStr::from_bytes(name)).call("get an extended attribute")
+    }
+
+    fn set_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<()> {
+        self.api.setxattr(api::Ino(ino), name, value, XattrMode::Any).call(SET_XATTR)
+    }
+
+    fn create_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<bool> {
+        match self.api.setxattr(api::Ino(ino), name, value, XattrMode::Create).call(SET_XATTR) {
+            Err(error) if error.is(Errno::EXIST) => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    fn remove_xattr(&self, ino: Ino, name: &str) -> Result<()> {
+        self.api.removexattr(api::Ino(ino), name).map(drop).call("remove an extended attribute")
+    }
+
+    fn search(&self, name: &str, after: Ino) -> Result<Vec<Ino>> {
+        let found = self.api.search_xattrs_from(name, api::Ino(after.saturating_add(1)));
+        found.take(PAGE_ENTRIES).map(|ino| Ok(ino.call("search attributes")?.0)).collect()
+    }
+
+    fn index(&self, major: u8, after: (u64, Ino)) -> Result<Vec<(u64, Ino)>> {
+        let entry = |minor, ino| IndexEntry { major, minor, ino: api::Ino(ino) };
+        let range = entry(after.0, after.1.saturating_add(1))..=entry(u64::MAX, u64::MAX);
+        let found = self.api.xattr_index(range).take(PAGE_ENTRIES);
+        found.map(|entry| entry.map(|it| (it.minor, it.ino.0)).call("read an index")).collect()
+    }
+
+    fn extents(&self, ino: Ino, from: u64) -> Result<Vec<Extent>> {
+        let mut block = from / BLOCK;
+        loop {
+            let page = self.api.extents_from(api::Ino(ino), block).call("list extents")?;
+            let data = page.iter().filter(|extent| extent.kind != ExtentKind::Unwritten);
+            let in_bytes = |extent: &api::Extent| Extent {
+                range: extent.block * BLOCK..(extent.block + extent.blocks) * BLOCK,
+                offline: extent.kind == ExtentKind::Offline,
+            };
+            let extents: Vec<Extent> = data.map(in_bytes).collect();
+            match page.last() {
+                Some(last) if extents.is_empty() => block = last.block + last.blocks,
+                _ => return Ok(extents),
+            }
+        }
+    }
+
+    fn open(&self, ino: Ino) -> Result<Reader<'_>> {
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::CLOEXEC;
+        let file = self.api.open_inode(api::Ino(ino), flags).call("open a file")?;
+        Ok(Box::new(move |at, buffer| match file.read_exact_at(buffer, at) {
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+                Err(Errno::STALE).during("read a file")
+            }
+            result => result.during("read a file"),
+        }))
+    }
+
+    fn seal(&self, ino: Ino) -> Result<u64> {
+        self.api.seal(api::Ino(ino)).call("seal a file")
+    }
+
+    fn release(&self, ino: Ino, version: u64) -> Result<()> {
+        self.api.release(api::Ino(ino), ByteRange::ALL, version).map(drop).call("release a file")
+    }
+
+    fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()> {
+        let source = self.api.stage_file().call("create a file to stage from")?;
+        // At the target's offsets, so that both files end in the same place of their last block.
+        for (at, data) in pieces {
+            source.write_all_at(data, *at).during("write data to stage")?;
+        }
+        pieces.iter().try_for_each(|(at, data)| {
+            let range = ByteRange { at: *at, len: data.len() as u64 };
+            self.api.stage(&source, *at, api::Ino(ino), range, version).map(drop).call("stage")
+        })
+    }
+
+    fn punch(&self, ino: Ino, version: u64, range: Range<u64>) -> Result<()> {
+        let range = ByteRange { at: range.start, len: range.end - range.start };
+        self.api.punch(api::Ino(ino), range, version).map(drop).call("punch a hole")
+    }
+
+    fn waiters(&self) -> Result<Vec<(Ino, u64)>> {
+        let waiters = self.api.waiters().call("list waiters")?;
+        Ok(waiters.iter().map(|each| (each.ino.0, each.block.saturating_mul(BLOCK))).collect())
+    }
+
+    fn refuse(&self, ino: Ino, offset: u64, errno: Errno) -> Result<()> {
+        let range = ByteRange { at: offset, len: BLOCK };
+        self.api.refuse(api::Ino(ino), range, &WaitKind::ALL, errno).map(drop).call("refuse")
+    }
+}
+
+const SET_XATTR: &str = "set an extended attribute";

@@ -1,0 +1,33 @@
+//! Deliberate bugs that the model tests must catch. They exist only in those tests.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mutant {
+    /// A file becomes releasable before its catalog is stored.
+    ReleaseBeforeCatalog,
+    /// A copy is recorded without being read back.
+    CopyUnverified,
+    /// Data is staged without comparing its hash.
+    StageUnverified,
+    /// Pruning deletes every copy that no catalog names yet.
+    PruneLive,
+    /// An agent commits its state although a successor has claimed a term.
+    DeposedAgentCommits,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static ACTIVE: std::cell::Cell<Option<Mutant>> =
+        const { std::cell::Cell::new(None) };
+}
+
+impl Mutant {
+    #[cfg(test)]
+    pub(crate) fn is_active(self) -> bool {
+        ACTIVE.get() == Some(self)
+    }
+
+    #[cfg(not(test))]
+    pub(crate) fn is_active(self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,104 @@
+//! Writing and reading objects, always with a comparison.
+
+use crate::error::{Error, Result};
+use crate::mutant::Mutant;
+use crate::names::{self, Hash, OWNER};
+use crate::record::{Record, Window};
+use crate::store::Store;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The largest catalog or list that is read into memory.
+pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
+/// The version of the formats of all objects.
+pub(crate) const FORMAT: u32 = 1;
+
+/// Stores an object, reads it back and compares.
+pub(crate) fn put_verified(store: &dyn Store, name: &str, bytes: &Bytes) -> Result<()> {
+    if bytes.len() as u64 > OBJECT_BYTES_MAX {
+        return Err(Error::object(name, "would be too large to read"));
+    }
+    store.put(name, bytes.clone())?;
+    if Mutant::CopyUnverified.is_active() {
+        return Ok(());
+    }
+    match store.get(name, bytes.len() as u64) {
+        Ok(read) if read.as_ref() == Some(bytes) => Ok(()),
+        Ok(_) | Err(Error::Object { .. }) => {
+            Err(Error::Store(format!("{name} differs from what was just written")))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The error for an object that was not found. A target without its owner is probably a directory
+/// that is not mounted, so that counts as an outage.
+pub(crate) fn missing(store: &dyn Store, name: &str) -> Error {
+    match store.size(OWNER) {
+        Ok(Some(_)) => Error::object(name, "is missing"),
+        Ok(None) => no_owner(),
+        Err(error) => error,
+    }
+}
+
+pub(crate) fn no_owner() -> Error {
+    Error::Store(format!("it has no object {OWNER}; check its name, and that it is mounted"))
+}
+
+fn get_verified(store: &dyn Store, name: &str, bytes_max: u64, hash: Hash) -> Result<Bytes> {
+    let bytes = store.get(name, bytes_max)?.ok_or_else(|| missing(store, name))?;
+    match Hash::of(&bytes) == hash || Mutant::StageUnverified.is_active() {
+        true => Ok(bytes),
+        false => Err(Error::object(name, "is corrupt: its hash differs")),
+    }
+}
+
+/// The windows of a copy.
+pub(crate) fn windows(store: &dyn Store, record: &Record) -> Result<Vec<Window>> {
+    if !record.list {
+        let ranges = std::iter::once(0..record.size).collect();
+        return Ok(vec![Window { ranges, blake3: record.blake3 }]);
+    }
+    let name = record.id.object("list");
+    let list = get_verified(store, &name, OBJECT_BYTES_MAX, record.blake3)?;
+    let windows = serde_json::from_slice::<Vec<Window>>(&list).ok();
+    windows
+        .filter(|windows| Window::are_valid(windows, record))
+        .ok_or_else(|| Error::object(&name, "is corrupt: it is no list of this file's windows"))
+}
+
+/// The data of a window.
+pub(crate) fn window_data(store: &dyn Store, record: &Record, window: &Window) -> Result<Bytes> {
+    let name = record.id.object(window.start());
+    let data = get_verified(store, &name, window.bytes(), window.blake3)?;
+    match data.len() as u64 == window.bytes() {
+        true => Ok(data),
+        false => Err(Error::object(&name, "is corrupt: its size differs")),
+    }
+}
+
+/// The object that says which volume may write to the target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) outrider_archive: u32,
+    /// The identity of its first volume, which stays the archive's id.
+    pub(crate) archive: String,
+    /// The identity of the volume.
+    pub(crate) volume: String,
+}
+
+impl Owner {
+    pub(crate) fn read(store: &dyn Store) -> Result<Option<Owner>> {
+        let Some(bytes) = store.get(OWNER, 4096)? else { return Ok(None) };
+        match serde_json::from_slice::<Owner>(&bytes) {
+            Ok(owner) if owner.outrider_archive == FORMAT => Ok(Some(owner)),
+            Ok(_) => Err(Error::object(OWNER, "has another format; upgrade outrider-archive")),
+            Err(_) => Err(Error::object(OWNER, "is corrupt; run outrider archive adopt")),
+        }
+    }
+
+    pub(crate) fn write(store: &dyn Store, archive: &str, volume: String) -> Result<Owner> {
+        let owner = Owner { outrider_archive: FORMAT, archive: archive.to_owned(), volume };
+        put_verified(store, OWNER, &names::json(&owner).into()).map(|()| owner)
+    }
+}

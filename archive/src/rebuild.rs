@@ -1,0 +1,218 @@
+//! Rebuilding a lost volume from its archive. The files come back offline.
+//!
+//! # Invariants
+//!
+//! * The volume is not changed before the whole chain has been read and checked.
+//! * Only root can enter the tree until it is complete: the root's attributes come last.
+//! * Progress is recorded after each catalog. Repeating the step in progress does no harm.
+//! * No agent starts while the rebuild's attribute exists.
+
+mod create;
+pub(crate) mod plan;
+
+use crate::catalog::{self, Catalog, Entry, Header};
+use crate::error::{During, Error, Result};
+use crate::mounted::Mounted;
+use crate::names::{Hash, Serial, Text};
+use crate::objects::{self, Owner};
+use crate::parallel;
+use crate::report::log;
+use crate::state::{self, REBUILD, State, Term};
+use crate::store::Store;
+use crate::volume::{Ino, LOCK_FILE, ROOT, Volume};
+use create::Tree;
+use indicatif::ProgressBar;
+use plan::{DISPLACED, Plan, displaced_name, is_uncopied};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+
+#[derive(Debug, clap::Args)]
+#[group(id = "rebuild")]
+pub(crate) struct Options {
+    /// Rebuild the state of this catalog [default: the newest]
+    #[arg(long, value_name = "NAME")]
+    catalog: Option<Serial>,
+    /// Leave the archive to its present volume, as for a rehearsal. An agent of the rebuilt volume
+    /// then only stages.
+    #[arg(long)]
+    keep_owner: bool,
+    /// Create this many files at a time.
+    #[arg(long, value_name = "NR", default_value = "4")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    threads: u16,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Rebuilt {
+    pub(crate) catalog: Serial,
+    pub(crate) time_ms: u64,
+    pub(crate) directories: u64,
+    /// All other inodes.
+    pub(crate) files: u64,
+    pub(crate) offline_bytes: u64,
+    /// Files that have their last archived content, not their last.
+    pub(crate) outdated: u64,
+    /// Files that are missing because they were never copied.
+    pub(crate) uncopied: u64,
+    pub(crate) displaced: u64,
+    /// Inodes that the volume has refused, in whole or in part.
+    pub(crate) failed: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Progress {
+    head: Serial,
+    hash: Hash,
+    keep_owner: bool,
+    /// The catalogs whose files exist.
+    done: usize,
+    failed: u64,
+}
+
+pub(crate) fn rebuild(
+    volume: &Mounted,
+    store: &dyn Store,
+    options: &Options,
+    bar: &ProgressBar,
+) -> Result<Rebuilt> {
+    let resumed: Option<Progress> = state::read(volume, REBUILD)?;
+    let head = choose_head(volume, store, options, resumed.as_ref())?;
+    bar.set_message("reading catalogs");
+    let mut plan = Plan::new(store, &head, bar)?;
+    let (hash, keep_owner) = (plan.catalogs[0].1, options.keep_owner);
+    let mut progress =
+        resumed.unwrap_or(Progress { head: head.name, hash, keep_owner, done: 0, failed: 0 });
+    if progress.hash != hash {
+        return Err(Error::Refused("the rebuild began with another target; specify that".into()));
+    }
+    state::write(volume, REBUILD, &progress)?;
+    let state = State { archive: Some(head.archive.clone()), ..State::default() };
+    Term::claim(volume, 0)?.0.commit(volume, &state)?;
+    if !keep_owner && !progress.keep_owner {
+        Owner::write(store, &head.archive, volume.identity())?;
+    }
+    bar.set_message("creating");
+    bar.set_position(0);
+    bar.set_length(plan.inodes);
+    let mut tree = Tree::new(volume, store, displaced_name(&head))?;
+    let mut rebuilt = Rebuilt { catalog: head.name, time_ms: head.time_ms, ..Rebuilt::default() };
+    let indices = plan.indices();
+    for entry in &plan.directories {
+        tree.make_directory(entry)?;
+        rebuilt.directories += 1;
+        rebuilt.displaced += u64::from(entry.links[0].0 == DISPLACED);
+        bar.inc(1);
+    }
+    let threads = options.threads.into();
+    for index in 0..plan.catalogs.len() {
+        let files = plan.files(store, index)?;
+        let path = |entry: &Entry| path_of(entry, &plan, &indices, &head);
+        files.iter().for_each(|entry| rebuilt.count(entry, &path));
+        if index < progress.done || files.is_empty() {
+            bar.inc(files.len() as u64);
+            continue;
+        }
+        let failed = parallel::map(threads, &files, |entry| {
+            bar.inc(1);
+            let made = if is_uncopied(entry) { Ok(()) } else { tree.make_file(entry) };
+            count_refusal(made, || path(entry))
+        })?;
+        (progress.done, progress.failed) =
+            (index + 1, progress.failed + failed.iter().sum::<u64>());
+        volume.sync()?;
+        state::write(volume, REBUILD, &progress)?;
+    }
+    volume.sync()?;
+    let finish = |entry: &Entry| {
+        count_refusal(tree.finish_directory(entry), || path_of(entry, &plan, &indices, &head))
+    };
+    let failed: u64 = parallel::map(threads, &plan.directories, finish)?.iter().sum();
+    rebuilt.failed = progress.failed + failed + plan.root.as_ref().map_or(Ok(0), finish)?;
+    volume.sync()?;
+    volume.remove_xattr(volume.lock_file(), REBUILD)?;
+    volume.sync().map(|()| rebuilt)
+}
+
+fn choose_head(
+    volume: &Mounted,
+    store: &dyn Store,
+    options: &Options,
+    resumed: Option<&Progress>,
+) -> Result<Header> {
+    let begun = resumed.map(|progress| progress.head);
+    match begun {
+        Some(head) if options.catalog.is_some_and(|wanted| wanted != head) => {
+            return Err(Error::Refused(format!("the rebuild began with --catalog {head}; use it")));
+        }
+        Some(_) => {}
+        None => {
+            for entry in std::fs::read_dir(volume.api.path()).during("list the root")? {
+                if entry.during("list the root")?.file_name() != LOCK_FILE {
+                    return Err(Error::Refused("the volume is not empty; use a new one".into()));
+                }
+            }
+        }
+    }
+    let head = match begun.or(options.catalog) {
+        Some(name) => Catalog::read(store, name)?.header,
+        None => catalog::newest_complete(store)?.ok_or_else(|| {
+            Error::Refused("the target has no complete catalog; check its name".into())
+        })?,
+    };
+    match Owner::read(store) {
+        Ok(Some(owner)) if owner.archive != head.archive => {
+            Err(Error::object(&head.name.object(), "line 1: it belongs to another archive"))
+        }
+        Ok(None) if options.keep_owner => Err(objects::no_owner()),
+        // A lost or corrupt owner is written again.
+        Err(error) if error.is_transient() || options.keep_owner => Err(error),
+        Ok(_) | Err(_) => Ok(head),
+    }
+}
+
+impl Rebuilt {
+    fn count(&mut self, entry: &Entry, path: &dyn Fn(&Entry) -> String) {
+        if is_uncopied(entry) {
+            self.uncopied += 1;
+            return log(&format!("{}: missing, because it was never copied", path(entry)));
+        }
+        if entry.outdated {
+            self.outdated += 1;
+            log(&format!("{}: has the content of its last copy, which is older", path(entry)));
+        }
+        self.files += 1;
+        self.offline_bytes =
+            self.offline_bytes.saturating_add(entry.copy.as_ref().map_or(0, |copy| copy.bytes));
+        self.displaced += u64::from(entry.links[0].0 == DISPLACED);
+    }
+}
+
+/// Logs and counts an error that a repetition would meet again. Any other ends the rebuild.
+fn count_refusal(result: Result<()>, path: impl Fn() -> String) -> Result<u64> {
+    use Errno as E;
+    let refusals =
+        [E::INVAL, E::PERM, E::ACCESS, E::OPNOTSUPP, E::RANGE, E::TOOBIG, E::FBIG, E::MLINK];
+    match result {
+        Err(error)
+            if refusals.iter().any(|errno| error.is(*errno))
+                || matches!(error, Error::Object { .. }) =>
+        {
+            log(&format!("{}: {error}", path()));
+            Ok(1)
+        }
+        result => result.map(|()| 0),
+    }
+}
+
+/// An entry's first path in the rebuilt volume, for messages.
+fn path_of(entry: &Entry, plan: &Plan, indices: &HashMap<Ino, usize>, head: &Header) -> String {
+    let (mut names, mut link) = (Vec::new(), entry.links.first());
+    while let Some((parent, name)) = link {
+        names.push(Text::to_string(name));
+        names.extend((*parent == DISPLACED).then(|| displaced_name(head)));
+        link = indices.get(parent).and_then(|index| plan.directories[*index].links.first());
+    }
+    names.reverse();
+    if entry.ino == ROOT { ".".into() } else { names.join("/") }
+}

@@ -1,0 +1,147 @@
+//! What an agent tells the operator: its log, and the report that `status` reads.
+
+use crate::error::Error;
+use crate::volume::Ino;
+use serde::{Deserialize, Serialize};
+use std::io::Write;
+
+const VALUE_BYTES_MAX: usize = 4096;
+const PROBLEMS_MAX: usize = 32;
+const PROBLEM_LIFETIME_MS: u64 = 24 * 3600 * 1000;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) host: String,
+    pub(crate) pid: u32,
+    pub(crate) target: String,
+    pub(crate) high: u8,
+    pub(crate) low: u8,
+    /// Another volume owns the archive.
+    pub(crate) stage_only: bool,
+    /// Files that wait for their copy, as far as the feed has been read.
+    pub(crate) queued: u64,
+    pub(crate) errors: Errors,
+    pub(crate) counters: Counters,
+    /// The latest, oldest first.
+    pub(crate) problems: Vec<Problem>,
+    #[serde(skip)]
+    unwritable: [bool; 2],
+}
+
+/// Why each activity is held up.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Errors {
+    pub(crate) copy: Option<String>,
+    pub(crate) catalog: Option<String>,
+    pub(crate) release: Option<String>,
+    pub(crate) stage: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Activity {
+    Copy,
+    Catalog,
+    Release,
+    Stage,
+}
+
+/// Each agent continues its predecessor's counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Counters {
+    pub(crate) copied_files: u64,
+    pub(crate) copied_bytes: u64,
+    pub(crate) released_files: u64,
+    pub(crate) released_bytes: u64,
+    pub(crate) staged_bytes: u64,
+    pub(crate) refusals: u64,
+    pub(crate) catalogs: u64,
+}
+
+/// A failure that concerns one file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problem {
+    pub(crate) time_ms: u64,
+    pub(crate) ino: Ino,
+    pub(crate) object: Option<String>,
+    pub(crate) message: String,
+}
+
+impl Report {
+    /// Notes the outcome of an activity, and logs when it begins to fail or works again.
+    pub(crate) fn set_error(&mut self, activity: Activity, error: Option<&Error>) {
+        let (slot, what) = match activity {
+            Activity::Copy => (&mut self.errors.copy, "copying"),
+            Activity::Catalog => (&mut self.errors.catalog, "writing catalogs"),
+            Activity::Release => (&mut self.errors.release, "releasing"),
+            Activity::Stage => (&mut self.errors.stage, "staging"),
+        };
+        match (&*slot, error) {
+            (None, Some(error)) => log(&format!("{what} is held up: {error}")),
+            (Some(_), None) => log(&format!("{what} is no longer held up")),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        *slot = error.map(|error| error.to_string().chars().take(500).collect());
+        let is_target = matches!(error, Some(Error::Store(_)));
+        match activity {
+            Activity::Copy => self.unwritable[0] = is_target,
+            Activity::Catalog => self.unwritable[1] = is_target,
+            Activity::Release | Activity::Stage => {}
+        }
+    }
+
+    /// Whether the target has refused the last copy or catalog.
+    pub(crate) fn is_target_unwritable(&self) -> bool {
+        self.unwritable.contains(&true)
+    }
+
+    pub(crate) fn add_problem(&mut self, now_ms: u64, ino: Ino, error: &Error) {
+        let message = error.to_string();
+        let object = match error {
+            Error::Object { name, .. } => Some(name.clone()),
+            _ => None,
+        };
+        let known = self.problems.len();
+        self.problems.retain(|old| old.ino != ino || old.message != message);
+        if self.problems.len() == known {
+            log(&format!("inode {ino}: {message}"));
+        }
+        self.problems.drain(..self.problems.len().saturating_sub(PROBLEMS_MAX - 1));
+        self.problems.push(Problem { time_ms: now_ms, ino, object, message });
+    }
+
+    /// The report as an attribute's value, without the oldest problems if they do not fit.
+    pub(crate) fn emit(mut self) -> Vec<u8> {
+        loop {
+            let bytes = crate::names::json(&self);
+            if bytes.len() <= VALUE_BYTES_MAX || self.problems.is_empty() {
+                return bytes;
+            }
+            self.problems.remove(0);
+        }
+    }
+
+    pub(crate) fn expire_problems(&mut self, now_ms: u64) {
+        self.problems.retain(|old| now_ms.saturating_sub(old.time_ms) < PROBLEM_LIFETIME_MS);
+    }
+}
+
+/// The text with its control characters escaped, so that it is one line on any terminal.
+pub(crate) fn one_line(text: &str) -> String {
+    let escape = |c: char| match c.is_control() {
+        true => format!("\\u{:04x}", u32::from(c)),
+        false => c.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
+
+pub(crate) fn log(text: &str) {
+    if cfg!(test) {
+        return;
+    }
+    // A closed log must not stop the agent.
+    let line = format!("outrider-archive: {}\n", one_line(text));
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}

@@ -1,0 +1,173 @@
+//! A directory or an S3 bucket as the policy's store.
+//!
+//! # Invariants
+//!
+//! * No error contains a credential: of a server's reply only the error code is kept.
+//! * A read of a directory's object after its put comes from the device, not from the page cache.
+
+mod s3;
+
+use crate::error::{Error, Result};
+use crate::store::{Listed, Store};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path as Name;
+use object_store::{ObjectStore, ObjectStoreExt};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+#[derive(Debug, Clone, clap::Args)]
+#[group(id = "store")]
+pub(crate) struct Options {
+    /// The archive: an existing directory, or s3://BUCKET/PREFIX.
+    pub(crate) target: OsString,
+    /// The URL of the S3 server [default: AWS_ENDPOINT_URL, the profile's, or Amazon's]
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Without keys, ask the cloud's instance or container metadata service for credentials.
+    #[arg(long)]
+    instance_credentials: bool,
+    /// Give up a request to the S3 server after this time.
+    #[arg(long, value_name = "TIME", default_value = "2m")]
+    #[arg(value_parser = humantime::parse_duration)]
+    request_timeout: Duration,
+}
+
+pub(crate) struct Target {
+    store: Box<dyn ObjectStore>,
+    runtime: tokio::runtime::Runtime,
+    /// Empty, or ends with a slash.
+    prefix: String,
+    directory: Option<PathBuf>,
+    secrets: Vec<String>,
+}
+
+impl Target {
+    pub(crate) fn open(options: &Options) -> Result<Target> {
+        let shown = options.target.to_string_lossy();
+        let refused = |what: &str| Error::Refused(format!("cannot use {shown}: {what}"));
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
+        let runtime = runtime.map_err(|error| refused(&error.to_string()))?;
+        if let Some(rest) = shown.strip_prefix("s3://") {
+            let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+            if bucket.is_empty() || !bucket.chars().all(is_plain) {
+                return Err(Error::Refused("invalid bucket; specify s3://BUCKET/PREFIX".into()));
+            }
+            let prefix = Name::parse(prefix).map_err(|_| refused("the prefix is invalid"))?;
+            let prefix = prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
+            let (store, secrets) = s3::open(bucket, options).map_err(|what| refused(&what))?;
+            return Ok(Target { store, runtime, prefix, directory: None, secrets });
+        }
+        let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());
+        let directory =
+            directory.ok_or_else(|| refused("specify an existing directory or s3://BUCKET"))?;
+        let store = LocalFileSystem::new_with_prefix(&directory);
+        let store = Box::new(store.map_err(|error| refused(&error.to_string()))?.with_fsync(true));
+        let (prefix, secrets) = Default::default();
+        Ok(Target { store, runtime, prefix, directory: Some(directory), secrets })
+    }
+
+    pub(crate) fn directory(&self) -> Option<&Path> {
+        self.directory.as_deref()
+    }
+
+    fn name(&self, name: &str) -> Result<Name> {
+        Name::parse(format!("{}{name}", self.prefix)).map_err(|error| self.failure(&error))
+    }
+
+    fn failure(&self, error: &dyn std::error::Error) -> Error {
+        let (mut text, mut cause) = (error.to_string(), error);
+        while let Some(next) = cause.source() {
+            cause = next;
+        }
+        if !text.contains(&cause.to_string()) {
+            text = format!("{text}: {cause}");
+        }
+        Error::Store(without_secrets(&text, &self.secrets))
+    }
+
+    fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            result => result.map(Some).map_err(|error| self.failure(&error)),
+        }
+    }
+}
+
+/// The text of an error without the server's reply, which can quote the request's headers.
+fn without_secrets(text: &str, secrets: &[String]) -> String {
+    let (before, reply) = text.split_once('<').unwrap_or((text, ""));
+    let code = reply.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
+    // A request for temporary credentials has its token in the query.
+    let words = before.split(' ').map(|word| word.split('?').next().unwrap_or_default());
+    let text = words.collect::<Vec<_>>().join(" ") + code.unwrap_or_default();
+    secrets.iter().fold(text, |text, secret| text.replace(secret, "***"))
+}
+
+impl Store for Target {
+    fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        let location = self.name(name)?;
+        let put = self.runtime.block_on(self.store.put(&location, bytes.into()));
+        put.map_err(|error| self.failure(&error))?;
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let drop_pages = || {
+            let file = std::fs::File::open(directory.join(name))?;
+            Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
+        };
+        drop_pages().map_err(|error: std::io::Error| Error::Store(format!("{name}: {error}")))
+    }
+
+    fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
+        let location = self.name(name)?;
+        self.runtime.block_on(async {
+            let Some(object) = self.found(self.store.get(&location).await)? else {
+                return Ok(None);
+            };
+            if object.meta.size > bytes_max {
+                return Err(Error::object(name, "is corrupt: it is too large"));
+            }
+            self.found(object.bytes().await)
+        })
+    }
+
+    fn size(&self, name: &str) -> Result<Option<u64>> {
+        let head = self.runtime.block_on(self.store.head(&self.name(name)?));
+        Ok(self.found(head)?.map(|object| object.size))
+    }
+
+    fn list(&self, folder: &str, each: &mut dyn FnMut(Listed) -> Result<()>) -> Result<()> {
+        let folder = self.name(folder)?;
+        let mut objects = self.store.list(Some(&folder));
+        while let Some(object) = self.runtime.block_on(objects.next()) {
+            let object = object.map_err(|error| self.failure(&error))?;
+            if let Some(name) = object.location.as_ref().strip_prefix(&self.prefix) {
+                let time_ms = object.last_modified.timestamp_millis().try_into().unwrap_or(0);
+                each(Listed { name: name.to_owned(), bytes: object.size, time_ms })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete(&self, name: &str) -> Result<()> {
+        self.found(self.runtime.block_on(self.store.delete(&self.name(name)?))).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_secrets;
+
+    #[test]
+    fn errors_keep_only_the_code_of_a_reply() {
+        let text = "GET http://127.0.0.1/b?Token=abc in 1ms for KEY - 403: <?xml?><Error><Code>\
+                    SignatureDoesNotMatch</Code><CanonicalRequest>token:abc</CanonicalRequest>";
+        assert_eq!(
+            without_secrets(text, &["KEY".to_owned()]),
+            "GET http://127.0.0.1/b in 1ms for *** - 403: SignatureDoesNotMatch"
+        );
+    }
+}

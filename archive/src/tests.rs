@@ -1,0 +1,7 @@
+//! Tests of the policy on a model of the volume and the target, and of the formats.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod faults;
+mod formats;
+mod model;
+mod stories;

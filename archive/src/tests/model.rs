@@ -1,0 +1,472 @@
+//! A volume and a target in memory. It knows each file's true content, and judges every release
+//! and stage by that.
+
+use crate::agent::Agent;
+use crate::catalog::{self, Entry};
+use crate::context::{Context, Policy};
+use crate::error::{Error, Result};
+use crate::parallel::lock;
+use crate::rebuild::plan::Plan;
+use crate::stage::Stager;
+use crate::store::{Listed, Store};
+use crate::volume::{
+    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
+};
+use crate::{copy, release};
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use rustix::io::Errno;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+const LOCK_INO: Ino = 2;
+/// Short pages make every listing continue.
+const PAGE: usize = 3;
+const DIRECTORY: u32 = 0o040_755;
+const FILE: u32 = 0o100_644;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Block {
+    Hole,
+    Online,
+    Offline,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Inode {
+    pub(super) stat: Stat,
+    pub(super) links: Vec<(Ino, Vec<u8>)>,
+    pub(super) blocks: Vec<Block>,
+    pub(super) is_unreadable: bool,
+    content: Bytes,
+    xattrs: BTreeMap<String, Bytes>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct World {
+    pub(super) now_ms: u64,
+    pub(super) inodes: BTreeMap<Ino, Arc<Inode>>,
+    durable: BTreeMap<Ino, Arc<Inode>>,
+    /// The open transaction.
+    seq: u64,
+    pub(super) objects: BTreeMap<String, (Bytes, u64)>,
+    /// Puts that have failed, and still land.
+    late: Vec<(String, Bytes)>,
+    pub(super) is_target_down: bool,
+    pub(super) is_target_full: bool,
+    pub(super) corrupts_next_put: bool,
+    pub(super) identity: u32,
+    pub(super) waiters: BTreeSet<(Ino, u64)>,
+    pub(super) refused: Vec<(Ino, Errno)>,
+    pub(super) violations: Vec<String>,
+}
+
+impl World {
+    pub(super) fn new() -> Mutex<World> {
+        let mut world = World { seq: 1, now_ms: 1000, ..World::default() };
+        world.change(ROOT).stat.mode = DIRECTORY;
+        world.link(LOCK_INO, ROOT, LOCK_FILE);
+        world.tick();
+        Mutex::new(world)
+    }
+
+    /// Commits, and lets a second pass.
+    pub(super) fn tick(&mut self) {
+        (self.seq, self.now_ms, self.durable) =
+            (self.seq + 1, self.now_ms + 1000, self.inodes.clone());
+        for (name, bytes) in std::mem::take(&mut self.late) {
+            self.objects.insert(name, (bytes, self.now_ms));
+        }
+    }
+
+    pub(super) fn lose_power(&mut self) {
+        self.inodes = self.durable.clone();
+    }
+
+    pub(super) fn change(&mut self, ino: Ino) -> &mut Inode {
+        let inode = Arc::make_mut(self.inodes.entry(ino).or_default());
+        inode.stat.meta_seq = self.seq;
+        inode
+    }
+
+    pub(super) fn link(&mut self, ino: Ino, parent: Ino, name: &str) {
+        self.change(ino).links = vec![(parent, name.into())];
+    }
+
+    pub(super) fn mkdir(&mut self, ino: Ino, parent: Ino, name: &str) {
+        self.change(ino).stat.mode = DIRECTORY;
+        self.link(ino, parent, name);
+    }
+
+    /// Replaces a file's content: a block for each byte of `shape`, a hole for a space. The last
+    /// block is short.
+    pub(super) fn write(&mut self, ino: Ino, shape: &str) {
+        let seq = self.seq;
+        let inode = self.change(ino);
+        let block = |byte| vec![if byte == b' ' { 0 } else { byte }; BLOCK as usize];
+        let mut content = shape.bytes().map(block).collect::<Vec<_>>().concat();
+        content.truncate(content.len().saturating_sub(100));
+        let kind = |byte| if byte == b' ' { Block::Hole } else { Block::Online };
+        (inode.blocks, inode.content) = (shape.bytes().map(kind).collect(), content.into());
+        let stat = &mut inode.stat;
+        (stat.mode, stat.data_seq, stat.size) = (FILE, seq, inode.content.len() as u64);
+        stat.version += 1;
+        // A sealed version must not come back with other content.
+        self.durable = self.inodes.clone();
+    }
+
+    pub(super) fn offline(&self, ino: Ino) -> Option<u64> {
+        let blocks = &self.inodes.get(&ino)?.blocks;
+        blocks.iter().position(|block| *block == Block::Offline).map(|at| at as u64 * BLOCK)
+    }
+
+    fn inode(&self, ino: Ino) -> Result<&Inode> {
+        self.inodes.get(&ino).map(|inode| &**inode).ok_or(failure(Errno::STALE))
+    }
+
+    fn of_version(&mut self, ino: Ino, version: u64) -> Result<&mut Inode> {
+        match self.inode(ino)?.stat.version == version {
+            true => Ok(self.change(ino)),
+            false => Err(failure(Errno::STALE)),
+        }
+    }
+}
+
+fn failure(errno: Errno) -> Error {
+    Error::Volume { call: "use the model", errno }
+}
+
+/// A process's access to the world.
+pub(super) struct Process<'w> {
+    pub(super) world: &'w Mutex<World>,
+    pub(super) calls: AtomicUsize,
+    pub(super) is_dead: AtomicBool,
+    /// Runs before each call, with its number.
+    pub(super) before: &'w (dyn Fn(&Process<'_>, usize) + Sync),
+}
+
+impl<'w> Process<'w> {
+    pub(super) fn new(world: &'w Mutex<World>) -> Process<'w> {
+        Process { world, calls: 0.into(), is_dead: false.into(), before: &|_, _| {} }
+    }
+
+    fn call(&self) -> Result<MutexGuard<'w, World>> {
+        (self.before)(self, self.calls.fetch_add(1, Ordering::Relaxed));
+        match self.is_dead.load(Ordering::Relaxed) {
+            true => Err(failure(Errno::NOTCONN)),
+            false => Ok(lock(self.world)),
+        }
+    }
+
+    fn request(&self) -> Result<MutexGuard<'w, World>> {
+        Some(self.call()?).filter(|world| !world.is_target_down).ok_or(Error::Store("down".into()))
+    }
+
+    /// It releases whatever it may.
+    pub(super) fn context(&self) -> Context<'_> {
+        let policy = Policy {
+            high: 0,
+            low: 0,
+            sweep_ms: 3000,
+            retry_file_ms: 1,
+            window_bytes: 2 * BLOCK,
+            catalog_inodes: 3,
+            ..Policy::with_threads(1)
+        };
+        Context::new(self, self, policy)
+    }
+}
+
+/// What the threads of an agent do in a second. Errors that it would wait out are ignored.
+pub(super) fn round(world: &Mutex<World>, cx: &Context<'_>, agent: &mut Agent<'_>) -> Result<()> {
+    let wait_out = |error: Error| match error {
+        Error::Store(_) | Error::Object { .. } => Ok(false),
+        error => Err(error),
+    };
+    let now_ms = lock(world).now_ms;
+    agent.follow(now_ms)?;
+    for job in std::iter::from_fn(|| agent.take_job()).collect::<Vec<_>>() {
+        agent.finish(now_ms, job, copy::copy(cx, job))?;
+    }
+    while agent.catalog(now_ms).or_else(wait_out)? {}
+    release::release(cx, now_ms).map(|_| true).or_else(wait_out)?;
+    stage(world, cx)
+}
+
+/// Serves the waiters once.
+pub(super) fn stage(world: &Mutex<World>, cx: &Context<'_>) -> Result<()> {
+    let (stager, now_ms) = (Stager::default(), lock(world).now_ms);
+    stager.poll(cx, now_ms)?;
+    while stager.work(cx, &|| now_ms, Duration::ZERO)? {}
+    Ok(())
+}
+
+/// All that a rebuild would create now, with its places.
+pub(super) fn rebuilt(world: &Mutex<World>) -> Result<BTreeMap<Ino, Entry>> {
+    let objects = lock(world).objects.clone();
+    let target = Mutex::new(World { objects, ..World::default() });
+    let store = Process::new(&target);
+    let Some(head) = catalog::newest_complete(&store)? else { return Ok(BTreeMap::new()) };
+    let mut plan = Plan::new(&store, &head, &ProgressBar::hidden())?;
+    let mut entries = plan.directories.clone();
+    for index in 0..plan.catalogs.len() {
+        entries.extend(plan.files(&store, index)?);
+    }
+    Ok(entries.into_iter().map(|entry| (entry.ino, entry)).collect())
+}
+
+/// Notes a violation unless a rebuild would bring back each named file that has offline data.
+pub(super) fn check_released(world: &Mutex<World>) {
+    let entries = rebuilt(world);
+    let mut world = lock(world);
+    let entries = match entries {
+        Ok(entries) => entries,
+        Err(error) => return world.violations.push(error.to_string()),
+    };
+    for (ino, inode) in world.inodes.clone() {
+        if inode.links.is_empty() || !inode.blocks.contains(&Block::Offline) {
+            continue;
+        }
+        let copy = entries.get(&ino).and_then(|entry| entry.copy.as_ref());
+        let Some(copy) = copy.filter(|copy| copy.version == inode.stat.version) else {
+            world.violations.push(format!("no catalog has the released inode {ino}"));
+            continue;
+        };
+        // The windows are derived from the model, not from the copy's list.
+        let data = inode.content.chunks(BLOCK as usize).zip(&inode.blocks).zip(0..);
+        let data: Vec<_> = data.filter(|((_, block), _)| **block != Block::Hole).collect();
+        for window in data.chunks(2) {
+            let wanted = window.iter().map(|((bytes, _), _)| *bytes).collect::<Vec<_>>().concat();
+            let name = copy.id.object(window[0].1 * BLOCK);
+            if world.objects.get(&name).is_none_or(|(bytes, _)| *bytes != wanted) {
+                world.violations.push(format!("released inode {ino} has a bad object"));
+            }
+        }
+    }
+}
+
+impl Store for Process<'_> {
+    fn put(&self, name: &str, mut bytes: Bytes) -> Result<()> {
+        let was_dead = self.is_dead.load(Ordering::Relaxed);
+        let mut world = self.request().inspect_err(|_| {
+            lock(self.world).late.extend((!was_dead).then(|| (name.to_owned(), bytes.clone())));
+        })?;
+        if world.is_target_full {
+            return Err(Error::Store("full".into()));
+        }
+        if name.starts_with("data") && std::mem::take(&mut world.corrupts_next_put) {
+            bytes = flipped(&bytes);
+        }
+        let now_ms = world.now_ms;
+        world.objects.insert(name.to_owned(), (bytes, now_ms));
+        Ok(())
+    }
+
+    fn get(&self, name: &str, _: u64) -> Result<Option<Bytes>> {
+        Ok(self.request()?.objects.get(name).map(|(bytes, _)| bytes.clone()))
+    }
+
+    fn size(&self, name: &str) -> Result<Option<u64>> {
+        Ok(self.get(name, u64::MAX)?.map(|bytes| bytes.len() as u64))
+    }
+
+    fn list(&self, folder: &str, each: &mut dyn FnMut(Listed) -> Result<()>) -> Result<()> {
+        let objects = self.request()?.objects.clone();
+        objects.into_iter().filter(|(name, _)| name.starts_with(folder)).try_for_each(
+            |(name, (bytes, time_ms))| each(Listed { name, bytes: bytes.len() as u64, time_ms }),
+        )
+    }
+
+    fn delete(&self, name: &str) -> Result<()> {
+        self.request()?.objects.remove(name);
+        Ok(())
+    }
+}
+
+pub(super) fn flipped(bytes: &[u8]) -> Bytes {
+    let mut bytes = bytes.to_vec();
+    bytes[0] ^= 1;
+    bytes.into()
+}
+
+impl Volume for Process<'_> {
+    fn identity(&self) -> String {
+        lock(self.world).identity.to_string()
+    }
+
+    fn lock_file(&self) -> Ino {
+        LOCK_INO
+    }
+
+    fn space(&self) -> Result<Space> {
+        let world = self.call()?;
+        let blocks = world.inodes.values().flat_map(|inode| &inode.blocks);
+        let online = blocks.filter(|block| **block == Block::Online).count();
+        Ok(Space { total: 100 * BLOCK, used: online as u64 * BLOCK })
+    }
+
+    fn sync(&self) -> Result<()> {
+        let mut world = self.call()?;
+        world.durable = world.inodes.clone();
+        Ok(())
+    }
+
+    fn changes(&self, feed: Feed, after: Position) -> Result<Page> {
+        let world = self.call()?;
+        let stable = world.seq - 1;
+        let place = |(ino, inode): (&Ino, &Arc<Inode>)| match feed {
+            Feed::Meta => Some(Position(inode.stat.meta_seq, *ino)),
+            Feed::Data => (inode.stat.mode == FILE).then_some(Position(inode.stat.data_seq, *ino)),
+        };
+        let places: BTreeSet<Position> = world.durable.iter().filter_map(place).collect();
+        let entries = places.into_iter().filter(|at| *at > after && at.0 <= stable);
+        Ok(Page { entries: entries.take(PAGE).collect(), stable })
+    }
+
+    fn stat(&self, ino: Ino) -> Result<Stat> {
+        let world = self.call()?;
+        let inode = world.inode(ino)?;
+        let count = |kind| inode.blocks.iter().filter(|block| **block == kind).count() as u64;
+        Ok(Stat {
+            nlink: inode.links.len() as u32,
+            online_blocks: count(Block::Online),
+            offline_blocks: count(Block::Offline),
+            ..inode.stat.clone()
+        })
+    }
+
+    fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>> {
+        Ok(self.call()?.inode(ino)?.links.clone())
+    }
+
+    fn read_link(&self, _: Ino) -> Result<Vec<u8>> {
+        Err(failure(Errno::INVAL))
+    }
+
+    fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
+        Ok(self.call()?.inode(ino)?.xattrs.keys().map(|name| name.clone().into_bytes()).collect())
+    }
+
+    fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        let name = str::from_utf8(name).unwrap();
+        Ok(self.call()?.inode(ino)?.xattrs.get(name).map(|value| value.to_vec()))
+    }
+
+    fn set_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<()> {
+        let mut world = self.call()?;
+        world.inode(ino)?;
+        world.change(ino).xattrs.insert(name.to_owned(), value.to_vec().into());
+        Ok(())
+    }
+
+    fn create_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<bool> {
+        let mut world = self.call()?;
+        let is_new = !world.inode(ino)?.xattrs.contains_key(name);
+        if is_new {
+            world.change(ino).xattrs.insert(name.to_owned(), value.to_vec().into());
+        }
+        Ok(is_new)
+    }
+
+    fn remove_xattr(&self, ino: Ino, name: &str) -> Result<()> {
+        let mut world = self.call()?;
+        if world.inode(ino)?.xattrs.contains_key(name) {
+            world.change(ino).xattrs.remove(name);
+        }
+        Ok(())
+    }
+
+    fn search(&self, name: &str, after: Ino) -> Result<Vec<Ino>> {
+        let world = self.call()?;
+        let found = world.inodes.range(after + 1..).filter(|(_, it)| it.xattrs.contains_key(name));
+        Ok(found.map(|(ino, _)| *ino).take(PAGE).collect())
+    }
+
+    fn index(&self, major: u8, after: (u64, Ino)) -> Result<Vec<(u64, Ino)>> {
+        let (major, mut entries) = (format!(".{major}"), BTreeSet::new());
+        for (ino, inode) in &self.call()?.inodes {
+            let names = inode.xattrs.keys().filter(|name| name.contains(".indx."));
+            let parts = names.filter_map(|name| name.rsplit_once('.'));
+            let minors = parts.filter(|(stem, _)| stem.ends_with(&major));
+            entries.extend(minors.map(|(_, minor)| (minor.parse().unwrap(), *ino)));
+        }
+        Ok(entries.into_iter().filter(|entry| *entry > after).take(PAGE).collect())
+    }
+
+    fn extents(&self, ino: Ino, from: u64) -> Result<Vec<Extent>> {
+        let world = self.call()?;
+        let blocks = (0..).zip(&world.inode(ino)?.blocks).skip((from / BLOCK) as usize);
+        let extent = |(at, block): (u64, &Block)| Extent {
+            range: at * BLOCK..(at + 1) * BLOCK,
+            offline: *block == Block::Offline,
+        };
+        Ok(blocks.filter(|(_, block)| **block != Block::Hole).map(extent).take(PAGE).collect())
+    }
+
+    fn open(&self, ino: Ino) -> Result<Reader<'_>> {
+        Ok(Box::new(move |at, buffer| {
+            let world = self.call()?;
+            let inode = world.inode(ino)?;
+            if inode.is_unreadable {
+                return Err(failure(Errno::IO));
+            }
+            let bytes = inode.content.get(at as usize..at as usize + buffer.len());
+            buffer.copy_from_slice(bytes.ok_or(failure(Errno::STALE))?);
+            Ok(())
+        }))
+    }
+
+    fn seal(&self, ino: Ino) -> Result<u64> {
+        self.sync()?;
+        Ok(lock(self.world).inode(ino)?.stat.version)
+    }
+
+    fn release(&self, ino: Ino, version: u64) -> Result<()> {
+        let mut world = self.call()?;
+        let blocks = world.of_version(ino, version)?.blocks.iter_mut();
+        blocks.filter(|block| **block == Block::Online).for_each(|block| *block = Block::Offline);
+        drop(world);
+        check_released(self.world);
+        Ok(())
+    }
+
+    fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()> {
+        let mut world = self.call()?;
+        for (at, data) in pieces {
+            let (inode, end) = (world.of_version(ino, version)?, at + data.len() as u64);
+            inode.blocks[(at / BLOCK) as usize..end.div_ceil(BLOCK) as usize].fill(Block::Online);
+            if inode.content[*at as usize..end as usize] != **data {
+                world.violations.push(format!("wrong bytes were staged into inode {ino}"));
+            }
+            world
+                .waiters
+                .retain(|(waiting, offset)| *waiting != ino || !(*at..end).contains(offset));
+        }
+        Ok(())
+    }
+
+    fn punch(&self, ino: Ino, version: u64, range: Range<u64>) -> Result<()> {
+        let mut world = self.call()?;
+        let inode = world.of_version(ino, version)?;
+        let blocks = (range.start / BLOCK) as usize..range.end.div_ceil(BLOCK) as usize;
+        inode.blocks[blocks].fill(Block::Hole);
+        if inode.content[range.start as usize..range.end as usize].iter().any(|byte| *byte != 0) {
+            world.violations.push(format!("data of inode {ino} was punched"));
+        }
+        Ok(())
+    }
+
+    fn waiters(&self) -> Result<Vec<(Ino, u64)>> {
+        Ok(self.call()?.waiters.iter().copied().collect())
+    }
+
+    fn refuse(&self, ino: Ino, offset: u64, errno: Errno) -> Result<()> {
+        let mut world = self.call()?;
+        world.waiters.remove(&(ino, offset));
+        world.refused.push((ino, errno));
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! What the policy needs of a volume. `mounted` implements it, and so does the tests' model.
+
+use crate::error::Result;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+pub(crate) type Ino = u64;
+/// Seconds since the Unix epoch, and nanoseconds.
+pub(crate) type Time = (i64, u32);
+
+pub(crate) const ROOT: Ino = 1;
+pub(crate) const BLOCK: u64 = 4096;
+/// The file in the root that agents lock. Its attributes hold their state.
+pub(crate) const LOCK_FILE: &str = ".outrider-archive";
+
+/// A place in a change feed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Position(pub(crate) u64, pub(crate) Ino);
+
+impl Position {
+    /// The place after all entries of a transaction.
+    pub(crate) fn end_of(seq: u64) -> Position {
+        Position(seq, Ino::MAX)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Feed {
+    Meta,
+    Data,
+}
+
+#[derive(Debug)]
+pub(crate) struct Page {
+    /// Empty only if there is no further entry up to `stable`.
+    pub(crate) entries: Vec<Position>,
+    /// No entry will ever be added up to this transaction.
+    pub(crate) stable: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Stat {
+    pub(crate) mode: u32,
+    pub(crate) nlink: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) rdev: (u32, u32),
+    pub(crate) immutable: bool,
+    pub(crate) append_only: bool,
+    pub(crate) size: u64,
+    pub(crate) atime: Time,
+    pub(crate) mtime: Time,
+    pub(crate) crtime: Time,
+    pub(crate) meta_seq: u64,
+    pub(crate) data_seq: u64,
+    pub(crate) version: u64,
+    pub(crate) online_blocks: u64,
+    pub(crate) offline_blocks: u64,
+}
+
+impl Stat {
+    pub(crate) fn kind(&self) -> rustix::fs::FileType {
+        rustix::fs::FileType::from_raw_mode(self.mode)
+    }
+}
+
+/// Whole blocks that hold data, in bytes.
+#[derive(Debug, Clone)]
+pub(crate) struct Extent {
+    pub(crate) range: Range<u64>,
+    pub(crate) offline: bool,
+}
+
+/// In bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Space {
+    pub(crate) total: u64,
+    pub(crate) used: u64,
+}
+
+impl Space {
+    pub(crate) fn percent(self, percent: u8) -> u64 {
+        self.total / 100 * u64::from(percent)
+    }
+}
+
+/// An open file. Fills the buffer from an offset; a file that is too short is stale.
+pub(crate) type Reader<'v> = Box<dyn Fn(u64, &mut [u8]) -> Result<()> + Sync + 'v>;
+
+/// A mounted volume. A listing returns one page, which is empty only at the end.
+pub(crate) trait Volume: Sync {
+    /// Tells it from other volumes, and from its writable copies.
+    fn identity(&self) -> String;
+    /// The inode of [`LOCK_FILE`].
+    fn lock_file(&self) -> Ino;
+    fn space(&self) -> Result<Space>;
+    /// Makes all changes through this mount durable. Fails if any may have been lost.
+    fn sync(&self) -> Result<()>;
+    /// Stable entries after a position.
+    fn changes(&self, feed: Feed, after: Position) -> Result<Page>;
+    fn stat(&self, ino: Ino) -> Result<Stat>;
+    /// The directory and the name of each link.
+    fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>>;
+    fn read_link(&self, ino: Ino) -> Result<Vec<u8>>;
+    /// Including the hidden ones.
+    fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>>;
+    fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>>;
+    /// The value has at most 4096 bytes.
+    fn set_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<()>;
+    /// Returns false, and changes nothing, if the attribute exists.
+    fn create_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<bool>;
+    /// The attribute need not exist.
+    fn remove_xattr(&self, ino: Ino, name: &str) -> Result<()>;
+    /// The inodes after `after` that have this attribute, in order.
+    fn search(&self, name: &str, after: Ino) -> Result<Vec<Ino>>;
+    /// The minor numbers and inodes of the index entries after `after`, in order.
+    fn index(&self, major: u8, after: (u64, Ino)) -> Result<Vec<(u64, Ino)>>;
+    /// The extents that end after an offset, in order. Unwritten ones count as holes.
+    fn extents(&self, ino: Ino, from: u64) -> Result<Vec<Extent>>;
+    fn open(&self, ino: Ino) -> Result<Reader<'_>>;
+    /// Returns a version that names the file's present content.
+    fn seal(&self, ino: Ino) -> Result<u64>;
+    fn release(&self, ino: Ino, version: u64) -> Result<()>;
+    /// Brings offline blocks back, each piece at its offset.
+    fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()>;
+    /// Turns offline blocks into holes.
+    fn punch(&self, ino: Ino, version: u64, range: Range<u64>) -> Result<()>;
+    /// The inodes and offsets that programs on any host wait for.
+    fn waiters(&self) -> Result<Vec<(Ino, u64)>>;
+    /// Makes the present waiters for the block at an offset fail.
+    fn refuse(&self, ino: Ino, offset: u64, errno: rustix::io::Errno) -> Result<()>;
+}
+
+/// The parts of `within` that hold data, with neighbours joined.
+pub(crate) fn data_ranges(
+    volume: &dyn Volume,
+    ino: Ino,
+    within: &Range<u64>,
+    only_offline: bool,
+) -> Result<Vec<Range<u64>>> {
+    let (mut ranges, mut from) = (Vec::<Range<u64>>::new(), within.start);
+    while from < within.end {
+        let extents = volume.extents(ino, from)?;
+        for extent in extents.iter().filter(|extent| extent.offline || !only_offline) {
+            let range = extent.range.start.max(from)..extent.range.end.min(within.end);
+            match ranges.last_mut() {
+                _ if range.is_empty() => {}
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => ranges.push(range),
+            }
+        }
+        from = extents.last().map_or(within.end, |last| last.range.end);
+    }
+    Ok(ranges)
+}
+
+/// One path of an inode from the root, for reports. `None` if it cannot be found.
+pub(crate) fn path_of(volume: &dyn Volume, mut ino: Ino) -> Option<String> {
+    const DEPTH_MAX: usize = 2048;
+    let mut names = Vec::new();
+    while ino != ROOT {
+        let (parent, name) = volume.links(ino).ok()?.into_iter().next()?;
+        names.push(String::from_utf8_lossy(&name).into_owned());
+        ino = Some(parent).filter(|_| names.len() < DEPTH_MAX)?;
+    }
+    names.reverse();
+    Some(names.join("/"))
+}

@@ -1,0 +1,501 @@
+"""The archiver on real mounts. Needs root; all traffic stays on 127.0.0.1.
+
+tutorial            runs the commands of docs/archive.md
+kills SECONDS       writes and reads while agents, mounts, servers and the S3 server are killed
+rates [MIB FILES]   measures the first byte of an offline file, and copying against cp -a
+rebuild N           measures the rate and the peak memory of a rebuild of N inodes
+directory, s3       the gate's short tests
+
+The program is $OUTRIDER, with outrider-archive beside it. The S3 server is $RCLONE, or rclone.
+Everything is created below $TMPDIR.
+"""
+
+import contextlib
+import errno
+import hashlib
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import stat
+import statistics
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from hosts import OUTRIDER, family, run, send, until
+
+RCLONE = os.environ.get("RCLONE", "rclone")
+KEY, SECRET = "archive-test-key", "archive-test-secret"
+MIB = 1 << 20
+FAST = ["--settle=0s", "--catalog-interval=200ms", "--poll-interval=100ms",
+        "--retry-interval=200ms"]
+RELEASE_ALL = ["--high=0", "--low=0", "--min-resident=1s"]
+
+
+def environment(home):
+    """One without the caller's credentials, endpoints and proxies."""
+    programs = [shutil.which(program) for program in (OUTRIDER, RCLONE)]
+    folders = [str(Path(program).absolute().parent) for program in programs if program]
+    path = os.pathsep.join(folders + [os.environ["PATH"]])
+    return {"PATH": path, "HOME": str(home), "TMPDIR": str(home)}
+
+
+def free_port():
+    """A port below the ephemeral range, so that no connection takes it meanwhile."""
+    while True:
+        port = random.SystemRandom().randrange(10_000, 32_000)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+
+
+class Service:
+    """A process that can be killed and started again, or a mount."""
+
+    def __init__(self, site, name, words, at=None):
+        self.site, self.name, self.words, self.at = site, name, words, at
+        self.log, self.process = site.dir / f"{name}.log", None
+        site.callback(self.end)
+        self.start()
+
+    def is_mounted(self):
+        return f" {self.at} " in Path("/proc/mounts").read_text()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            words = [str(word) for word in self.words]
+            self.process = subprocess.Popen(words, stdout=log, stderr=log, env=self.site.env)
+        if self.at:
+            until(f"{self.at} is mounted", self.is_mounted)
+
+    def end(self, number=signal.SIGKILL):
+        if self.process.poll() is None:
+            if number == signal.SIGKILL:
+                # A watchdog that has been signalled reports the exit, and restarts nothing.
+                send(family(self.process.pid)[:-1], signal.SIGTERM)
+            self.process.send_signal(number)
+            self.process.wait(90)
+        if self.at and self.is_mounted():
+            words = ["umount", "--lazy", "--internal-only", "--no-canonicalize", self.at]
+            subprocess.run(words, capture_output=True, timeout=60)
+
+
+class Site(contextlib.ExitStack):
+    """A target, and the volumes and processes around it."""
+
+    def __init__(self, kind):
+        super().__init__()
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="outrider-")))
+        self.push(self.tell_failure)
+        self.env, self.objects = environment(self.dir), self.dir / "store/bucket/prefix"
+        self.objects.mkdir(parents=True)
+        self.target, self.s3 = self.objects, None
+        if kind == "s3":
+            address = f"127.0.0.1:{free_port()}"
+            self.env.update(AWS_ENDPOINT_URL=f"http://{address}", AWS_ACCESS_KEY_ID=KEY,
+                            AWS_SECRET_ACCESS_KEY=SECRET)
+            self.target = "s3://bucket/prefix"
+            self.s3 = Service(self, "s3", [
+                RCLONE, "serve", "s3", "--addr", address, "--auth-key", f"{KEY},{SECRET}",
+                "--etag-hash=", self.dir / "store"])
+
+    def tell_failure(self, failure, *_):
+        for log in sorted(self.dir.glob("*.log")) if failure else []:
+            lines = log.read_text(errors="replace").splitlines()[-12:]
+            print(log.name, *lines, sep="\n  ", file=sys.stderr)
+
+    def volume(self, name, mib, mounts=1, servers=1):
+        """Creates a volume. Returns its mounts and its servers."""
+        device = self.dir / name
+        voters = [f"-Q{slot},127.0.0.1,{free_port()}" for slot in range(servers)]
+        run(OUTRIDER, "mkfs", "-s", f"{mib}M", "--recovery-ms", 11000, *voters, device)
+        words = [OUTRIDER, "server", device, "--slot"]
+        voters = [Service(self, f"{name}-server{slot}", [*words, slot])
+                  for slot in range(servers)]
+        hosts = []
+        for at in (self.dir / f"{name}-mount{number}" for number in range(mounts)):
+            at.mkdir()
+            hosts.append(Service(self, at.name, [OUTRIDER, "mount", "-f", device, at], at))
+        return hosts, voters
+
+    def check(self, name, services):
+        """Stops the services of a volume, which must then be clean."""
+        for service in services:
+            service.end(signal.SIGTERM)
+        run(OUTRIDER, "check", self.dir / name)
+
+    def agent(self, mount, *options):
+        words = [OUTRIDER, "archive", "run", *options, mount.at, self.target]
+        return Service(self, f"{mount.name}-agent", words)
+
+    def archive(self, *words, codes=(0,)):
+        """Runs a command. Returns its JSON if it has any, else its standard error."""
+        words = [OUTRIDER, "archive", *map(str, words)]
+        done = subprocess.run(words, env=self.env, text=True, capture_output=True, timeout=3600)
+        assert done.returncode in codes, done
+        return json.loads(done.stdout) if "--json" in words else done.stderr
+
+    def status(self, mount):
+        return self.archive("status", "--json", mount.at, codes=(0, 3, 4))
+
+    def sync(self, mount, *options):
+        self.archive("sync", "--timeout=50m" if options else "--timeout=2m", *options, mount.at)
+
+
+def is_offline(path):
+    found = json.loads(run(OUTRIDER, "stat", "--json", path))
+    return found["offline_blocks"] > 0 and found["online_blocks"] == 0
+
+
+def tutorial():
+    page = (Path(__file__).resolve().parents[2] / "docs/archive.md").read_text()
+    commands = "".join(re.findall(r"^```sh\n(.*?)^```", page, re.M | re.S))
+    with tempfile.TemporaryDirectory(prefix="outrider-") as home:
+        # The namespaces make its ports free, and end whatever it leaves behind.
+        words = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec",
+                 f"ip link set lo up\ntrap '[ $? = 0 ] || tail *.log' EXIT\n{commands}"]
+        start = time.monotonic()
+        done = subprocess.run(words, env=environment(home), text=True, stdout=subprocess.PIPE,
+                              timeout=900)
+        print(done.stdout, f"{time.monotonic() - start:.0f} s", sep="")
+        assert done.returncode == 0 and "all files are intact" in done.stdout
+
+
+def make_odd_tree(root, outside):
+    """Creates one of everything that a rebuild must bring back."""
+    os.chdir(root)
+    os.makedirs("dir/empty")
+    for name in [b"new\nline", b"\xff\xfe", b"...", b"..a", b"%41", b"x" * 255, b"dir/plain"]:
+        Path(os.fsdecode(name)).write_bytes(name * 1000)
+    Path("empty").touch()
+    Path("dir/large").write_bytes(random.randbytes(16 * MIB + 5000))
+    with open("sparse", "wb") as file:
+        for at in [MIB, 3 * MIB + 17]:
+            os.pwrite(file.fileno(), b"data", at)
+        file.truncate(5 * MIB + 1)
+    os.link("dir/plain", "link")
+    os.symlink(outside, "outside")
+    os.mkfifo("fifo")
+    os.mknod("device", stat.S_IFCHR | 0o640, os.makedev(300, 70000))
+    for name in ["dir", "link", "outside", "fifo"]:
+        os.chown(name, 1234, 5678, follow_symlinks=False)
+    os.chmod("link", 0o6751)
+    entries = [(1, 7, -1), (2, 5, 42), (4, 5, -1), (16, 5, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr("dir", "system.posix_acl_default", acl)
+    os.setxattr("...", "system.posix_acl_access", acl)
+    os.setxattr("link", b"user.\xff", bytes(range(256)))
+    os.setxattr("outside", "trusted.note", b"of the link", follow_symlinks=False)
+    os.utime("outside", ns=(1, 1_000_000_002), follow_symlinks=False)
+    run("chattr", "+i", "sparse", "dir/empty")
+    os.chmod(".", 0o1775)
+    os.chdir("/")
+
+
+def describe(root):
+    """Everything about a tree but its inode numbers, ctimes and atimes."""
+    found = {}
+    for path in [root, *root.rglob("*")]:
+        of = path.lstat()
+        names = os.listxattr(path, follow_symlinks=False)
+        more = {name: os.getxattr(path, name, follow_symlinks=False) for name in names}
+        if stat.S_ISLNK(of.st_mode):
+            more["target"] = os.readlink(path)
+        elif stat.S_ISREG(of.st_mode):
+            more["data"] = hashlib.sha256(path.read_bytes()).hexdigest()
+        if path.name in ("sparse", "empty"):
+            more["flags"] = run("lsattr", "-d", path).split()[0], of.st_blocks
+        fields = of.st_mode, of.st_uid, of.st_gid, of.st_nlink, of.st_rdev, of.st_mtime_ns
+        found[str(path.relative_to(root))] = (*fields, more)
+    del found[".outrider-archive"]
+    return found
+
+
+def assert_same(found, wanted):
+    names = [name for name in {*found, *wanted} if found.get(name) != wanted.get(name)]
+    assert not names, [(name, found.get(name), wanted.get(name)) for name in names]
+
+
+def directory():
+    """An odd tree survives a rebuild. Bad objects and catalogs are named."""
+    with Site("directory") as site:
+        (old,), servers = site.volume("old", 128)
+        outside = site.dir / "outside"
+        outside.mkdir()
+        agent = site.agent(old, *FAST, *RELEASE_ALL)
+        until("the agent has begun", lambda: "archiving" in agent.log.read_text())
+        make_odd_tree(old.at, outside)
+        wanted, before = describe(old.at), outside.stat()
+        site.sync(old, "--sweep")
+        until("a file is released", lambda: is_offline(old.at / "sparse"))
+        site.check("old", [agent, old, *servers])
+
+        (new,), servers = site.volume("new", 128)
+        head = max((site.objects / "catalog").iterdir())
+        whole = head.read_bytes()
+        head.write_bytes(whole[: whole.index(b"\n") + 5])
+        refusal = site.archive("rebuild", new.at, site.target, codes=(1,))
+        assert f"{head.name}: line 2: " in refusal, refusal
+        head.write_bytes(whole)
+        rebuilt = site.archive("rebuild", "--json", new.at, site.target)
+        assert rebuilt["displaced"] == 0 and is_offline(new.at / "dir/large"), rebuilt
+        assert "not empty" in site.archive("rebuild", new.at, site.target, codes=(1,))
+
+        (tail,) = site.objects.glob(f"data/*/*.{16 * MIB}")
+        name, good = str(tail.relative_to(site.objects)), tail.read_bytes()
+        tail.write_bytes(good[::-1])
+        agent = site.agent(new, *FAST)
+        try:
+            raise AssertionError(f"read {len((new.at / 'dir/large').read_bytes())} bytes")
+        except OSError as error:
+            assert error.errno == errno.EIO, error
+        until("status names the object", lambda: name in json.dumps(site.status(new)["problems"]))
+        assert name in agent.log.read_text()
+        (bad,) = site.archive("verify", "--json", new.at, site.target, codes=(3,))["bad"]
+        assert (bad["object"], bad["path"], bad["repaired"]) == (name, "dir/large", False), bad
+        tail.write_bytes(good)
+
+        def is_readable():
+            with contextlib.suppress(OSError):
+                return (new.at / "dir/large").read_bytes()
+
+        until("the refusal has ended", is_readable)
+        assert_same(describe(new.at), wanted)
+        assert outside.stat() == before and not os.listxattr(outside)
+        site.check("new", [agent, new, *servers])
+
+
+def s3():
+    """A reader waits out an outage and a change of agents. Old copies are pruned."""
+    with Site("s3") as site:
+        (mount,), servers = site.volume("volume", 128)
+        first, file = site.agent(mount, *FAST, *RELEASE_ALL), mount.at / "file"
+        for data in [b"old", random.randbytes(MIB + 1)]:
+            file.write_bytes(data)
+            site.sync(mount)
+        until("the file is released", lambda: is_offline(file))
+        second = site.agent(mount, *FAST, *RELEASE_ALL)
+        until("an agent stands by", lambda: "another agent is active" in second.log.read_text())
+        site.s3.end()
+        with subprocess.Popen(["sha256sum", file], stdout=subprocess.PIPE, text=True) as reader:
+            try:
+                until("the outage shows", lambda: site.status(mount)["errors"]["stage"])
+                assert site.status(mount)["waiters"][0]["path"] == "file"
+                first.end()
+                site.s3.start()
+                assert reader.communicate(timeout=90)[0][:64] == hashlib.sha256(data).hexdigest()
+            finally:
+                reader.kill()
+        site.sync(mount, "--sweep")
+        pruned = site.archive("prune", "--json", "--keep=0s", mount.at, site.target)
+        assert (pruned["deleted_objects"], pruned["kept_objects"]) == (1, 1), pruned
+        assert site.archive("verify", "--json", mount.at, site.target)["bytes"] == len(data)
+        assert "outrider_archive_up 1" in run(OUTRIDER, "archive", "metrics", mount.at)
+        site.env["AWS_SECRET_ACCESS_KEY"] = SECRET + "-wrong"
+        said = site.archive("verify", mount.at, site.target, codes=(1,)) + second.log.read_text()
+        assert "403" in said and SECRET not in said and KEY not in said, said
+        site.check("volume", [second, mount, *servers])
+
+
+def content(number):
+    """The data of the file with this number: mostly small, some of several windows."""
+    chance = random.Random(number)
+    return chance.randbytes(1 + chance.randrange(chance.choice([9000, MIB, 4 * MIB, 24 * MIB])))
+
+
+class Load:
+    """A writer and a reader. They expect errors, but no wrong byte."""
+
+    def __init__(self, site, mounts):
+        self.site, self.mounts, self.is_over = site, mounts, False
+        self.written, self.bytes, self.reads, self.errors, self.wrong = [], 0, 0, 0, []
+        self.threads = [threading.Thread(target=self.repeat, args=[step], daemon=True)
+                        for step in (self.write, self.read)]
+        for thread in self.threads:
+            thread.start()
+
+    def repeat(self, step):
+        while not self.is_over:
+            try:
+                step(random.choice(self.mounts))
+            except OSError:
+                self.errors += 1
+                time.sleep(0.2)
+
+    def write(self, mount):
+        if self.site.archive("wait", "--timeout=2s", mount.at, codes=(0, 1)):
+            return
+        number = len(self.written) + self.errors
+        data = content(number)
+        # Only a mounted volume has the folder.
+        with open(mount.at / "data" / str(number), "xb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        self.written.append(number)
+        self.bytes += len(data)
+
+    def read(self, mount):
+        time.sleep(0.2)
+        if self.written:
+            number = random.choice(self.written)
+            if (mount.at / "data" / str(number)).read_bytes() != content(number):
+                self.wrong.append(number)
+            self.reads += 1
+
+    def stop(self):
+        self.is_over = True
+        for thread in self.threads:
+            thread.join(300)
+            assert not thread.is_alive(), "the load hangs"
+        assert not self.wrong, f"wrong bytes in {self.wrong}"
+
+    def compare(self, mount):
+        for number in self.written:
+            assert (mount.at / "data" / str(number)).read_bytes() == content(number), number
+
+
+def kills(seconds):
+    with Site("s3") as site:
+        mounts, servers = site.volume("old", 256, mounts=3, servers=2)
+        (mounts[0].at / "data").mkdir()
+        options = [*FAST, "--high=60", "--low=30", "--sweep-interval=30s"]
+        agents = [site.agent(mount, *options) for mount in mounts[:2]]
+        site.sync(mounts[0])
+        load, end, count = Load(site, mounts), time.monotonic() + seconds, {}
+        site.callback(setattr, load, "is_over", True)
+        while time.monotonic() < end:
+            time.sleep(random.uniform(2, 8))
+            kind, victims = random.choice(
+                [("agent", agents), ("mount", mounts), ("server", servers), ("s3", [site.s3])])
+            count[kind] = count.get(kind, 0) + 1
+            # Both agents or both servers include the active one.
+            victims = random.sample(victims, random.randint(1, min(2, len(victims))))
+            for victim in victims:
+                victim.end()
+            time.sleep(random.uniform(0, 2))
+            for victim in victims:
+                victim.start()
+            for agent in (agent for agent in agents if agent.process.poll() is not None):
+                agent.start()
+        load.stop()
+        site.sync(mounts[0], "--sweep")
+        released = site.status(mounts[0])["counters"]["released_bytes"]
+        site.archive("prune", "--keep=0s", mounts[0].at, site.target)
+        load.compare(mounts[2])
+        site.archive("verify", "--dry-run", mounts[0].at, site.target)
+        site.check("old", agents + mounts + servers)
+        (new,), servers = site.volume("new", 256)
+        site.archive("rebuild", new.at, site.target)
+        agent = site.agent(new, *options)
+        load.compare(new)
+        site.check("new", [agent, new, *servers])
+        print(f"killed {count}; wrote {len(load.written)} files with {load.bytes // MIB} MiB; "
+              f"released {released // MIB} MiB; {load.reads} reads, {load.errors} errors meanwhile")
+        print("all files are intact, also after a prune and after a rebuild")
+        assert released > 0
+
+
+def timed(work):
+    start = time.monotonic()
+    work()
+    return time.monotonic() - start
+
+
+def copy_rate(site, mount, folder, total):
+    """The seconds of cp -a with a sync, and of an agent, for the new files in a folder."""
+    def stable():
+        lines = run(OUTRIDER, "changes", "--data", mount.at).splitlines()
+        return len(lines) > total
+
+    run("sync", "-f", folder)
+    until("the feed has all files", stable)
+    plain = site.dir / "store/plain"
+    run("cp", "-a", folder, plain)
+    shutil.rmtree(plain)
+    cp = timed(lambda: (run("cp", "-a", folder, plain), run("sync", "-f", plain)))
+    shutil.rmtree(plain)
+    start, agent = time.monotonic(), site.agent(mount, "--settle=0s", "--poll-interval=100ms")
+    while site.status(mount)["counters"]["copied_files"] < total:
+        assert time.monotonic() < start + 900
+        time.sleep(0.1)
+    seconds = time.monotonic() - start
+    site.sync(mount)
+    agent.end()
+    return cp, seconds
+
+
+def rates(mib=1024, files=3000):
+    with Site("directory") as site:
+        (here, there), servers = site.volume("volume", 2 * mib + 512, mounts=2)
+        site.archive("wait", "--timeout=1ms", here.at, codes=(1,))
+        large, small = here.at / "large", here.at / "small"
+        large.mkdir()
+        for number in range(4):
+            with (large / str(number)).open("wb") as file:
+                file.writelines(random.randbytes(MIB) for _ in range(mib // 4))
+        cp, agent = copy_rate(site, here, large, 4)
+        print(f"large files: {mib / agent:.0f} MiB/s, {cp / agent:.2f} of cp -a with a sync")
+        small.mkdir()
+        for number in range(files):
+            (small / str(number)).write_bytes(random.randbytes(4000))
+        cp, agent = copy_rate(site, here, small, 4 + files)
+        print(f"small files: {files / agent:.0f} a second; cp -a with a sync: {files / cp:.0f}")
+        agent = site.agent(here, *RELEASE_ALL)
+        until("all is released",
+              lambda: site.status(here)["counters"]["released_files"] >= 4 + files, 600)
+        agent.end()
+        agent, times = site.agent(here), []
+        site.sync(here)
+        for path in (there.at / "small" / str(number) for number in range(min(files, 30))):
+            time.sleep(random.uniform(0, 0.1))
+            times.append(1000 * timed(path.read_bytes))
+        print(f"first byte on another mount: median {statistics.median(times):.0f} ms, "
+              f"longest {max(times):.0f} ms")
+        site.check("volume", [agent, here, there, *servers])
+
+
+def rebuild(inodes):
+    with Site("directory") as site:
+        (old,), servers = site.volume("old", 512 + inodes // 100)
+        for number in range(inodes):
+            path = old.at / str(number // 100) / f"file-{number}"
+            path.parent.mkdir() if number % 100 == 0 else path.write_text(str(number))
+        agent = site.agent(old, "--threads=32")
+        site.sync(old, "--sweep")
+        site.check("old", [agent, old, *servers])
+        words = [OUTRIDER, "archive", "rebuild"]
+        for name in ("whole", "resumed"):
+            (new,), servers = site.volume(name, 512 + inodes // 500)
+            if name == "resumed":
+                first = Service(site, "rebuild", [*words, new.at, site.target])
+                until("it has made files", lambda: any(new.at.glob("*/file-*")), 900)
+                first.end()
+                if "rebuilt" in first.log.read_text():
+                    sys.exit("too few inodes to interrupt the rebuild")
+            start = time.monotonic()
+            process = Service(site, "rebuild", [*words, new.at, site.target]).process
+            _, code, usage = os.wait4(process.pid, 0)
+            seconds = time.monotonic() - start
+            assert code == 0 and sum(1 for _ in new.at.rglob("*")) == inodes + 1
+            print(f"{name}: {inodes / seconds:.0f} inodes a second, "
+                  f"peak memory {usage.ru_maxrss // 1024} MiB")
+            agent = site.agent(new)
+            assert (new.at / "0/file-1").read_text() == "1"
+            site.check(name, [agent, new, *servers])
+
+
+if __name__ == "__main__":
+    commands = {each.__name__: each for each in (tutorial, kills, rates, rebuild, directory, s3)}
+    if len(sys.argv) < 2 or sys.argv[1] not in commands:
+        sys.exit(__doc__)
+    commands[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -1,0 +1,50 @@
+//! `outrider archive`, with a directory and with an S3 server. The steps are in
+//! `scripts/archive.py`.
+//!
+//! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::process::{memory_dir, program};
+use crate::volume::Volume;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Once;
+
+/// Builds `outrider-archive` beside `outrider`.
+fn build_archiver() {
+    static BUILT: Once = Once::new();
+    BUILT.call_once(|| {
+        let profile = program().parent().unwrap();
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["build", "--quiet", "--workspace", "--bin", "outrider-archive"]);
+        cargo.arg("--target-dir").arg(profile.parent().unwrap());
+        cargo.args(profile.ends_with("release").then_some("--release"));
+        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+        assert!(cargo.status().unwrap().success(), "the archiver can't be built");
+    });
+}
+
+fn run_script(test: &str) {
+    let Some(_can_mount) = Volume::empty() else { return };
+    build_archiver();
+    let (mut python, dir) = (Command::new("python3"), memory_dir());
+    python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/archive.py"));
+    let output = python.arg(test).env("OUTRIDER", program()).env("TMPDIR", dir.path()).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn odd_tree_is_rebuilt_from_a_directory_and_bad_objects_are_named() {
+    run_script("directory");
+}
+
+#[test]
+fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
+    let mut rclone = Command::new(std::env::var_os("RCLONE").unwrap_or("rclone".into()));
+    let help = rclone.args(["serve", "s3", "--help"]).output();
+    if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
+        return println!("skipped: needs rclone 1.65 or later");
+    }
+    run_script("s3");
+}

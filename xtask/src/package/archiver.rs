@@ -1,0 +1,50 @@
+//! The archiver as a Debian package of its own, with its unit, manual pages and licences.
+//!
+//! # Invariants
+//!
+//! * The unit runs the packaged program.
+
+use super::tree::{Tree, chmod, clear};
+use super::{VERSION, architecture, libraries, licences, read, run_quietly, verify, write};
+use crate::tools::{Failure, build_archiver, root};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const NAME: &str = "outrider-archive";
+const UNIT: &str = "outrider-archive@.service";
+/// The installed path.
+const PROGRAM: &str = "/usr/bin/outrider-archive";
+
+/// Builds the program and its package, and returns the package's path.
+pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, Failure> {
+    let (built, whole) = (build_archiver(dev)?, dir.join("archiver"));
+    clear(&whole)?;
+    let packaging = root().join("packaging");
+    let unit = read(&packaging.join(UNIT))?;
+    if !unit.contains(PROGRAM) {
+        return Err(Failure(format!("{UNIT} doesn't run {PROGRAM}")));
+    }
+    let program = whole.join(PROGRAM.trim_start_matches('/'));
+    write(&program, [], 0o755)?;
+    run_quietly("strip", Command::new("strip").arg("-o").arg(&program).arg(&built))?;
+    chmod(&program, "755")?;
+    write(&whole.join("usr/lib/systemd/system").join(UNIT), &unit, 0o644)?;
+    verify(&dir.join("units"), UNIT, &unit.replace(PROGRAM, &program.display().to_string()))?;
+    let tree = Tree::at(&whole);
+    tree.put_manuals(&built)?;
+    write(&whole.join("usr/share/doc").join(NAME).join("copyright"), licences::of(NAME)?, 0o644)?;
+    let architecture = architecture()?;
+    let control = read(&packaging.join("debian/archive-control"))?
+        .replace("@VERSION@", VERSION)
+        .replace("@ARCHITECTURE@", &architecture)
+        .replace("@LIBRARIES@", &libraries(dir, &program)?)
+        .replace("@KIB@", &tree.kib()?.to_string());
+    write(&whole.join("DEBIAN/control"), &control, 0o644)?;
+    let postinst = read(&packaging.join("debian/archive-postinst"))?;
+    write(&whole.join("DEBIAN/postinst"), &postinst, 0o755)?;
+    let path = dir.join(format!("{NAME}_{VERSION}_{architecture}.deb"));
+    let mut build = Command::new("dpkg-deb");
+    build.args(["--root-owner-group", "-Z", compression, "--build"]).arg(&whole).arg(&path);
+    run_quietly("dpkg-deb", &mut build)?;
+    Ok(path)
+}
