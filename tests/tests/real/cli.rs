@@ -23,5 +23,6 @@ pub(crate) mod server;
 pub(crate) mod servers;
 pub(crate) mod snapshots;
 pub(crate) mod subdir;
+pub(crate) mod tags;
 pub(crate) mod trim;
 pub(crate) mod tune;
