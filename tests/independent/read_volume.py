@@ -448,6 +448,7 @@ DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN = 1, 2
 SEALED, COUNTED = 16, 32
 USER, GROUP, PROJECT = 1, 2, 3
+TAGS = (b"hide", b"srch", b"indx", b"totl")
 
 
 class Inode:
@@ -486,9 +487,12 @@ class Files:
                        if (key[0], key[2]) == (3, 1)}
         self.changes, self.data_changes, self.orphans = set(), set(), set()
         self.counters, self.is_all_counted = [], False
+        self.tag_entries, self.totals = set(), {}
         for key, value in keys:
             if key[:2] == (1, 1):
                 self.take_quota(key, value)
+            elif key[0] == 1 and key[1] >= 2:
+                self.take_tag(key, value)
             elif key[0] == 1:
                 self.take_index(key, value)
             else:
@@ -508,6 +512,44 @@ class Files:
             self.counters.append((account, struct.unpack("<qqq", value)))
         else:
             demand(max(struct.unpack_from("<QQ", value)) <= 1 << 51, f"the limits of {account:#x}")
+
+    def take_tag(self, key, value):
+        rest = struct.pack(">QBQQB", *key[1:])
+        if rest[0] < 0x80:
+            demand(not value, f"an entry of tags {key}")
+            self.tag_entries.add(struct.unpack(">BBQQQ", rest))
+            return
+        bits = int.from_bytes(rest, "big")
+        demand(bits % (1 << 15) and len(value) == 16, f"a counter of a total {key}")
+        name = tuple((bits >> shift) % (1 << 64) for shift in (143, 79, 15))
+        self.add_to_total(name, *struct.unpack("<Qq", value))
+
+    def add_to_total(self, name, value, count):
+        before = self.totals.get(name, (0, 0))
+        self.totals[name] = ((before[0] + value) % (1 << 64), before[1] + count)
+
+    def verify_tags(self):
+        def number(text):
+            return int(text, 16 if text[:2].lower() == b"0x" else 8 if text[:1] == b"0" else 10)
+
+        implied = set()
+        for inode in self.inodes.values():
+            for (hashed, serial), parts in inode.xattrs.items():
+                name = parts[0][3:3 + parts[0][0]]
+                space, *words = name.split(b".")
+                tags = set()
+                while space == b"scoutfs" and len(words) > 1 and words[0] in TAGS:
+                    tags.add(words.pop(0))
+                if b"srch" in tags:
+                    implied.add((2, 0, hashed, inode.ino, serial))
+                if b"indx" in tags:
+                    implied.add((3, *map(number, words[-2:]), inode.ino, serial))
+                if b"totl" in tags:
+                    total = tuple(map(number, words[-3:]))
+                    self.add_to_total(total, -number(inode.values[name]), -1)
+        demand(implied == self.tag_entries, "the entries of tags differ")
+        for name, rest in self.totals.items():
+            demand(not any(rest), f"the counters of total {name} differ by {rest}")
 
     def verify_usage(self):
         changes = list(self.counters)
@@ -585,6 +627,7 @@ class Files:
         nameless = {inode.ino for inode in self.inodes.values() if inode.nlink == 0}
         demand(nameless == self.orphans, "the orphans differ")
         self.verify_usage()
+        self.verify_tags()
 
     def verify_extents(self, inode):
         end, online, offline = 0, 0, 0

@@ -380,10 +380,10 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::UncountedCredited => (None, Detector::Script(scripted::quotas::ENABLED)),
         Mutant::ShardBeforeReplay => (None, Detector::Script(scripted::quotas::REPLACED)),
-        Mutant::TagOutlivesInode => (None, Detector::Script(scripted::tags::DELETED)),
-        Mutant::TotalAddedTwice | Mutant::TagKeyShared | Mutant::SearchWithoutLock => {
-            (None, Detector::Script(scripted::tags::BY_TURNS))
-        }
+        Mutant::TagOutlivesInode
+        | Mutant::TotalAddedTwice
+        | Mutant::TagKeyShared
+        | Mutant::SearchWithoutLock => (None, Detector::Script(scripted::tags::BY_TURNS)),
         Mutant::ScanEndsEarly => (None, Detector::Script(scripted::tags::QUOTAS_LATER)),
         Mutant::AccountEvictedDirty => (None, Detector::Script(scripted::quotas::MANY_ACCOUNTS)),
         Mutant::AllowanceIgnored | Mutant::ViewBeforeCommit => {
