@@ -258,6 +258,34 @@ def locked_inode():
 
 
 @trial
+def locked_directory():
+    """A rename that waits behind a waiter has its directory locked. Other hosts can go on."""
+    if options.agent == options.mount:
+        raise Skipped("needs a second mount")
+    file = Offline()
+    child = file.awaited(python("os.truncate(path, 5000)", file.path), "change_size")
+    rename = python("os.rename(path, path + '~')", file.path)
+    until("the rename waits", lambda: b") D " in read(f"/proc/{rename.pid}/stat"))
+    finish(start("touch", f"{there}/beside"))
+    file.stage()
+    finish(child), finish(rename)
+    assert read(file.there + "~") == DATA[:5000]
+
+
+@trial
+def locked_page():
+    """While a fault waits, another host changes the file's times, and a write waits behind it."""
+    file = Offline()
+    child = file.awaited(python(MAP, file.path))
+    writer = python("os.write(os.open(path, os.O_WRONLY | os.O_NONBLOCK), b'ab')", file.path)
+    finish(start("touch", file.there))
+    time.sleep(0.2)
+    writer.kill()
+    writer.wait(TIMEOUT)
+    assert file.serve(child) == DATA
+
+
+@trial
 def no_wait():
     """What needs no data does not wait, and a reader goes on when its file is emptied."""
     file = Offline()
