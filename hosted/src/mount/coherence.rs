@@ -221,6 +221,7 @@ impl Coherence {
         let listing = match *op {
             Op::Opendir { ino } => Listing::Opens(ino),
             Op::Lookup { dir, .. } => Listing::LooksUp(dir),
+            Op::Getattr { .. } => Listing::Stats,
             _ if Listings::concerns(op) => locked(&self.listings).begin(op),
             _ => Listing::None,
         };
@@ -376,12 +377,16 @@ impl Coherence {
         }
         match (tracked.listing, result) {
             (Listing::Opens(dir), Ok(Reply::Opened(handle))) => {
-                Some(listings().open(kernel.now(), dir, *handle))
+                Some(listings().open(kernel.now(), tracked.thread, dir, *handle))
             }
             (Listing::Lists { dir, handle, from }, Ok(Reply::Bytes)) => {
                 let now = kernel.now();
                 let is_cached = listings().list(now, (dir, handle, from), listing, ttl.attributes);
                 (!is_cached).then_some(Caching::Bypass)
+            }
+            (Listing::Stats, Ok(_)) => {
+                actions.extend(listings().stat(tracked.thread).map(drop_listing));
+                None
             }
             (Listing::LooksUp(dir), Ok(Reply::Entry(_))) => {
                 actions.extend(listings().look_up(dir).then(|| drop_listing(dir)));

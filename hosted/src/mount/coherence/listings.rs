@@ -53,8 +53,10 @@ const INODES_PER_SLOT: u64 = 8;
 const SLOTS: u64 = 16_381;
 /// A listing costs about as much as this many requests for attributes.
 const LISTING_COST: u32 = 2;
-/// After this many lookups in a cached listing, its reader is taken to need all attributes.
+/// After this many requests for its entries, a listing's reader is taken to need all attributes.
 const LOOKUPS_MAX: u32 = 8;
+/// Threads that are remembered to have opened a listing without attributes.
+const BARE_READERS_MAX: usize = 16;
 /// After this many listings in a row without all attributes, none are taken to be needed.
 const BARE_LISTINGS_MIN: u32 = 2;
 
@@ -71,6 +73,8 @@ pub(super) enum Listing {
         from: u64,
     },
     LooksUp(Ino),
+    /// GETATTR, of an inode that may be in any directory.
+    Stats,
 }
 
 /// Pages that hold only current entries.
@@ -139,14 +143,16 @@ pub(super) struct Listings {
     dirs: BTreeMap<Ino, Dir>,
     /// Counts of opened files, by slot.
     opens: Vec<u32>,
+    /// Threads, and the directory of which each has opened kept pages that lack attributes.
+    bare_readers: BTreeMap<u32, Ino>,
     next_sweep: Instant,
     pub(super) mirror: Mirror,
 }
 
 impl Default for Listings {
     fn default() -> Listings {
-        let (dirs, next_sweep, mirror) = Default::default();
-        Listings { dirs, opens: vec![0; SLOTS as usize], next_sweep, mirror }
+        let (dirs, bare_readers, next_sweep, mirror) = Default::default();
+        Listings { dirs, opens: vec![0; SLOTS as usize], bare_readers, next_sweep, mirror }
     }
 }
 
@@ -157,7 +163,10 @@ fn slot(ino: Ino) -> u16 {
 impl Listings {
     /// Whether [`begin`](Self::begin) must see this request.
     pub(super) fn concerns(op: &Op) -> bool {
-        matches!(op, Op::Open { .. } | Op::Readdir { .. } | Op::Releasedir { .. })
+        matches!(
+            op,
+            Op::Open { .. } | Op::Setattr { .. } | Op::Readdir { .. } | Op::Releasedir { .. }
+        )
     }
 
     /// Records a request. Returns its effect if it lists.
@@ -167,6 +176,8 @@ impl Listings {
                 let count = &mut self.opens[usize::from(slot(ino))];
                 *count = count.wrapping_add(1);
             }
+            // The next listing may be due to update the access time, which takes a request.
+            Op::Setattr { ino, .. } => _ = self.dirs.entry(ino).and_modify(|dir| dir.kept = None),
             Op::Releasedir { ino, handle } => {
                 if self.dirs.get_mut(&ino).is_some_and(|dir| dir.handles.remove(&handle).is_some())
                 {
@@ -194,11 +205,13 @@ impl Listings {
     }
 
     /// Records an open, and returns how its handle uses the pages.
-    pub(super) fn open(&mut self, now: Instant, ino: Ino, handle: Handle) -> Caching {
+    pub(super) fn open(&mut self, now: Instant, thread: u32, ino: Ino, handle: Handle) -> Caching {
+        self.bare_readers.remove(&thread);
         if self.next_sweep <= now {
             self.next_sweep = now.plus(SWEEP_INTERVAL);
             let is_live = |dir: &Dir| dir.kept.as_ref().is_some_and(|kept| now < kept.until);
             self.dirs.retain(|_, dir| !dir.handles.is_empty() || is_live(dir));
+            self.bare_readers.retain(|_, ino| self.dirs.contains_key(ino));
         }
         if self.dirs.len() >= DIRS_MAX && !self.dirs.contains_key(&ino) {
             return Caching::Bypass;
@@ -210,6 +223,9 @@ impl Listings {
         let caching = match kept {
             Some(kept) => {
                 kept.lookups.get_or_insert(0);
+                if kept.is_bare && self.bare_readers.len() < BARE_READERS_MAX {
+                    self.bare_readers.insert(thread, ino);
+                }
                 Caching::ReadThrough
             }
             None if is_busy && !is_active(Mutant::AnyHandleCompletes) => return Caching::Bypass,
@@ -277,6 +293,13 @@ impl Listings {
             dir.bare_listings = 0;
             dir.outdate()
         }
+    }
+
+    /// Takes a thread's GETATTR as a lookup in the listing without attributes that it has open.
+    /// Returns the directory if its pages are to be dropped.
+    pub(super) fn stat(&mut self, thread: u32) -> Option<Ino> {
+        let ino = *self.bare_readers.get(&thread)?;
+        (!self.dirs.get(&ino)?.handles.is_empty() && self.look_up(ino)).then_some(ino)
     }
 
     /// Records a local change of a directory's entries. Returns whether it is open and has pages.
