@@ -609,6 +609,7 @@ impl<'m> World<'m> {
                 self.park(at, &mut running, FrontEndWork::Transfer(transfer));
             }
             Step::Zero(range) if self.front_end.is_some() => {
+                self.mounts[at].locks.invalidate_copies();
                 self.park(at, &mut running, FrontEndWork::Zero(range));
             }
             Step::Ask(question) if self.front_end.is_some() => {

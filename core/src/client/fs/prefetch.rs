@@ -129,6 +129,12 @@ impl<'m> Walks<'m> {
 }
 
 impl Fs<'_> {
+    /// Whether the last listing that began is of a subdirectory that was just listed itself.
+    #[must_use]
+    pub fn is_descending(&self) -> bool {
+        self.walks.is_descending
+    }
+
     /// Whether [`poll_prefetch`](Self::poll_prefetch) may return a task.
     #[must_use]
     pub fn is_prefetch_due(&self) -> bool {

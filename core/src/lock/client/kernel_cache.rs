@@ -23,7 +23,7 @@
 //!   is: a thread with such a reply often blocks next on a kernel lock whose holder waits for this
 //!   lock, and could then not prove that it has applied the reply. The exception is
 //!   [`LockClient::grant_getattr_ttl`].
-//! * A read lock that a listing uses is not new, unless it was contended recently.
+//! * A read lock that a tree walk uses is not new, unless it was contended recently.
 //! * Brief attributes and ACLs have their own invalidation, after the last user has left, so that
 //!   no reply follows it.
 //! * Expiring an entry can wait for an operation that waits for another lock, whose holder waits in
@@ -264,8 +264,8 @@ impl LockClient<'_> {
         lock.is_some_and(|lock| lock.mode.reads() && lock.revoke.is_none())
     }
 
-    /// As [`grant_ttl`](Self::grant_ttl), for a listing. A tree walk uses most locks only while
-    /// they are new, and would look up every name again.
+    /// As [`grant_ttl`](Self::grant_ttl), for a listing of a tree walk. That uses most locks only
+    /// while they are new, and would look up every name again.
     pub fn grant_listing_ttl(&mut self, now: Instant, name: &LockName) -> Duration {
         if let Some(slot) = self.table.find(name)
             && self.locks[slot as usize].mode == Mode::Read

@@ -223,7 +223,9 @@ impl Mount<'_> {
             let name = LockName::inode(ino);
             locks.note_thread(&name, body.request.caller.pid);
             match body.request.op {
-                Op::Readdir { .. } => locks.grant_listing_ttl(now, &name),
+                Op::Readdir { .. } if self.fs.is_descending() => {
+                    locks.grant_listing_ttl(now, &name)
+                }
                 Op::Getattr { .. } => locks.grant_getattr_ttl(now, &name),
                 _ => locks.grant_ttl(now, &name),
             }
