@@ -4,13 +4,13 @@ mod metrics;
 mod requests;
 mod run;
 
+use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
 use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::report::one_line;
 use crate::status::Status;
-use crate::target::{self, Target};
 use crate::{prune, rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
@@ -111,7 +111,7 @@ struct Place {
     /// A path in the mount.
     path: PathBuf,
     #[command(flatten)]
-    target: target::Options,
+    target: backend::Options,
 }
 
 #[derive(Debug, Args)]
@@ -240,7 +240,7 @@ fn run_rebuild(place: &Place, options: &rebuild::Options, json: bool) -> Result<
         attempts.next().ok_or_else(busy)?;
         std::thread::sleep(Duration::from_millis(100));
     }
-    let bar = progress("{msg}: {wide_bar} {human_pos}/{human_len} inodes, {per_sec:.0}, {eta}");
+    let bar = progress("{msg}: {wide_bar} {human_pos}/{human_len} inodes, {per_sec}, {eta}");
     let done = rebuild::rebuild(&volume, &target, options, &bar).map_err(|error| match error {
         Error::Object { .. } => Error::Refused(format!("{error}; choose an older one: --catalog")),
         error => error,

@@ -12,6 +12,7 @@
 //! * A session that meets a failure of the mount forgets all that is not committed.
 
 use crate::agent::Agent;
+use crate::backend::Target;
 use crate::context::{Context, Policy};
 use crate::copy::{self, Job};
 use crate::error::{Error, Result};
@@ -21,7 +22,6 @@ use crate::release::release;
 use crate::report::{Activity, Report, log};
 use crate::stage::Stager;
 use crate::state::{self, REBUILD, STATUS};
-use crate::target::Target;
 use crate::volume::Volume;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;

@@ -4,7 +4,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `volume`, `store` | the two traits that the policy is written against |
-//! | `mounted`, `target` | their real implementations |
+//! | `mounted`, `backend` | their real implementations |
 //! | `names`, `record`, `objects`, `catalog`, `state` | the formats |
 //! | `copy`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps without threads |
 //! | `daemon` | the threads that run those steps |
@@ -17,6 +17,7 @@
 //! * All state is in the volume and the target. A process may be killed at any point.
 
 mod agent;
+mod backend;
 mod backlog;
 mod batch;
 mod catalog;
@@ -39,7 +40,6 @@ mod stage;
 mod state;
 mod status;
 mod store;
-mod target;
 #[cfg(test)]
 mod tests;
 mod verify;

@@ -41,7 +41,7 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
             if has_enough() {
                 return Ok(());
             }
-            match unless_stale(release_file(cx, now_ms, *ino, *time_ms, &freed)) {
+            match unless_stale(release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted)) {
                 Err(error @ (Error::Store(_) | Error::Deposed)) => Err(error),
                 Err(error) if !error.is(Errno::BUSY) => {
                     // The fault is the file's only if the mount works.
@@ -73,9 +73,9 @@ fn may_release(cx: &Context<'_>) -> Result<bool> {
 fn release_file(
     cx: &Context<'_>,
     now_ms: u64,
-    ino: Ino,
-    time_ms: u64,
+    (time_ms, ino): (u64, Ino),
     freed: &AtomicU64,
+    wanted: u64,
 ) -> Result<()> {
     let volume = cx.volume;
     let used_ms = lock(&cx.in_use).get(&ino).copied();
@@ -93,7 +93,10 @@ fn release_file(
     {
         // Counted early, so that the other threads do not begin more files than are needed.
         let bytes = stat.online_blocks * BLOCK;
-        freed.fetch_add(bytes, Ordering::Relaxed);
+        let count = |freed: u64| (freed < wanted).then_some(freed + bytes);
+        if freed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
+            return Ok(());
+        }
         check_objects(cx, ino, &record)
             .and_then(|()| volume.release(ino, mark.version))
             .inspect_err(|_| {

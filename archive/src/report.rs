@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::io::Write;
 
 const VALUE_BYTES_MAX: usize = 4096;
+/// All four errors must fit in that.
+const ERROR_BYTES_MAX: usize = 500;
 const PROBLEMS_MAX: usize = 32;
 const PROBLEM_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 
@@ -83,7 +85,8 @@ impl Report {
             (Some(_), None) => log(&format!("{what} is no longer held up")),
             (None, None) | (Some(_), Some(_)) => {}
         }
-        *slot = error.map(|error| error.to_string().chars().take(500).collect());
+        let text = error.map(|error| one_line(&error.to_string()));
+        *slot = text.map(|text| text[..text.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
         let is_target = matches!(error, Some(Error::Store(_)));
         match activity {
             Activity::Copy => self.unwritable[0] = is_target,

@@ -1,4 +1,4 @@
-//! What the policy needs of a target. `target` implements it, and so does the tests' model.
+//! What the policy needs of a target. `backend` implements it, and so does the tests' model.
 
 use crate::error::Result;
 use bytes::Bytes;

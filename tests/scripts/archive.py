@@ -30,7 +30,8 @@ import threading
 import time
 from pathlib import Path
 
-from hosts import OUTRIDER, family, run, send, until
+import hosts
+from hosts import OUTRIDER, family, run, send
 
 RCLONE = os.environ.get("RCLONE", "rclone")
 KEY, SECRET = "archive-test-key", "archive-test-secret"
@@ -38,6 +39,11 @@ MIB = 1 << 20
 FAST = ["--settle=0s", "--catalog-interval=200ms", "--poll-interval=100ms",
         "--retry-interval=200ms"]
 RELEASE_ALL = ["--high=0", "--low=0", "--min-resident=1s"]
+
+
+def until(what, is_so, seconds=90):
+    """Polls slowly, since most conditions run a program."""
+    hosts.until(what, lambda: is_so() or time.sleep(0.1), seconds)
 
 
 def environment(home):
@@ -93,7 +99,6 @@ class Site(contextlib.ExitStack):
 
     def __init__(self, kind):
         super().__init__()
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
         self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="outrider-")))
         self.push(self.tell_failure)
         self.env, self.objects = environment(self.dir), self.dir / "store/bucket/prefix"
@@ -121,11 +126,11 @@ class Site(contextlib.ExitStack):
         words = [OUTRIDER, "server", device, "--slot"]
         voters = [Service(self, f"{name}-server{slot}", [*words, slot])
                   for slot in range(servers)]
-        hosts = []
+        mounted = []
         for at in (self.dir / f"{name}-mount{number}" for number in range(mounts)):
             at.mkdir()
-            hosts.append(Service(self, at.name, [OUTRIDER, "mount", "-f", device, at], at))
-        return hosts, voters
+            mounted.append(Service(self, at.name, [OUTRIDER, "mount", "-f", device, at], at))
+        return mounted, voters
 
     def check(self, name, services):
         """Stops the services of a volume, which must then be clean."""
@@ -152,7 +157,7 @@ class Site(contextlib.ExitStack):
 
 
 def is_offline(path):
-    found = json.loads(run(OUTRIDER, "stat", "--json", path))
+    (found,) = json.loads(run(OUTRIDER, "stat", "--json", path))["files"]
     return found["offline_blocks"] > 0 and found["online_blocks"] == 0
 
 
@@ -163,11 +168,16 @@ def tutorial():
         # The namespaces make its ports free, and end whatever it leaves behind.
         words = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec",
                  f"ip link set lo up\ntrap '[ $? = 0 ] || tail *.log' EXIT\n{commands}"]
-        start = time.monotonic()
-        done = subprocess.run(words, env=environment(home), text=True, stdout=subprocess.PIPE,
-                              timeout=900)
-        print(done.stdout, f"{time.monotonic() - start:.0f} s", sep="")
-        assert done.returncode == 0 and "all files are intact" in done.stdout
+        start, lines = time.monotonic(), []
+        with subprocess.Popen(["timeout", "900", *words], env=environment(home), text=True,
+                              stdout=subprocess.PIPE) as shell:
+            try:
+                for line in shell.stdout:
+                    print(f"{time.monotonic() - start:4.0f} s  {line}", end="", flush=True)
+                    lines.append(line)
+                assert shell.wait() == 0 and "all files are intact\n" in lines
+            finally:
+                send(family(shell.pid) if shell.poll() is None else [], signal.SIGKILL)
 
 
 def make_odd_tree(root, outside):
@@ -478,7 +488,7 @@ def rebuild(inodes):
             (new,), servers = site.volume(name, 512 + inodes // 500)
             if name == "resumed":
                 first = Service(site, "rebuild", [*words, new.at, site.target])
-                until("it has made files", lambda: any(new.at.glob("*/file-*")), 900)
+                hosts.until("it has made files", lambda: any(new.at.glob("*/file-*")), 900)
                 first.end()
                 if "rebuilt" in first.log.read_text():
                     sys.exit("too few inodes to interrupt the rebuild")
@@ -498,4 +508,5 @@ if __name__ == "__main__":
     commands = {each.__name__: each for each in (tutorial, kills, rates, rebuild, directory, s3)}
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     commands[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -1,9 +1,9 @@
 //! The options of `run`.
 
+use crate::backend::Target;
 use crate::context::Policy;
 use crate::daemon::Daemon;
 use crate::error::{Error, Result};
-use crate::target::Target;
 use clap::value_parser;
 use humantime::parse_duration;
 use std::path::PathBuf;
