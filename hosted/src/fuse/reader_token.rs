@@ -17,7 +17,7 @@
 //!   it. So requests arrive in the kernel's order: a close before the next lock request, and the
 //!   parts of an append in sequence. The reply to that request proves its receipt.
 //! * The next request, also of the same caller, can be dispatched while a reply is being written.
-//! * At most one reader polls for the token, and for at most [`PATIENCE`] at a time. Progress never
+//! * At most one reader polls for the token, and for at most [`TOKEN_SPIN`] at a time. Progress never
 //!   depends on it.
 //! * The holder blocks only for the next request. A hand-off leaves a follower, which the next
 //!   request wakes. After a release without a wake-up, the token is taken within [`POLL_INTERVAL`].
@@ -39,9 +39,9 @@ mod backlog;
 /// How often a follower checks whether the token is free.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// How long a reader polls for the token before it sleeps.
-const PATIENCE: Duration = Duration::from_micros(50);
-/// With fewer CPUs, a second reader only takes time from the callers.
-const CPUS_MIN: usize = 3;
+const TOKEN_SPIN: Duration = Duration::from_micros(50);
+/// With fewer CPUs, a second reader takes time from the callers. Tests have one on any machine.
+const CPUS_MIN: usize = if cfg!(debug_assertions) { 1 } else { 3 };
 /// Number and interval of polls while waiting for the kernel's queue to empty, or for the holder.
 const DRAIN_POLLS_MAX: u32 = 10_000;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -133,7 +133,7 @@ impl ReaderToken {
         if !self.backlog.lasts() || self.is_polled.swap(true, SeqCst) {
             return false;
         }
-        let (until, mut is_held) = (Instant::now() + PATIENCE, false);
+        let (until, mut is_held) = (Instant::now() + TOKEN_SPIN, false);
         while !is_held && self.backlog.lasts() && Instant::now() < until {
             // The holder or a caller may be waiting for this CPU.
             yield_now();
@@ -158,7 +158,7 @@ impl ReaderToken {
         self.backlog.note_empty_queue();
     }
 
-    /// Releases the token if the caller holds it for this request, whose reply it is about to write.
+    /// Releases the token if the caller holds it for this request, which it is about to answer.
     /// Wakes a follower if a backlog has built up.
     pub(super) fn release_for_reply(&self, unique: u64) {
         let Some(summons) = &self.summons else { return };
@@ -244,9 +244,56 @@ fn wait_until(mut is_done: impl FnMut() -> bool) {
 mod tests {
     use super::ReaderToken;
     use rustix::event::{EventfdFlags, eventfd};
+    use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
     use std::sync::mpsc::channel;
     use std::thread;
     use std::time::Duration;
+
+    #[test]
+    fn only_the_reply_to_the_holders_own_request_releases_the_token() {
+        let device = eventfd(1, EventfdFlags::empty()).unwrap();
+        let token = ReaderToken::with_cpus(2, 4).unwrap();
+        token.acquire(&device);
+        token.begin();
+        token.note_request(8, 1);
+        token.release_for_reply(6);
+        thread::scope(|scope| scope.spawn(|| token.release_for_reply(8)).join().unwrap());
+        assert!(token.is_taken.load(SeqCst));
+        token.release_for_reply(8);
+        assert!(!token.is_taken.load(SeqCst));
+        token.end();
+        assert_eq!(token.sequence.load(SeqCst), 2);
+    }
+
+    #[test]
+    fn requests_are_dispatched_one_at_a_time_while_replies_overlap() {
+        const REQUESTS: u64 = 2000;
+        let device = eventfd(1, EventfdFlags::empty()).unwrap();
+        let token = ReaderToken::with_cpus(4, 4).unwrap();
+        let (read, dispatched, replied) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+        let reader = || {
+            loop {
+                token.acquire(&device);
+                token.begin();
+                let unique = read.fetch_add(1, SeqCst);
+                if unique >= REQUESTS {
+                    return token.exit(&device);
+                }
+                token.note_request(unique, 1 + unique as u32 % 4);
+                std::hint::spin_loop();
+                assert_eq!(dispatched.fetch_add(1, SeqCst), unique);
+                token.release_for_reply(unique);
+                // This reply ends only when another reader has dispatched the next request.
+                while unique == REQUESTS / 2 && dispatched.load(SeqCst) == unique + 1 {
+                    thread::sleep(Duration::from_millis(1));
+                }
+                replied.fetch_add(1, SeqCst);
+                token.end();
+            }
+        };
+        thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(reader))));
+        assert_eq!(replied.into_inner(), REQUESTS);
+    }
 
     #[test]
     fn token_is_exclusive_and_last_readers_cannot_hand_off() {

@@ -6,3 +6,4 @@ pub(crate) mod feeds;
 pub(crate) mod listings;
 pub(crate) mod pages;
 pub(crate) mod shared_directory;
+pub(crate) mod threads;

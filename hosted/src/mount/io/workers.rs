@@ -559,79 +559,79 @@ mod tests {
     }
 
     proptest! {
-           #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
-           #[test]
-           fn reads_see_acknowledged_writes(
-               steps in prop::collection::vec(
-                   (weighted(0.95), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, weighted(0.3)),
-                   1..100,
-               ),
-           ) {
-               let dir = tempfile::tempdir().unwrap();
-               let path = dir.path().join("volume");
-               std::fs::write(&path, vec![0xee; 8 * BLOCKS * BLOCK_BYTES]).unwrap();
-               let write_behind = Arc::<WriteBehind>::default();
-               let device = DataDevice::open(&path, Access::ReadWrite, 1 << 20).unwrap();
-               let pool = IoPool::new(device.with_write_behind(Arc::clone(&write_behind)));
-               let (mut file, mut fresh) = (vec![0; BLOCKS * BLOCK_BYTES], [true; BLOCKS]);
-               std::thread::scope(|scope| {
-                   let (sender, receiver) = channel();
-                   let (ring, ring_sender) = (&pool, sender.clone());
-                   scope.spawn(move || {
-                       let send = |(_, data, end)| ring_sender.send((data, end)).unwrap();
-    ring.run_ring(|reads| reads.into_iter().for_each(send));
-                   });
-                   for _ in 0..3 {
-                       let (sender, pool) = (sender.clone(), &pool);
-                       scope.spawn(move || {
-                           pool.run(|_, data, result| sender.send((data, result)).unwrap(), || ());
-                       });
-                   }
-                   for (number, (writes, at, len, whole)) in steps.into_iter().enumerate() {
-                       let (at, len) = match whole {
-                           true => (at - at % BLOCK_BYTES, len.next_multiple_of(BLOCK_BYTES)),
-                           // Short writes overlap within a block.
-                           false if len % 2 == 0 => (at % 300 + BLOCK_BYTES - 100, len % 200 + 1),
-                           false => (at, len),
-                       };
-                       pool.read_ahead(&transfer(Direction::Read, &fresh, at, len));
-                       if writes {
-                           let bytes = vec![number as u8; len];
-                           let transfer = transfer(Direction::Write, &fresh, at, len);
-                           // Some writes are synchronous, as when write-behind is full.
-                           let data = Buffer::copy(&bytes);
-                           let data = match number.is_multiple_of(23) {
-                               true => Err(data),
-                               false => pool.write_behind(&transfer, data, 0),
-                           };
-                           if let Err(data) = data {
-                               let data = Data::Write(data);
-                               pool.start(Job { id: RequestId(0), transfer, base: at as u64, data });
-                               assert_eq!(receiver.recv().unwrap().1, Ok(()));
-                           }
-                           file[at..at + len].copy_from_slice(&bytes);
-                           fresh[at / BLOCK_BYTES..=(at + len - 1) / BLOCK_BYTES].fill(false);
-                           continue;
-                       }
-                       let buf = Buffer::new(4 * BLOCK_BYTES);
-                       let transfer = transfer(Direction::Read, &fresh, at, len);
-                       let buf: &'static mut Buffer = Box::leak(Box::new(buf));
-                       let data = Data::Read(buf);
-                       let job = Job { id: RequestId(0), transfer, base: at as u64, data };
-                       let read = pool.read(job, number % 3 == 0, || number % 3 == 1);
-                       let read = read.unwrap_or_else(|| receiver.recv().unwrap());
-                       let (Data::Read(buf), Ok(())) = read else { panic!() };
-                       let start = at % BLOCK_BYTES;
-                       assert!(buf[start..start + len] == file[at..at + len]);
-                   }
-                   pool.close();
-               });
-               assert_eq!((write_behind.drain(), write_behind.has_pending()), (Ok(()), false));
-               let written = std::fs::read(&path).unwrap();
-               for (block, bytes) in file.chunks(BLOCK_BYTES).enumerate() {
-                   let there = &written[block * BLOCK_BYTES..][..BLOCK_BYTES];
-                   assert!(fresh[block] || there == bytes, "block {block}");
-               }
-           }
-       }
+        #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+        #[test]
+        fn reads_see_acknowledged_writes(
+            steps in prop::collection::vec(
+                (weighted(0.95), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, weighted(0.3)),
+                1..100,
+            ),
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("volume");
+            std::fs::write(&path, vec![0xee; 8 * BLOCKS * BLOCK_BYTES]).unwrap();
+            let write_behind = Arc::<WriteBehind>::default();
+            let device = DataDevice::open(&path, Access::ReadWrite, 1 << 20).unwrap();
+            let pool = IoPool::new(device.with_write_behind(Arc::clone(&write_behind)));
+            let (mut file, mut fresh) = (vec![0; BLOCKS * BLOCK_BYTES], [true; BLOCKS]);
+            std::thread::scope(|scope| {
+                let (sender, receiver) = channel();
+                let (ring, ring_sender) = (&pool, sender.clone());
+                scope.spawn(move || {
+                    let send = |(_, data, end)| ring_sender.send((data, end)).unwrap();
+                    ring.run_ring(|reads| reads.into_iter().for_each(send));
+                });
+                for _ in 0..3 {
+                    let (sender, pool) = (sender.clone(), &pool);
+                    scope.spawn(move || {
+                        pool.run(|_, data, result| sender.send((data, result)).unwrap(), || ());
+                    });
+                }
+                for (number, (writes, at, len, whole)) in steps.into_iter().enumerate() {
+                    let (at, len) = match whole {
+                        true => (at - at % BLOCK_BYTES, len.next_multiple_of(BLOCK_BYTES)),
+                        // Short writes overlap within a block.
+                        false if len % 2 == 0 => (at % 300 + BLOCK_BYTES - 100, len % 200 + 1),
+                        false => (at, len),
+                    };
+                    pool.read_ahead(&transfer(Direction::Read, &fresh, at, len));
+                    if writes {
+                        let bytes = vec![number as u8; len];
+                        let transfer = transfer(Direction::Write, &fresh, at, len);
+                        // Some writes are synchronous, as when write-behind is full.
+                        let data = Buffer::copy(&bytes);
+                        let data = match number.is_multiple_of(23) {
+                            true => Err(data),
+                            false => pool.write_behind(&transfer, data, 0),
+                        };
+                        if let Err(data) = data {
+                            let data = Data::Write(data);
+                            pool.start(Job { id: RequestId(0), transfer, base: at as u64, data });
+                            assert_eq!(receiver.recv().unwrap().1, Ok(()));
+                        }
+                        file[at..at + len].copy_from_slice(&bytes);
+                        fresh[at / BLOCK_BYTES..=(at + len - 1) / BLOCK_BYTES].fill(false);
+                        continue;
+                    }
+                    let buf = Buffer::new(4 * BLOCK_BYTES);
+                    let transfer = transfer(Direction::Read, &fresh, at, len);
+                    let buf: &'static mut Buffer = Box::leak(Box::new(buf));
+                    let data = Data::Read(buf);
+                    let job = Job { id: RequestId(0), transfer, base: at as u64, data };
+                    let read = pool.read(job, number % 3 == 0, || number % 3 == 1);
+                    let read = read.unwrap_or_else(|| receiver.recv().unwrap());
+                    let (Data::Read(buf), Ok(())) = read else { panic!() };
+                    let start = at % BLOCK_BYTES;
+                    assert!(buf[start..start + len] == file[at..at + len]);
+                }
+                pool.close();
+            });
+            assert_eq!((write_behind.drain(), write_behind.has_pending()), (Ok(()), false));
+            let written = std::fs::read(&path).unwrap();
+            for (block, bytes) in file.chunks(BLOCK_BYTES).enumerate() {
+                let there = &written[block * BLOCK_BYTES..][..BLOCK_BYTES];
+                assert!(fresh[block] || there == bytes, "block {block}");
+            }
+        }
+    }
 }
