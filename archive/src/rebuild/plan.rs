@@ -56,7 +56,7 @@ impl Plan {
                 if !plan.seen.insert(entry.ino) {
                     continue;
                 }
-                // A file without a copy is not created, so the file that it replaced keeps the name.
+                // A file without a copy is not created, so its predecessor keeps the name.
                 let links = if is_uncopied(&entry) { &[][..] } else { &entry.links };
                 for (index, (parent, name)) in links.iter().enumerate() {
                     if !claims.insert(claim(*parent, &name.0)) {
