@@ -5,8 +5,8 @@
 //! the limit, beyond what its view of that account shows of its own changes. Then it needs a
 //! *refresh*: it commits those changes, and reads the view again.
 //!
-//! The table also holds this client's counters of [totals](crate::format::tags), as accounts without
-//! limits.
+//! The table also holds this client's counters of [totals](crate::format::tags), as accounts
+//! without limits.
 //!
 //! # Invariants
 //!

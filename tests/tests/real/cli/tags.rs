@@ -169,7 +169,7 @@ fn bad_names_bad_values_and_unprivileged_callers_are_refused() {
         assert!(ask(here, "search-xattrs scoutfs.hide.a", 1).contains("the tag srch"));
         assert!(ask(here, "read-xattr-index 2.0.0 1.0.0", 1).contains("FIRST is greater"));
 
-        // User 0 without the capability may read and write the file.
+        // Root without the capability may read and write the file.
         let limited = |program: &Path| {
             let mut command = Command::new("setpriv");
             command.args(["--bounding-set=-sys_admin", "--inh-caps=-all"]).arg(program);
