@@ -17,7 +17,7 @@
 //!   it. So requests arrive in the kernel's order: a close before the next lock request, and the
 //!   parts of an append in sequence. The reply to that request proves its receipt.
 //! * The next request, also of the same caller, can be dispatched while a reply is being written.
-//! * At most one reader polls for the token, and for at most [`TOKEN_SPIN`] at a time. Progress never
+//! * At most one reader polls for the token, for at most [`TOKEN_SPIN`] at a time. Progress never
 //!   depends on it.
 //! * The holder blocks only for the next request. A hand-off leaves a follower, which the next
 //!   request wakes. After a release without a wake-up, the token is taken within [`POLL_INTERVAL`].
