@@ -17,7 +17,8 @@ impl Volume {
     /// Seals a regular file, and returns its data version when the seal and the data are durable.
     /// That version names one content, whatever crashes: a change of the data first raises it.
     ///
-    /// To archive a file, seal it, copy it, and check that it still has the version.
+    /// To archive a file, seal it, copy it, and check that it still has the version and the
+    /// size of the copy.
     pub fn seal(&self, ino: Ino) -> Result<u64> {
         number(&self.call(&Call::Seal { ino })?)
     }

@@ -40,6 +40,8 @@ mutants! {
     WriteBeforeUnseal,
     /// Only the task that has unsealed a file waits until that is durable.
     UnsealAwaitedOnce,
+    /// A sealed file is truncated to size 0, and written, before its unsealing is durable.
+    TruncatedBeforeUnseal,
     /// A seal is answered before it is durable.
     SealNotSynced,
     /// A file is sealed although an evicted client may still write it.

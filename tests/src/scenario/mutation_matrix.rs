@@ -94,6 +94,7 @@
 //!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
 //! * The reservation mutants: no seeds are assigned, although a fifth of the seeds of `mount` use
 //!   reservations.
+//! * The mutants of offline data, but for [`Mutant::ReleaseIgnoresVersion`]: no seeds are assigned.
 //! * The quota mutants: no seeds are assigned. A third of the seeds of `mount` count usage, but
 //!   none sets a limit.
 //! * The mutants of lock handovers: they only cost time. [`Mutant::CopyErrorIgnored`] needs a write
@@ -469,21 +470,32 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::FreezeIgnoresPages => (None, Detector::Script(scripted::freezes::DIRTY_PAGES)),
         Mutant::ThawIgnoresMounts => (None, Detector::Script(scripted::freezes::BROKEN)),
-        Mutant::WriteBeforeUnseal
-        | Mutant::UnsealAwaitedOnce
-        | Mutant::SealNotSynced
-        | Mutant::RetainedFileSealed
-        | Mutant::ReleaseIgnoresVersion
-        | Mutant::OpenFileReleased
-        | Mutant::MoveInTwoChanges
-        | Mutant::MovedBlockWrittenEarly
-        | Mutant::StageUnsynced
-        | Mutant::StoresWhileOffline
-        | Mutant::AheadOutlivesMove
-        | Mutant::MovedTailShown
-        | Mutant::WaiterKeepsSlot
-        | Mutant::WaiterKeepsLock
-        | Mutant::OfflineReadShort => (None, Detector::Test("offline_mutants_are_caught")),
+        Mutant::WriteBeforeUnseal | Mutant::SealNotSynced | Mutant::MoveInTwoChanges => {
+            (None, Detector::Script(scripted::offline::crashes::POWER_CUTS))
+        }
+        Mutant::UnsealAwaitedOnce | Mutant::MovedBlockWrittenEarly => {
+            (None, Detector::Script(scripted::offline::crashes::NO_SYNC))
+        }
+        Mutant::TruncatedBeforeUnseal => {
+            (None, Detector::Script(scripted::offline::crashes::TRUNCATED))
+        }
+        Mutant::RetainedFileSealed => {
+            (None, Detector::Script(scripted::offline::crashes::WRITER_DIES))
+        }
+        Mutant::ReleaseIgnoresVersion => {
+            (Some((&mount::archive::SCENARIO, 20)), Detector::Script(scripted::offline::CHANGES))
+        }
+        Mutant::OpenFileReleased => (None, Detector::Script(scripted::offline::MAPPED)),
+        Mutant::StageUnsynced => (None, Detector::Script(scripted::offline::FLUSH_FAILS)),
+        Mutant::StoresWhileOffline | Mutant::OfflineReadShort => {
+            (None, Detector::Script(scripted::offline::WAITS))
+        }
+        Mutant::AheadOutlivesMove | Mutant::MovedTailShown => {
+            (None, Detector::Script(scripted::offline::moves::APPENDED))
+        }
+        Mutant::WaiterKeepsSlot | Mutant::WaiterKeepsLock => {
+            (None, Detector::Script(scripted::offline::MANY_WAITERS))
+        }
         Mutant::CreatedNotDeclared => (None, Detector::Script(scripted::retained::NEW_FILES)),
         Mutant::DeclarationDroppedEarly => (None, Detector::Script(scripted::retained::SLOW_WRITE)),
         Mutant::RetainedFilesNotLoaded => (None, Detector::Script(scripted::retained::LEADERS_DIE)),

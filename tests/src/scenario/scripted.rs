@@ -132,6 +132,7 @@ pub const ALL: &[Script] = &[
     offline::crashes::VERSION_GOES_BACK,
     offline::crashes::POWER_CUTS,
     offline::crashes::NO_SYNC,
+    offline::crashes::TRUNCATED,
     offline::crashes::WRITER_DIES,
     offline::moves::APPENDED,
     offline::moves::CROSSED,

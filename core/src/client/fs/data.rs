@@ -113,21 +113,16 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.table.unclaim(ino, false);
         }
         locked?;
-        // The kernel then asks for the one page that it needs, so read-ahead starts no stage.
-        let unless_ahead = |stop| match stop {
-            Stop::Fail(OpError::Offline(_)) if u64::from(len) > BLOCK => OpError::NoData.into(),
-            stop => stop,
-        };
         if stores {
             self.await_fence(ino)?;
             if !is_active(Mutant::StoresWhileOffline) {
                 let inode = self.file(ino)?;
-                self.require_online(ino, &inode, WaitKind::Write).map_err(unless_ahead)?;
+                self.require_online(ino, &inode, WaitKind::Write)?;
             }
         }
         self.fs.retained.note_pages(ino);
         let is_first = self.task.transfer_state == TransferState::Idle;
-        match self.read(ino, handle, at, len).map_err(unless_ahead)? {
+        match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
                 let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
                 Err(self.start_transfer(ino, Direction::Read, hole, at, at))
@@ -507,7 +502,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         let inode = self.file(ino)?;
         if size != 0 && size != inode.size {
             self.require_online(ino, &inode, WaitKind::Resize)?;
-            self.unseal(ino, &inode)?;
+        }
+        let is_early = size == 0 && is_active(Mutant::TruncatedBeforeUnseal);
+        if size != inode.size && !is_early {
+            // Offline blocks need the seal until the size is 0.
+            if inode.is_offline() { self.reserve_pending() } else { self.unseal(ino, &inode) }?;
         }
         self.drop_capabilities(ino)?;
         let inode = self.file(ino)?;
@@ -527,6 +526,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.rewrite_inode(ino, &inode, new, true);
         self.apply()?;
         self.task.resized = true;
+        if inode.sealed && !new.sealed && !is_early {
+            self.note_pending(ino);
+        }
         self.finish_truncation(ino)
     }
 

@@ -179,7 +179,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         check_version(&inode, if ignores { inode.data_version } else { version })?;
         let bytes = bytes_of(range, inode.size)?;
         // A file that is opened later reads no page before the claim ends.
-        let is_open = !self.task.changed && self.fs.table.has_handles(ino);
+        let is_open = self.task.archive.answer == 0 && self.fs.table.has_handles(ino);
         if is_open && !is_active(Mutant::OpenFileReleased) {
             return Err(OpError::Busy.into());
         }

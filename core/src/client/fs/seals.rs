@@ -6,15 +6,18 @@
 //! ```text
 //!              Seal, sync             unseal                sync
 //!   unsealed -------------> sealed ------------> pending ----------> unsealed
-//!                              |                                        ^
-//!                              +------------- truncation to 0 ----------+
+//!                              |                    ^
+//!                              +--------------------+
+//!                        truncation of offline data to 0
 //! ```
 //!
 //! # Invariants
 //!
 //! * No byte of a file changes on the device while its durable inode is sealed. Whatever changes
-//!   data calls [`unseal`](OpAttempt::unseal) first. A truncation to 0 overwrites nothing, and its
-//!   blocks are reused only when it is durable, so it does not wait.
+//!   data calls [`unseal`](OpAttempt::unseal) first.
+//! * Nor can other content be read meanwhile, although a truncation to 0 and later writes overwrite
+//!   nothing: an eviction would bring the version back, and an agent would keep its wrong copy. A
+//!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
 //! * Each change that clears a seal raises the version.
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
 //!   file that has got another's blocks. No task writes to a pending file. Other clients and a

@@ -23,9 +23,8 @@
 //!
 //! | request | needs online |
 //! |---|---|
-//! | `Read`, `ReadPages` of one block | its range |
-//! | `ReadPages` of several blocks | its range, but fails with [`OpError::NoData`] |
-//! | `ReadPages` with `stores` | the whole file; several blocks fail likewise |
+//! | `Read`, `ReadPages` | its range |
+//! | `ReadPages` with `stores` | the whole file |
 //! | `Open` for writing, unless it truncates or is `nonblocking` | the whole file |
 //! | `Write`, `Fallocate`, `Setattr` to a new size other than 0 | the whole file |
 //!
@@ -202,7 +201,8 @@ pub enum ArchiveOp {
     },
     /// Seals a file. Answers with its version, as [`Reply::Offset`](super::Reply::Offset), when the
     /// seal and the data are durable. What is read from then on is the content of that version, if
-    /// the file still has the version afterwards.
+    /// the file still has the version afterwards. A copy of a file with offline blocks must also
+    /// have the file's size.
     Seal {
         /// The file.
         ino: Ino,

@@ -6,10 +6,17 @@
 //!   therefore invalidated before the reply, even if the call has failed.
 //! * Pages that were dirty when a call began are written back before it runs.
 //! * A call whose files have no cached pages needs no thread.
+//! * A call never waits for a page whose read waits for offline data: its caller may be the agent.
 
 use super::pending::Changed;
 use super::{CoreHandle, Dispatcher};
 use crate::mount::coherence::{Kernel, block_on};
+use outrider_core::format::Ino;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// How long the first attempt to drop pages gets. Each further one gets twice as long.
+const FIRST_ATTEMPT: Duration = Duration::from_millis(20);
 
 impl<H: CoreHandle> Dispatcher<H> {
     /// Invalidates what the kernel caches of these files, and then calls `then`. Does not block.
@@ -30,10 +37,28 @@ impl<H: CoreHandle> Dispatcher<H> {
             return then(self);
         }
         self.pool.run(move || {
-            if let Some(kernel) = this.kernel.get() {
-                files.for_each(|ino| block_on(this.coherence.drop_pages(kernel, ino)));
-            }
+            files.for_each(|ino| this.drop_pages(ino));
             then(&this);
         });
+    }
+
+    /// Drops a file's pages. An attempt skips only the page reads that wait when it begins, and a
+    /// later one can block it until a stage. So attempts are added, and the first to finish counts.
+    fn drop_pages(self: &Arc<Self>, ino: Ino) {
+        let ((finish, finished), mut timeout) = (mpsc::channel(), FIRST_ATTEMPT);
+        loop {
+            let (this, finish) = (Arc::clone(self), finish.clone());
+            self.pool.run(move || {
+                if let Some(kernel) = this.kernel.get() {
+                    block_on(this.coherence.drop_pages(kernel, ino));
+                }
+                // An error means that another attempt was first.
+                let _ = finish.send(());
+            });
+            if finished.recv_timeout(timeout).is_ok() {
+                return;
+            }
+            timeout = timeout.saturating_mul(2);
+        }
     }
 }

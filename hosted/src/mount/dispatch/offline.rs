@@ -19,6 +19,7 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::handover::{ImportError, known, narrow};
 use rustix::io::Errno;
+use rustix::param::page_size;
 use rustix::process::{Pid, test_kill_process};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -123,10 +124,15 @@ impl<H: CoreHandle> Dispatcher<H> {
     }
 
     /// Frees what a request holds. Returns how long it has waited, and whether it reads a page.
+    /// `None` if it may not wait.
     fn pause(&self, id: RequestId) -> Option<(Duration, bool)> {
         let mut all = locked(&self.pending);
         let pending = all.get_mut(&id)?;
         let (repeat, now) = (pending.repeat.as_mut()?, Instant::now());
+        // The kernel then asks for the one page that it needs, so readahead starts no stage.
+        if matches!(repeat.op, Op::ReadPages { len, .. } if len as usize > page_size()) {
+            return None;
+        }
         let (since, _) = *repeat.waiting.get_or_insert((now, now));
         let is_page = matches!(repeat.op, Op::ReadPages { .. });
         // Each attempt checks that instead, which costs less for many waiters.

@@ -268,6 +268,8 @@ impl<'m> Rejoin<'m> {
                 FAIL
             }
             (Op::Fsync { .. }, _) if self.take_error(handle, &file) => FAIL,
+            // The source of a stage has lost changes, which the new core does not know.
+            (Op::Archive(_), _) if file.has_error || self.unreported.contains(&ino) => FAIL,
             _ => self.route_by_state(mount, now, handle, &file),
         }
     }

@@ -79,7 +79,7 @@ fn waits() -> Result<(), Violation> {
         (read_op(file, blocks(3, 1)), Ok(Reply::Count(BLOCK as u32 / 2))),
         (read_op(file, ALL), offline(ino, 1, WaitKind::Read)),
         (read_op(file, blocks(2, 2)), offline(ino, 2, WaitKind::Read)),
-        (read_pages(file, blocks(0, 2), false), Err(OpError::NoData)),
+        (read_pages(file, blocks(0, 2), false), offline(ino, 1, WaitKind::Read)),
         (read_pages(file, blocks(2, 1), false), offline(ino, 2, WaitKind::Read)),
         (read_pages(file, blocks(0, 1), true), offline(ino, 1, WaitKind::Write)),
         (open(OpenAccess::Append), offline(ino, 1, WaitKind::Write)),

@@ -144,6 +144,29 @@ fn no_sync() -> Result<(), Violation> {
     Ok(())
 }
 
+/// Nothing can become durable, so an eviction would bring the sealed versions back. Until then no
+/// other data can be read from their files.
+pub const TRUNCATED: Script = Script { name: "a sealed file is replaced", run: truncated };
+
+fn truncated() -> Result<(), Violation> {
+    let limits = MountLimits { journal_blocks: 0, ..MountLimits::small() };
+    let (mut stage, data) = (Fixture::with_limits(&[], limits)?, content(10));
+    let unsealed = stage.file_with(WRITER, "unsealed", &data)?;
+    let online = stage.file_with(WRITER, "online", &data)?;
+    stage.seal(WRITER, online.ino)?;
+    let released = stage.released(WRITER, "released", &data)?;
+    let released = stage.open_at_once(WRITER, released.ino)?;
+    (0..WRITER.0).for_each(|server| stage.world.crash(HostId(server)));
+    for file in [unsealed, released] {
+        call(&mut stage.world, WRITER, resize(file.ino, 0))?;
+    }
+    let refill = |file| write_op(file, WriteAt::Offset(0), b"x");
+    stage.answers(WRITER, &refill(unsealed), Ok(Reply::Count(1)))?;
+    waits(&mut stage, WRITER, &refill(released))?;
+    waits(&mut stage, WRITER, &resize(online.ino, 0))?;
+    stage.holds(online, &data)
+}
+
 /// A mount dies with two files declared. The one that it may still write cannot be sealed until its
 /// writes are over. The offline one is staged meanwhile.
 pub const WRITER_DIES: Script = Script { name: "a mount dies before a seal", run: writer_dies };
