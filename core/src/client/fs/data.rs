@@ -213,7 +213,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.unseal(ino, &inode)?;
         }
         self.fs.table.note_written(ino);
-        self.clear_tail(ino, inode.size, at)?;
+        // An empty write does not extend the file, and has not unsealed it.
+        self.clear_tail(ino, inode.size, if len > 0 { at } else { 0 })?;
         loop {
             let from = at + u64::from(self.task.progress);
             match self.task.transfer_state {
