@@ -292,7 +292,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         match self.kernel.get() {
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {
-                    this.perform(Action::Submit(id, request))
+                    this.perform(Action::Submit(id, request));
                 });
             }
             Some(kernel) => {

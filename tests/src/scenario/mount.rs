@@ -311,22 +311,22 @@ fn formatted_with_features(
     is_redundant: bool,
     added: u64,
 ) -> (DiskImage, Super) {
-    format(recipe(servers, blocks, is_redundant), INCOMPAT_DEFAULT | added)
+    format(&recipe(servers, blocks, is_redundant), INCOMPAT_DEFAULT | added)
 }
 
 /// As [`formatted`], without these features.
 pub(super) fn formatted_without(servers: u16, features: u64) -> (DiskImage, Super) {
-    format(recipe(servers, BLOCKS, true), INCOMPAT_DEFAULT & !features)
+    format(&recipe(servers, BLOCKS, true), INCOMPAT_DEFAULT & !features)
 }
 
-fn format(recipe: MkfsParams, features: u64) -> (DiskImage, Super) {
+fn format(recipe: &MkfsParams, features: u64) -> (DiskImage, Super) {
     let mut image = DiskImage::new(recipe.identity.blocks);
     let mut measure = Arena::measuring();
-    drop(Mkfs::carve_with_features(&mut measure, &recipe, features));
+    drop(Mkfs::carve_with_features(&mut measure, recipe, features));
     let mut region = vec![MaybeUninit::uninit(); measure.bytes_used() + REGION_ALIGN];
     let pad = region.as_ptr().align_offset(REGION_ALIGN);
     let mut arena = Arena::new(&mut region[pad..]).expect("aligned");
-    let mkfs = Mkfs::carve_with_features(&mut arena, &recipe, features);
+    let mkfs = Mkfs::carve_with_features(&mut arena, recipe, features);
     let mut mkfs = mkfs.expect("measured").expect("a sane volume");
     let now = Instant(1);
     loop {

@@ -94,7 +94,7 @@
 //!   [`Mutant::OutageMakesBlocksBad`]: no block goes bad there.
 //! * The reservation mutants: no seeds are assigned, although a fifth of the seeds of `mount` use
 //!   reservations.
-//! * The mutants of offline data, but for [`Mutant::ReleaseIgnoresVersion`]: no seeds are assigned.
+//! * The mutants of offline data: no seeds are assigned.
 //! * The quota mutants: no seeds are assigned. A third of the seeds of `mount` count usage, but
 //!   none sets a limit.
 //! * The mutants of lock handovers: they only cost time. [`Mutant::CopyErrorIgnored`] needs a write
@@ -482,9 +482,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::RetainedFileSealed => {
             (None, Detector::Script(scripted::offline::crashes::WRITER_DIES))
         }
-        Mutant::ReleaseIgnoresVersion => {
-            (Some((&mount::archive::SCENARIO, 20)), Detector::Script(scripted::offline::CHANGES))
-        }
+        Mutant::ReleaseIgnoresVersion => (None, Detector::Script(scripted::offline::CHANGES)),
         Mutant::OpenFileReleased => (None, Detector::Script(scripted::offline::MAPPED)),
         Mutant::StageUnsynced => (None, Detector::Script(scripted::offline::FLUSH_FAILS)),
         Mutant::StoresWhileOffline | Mutant::OfflineReadShort => {

@@ -7,8 +7,8 @@
 //!
 //! * A piece leaves the source and enters the target in one change, with both inodes and their
 //!   usage. So each block has one owner after any crash.
-//! * A task has both claims or neither, and has none while it waits for an inode's lock: a revoke of
-//!   one lock may wait for write-back of the other file. When it has lost them it begins again.
+//! * A task has both claims or neither, and has none while it waits for an inode's lock: a revoke
+//!   of one lock may wait for write-back of the other file. When it has lost them it begins again.
 //! * Only synced data is staged, and only if no write of it can have failed.
 //! * No moved block is overwritten before the move is durable, or a crash would show those bytes in
 //!   the source. The target of a stage is sealed, and that of a move is [pending](super::seals).

@@ -505,8 +505,8 @@ impl<'m> Table<'m> {
         self.get(ino).is_some_and(|slot| slot.opens > 0)
     }
 
-    /// Whether an unreported write error may have lost data of this handle's file. One that preceded
-    /// the file's first write has not.
+    /// Whether an unreported write error may have lost data of this handle's file. One that
+    /// preceded the file's first write has not.
     pub(super) fn has_write_error(&self, handle: Handle) -> bool {
         let Some(opened) = self.opened(handle).map(|id| &self.handles[id]) else { return false };
         let written = self.get(opened.ino).and_then(|slot| slot.errors_seen);

@@ -149,8 +149,8 @@ pub enum OpError {
     Stale,
     /// The limit of a user, group or project is reached. EDQUOT
     Quota,
-    /// The request needs [offline data](super::archive), and has had no effect. The platform submits
-    /// it again later. If it does not wait: ENODATA
+    /// The request needs [offline data](super::archive), and has had no effect. The platform
+    /// submits it again later. If it does not wait: ENODATA
     Offline(Awaited),
 }
 

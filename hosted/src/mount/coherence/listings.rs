@@ -179,8 +179,8 @@ impl Listings {
             // The next listing may be due to update the access time, which takes a request.
             Op::Setattr { ino, .. } => _ = self.dirs.entry(ino).and_modify(|dir| dir.kept = None),
             Op::Releasedir { ino, handle } => {
-                if self.dirs.get_mut(&ino).is_some_and(|dir| dir.handles.remove(&handle).is_some())
-                {
+                let closed = self.dirs.get_mut(&ino).and_then(|dir| dir.handles.remove(&handle));
+                if closed.is_some() {
                     self.mirror.set_listing(handle, None);
                 }
             }

@@ -142,7 +142,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         let Waiting { id, request } = waiting;
         match locked(&self.pending).get_mut(&id).filter(|pending| pending.signal != Signal::Fatal) {
             Some(pending) => {
-                pending.repeat = pending.repeat.take().or_else(|| Repeat::of(&request))
+                pending.repeat = pending.repeat.take().or_else(|| Repeat::of(&request));
             }
             None => return Submitted::Refused(id, OpError::Interrupted, None),
         }

@@ -101,7 +101,8 @@ proptest! {
     ) {
         let last = first + len - 1;
         let at = BlockNo(1 << 20);
-        let changes = [Change::Write, Change::Unwrite, Change::Free, Change::Release, Change::Punch];
+        let changes =
+            [Change::Write, Change::Unwrite, Change::Free, Change::Release, Change::Punch];
         let change = changes.get(change).copied().unwrap_or(Change::Map(at));
         let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change);
         let mapped = blocks(&old);

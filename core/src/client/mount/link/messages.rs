@@ -371,7 +371,7 @@ impl<'m> Mount<'m> {
             // The waiters are reported again.
             Kind::ReportWaiters => {}
             Kind::ListWaiters | Kind::RefuseWaiters => {
-                self.ops.on_waiter_answer(Err(OpError::Io), &[])
+                self.ops.on_waiter_answer(Err(OpError::Io), &[]);
             }
             Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),

@@ -1,7 +1,7 @@
 //! The users and the agents of the scenario `archive`, and the model that judges them.
 //!
 //! Each write fills whole blocks with a number of its own. The model knows nothing of releases and
-//! stages: it keeps for each block the numbers that were written, and which of them was last synced.
+//! stages: it keeps for each block the numbers that were written, and which was last synced.
 
 use super::session::Session;
 use crate::sim::rng::Rng;
