@@ -1,9 +1,9 @@
 //! Cluster locks, which control each client's read and write access to ranges of keys.
 //!
-//! A lock's name ([`LockName`]) determines its key range: a group of inodes, a region of an index,
-//! a client's private zone, or the rename lock. The server ([`server`]) tracks grants and waiting
-//! requests. A client ([`client`]) caches a grant until the server revokes it, and lets any number
-//! of its operations use it.
+//! A lock's name ([`LockName`]) determines its key range: a group of inodes, a single inode, a
+//! region of an index, a client's private zone, or the rename lock. The server ([`server`]) tracks
+//! grants and waiting requests. A client ([`client`]) caches a grant until the server revokes it,
+//! and lets any number of its operations use it.
 //!
 //! | mode | compatible with | allows |
 //! |---|---|---|
@@ -34,6 +34,7 @@
 //! # Invariants
 //!
 //! * If two clients hold the same lock, both grants are read or both are write-only.
+//! * While a client holds the lock of a single inode, all grants of its group exclude that inode.
 //! * A client is never granted a lock while it has an unanswered revoke for that lock.
 //! * Requests for one lock are granted in arrival order.
 //! * A release affects only the releasing client's grant.

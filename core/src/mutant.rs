@@ -20,6 +20,18 @@ macro_rules! mutants {
 mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
+    /// A writer always waits for the lock of its file's group.
+    LockNeverNarrowed,
+    /// An inode's lock is granted while grants of its group still cover it.
+    GroupKeptAtNarrowing,
+    /// An inode lock that is requested during recovery counts as reported.
+    NarrowedInRecovery,
+    /// A client takes a partial grant to cover its whole group.
+    ExclusionsIgnored,
+    /// A cache fill reads all of a group, whichever inodes its lock covers.
+    FillIgnoresExclusions,
+    /// A reloaded mount takes its grants to cover their whole groups.
+    ReloadForgetsExclusions,
     /// A mount is exported with changes that are not committed.
     ReloadBeforeCommit,
     /// A reloaded mount numbers its loan requests from 1 again.

@@ -164,6 +164,8 @@ pub struct Context<'a, 'm> {
     pub volume: Statfs,
     /// The volume has the feature `archive`, as far as the mount has heard.
     pub has_archive: bool,
+    /// Contended files get locks of their own.
+    pub has_inode_locks: bool,
 }
 
 /// The event that a task waits for. The task is run again when the event may have occurred, and
@@ -332,6 +334,10 @@ pub struct Task {
     held: Vec<LockName, HOLDS_MAX>,
     /// The lock in `held` that it last waited for.
     waits: Option<LockName>,
+    /// The file whose data it changes, if that may get a lock of its own.
+    narrows: Option<Ino>,
+    /// It has waited for the lock of that file's group.
+    has_awaited_group: bool,
     /// The inode that it has claimed, and whether exclusively.
     claim: Option<(Ino, bool)>,
     /// A second inode that it has claimed, exclusively.
@@ -407,6 +413,8 @@ impl Task {
             purpose,
             held: Vec::new(),
             waits: None,
+            narrows: None,
+            has_awaited_group: false,
             claim: None,
             other_claim: None,
             pending_claim: None,
@@ -584,6 +592,8 @@ impl<'m> Fs<'m> {
     ) -> Step {
         self.table.note_write_errors(cx.write_errors);
         let Request { caller, now, op, buffer } = request;
+        let may_narrow = cx.has_inode_locks && task.purpose == Purpose::Request;
+        task.narrows = locking::written_file(op).filter(|_| may_narrow);
         let (buffer, fills) = (buffer.as_mut(), FILLS_PER_ATTEMPT);
         let mut attempt = OpAttempt { fs: self, cx, task, caller, now: *now, buffer, fills };
         let result = match attempt.task.purpose {

@@ -128,6 +128,7 @@ macro_rules! context {
             feed_seq: $mount.transactions.feed_seq().unwrap_or_default(),
             write_errors: $mount.counters.flushes_failed,
             volume: $mount.space.statfs.volume,
+            has_inode_locks: $mount.config.volume.has_inode_locks(),
             has_archive: $mount.config.volume.has_archive(),
         }
     };

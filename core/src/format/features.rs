@@ -25,6 +25,9 @@ pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
 /// Incompatible feature: archives. Files can be sealed and have offline data, and extended
 /// attributes can have tags.
 pub const INCOMPAT_ARCHIVE: u64 = 1 << 9;
+/// Incompatible feature: a contended file gets a cluster lock of its own, and grants of its group
+/// exclude it. It takes effect only with [`INCOMPAT_DECLARATIONS`].
+pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 
 /// An incompatible feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,7 @@ pub const FEATURES: &[Feature] = &[
     Feature { bit: INCOMPAT_QUOTAS, name: "quotas", is_online: true, is_default: false },
     Feature { bit: INCOMPAT_DECLARATIONS, name: "declarations", is_online: true, is_default: true },
     Feature { bit: INCOMPAT_ARCHIVE, name: "archive", is_online: true, is_default: true },
+    Feature { bit: INCOMPAT_INODE_LOCKS, name: "inode-locks", is_online: true, is_default: true },
 ];
 
 /// The supported features. A volume with any other cannot be used.

@@ -95,6 +95,8 @@ tags! {
     Retained = 23,
     /// The first and the last of a range of retained files that had no blocks, and the epoch.
     RetainedEmpty = 24,
+    /// The first inode of a held group, and a bit for each inode that its grant excludes.
+    Exclusions = 40,
     /// An open file of the kernel: its handle, inode, user, whether it has locked, its state
     /// (open, detached, lost, or lost with a lock), the core's handle, and whether fsync fails.
     OpenFile = 64,

@@ -16,7 +16,9 @@
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
-use super::features::{INCOMPAT_DEFAULT, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
+use super::features::{
+    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+};
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
     spare_blkno,
@@ -624,6 +626,12 @@ impl Super {
     #[must_use]
     pub fn has_archive(&self) -> bool {
         self.has_feature(INCOMPAT_ARCHIVE)
+    }
+
+    /// Whether contended files get cluster locks of their own.
+    #[must_use]
+    pub fn has_inode_locks(&self) -> bool {
+        self.has_feature(INCOMPAT_INODE_LOCKS) && self.has_declarations()
     }
 
     /// Whether the volume may be written by this code.

@@ -46,6 +46,7 @@ use super::table::Table;
 use super::{LockName, Mode, Refusal};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::key::Key;
+use crate::format::wire::message::Exclusions;
 use crate::format::{Seq, Term};
 use crate::list::{Link, List, NONE};
 use crate::mutant::{Mutant, is_active};
@@ -53,6 +54,7 @@ use core::time::Duration;
 use epochs::Epoch;
 use history::{Histories, History};
 use kernel_cache::{CacheBackoff, CachedState};
+use narrowing::Hints;
 use outrider_hal::Instant;
 use pages::Pages;
 
@@ -62,6 +64,7 @@ mod history;
 pub mod kernel_cache;
 mod limits;
 mod messages;
+mod narrowing;
 pub mod pages;
 mod trace;
 
@@ -383,6 +386,9 @@ pub struct LockClient<'m> {
     copies_since: Epoch,
     table: Table<'m>,
     locks: LazyVec<'m, Lock>,
+    /// For each held lock, the inodes that its grant does not cover.
+    excluded: LazyVec<'m, Exclusions>,
+    hints: Hints<'m>,
     /// [`Limits::holds_per_op`] for each operation.
     holds: LazyVec<'m, Hold>,
     ops: LazyVec<'m, Op>,
@@ -436,6 +442,8 @@ impl<'m> LockClient<'m> {
             copies_since: Epoch(0),
             table: Table::carve(arena, locks)?,
             locks: arena.lazy(locks)?,
+            excluded: arena.lazy(locks)?,
+            hints: Hints::carve(arena)?,
             holds: arena.lazy(holds)?,
             ops: arena.lazy(limits.ops)?,
             in_waiters: arena.lazy(holds)?,
@@ -937,6 +945,7 @@ impl<'m> LockClient<'m> {
     fn grow_locks(&mut self, slot: u32) {
         let len = slot as usize + 1;
         self.locks.grow_to(len, || Lock::FREE);
+        self.excluded.grow_to(len, || Exclusions::NONE);
         for links in [
             &mut self.in_idle,
             &mut self.in_outbox,

@@ -3,6 +3,7 @@
 //! | lock | name (its first key) | covers |
 //! |---|---|---|
 //! | inode group | zone 3, inode with the low 10 bits cleared | all items of 1024 inodes |
+//! | single inode | zone 3, inode, kind 1 | all items of that inode |
 //! | index region | zone 1, kind, seq (orphans: inode), low 10 bits cleared | 1024 seqs or inodes |
 //! | tags | zone 1, `first` 2 | all entries and totals of tagged attributes |
 //! | private | zone 2, client | all items of that client |
@@ -10,21 +11,27 @@
 //!
 //! # Invariants
 //!
-//! * The ranges of different locks never overlap, and every item's key is in the range of one lock.
-//!   Quota items are the exception: they are written blindly and read from roots, under no lock.
+//! * The range of a single inode lies in that of its group, whose grants then exclude it. No other
+//!   ranges overlap.
+//! * Every item's key is in the range of a lock. Quota items are the exception: they are written
+//!   blindly and read from roots, under no lock.
 //! * Names sort like their first keys. That is *not* the order in which an operation acquires
 //!   several locks: see [`LockName::rank`].
 
 use crate::error::Corruption;
-use crate::format::key::{IndexKind, Key, KeyRange, RENAME_KIND, Zone};
+use crate::format::key::{FsKind, IndexKind, Key, KeyRange, RENAME_KIND, Zone};
 use crate::format::tag_key::TAGS_FIRST;
 use crate::format::{ClientId, Ino};
+use core::cmp::Ordering;
 use core::fmt;
 
 /// Number of inodes, or seqs, that one lock covers.
 pub const GROUP_KEYS: u64 = 1 << GROUP_BITS;
 
 const GROUP_BITS: u32 = 10;
+
+/// The kind in the name of a single inode's lock, which is then the key of the inode.
+const SINGLE_KIND: u8 = FsKind::Inode as u8;
 
 /// The `kind` of [`LockName::TAGS`]. It is in no key, and sorts after those of the index regions.
 const TAGS_KIND: u8 = u8::MAX;
@@ -34,6 +41,8 @@ const TAGS_KIND: u8 = u8::MAX;
 pub enum Scope {
     /// [`GROUP_KEYS`] inodes, starting at this one.
     Group(Ino),
+    /// One inode.
+    Inode(Ino),
     /// [`GROUP_KEYS`] numbers of an index, starting at this one.
     Index(IndexKind, u64),
     /// The entries and totals of tagged attributes.
@@ -45,7 +54,7 @@ pub enum Scope {
 }
 
 /// The name of a lock. Takes 16 bytes in memory, and is sent as the lock's first key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockName {
     zone: Zone,
     kind: u8,
@@ -59,10 +68,29 @@ impl LockName {
     /// The lock of the entries and totals of tagged attributes.
     pub const TAGS: LockName = LockName { zone: Zone::Index, kind: TAGS_KIND, number: 0 };
 
-    /// Returns the lock that covers all items of an inode.
+    /// Returns the lock of an inode's group, which covers the inode unless that has a lock of its
+    /// own: see [`LockClient::lock_of`](super::client::LockClient::lock_of).
     #[must_use]
     pub const fn inode(ino: Ino) -> LockName {
         LockName { zone: Zone::Fs, kind: 0, number: ino.0 & !(GROUP_KEYS - 1) }
+    }
+
+    /// Returns the lock of this inode alone.
+    #[must_use]
+    pub const fn single(ino: Ino) -> LockName {
+        LockName { zone: Zone::Fs, kind: SINGLE_KIND, number: ino.0 }
+    }
+
+    /// Returns the lock of the group if this is that of a single inode, and otherwise this lock.
+    #[must_use]
+    pub const fn widened(&self) -> LockName {
+        if self.is_single() { LockName::inode(Ino(self.number)) } else { *self }
+    }
+
+    /// Returns true if this is the lock of a single inode.
+    #[must_use]
+    pub const fn is_single(&self) -> bool {
+        matches!(self.zone, Zone::Fs) && self.kind == SINGLE_KIND
     }
 
     /// Returns the lock that covers the index entries with this seq, or for orphans this inode
@@ -78,7 +106,7 @@ impl LockName {
         LockName { zone: Zone::Private, kind: 0, number: client.0 }
     }
 
-    /// Returns the lock whose range contains `key`.
+    /// Returns the lock whose range contains `key`. For an inode's key, that of its group.
     #[must_use]
     pub fn covering(key: &Key) -> Option<LockName> {
         let name = if key.is_tag() {
@@ -97,8 +125,8 @@ impl LockName {
 
     /// Returns the lock whose first key is `start`.
     pub fn parse(start: &Key) -> Result<LockName, Corruption> {
-        let name = LockName::covering(start).filter(|name| name.start() == *start);
-        name.ok_or(Corruption::Value)
+        let names = [LockName::covering(start), Some(LockName::single(Ino(start.first)))];
+        names.into_iter().flatten().find(|name| name.start() == *start).ok_or(Corruption::Value)
     }
 
     /// Returns the lock's first key.
@@ -120,6 +148,9 @@ impl LockName {
     /// Returns the range of keys that the lock covers.
     #[must_use]
     pub fn range(&self) -> KeyRange {
+        if self.is_single() {
+            return KeyRange::inode(Ino(self.number));
+        }
         let start = self.start();
         let last_number = self.number | (GROUP_KEYS - 1);
         let last = match self.zone {
@@ -142,21 +173,23 @@ impl LockName {
                 self.number,
             ),
             Zone::Private => Scope::Private(ClientId(self.number)),
+            Zone::Fs if self.is_single() => Scope::Inode(Ino(self.number)),
             Zone::Fs => Scope::Group(Ino(self.number)),
             Zone::Lock => Scope::Rename,
         }
     }
 
-    /// Returns the sort key for lock ordering: private, rename, inode groups by number, then index
-    /// regions by kind and number. Operations that acquire their locks in this order cannot
-    /// deadlock.
+    /// Returns the sort key for lock ordering: private, rename, single inodes and then inode groups
+    /// by number, then index regions by kind and number. Operations that acquire their locks in
+    /// this order cannot deadlock. The lock of an inode can wait for the holders of its group.
     #[must_use]
     pub const fn rank(&self) -> (u8, u8, u64) {
         let class = match self.zone {
             Zone::Private => 0,
             Zone::Lock => 1,
-            Zone::Fs => 2,
-            Zone::Index => 3,
+            Zone::Fs if self.is_single() => 2,
+            Zone::Fs => 3,
+            Zone::Index => 4,
         };
         (class, self.kind, self.number)
     }
@@ -171,6 +204,22 @@ impl LockName {
     pub(super) const fn hash(&self) -> u64 {
         let group = (self.number >> GROUP_BITS) ^ (self.number << (64 - GROUP_BITS));
         (group ^ ((self.zone as u64) << 8 | self.kind as u64)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+}
+
+impl Ord for LockName {
+    fn cmp(&self, other: &LockName) -> Ordering {
+        let fields = |name: &LockName| match name.zone {
+            Zone::Index => (name.zone, u64::from(name.kind), name.number),
+            Zone::Private | Zone::Fs | Zone::Lock => (name.zone, name.number, name.kind.into()),
+        };
+        fields(self).cmp(&fields(other))
+    }
+}
+
+impl PartialOrd for LockName {
+    fn partial_cmp(&self, other: &LockName) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -214,6 +263,16 @@ mod tests {
             prop_assert_eq!(a.range().overlaps(&b.range()), a == b);
             prop_assert_eq!(a.cmp(&b), a.start().cmp(&b.start()));
             prop_assert_eq!(a.rank() == b.rank(), a == b);
+        }
+
+        #[test]
+        fn single_inode_lies_in_its_group(ino in 0u64..3000, other in names()) {
+            let (single, group) = (LockName::single(Ino(ino)), LockName::inode(Ino(ino)));
+            prop_assert_eq!(LockName::parse(&single.start()), Ok(single));
+            prop_assert_eq!(single.widened(), group);
+            prop_assert!(group.range().covers(&single.range()) && single.rank() < group.rank());
+            prop_assert_eq!(single.range().overlaps(&other.range()), other == group);
+            prop_assert_eq!(single.cmp(&other), single.start().cmp(&other.start()));
         }
 
         #[test]

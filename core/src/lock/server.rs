@@ -46,12 +46,14 @@
 //! * A request is refused if no entry is free. During recovery, entries are reserved for all locks
 //!   that may still be reported, so a client's held locks always fit. Above `entries_high`, the
 //!   least recently granted locks are revoked, a few at a time, to free entries.
-//! * Work is bounded. A message costs one walk over the clients of one lock. Removing a client and
-//!   processing the requests that recovery delayed are done incrementally in [`LockServer::step`].
+//! * Work is bounded. A message costs a walk over the clients of one lock, and at most one over the
+//!   inodes of its group (`narrowing`). Removing a client and processing the requests that recovery
+//!   delayed are done incrementally in [`LockServer::step`].
 //!
 //! The owner handles leases, fencing, the on-disk client records and client connectivity.
 
 mod blocking;
+mod narrowing;
 
 use super::table::Table;
 use super::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
@@ -62,6 +64,7 @@ use crate::format::key::Key;
 use crate::list::{Link, List};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
+use narrowing::InodeLockCounts;
 use outrider_hal::Instant;
 
 /// The resource limits of a lock server.
@@ -209,6 +212,8 @@ struct Entry {
     revoke: Option<Mode>,
     /// True if the revoke only frees an entry, and no request caused it.
     reclaim: bool,
+    /// True if the grant may cover an inode whose own lock is requested.
+    is_too_wide: bool,
     /// True if the grant has yet to be sent.
     grant_due: bool,
     /// True if the revoke has yet to be sent.
@@ -226,6 +231,7 @@ impl Entry {
         wanted: Mode::Null,
         revoke: None,
         reclaim: false,
+        is_too_wide: false,
         grant_due: false,
         revoke_due: false,
         since: Instant(0),
@@ -239,6 +245,13 @@ struct Lock {
     queue: List,
     /// True if a client has reported a grant of this lock during recovery.
     reported: bool,
+    /// For a single inode: every grant of its group excludes it, or is marked as too wide.
+    is_separate: bool,
+}
+
+impl Lock {
+    const NEW: Lock =
+        Lock { entries: List::EMPTY, queue: List::EMPTY, reported: false, is_separate: false };
 }
 
 /// The progress of recovery.
@@ -316,6 +329,7 @@ pub struct LockServer<'m> {
     leaving: u32,
     table: Table<'m>,
     locks: &'m mut [Lock],
+    inode_locks: InodeLockCounts,
     entries: &'m mut [Entry],
     /// Number of entries used so far in this term. Higher entries and their links are not
     /// initialized.
@@ -360,11 +374,8 @@ impl<'m> LockServer<'m> {
             unfenced_unknown: 0,
             leaving: 0,
             table: Table::carve(arena, entries)?,
-            locks: arena.slice(entries, |_| Lock {
-                entries: List::EMPTY,
-                queue: List::EMPTY,
-                reported: false,
-            })?,
+            locks: arena.slice(entries, |_| Lock::NEW)?,
+            inode_locks: InodeLockCounts::NONE,
             entries: arena.slice(entries, |_| Entry::FREE)?,
             touched: 0,
             free: List::EMPTY,
@@ -391,6 +402,7 @@ impl<'m> LockServer<'m> {
         self.client_index.clear();
         (self.unrecovered, self.unfenced_unknown, self.leaving) = (0, 0, 0);
         self.table.clear();
+        self.inode_locks = InodeLockCounts::NONE;
         self.touched = 0;
         (self.free, self.lru) = (List::EMPTY, List::EMPTY);
         (self.reclaims, self.generation) = (0, 0);
@@ -635,15 +647,16 @@ impl<'m> LockServer<'m> {
     #[must_use]
     pub fn is_contended(&self, id: ClientId) -> bool {
         let entries = self.client(id).map_or(List::EMPTY, |at| self.clients[at as usize].entries);
-        let mut locks = entries.iter(self.by_client).map(|index| self.entries[index as usize].lock);
-        locks.any(|lock| !self.locks[lock as usize].queue.is_empty())
+        let mut entries = entries.iter(self.by_client).map(|index| &self.entries[index as usize]);
+        entries.any(|entry| entry.is_too_wide || !self.locks[entry.lock as usize].queue.is_empty())
     }
 
-    /// Returns the grants of a lock.
+    /// Returns the grants of a lock, and for a single inode those of its group that delay it.
     pub fn holders(&self, name: &LockName) -> impl Iterator<Item = Holder> + '_ {
         let lock = self.table.find(name).map(|slot| self.locks[slot as usize].entries);
         let indices = lock.unwrap_or(List::EMPTY).iter(self.by_lock);
-        indices.map(|index| &self.entries[index as usize]).filter_map(|entry| {
+        let entries = indices.map(|index| self.entries[index as usize]);
+        entries.chain(self.too_wide(*name)).filter_map(|entry| {
             let client = &self.clients[entry.client as usize];
             (entry.mode != Mode::Null).then_some(Holder {
                 client: client.id,
@@ -751,6 +764,7 @@ impl<'m> LockServer<'m> {
             self.end_revoke(index);
         }
         let entry = &mut self.entries[index as usize];
+        let was_too_wide = kept == Mode::Null && core::mem::take(&mut entry.is_too_wide);
         if entry.mode == Mode::Null {
             self.lru.exclude(self.in_lru, index);
             if entry.wanted == Mode::Null {
@@ -760,6 +774,9 @@ impl<'m> LockServer<'m> {
             self.lru.include(self.in_lru, index);
         }
         self.process(now, lock);
+        if was_too_wide {
+            self.resume_inode_locks(now, &name);
+        }
     }
 
     /// Restores a grant that a client reports.
@@ -780,7 +797,8 @@ impl<'m> LockServer<'m> {
         let entry = &mut self.entries[index as usize];
         entry.mode = held.mode;
         entry.since = now;
-        self.locks[lock as usize].reported = true;
+        let lock = &mut self.locks[lock as usize];
+        (lock.reported, lock.is_separate) = (true, true);
         self.counters.recovered += 1;
         self.add_to_lru(index);
         Ok(())
@@ -792,6 +810,7 @@ impl<'m> LockServer<'m> {
         if self.is_recovering() && !is_active(Mutant::GrantInRecovery) {
             return;
         }
+        self.revoke_too_wide(now, lock);
         while let Some(head) = self.locks[lock as usize].queue.front() {
             if !self.revoke_conflicts(now, lock, head) {
                 return;
@@ -808,7 +827,8 @@ impl<'m> LockServer<'m> {
         let unknown = self.unfenced_unknown > 0
             && name.covers_file_blocks()
             && !self.locks[lock as usize].reported;
-        let mut clear = !unknown && revoke.is_none();
+        self.separate(now, lock, &name);
+        let mut clear = !unknown && revoke.is_none() && self.too_wide(name).next().is_none();
         let mut next = self.locks[lock as usize].entries.front();
         while let Some(index) = next {
             next = List::next(self.by_lock, index);
@@ -925,8 +945,9 @@ impl<'m> LockServer<'m> {
         let index = index.ok_or(Refusal::Full)?;
         let lock = self.table.find(&name).unwrap_or_else(|| {
             let lock = self.table.insert(name).expect("there are as many locks as entries");
-            let fresh = Lock { entries: List::EMPTY, queue: List::EMPTY, reported: false };
-            self.locks[lock as usize] = fresh;
+            let is_separate = self.is_recovering() && is_active(Mutant::NarrowedInRecovery);
+            self.locks[lock as usize] = Lock { is_separate, ..Lock::NEW };
+            self.inode_locks.on_added(&name);
             lock
         });
         self.entries[index as usize] = Entry { client, lock, ..Entry::FREE };
@@ -948,6 +969,7 @@ impl<'m> LockServer<'m> {
         self.locks[lock as usize].entries.remove(self.by_lock, index);
         self.free.push_back(self.by_client, index);
         if self.locks[lock as usize].entries.is_empty() {
+            self.table.name(lock).inspect(|name| self.inode_locks.on_removed(name));
             self.table.remove(lock);
         }
     }
@@ -996,20 +1018,15 @@ impl<'m> LockServer<'m> {
             let writes = mode == Mode::Write && name.covers_file_blocks();
             if writes && matches!(how, Leaving::Evicted(_)) {
                 self.clients[at].retained.push_back(self.by_client, index);
+                self.process(now, lock);
             } else {
-                self.discard(index, lock);
+                self.release_departed(now, index);
             }
-            self.process_if_any(now, lock);
             return;
         }
         let is_done = match how {
             Leaving::Clean => match client.retained.pop_front(self.by_client) {
-                Some(index) => {
-                    let lock = self.entries[index as usize].lock;
-                    self.discard(index, lock);
-                    self.process_if_any(now, lock);
-                    return;
-                }
+                Some(index) => return self.release_departed(now, index),
                 None => true,
             },
             Leaving::Evicted(RetainedLocks::Known) => client.retained.is_empty(),
@@ -1023,6 +1040,17 @@ impl<'m> LockServer<'m> {
             self.client_index.remove(client.id);
         }
         self.leaving -= 1;
+    }
+
+    /// Frees an entry of a leaving client, and processes the requests that it has delayed.
+    fn release_departed(&mut self, now: Instant, index: u32) {
+        let Entry { lock, is_too_wide, .. } = self.entries[index as usize];
+        let name = self.table.name(lock).expect("an entry's lock has a name");
+        self.discard(index, lock);
+        self.process_if_any(now, lock);
+        if is_too_wide {
+            self.resume_inode_locks(now, &name);
+        }
     }
 
     fn process_if_any(&mut self, now: Instant, lock: u32) {

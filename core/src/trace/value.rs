@@ -76,6 +76,7 @@ fields! {
     // The same names as in the output of `outrider locks`.
     LockName => |it| match it.scope() {
         Scope::Group(ino) => Value::Pair("inodes", ino.0),
+        Scope::Inode(ino) => Value::Pair("inode", ino.0),
         Scope::Index(IndexKind::MetaSeq, number) => Value::Pair("meta_seq", number),
         Scope::Index(IndexKind::DataSeq, number) => Value::Pair("data_seq", number),
         Scope::Index(IndexKind::Orphan, number) => Value::Pair("orphans", number),

@@ -246,6 +246,7 @@ impl Visitor {
                         objection: None,
                     }),
                     ServerRequest::Recall => ClientAnswer::Recall(0),
+                    ServerRequest::PartialGrant(_) => ClientAnswer::PartialGrant,
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
                     ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,

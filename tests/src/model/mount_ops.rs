@@ -270,6 +270,7 @@ impl<'m> Mount<'m> {
             synced: self.synced,
             feed_seq: self.seq,
             write_errors: 0,
+            has_inode_locks: false,
             has_archive: true,
             volume,
         };

@@ -152,6 +152,12 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
         | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::NO_FAULTS)),
+        Mutant::LockNeverNarrowed
+        | Mutant::GroupKeptAtNarrowing
+        | Mutant::NarrowedInRecovery
+        | Mutant::ExclusionsIgnored
+        | Mutant::FillIgnoresExclusions
+        | Mutant::ReloadForgetsExclusions => (None, Detector::Test("narrowing_mutants_are_caught")),
         Mutant::FieldsBeforeBit => (None, Detector::Script(scripted::settings::ENABLED)),
         Mutant::UnknownRootIsTorn => (None, Detector::Script(scripted::settings::UNKNOWN_ROOT)),
         Mutant::GrowBeforeAllSee => (None, Detector::Script(scripted::settings::RESCANS)),

@@ -19,7 +19,7 @@ use crate::format::item::{Dirent, FileExtent, FileKind, INODE_BYTES_MAX, Inode, 
 use crate::format::key::{ItemKey, Key, XATTR_PARTS_MAX};
 use crate::format::run::RunItemHeader;
 use crate::format::{BLOCK_BYTES, Ino};
-use crate::lock::LockName;
+use crate::lock::{LockName, Scope};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
@@ -277,6 +277,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.record_charges();
         for entry in self.fs.changes.entries.iter().filter(|entry| !entry.key.is_quota()) {
             let name = LockName::covering(&entry.key).expect("other items are under a lock");
+            let is_inode = matches!(name.scope(), Scope::Group(_));
+            let name = if is_inode { self.cx.locks.lock_of(Ino(entry.key.first)) } else { name };
             assert!(self.task.held.contains(&name), "the task holds the lock of each edited key");
             self.cx.locks.mark_dirty(&name, self.cx.seq);
         }

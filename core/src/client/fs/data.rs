@@ -21,8 +21,8 @@ use crate::client::op::{
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
+use crate::lock::Mode;
 use crate::lock::client::Class;
-use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -156,7 +156,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         to: u64,
     ) -> Stop {
         self.task.transfer_state = TransferState::InFlight((to - from) as u32);
-        let epochs = self.cx.locks.epochs(&LockName::inode(ino));
+        let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
         self.task.transfer = Some(Transfer { direction, ranges, epochs });
         Stop::Transfer
     }
@@ -182,7 +182,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         // A dirty page was read under this grant, while the file was not retained.
         if !matches!(at, WriteAt::Mapped(_))
-            || !self.cx.locks.may_have_dirty_pages(&LockName::inode(ino))
+            || !self.cx.locks.may_have_dirty_pages(&self.cx.locks.lock_of(ino))
         {
             self.await_fence(ino)?;
         }

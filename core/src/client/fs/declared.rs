@@ -18,6 +18,8 @@
 //!   period is forgotten only when its writers have ended and their changes are durable, which is
 //!   also when their locks could be released. Files that are still open carry over.
 //! * Locks play no part: a file that hosts write in turn stays declared by all of them.
+//! * No file is written under a lock of its own before the first declaration is durable. Of a
+//!   client without one, a new leader retains only the groups that no other client holds.
 //! * The more requests writes have waited for recently, the more neighbours of a file are declared
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 
@@ -52,6 +54,8 @@ impl Period {
 pub(in crate::client) struct Declared {
     /// `None` until the first request. The leader then retains this client's locks instead.
     recorded: Option<FileSet>,
+    /// The leader has durably recorded a request.
+    is_durable: bool,
     /// The unanswered request.
     sent: Option<FileSet>,
     periods: [Period; 2],
@@ -71,6 +75,7 @@ pub(in crate::client) struct Declared {
 impl Declared {
     pub(super) const NEW: Declared = Declared {
         recorded: None,
+        is_durable: false,
         sent: None,
         periods: [Period::NEW; 2],
         current: 0,
@@ -105,6 +110,7 @@ impl Declared {
     /// Records that the request is durable.
     pub(in crate::client) fn on_recorded(&mut self) {
         self.recorded = self.sent.take().or(self.recorded);
+        self.is_durable = true;
     }
 
     /// Records that a transaction which created these files is durable.
@@ -133,6 +139,7 @@ impl Declared {
     pub(in crate::client) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
         let [is_recorded] = known(fields)?;
         self.recorded = (is_recorded != 0).then_some(FileSet::EMPTY);
+        self.is_durable = is_recorded != 0;
         self.has_created = true;
         Ok(())
     }
@@ -213,6 +220,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
         let declared = &mut self.fs.declared;
+        if !declared.is_durable && self.cx.locks.lock_of(ino).is_single() {
+            return Err(Wait::Declared.into());
+        }
         let may_write = declared.covers(ino) || self.cx.inos.used.contains(ino);
         if !may_write && !is_active(Mutant::WriteUndeclared) {
             declared.want(ino);

@@ -1,7 +1,7 @@
 //! Lock acquisition by tasks: local inode claims, and cluster locks in rank order.
 
 use super::{HOLDS_MAX, OpAttempt, Stop, Wait};
-use crate::client::op::OpError;
+use crate::client::op::{Op, OpError};
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::IndexKind;
 use crate::format::{Ino, Seq};
@@ -46,13 +46,22 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Locks the groups of these inodes, each in the given mode.
+    /// Locks these inodes, each in the given mode. The locks need not cover any other inode.
     pub(super) fn lock_inodes(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
-        let mut wanted = Wanted::new();
-        for (ino, mode) in inodes {
-            want(&mut wanted, LockName::inode(*ino), *mode);
-        }
+        let wanted = self.locks_for(inodes);
         self.lock(wanted)
+    }
+
+    /// The locks to acquire for these inodes.
+    fn locks_for(&mut self, inodes: &[(Ino, Mode)]) -> Wanted {
+        let mut wanted = Wanted::new();
+        for &(ino, mode) in inodes {
+            let may_narrow = self.task.narrows == Some(ino) && mode == Mode::Write;
+            let name = self.cx.locks.lock_for(self.cx.op, (ino, mode), self.cx.class, may_narrow);
+            self.task.has_awaited_group |= may_narrow && self.task.waits == Some(name.widened());
+            want(&mut wanted, name, mode);
+        }
+        wanted
     }
 
     /// Locks one inode, waiting in `class` instead of the task's own class.
@@ -66,14 +75,15 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Locks these inodes and releases all other inode locks: those are no longer needed, and a
     /// change may need all of `HOLDS_MAX`.
     pub(super) fn lock_only(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
+        let wanted = self.locks_for(inodes);
         let is_spare = |held: &LockName| {
-            let wanted = inodes.iter().any(|(ino, _)| LockName::inode(*ino) == *held);
-            matches!(held.scope(), Scope::Group(_)) && !wanted
+            let is_wanted = wanted.iter().any(|(name, _)| name == held);
+            matches!(held.scope(), Scope::Group(_) | Scope::Inode(_)) && !is_wanted
         };
         while let Some(spare) = self.task.held.iter().copied().find(is_spare) {
             self.release(&spare);
         }
-        self.lock_inodes(inodes)
+        self.lock(wanted)
     }
 
     /// Locks the old and new index regions of these inodes. `None` is a new inode; `true` means
@@ -198,6 +208,17 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn release(&mut self, name: &LockName) {
         self.cx.locks.release(self.cx.now, self.cx.op, name);
         self.task.held.retain(|held| held != name);
+    }
+}
+
+/// The file whose data an operation changes.
+pub(super) fn written_file(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Write { ino, .. } | Op::Fallocate { ino, .. } => Some(*ino),
+        Op::ReadPages { ino, stores, .. } => stores.then_some(*ino),
+        Op::Open { ino, how } => how.truncate.then_some(*ino),
+        Op::Setattr { ino, set, .. } => set.size.map(|_| *ino),
+        _ => None,
     }
 }
 

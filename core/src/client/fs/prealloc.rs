@@ -18,7 +18,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::{FileBlock, ItemKey, Key};
-use crate::lock::{GROUP_KEYS, LockName, Mode};
+use crate::lock::{GROUP_KEYS, Mode};
 use crate::mutant::{Mutant, is_active};
 
 /// Files of one mount that have speculative preallocation at a time. Further ones get none.
@@ -153,16 +153,16 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Looks for the next file to trim, from this inode to the end of its lock group.
     pub(super) fn scan(&mut self, from: Ino) -> Result<(), Stop> {
-        self.lock_inodes(&[(from, Mode::Read)])?;
-        let last = LockName::inode(from).range().last();
         loop {
             let at = self.task.at.unwrap_or(from.0);
             if at > from.0 | (GROUP_KEYS - 1) {
                 return Ok(());
             }
-            let mut room = value_buf();
+            self.lock_only(&[(Ino(at), Mode::Read)])?;
+            let (last, mut room) = (self.cx.locks.span(Ino(at)).last(), value_buf());
             let Some(item) = self.next(Key::inode(Ino(at)), last, &mut room)? else {
-                return Ok(());
+                self.task.at = Some(last.first.saturating_add(1));
+                continue;
             };
             let ItemKey::Inode(ino) = item.key else { return Ok(()) };
             let inode = Inode::parse(item.value)?;

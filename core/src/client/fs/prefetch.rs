@@ -222,7 +222,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut room = value_buf();
         let Some(item) = self.entry_at(dir, pos, u64::MAX, &mut room)? else { return Ok(None) };
         let Dirent { ino, pos: found, .. } = Dirent::parse(item.value)?;
-        if self.cx.locks.is_settled(&LockName::inode(ino)) {
+        if self.cx.locks.is_settled(&self.cx.locks.lock_of(ino)) {
             self.lock_only(&[(dir, Mode::Read), (ino, Mode::Read)])?;
             self.find_inode(ino)?;
         }

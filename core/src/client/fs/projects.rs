@@ -20,7 +20,7 @@ use crate::format::account::{Account, QuotaKey};
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::{ItemKey, Key};
 use crate::format::quota::Limits;
-use crate::lock::{GROUP_KEYS, LockName, Mode};
+use crate::lock::{GROUP_KEYS, Mode};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 /// Checks that a rename may take an inode from the directory `source` to `target`.
@@ -187,15 +187,18 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Counts the inodes from this one to the end of its lock group. They keep their place in the
     /// change feeds.
     fn count_group(&mut self, from: Ino) -> Result<(), Stop> {
-        let last = LockName::inode(from).range().last();
         loop {
-            let mode = if self.task.quota.is_counting { Mode::Write } else { Mode::Read };
-            self.lock_inodes(&[(from, mode)])?;
             let (first, mut room) = (self.task.cursor.unwrap_or(Key::inode(from)), value_buf());
-            if first > last {
+            if first.first > from.0 | (GROUP_KEYS - 1) {
                 return Ok(());
             }
-            let Some(item) = self.next(first, last, &mut room)? else { return Ok(()) };
+            let mode = if self.task.quota.is_counting { Mode::Write } else { Mode::Read };
+            self.lock_only(&[(Ino(first.first), mode)])?;
+            let last = self.cx.locks.span(Ino(first.first)).last();
+            let Some(item) = self.next(first, last, &mut room)? else {
+                self.task.cursor = Some(Key::inode(Ino(last.first + 1)));
+                continue;
+            };
             if let ItemKey::Inode(ino) = item.key
                 && let inode @ Inode { counted: false, .. } = Inode::parse(item.value)?
             {

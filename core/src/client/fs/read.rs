@@ -10,7 +10,9 @@ use crate::error::Corruption;
 use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Name, VALUE_BYTES_MAX, ValueBuf};
 use crate::format::key::{FileBlock, ItemKey, Key, KeyBytes, name_hash};
 use crate::format::{BLOCK_BYTES, Ino};
-use crate::lock::LockName;
+use crate::lock::client::LockClient;
+use crate::lock::{LockName, Scope};
+use crate::mutant::{Mutant, is_active};
 use zerocopy::FromBytes;
 
 impl From<Corruption> for Stop {
@@ -136,7 +138,12 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn file(&mut self, ino: Ino) -> Result<Inode, Stop> {
         let inode = self.inode(ino)?;
         match inode.kind {
-            FileKind::Regular => Ok(inode),
+            FileKind::Regular => {
+                if self.task.narrows == Some(ino) && self.task.has_awaited_group {
+                    self.cx.locks.note_group_wait(ino);
+                }
+                Ok(inode)
+            }
             FileKind::Directory => Err(OpError::IsDirectory.into()),
             FileKind::Fifo
             | FileKind::CharDevice
@@ -234,7 +241,7 @@ pub(super) fn fill(
     left: &mut u32,
     miss: &items::Miss,
 ) -> Result<(), Stop> {
-    let range = range_of(miss);
+    let range = range_of(cx.locks, miss);
     let at = miss.at;
     let now = match &mut cx.reader {
         Some(reader) if *left > 0 => {
@@ -251,11 +258,14 @@ pub(super) fn fill(
 }
 
 /// The part of a miss's gap that the missed key's lock covers.
-fn range_of(miss: &items::Miss) -> items::Range {
-    let key = KeyBytes::read_from_bytes(&miss.at).map(Key::from);
-    let name = key.ok().and_then(|key| LockName::covering(&key));
-    let name = name.expect("a lock covers every key that is read");
-    let lock = name.range();
+fn range_of(locks: &LockClient<'_>, miss: &items::Miss) -> items::Range {
+    let key = KeyBytes::read_from_bytes(&miss.at).map(Key::from).expect("it has a key's length");
+    let name = LockName::covering(&key).expect("a lock covers every key that is read");
+    let is_inode = matches!(name.scope(), Scope::Group(_));
+    let lock = match is_inode && !is_active(Mutant::FillIgnoresExclusions) {
+        true => locks.span(Ino(key.first)),
+        false => name.range(),
+    };
     items::Range {
         first: miss.gap.first.max(key_bytes(&lock.first())),
         last: miss.gap.last.min(key_bytes(&lock.last())),

@@ -34,7 +34,6 @@ use crate::client::acl::AclKind;
 use crate::client::op::{Capability, OpError, OpenHow, Question, Verdict};
 use crate::format::item::{FileKind, Inode, Time};
 use crate::format::{Ino, Seq};
-use crate::lock::LockName;
 use crate::lock::client::epochs::Epoch;
 use crate::mutant::{Mutant, is_active};
 
@@ -222,7 +221,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn is_held_since_barrier(&self, dir: Ino, ino: Ino) -> bool {
         let is_held = |epoch| {
-            self.cx.locks.is_held_since(&LockName::inode(ino), epoch)
+            self.cx.locks.is_held_since(&self.cx.locks.lock_of(ino), epoch)
                 || is_active(Mutant::BarrierOutlivesLock)
         };
         self.fs.evidence.barrier(dir).is_some_and(is_held)

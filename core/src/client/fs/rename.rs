@@ -291,7 +291,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.task.needs_since = None;
         }
         // The kernel moves its cached dentry along with the name.
-        let (from, to) = (LockName::inode(names.dir), LockName::inode(names.to_dir));
+        let [from, to] = [names.dir, names.to_dir].map(|dir| self.cx.locks.lock_of(dir));
         self.cx.locks.move_ttl(self.cx.now, &from, &to);
         if exchange {
             self.cx.locks.move_ttl(self.cx.now, &to, &from);

@@ -20,13 +20,12 @@ use crate::format::Ino;
 use crate::format::file_set::FileSet;
 use crate::format::handover::{ImportError, Sink, Tag, file_range, known};
 use crate::format::key::FileBlock;
-use crate::lock::LockName;
 use crate::lock::client::LockClient;
 use crate::lock::client::epochs::Epoch;
 use crate::mutant::{Mutant, is_active};
 use heapless::Deque;
 
-/// Consecutive files of one lock group that had no blocks, the first of them in `epoch`.
+/// Consecutive files of one lock that had no blocks, the first of them in `epoch`.
 #[derive(Debug, Clone, Copy)]
 struct Empty {
     first: Ino,
@@ -135,7 +134,7 @@ impl Retained {
 
     /// Whether the lock of a file in the set shows that no evicted client can write the file.
     fn is_exempt(&self, ino: Ino, locks: &LockClient<'_>) -> bool {
-        let is_held_since = |epoch| locks.is_held_since(&LockName::inode(ino), epoch);
+        let is_held_since = |epoch| locks.is_held_since(&locks.lock_of(ino), epoch);
         let mut empty = self.empty.iter().filter(|at| (at.first..=at.last).contains(&ino));
         is_held_since(if self.older.contains(ino) { self.older_since } else { self.since })
             || empty.any(|at| is_held_since(at.epoch))
@@ -143,10 +142,10 @@ impl Retained {
 
     /// Records that a file has no blocks. If the list is full, its oldest entry is forgotten.
     fn note_empty(&mut self, ino: Ino, locks: &LockClient<'_>) {
-        let name = LockName::inode(ino);
+        let name = locks.lock_of(ino);
         let precedes = |at: &&mut Empty| {
             at.last.0.checked_add(1) == Some(ino.0)
-                && LockName::inode(at.last) == name
+                && locks.lock_of(at.last) == name
                 && locks.is_held_since(&name, at.epoch)
         };
         if let Some(before) = self.empty.iter_mut().find(precedes) {
@@ -167,7 +166,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn is_retained(&mut self, ino: Ino) -> Result<bool, Stop> {
         let (retained, locks) = (&self.fs.retained, &*self.cx.locks);
         let is_clear = |(file, epoch): (Ino, Epoch)| {
-            file == ino && locks.is_held_since(&LockName::inode(ino), epoch)
+            file == ino && locks.is_held_since(&locks.lock_of(ino), epoch)
         };
         if retained.files.contains(ino)
             && !self.task.not_retained.is_some_and(is_clear)

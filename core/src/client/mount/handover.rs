@@ -129,6 +129,7 @@ impl Mount<'_> {
             Tag::Session => self.link.leader.session.import(fields),
             Tag::Locks => self.locks.import_term(fields),
             Tag::Lock => self.locks.import_lock(now, fields),
+            Tag::Exclusions => self.locks.import_exclusions(fields),
             Tag::Loans | Tag::Lent | Tag::Returned | Tag::InodeGroup | Tag::JournalLoan => {
                 self.loans.import(tag, fields)
             }

@@ -7,7 +7,8 @@ use crate::block::Chaos;
 use crate::client::{compact, items, journal};
 use crate::file_locks::FileLock;
 use crate::format::wire::ErrorCode;
-use crate::format::{ClientId, CommitNo, Seq};
+use crate::format::{ClientId, CommitNo, Ino, Seq};
+use crate::lock::Mode;
 use crate::lock::client::View;
 use outrider_hal::Instant;
 
@@ -187,6 +188,12 @@ impl Mount<'_> {
     /// The cluster locks that it holds or waits for.
     pub fn locks(&self) -> impl Iterator<Item = View> + '_ {
         self.locks.views()
+    }
+
+    /// The mode of the held lock that covers an inode.
+    #[must_use]
+    pub fn lock_mode(&self, ino: Ino) -> Mode {
+        self.locks.mode(&self.locks.lock_of(ino))
     }
 
     /// The file locks that this host's programs hold.

@@ -31,6 +31,7 @@ mod health;
 mod kind;
 mod lock;
 mod orphan;
+mod partial_grant;
 mod pin;
 mod quota;
 mod reservation;
@@ -56,6 +57,7 @@ pub use health::{EvictionCause, Health, HealthRecord, RecentEviction};
 pub use kind::{Party, Window};
 pub use lock::{HELD_LOCKS_MAX, HeldLocks, HeldLocksRecord, HeldRecord, LockNotify, LockRecord};
 pub use orphan::{INOS_MAX, InoSet, Inos};
+pub use partial_grant::{Exclusions, PartialGrant};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
 pub use quota::{ShardGrant, ShardRecord};
 pub use reservation::{Preempt, PreemptRecord, Registered, RegisteredRecord, ReservationKey};
@@ -227,6 +229,9 @@ messages! {
         LimitsChanged = 140, ONE.term_scoped(), (root: ManifestRoot) -> ();
         /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
+        /// Grants the lock of an inode group without some of its inodes. Sent only on a volume with
+        /// `INCOMPAT_INODE_LOCKS`. Answered immediately.
+        PartialGrant = 150, ONE.term_scoped(), (grant: PartialGrant) -> ();
     }
 }
 

@@ -47,6 +47,7 @@ impl LockClient<'_> {
                 &[lock.refresh],
             ]);
             sink(Tag::Lock, &fields);
+            self.export_exclusions(&name, sink);
         }
     }
 

@@ -37,6 +37,8 @@
 //!   followed by another invalidation.
 
 use super::{Limits, Lock, LockClient, LockName, Mode, Phase, Revoke};
+use crate::format::Ino;
+use crate::format::wire::message::Exclusions;
 use crate::list::List;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
@@ -74,6 +76,17 @@ pub struct Invalidation {
     pub includes_entries: bool,
     /// If it invalidates only [pages](super::pages): the mode that covers those that may stay.
     pub pages: Option<Mode>,
+    /// The inodes of the group that the lock does not cover.
+    pub excluded: Exclusions,
+}
+
+impl Invalidation {
+    /// Whether it applies to what is cached of this inode, or of the entries of this directory.
+    #[must_use]
+    pub fn covers(&self, ino: Ino) -> bool {
+        self.name == LockName::single(ino)
+            || self.name == LockName::inode(ino) && !self.excluded.contains(ino)
+    }
 }
 
 /// The kernel's cached state under one lock.
@@ -330,6 +343,7 @@ impl LockClient<'_> {
     pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
         let slot = self.to_invalidate.pop_front(&mut self.in_to_invalidate)?;
         let name = self.table.name(slot).expect("the lock is being revoked");
+        let excluded = self.exclusions(&name);
         if let pages @ Some(_) = self.locks[slot as usize].start_page_invalidation() {
             self.relist(slot);
             return Some(Invalidation {
@@ -337,6 +351,7 @@ impl LockClient<'_> {
                 number: self.invalidations,
                 includes_entries: false,
                 pages,
+                excluded,
             });
         }
         self.invalidations += 1;
@@ -345,7 +360,13 @@ impl LockClient<'_> {
         let ttl = if includes_entries { &mut cached.lasting } else { &mut cached.brief };
         ttl.invalidation = self.invalidations;
         self.relist(slot);
-        Some(Invalidation { name, number: self.invalidations, includes_entries, pages: None })
+        Some(Invalidation {
+            name,
+            number: self.invalidations,
+            includes_entries,
+            pages: None,
+            excluded,
+        })
     }
 
     /// The calling threads have applied the replies that this invalidation covers, so grace may

@@ -1,10 +1,12 @@
 //! The lock client's protocol: messages from and to the server, and lock recovery.
 
 use super::kernel_cache::CachedState;
+use super::narrowing::Hint;
 use super::{LockClient, Phase, Refused, Reply, SessionState, Violation};
 use crate::format::Term;
 use crate::format::key::Key;
-use crate::lock::{Held, LockName, Mode, Refusal, ToClient, ToServer};
+use crate::format::wire::message::Exclusions;
+use crate::lock::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 
@@ -149,6 +151,7 @@ impl LockClient<'_> {
         if !lock.mode.reads() {
             self.refresh += 1;
             lock.refresh = self.refresh;
+            self.excluded[slot as usize] = Exclusions::NONE;
             lock.cached = CachedState::since(now);
         }
         self.histories.on_grant(now, lock, &self.limits);
@@ -157,6 +160,9 @@ impl LockClient<'_> {
         lock.generation = generation;
         lock.mode = mode;
         lock.server_mode = mode;
+        if let Scope::Inode(ino) = name.scope() {
+            self.hints.note(ino, Hint::Separate);
+        }
         self.advance(now, slot);
         Ok(())
     }

@@ -22,8 +22,8 @@ use crate::format::ClientId;
 use crate::format::key::KeyBytes;
 use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_FREEZE};
 use crate::format::wire::message::{
-    ClientAnswer, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome, ServerAnswer,
-    ServerRequest,
+    ClientAnswer, Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome,
+    PartialGrant, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
@@ -202,7 +202,8 @@ impl Server<'_> {
     /// Sends a client its pending lock messages, as far as the windows allow.
     fn notify(&mut self, session: SessionId, client: ClientId) {
         let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
-        while can(self, Kind::LockNotify) && can(self, Kind::Recover) {
+        let kinds = [Kind::LockNotify, Kind::PartialGrant, Kind::Recover];
+        while kinds.into_iter().all(|kind| can(self, kind)) {
             let Some(message) = self.leader.locks.cluster.server.poll_message(client) else {
                 return;
             };
@@ -214,10 +215,14 @@ impl Server<'_> {
     fn send(&mut self, session: SessionId, message: &ToClient) -> bool {
         let request = match (message, message.emit()) {
             (ToClient::Recover { from }, _) => ServerRequest::Recover((*from).into()),
-            (ToClient::Grant { .. }, Some(lock)) => ServerRequest::LockNotify(LockNotify {
-                lock,
-                root: Some(self.leader.progress.root),
-            }),
+            (ToClient::Grant { name, .. }, Some(lock)) => {
+                let excluded = self.leader.locks.cluster.server.exclusions(name);
+                let grant = PartialGrant { lock, root: self.leader.progress.root, excluded };
+                match excluded == Exclusions::NONE {
+                    true => ServerRequest::LockNotify(grant.notice()),
+                    false => ServerRequest::PartialGrant(grant),
+                }
+            }
             (ToClient::Revoke { .. } | ToClient::Refuse { .. }, Some(lock)) => {
                 ServerRequest::LockNotify(LockNotify { lock, root: None })
             }

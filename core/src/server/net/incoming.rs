@@ -433,6 +433,7 @@ impl Server<'_> {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
             Kind::LockNotify | Kind::FileLockNotify if error.is_some() => Err(ProtocolViolation),
             Kind::RetainedFiles => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
+            Kind::PartialGrant => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::InUse => {
                 self.leader.locks.on_in_use(session, name, used);
                 Ok(())

@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn versions_of_mixed_cluster_are_shown() {
-        let features = "acls,journals,settings,redundancy,quotas,declarations,archive";
+        let features = "acls,journals,settings,redundancy,quotas,declarations,archive,inode-locks";
         let current = [env!("CARGO_PKG_VERSION"), features];
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
         let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };

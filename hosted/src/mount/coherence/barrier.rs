@@ -24,7 +24,7 @@ use outrider_core::client::op::{Op, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::client::epochs::Epoch;
-use outrider_core::lock::client::kernel_cache::REPLY_DELAY_MAX;
+use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::lock::{LockName, Scope};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
@@ -37,7 +37,7 @@ const CURRENT_SLOTS: u64 = 4093;
 /// A reply that carries an entry or attributes.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
-    /// The locks that cover its attributes.
+    /// The groups of the inodes whose attributes it has.
     pub(super) locks: Vec<LockName>,
     /// The entry, if this is a LOOKUP reply with an entry TTL. Every other entry is applied under
     /// the directory's inode lock, which the notification takes too.
@@ -142,10 +142,14 @@ impl Barrier {
         }
     }
 
-    /// The replies under a lock that may not have been applied.
-    pub(super) fn under(&self, lock: &LockName) -> Vec<Awaited> {
-        let is_under =
-            |at: &Unapplied| at.sent.locks.contains(lock) || at.entry_locks.contains(lock);
+    /// The replies under an invalidation's lock that may not have been applied. Entries and
+    /// listings count for all locks of their group.
+    pub(super) fn under(&self, invalidation: &Invalidation) -> Vec<Awaited> {
+        let group = &invalidation.name.widened();
+        let is_under = |at: &Unapplied| {
+            let is_covered = at.sent.inode.is_none_or(|inode| invalidation.covers(inode.ino));
+            is_covered && at.sent.locks.contains(group) || at.entry_locks.contains(group)
+        };
         let replies = self.threads.iter().filter(|(_, last)| is_under(last));
         replies.map(|(thread, last)| Awaited { thread: *thread, serial: last.serial }).collect()
     }
@@ -162,7 +166,7 @@ impl Barrier {
         let Some(last) = self.find(awaited).filter(|last| now < last.deadline) else {
             return false;
         };
-        let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(lock));
+        let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(&lock.widened()));
         let discarded = inode.filter(|inode| inode.is_discardable && self.is_current(inode));
         let Some(SentInode { ino, .. }) = discarded else { return true };
         invalidate.push(ino);

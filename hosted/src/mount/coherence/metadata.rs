@@ -199,10 +199,7 @@ impl Metadata {
         let (mut taken, awaited) = {
             let mut state = locked(&self.0);
             state.last_invalidation = invalidation.number.max(state.last_invalidation);
-            (
-                state.records.take(kernel.now(), &invalidation),
-                state.barrier.under(&invalidation.name),
-            )
+            (state.records.take(kernel.now(), &invalidation), state.barrier.under(&invalidation))
         };
         if !is_active(Mutant::BarrierSkipped) {
             self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform)

@@ -316,7 +316,7 @@ impl Pages {
 
     /// Starts to invalidate the pages under a lock that the mode `kept` does not cover.
     pub(super) fn start_invalidation(&mut self, invalidation: Invalidation, kept: Mode) -> Action {
-        let files = self.cached.under(&invalidation.name, kept);
+        let files = self.cached.under(&invalidation, kept);
         if files.is_empty() {
             return Action::Invalidated(invalidation);
         }

@@ -1,8 +1,9 @@
-//! Records of the entries, attributes and ACLs that the kernel may have cached, by covering lock.
+//! Records of the entries, attributes and ACLs that the kernel may have cached, by lock group.
 //!
 //! # Invariants
 //!
-//! * A record stays until an invalidation takes it or its TTL has expired. ACLs have no TTL.
+//! * A record stays until an invalidation that covers its inode takes it, or its TTL has expired.
+//!   ACLs have no TTL.
 //! * Attributes and ACLs take one bit for each inode. Entries are bounded: above half of the limit
 //!   they get a short TTL, and at the limit none.
 
@@ -33,7 +34,7 @@ enum Expiry {
     AfterRename,
 }
 
-/// The entries and attributes under one lock.
+/// The entries and attributes of one lock group.
 #[derive(Debug, Default)]
 struct Cached {
     entries: BTreeMap<EntryKey, Expiry>,
@@ -52,7 +53,7 @@ impl Cached {
     }
 }
 
-/// The ACLs under one lock.
+/// The ACLs of one lock group.
 #[derive(Debug, Default)]
 struct Acls {
     words: BTreeMap<u64, u64>,
@@ -202,19 +203,37 @@ impl Records {
     /// Removes and returns what an invalidation covers. The first invalidation of a revoke covers
     /// entries and attributes. The last, after which no reply follows, covers attributes and ACLs.
     pub(super) fn take(&mut self, now: Instant, invalidation: &Invalidation) -> Taken {
-        let mut cached = self.locks.remove(&invalidation.name).unwrap_or_default();
-        let mut acls = Acls::default();
-        if !invalidation.includes_entries {
-            acls = self.acls.remove(&invalidation.name).unwrap_or_default();
-            let entries = std::mem::take(&mut cached.entries);
-            if !entries.is_empty() {
-                self.locks.insert(invalidation.name, Cached { entries, ..Cached::default() });
+        let group = invalidation.name.widened();
+        let mut taken = Taken { entries: Vec::new(), inodes: Vec::new() };
+        // Moves the covered inodes of a word to `taken`, and returns whether any are left.
+        let mut take_word = |word: u64, bits: &mut u64| {
+            for ino in inodes(word, *bits).filter(|ino| invalidation.covers(*ino)) {
+                *bits &= !bit(ino);
+                taken.inodes.push(ino);
+            }
+            *bits != 0
+        };
+        if let Some(cached) = self.locks.get_mut(&group) {
+            cached
+                .attributes
+                .retain(|word, (bits, expiry)| *expiry > now && take_word(*word, bits));
+            if invalidation.includes_entries {
+                let before = cached.entries.len();
+                let entries =
+                    cached.entries.extract_if(.., |(dir, _), _| invalidation.covers(*dir));
+                let entries = entries.filter(|(_, expiry)| *expiry > Expiry::At(now));
+                taken.entries.extend(entries.map(|(place, _)| place));
+                self.entry_count -= before - cached.entries.len();
             }
         }
-        self.entry_count -= cached.entries.len();
-        cached.drop_expired(now);
-        let inodes = cached.inodes().chain(acls.inodes()).collect();
-        Taken { entries: cached.entries.into_keys().collect(), inodes }
+        if let Some(acls) = self.acls.get_mut(&group).filter(|_| !invalidation.includes_entries) {
+            acls.words.retain(|word, bits| take_word(*word, bits));
+            acls.sole_requester.take_if(|(ino, _)| invalidation.covers(*ino));
+            if acls.words.is_empty() {
+                self.acls.remove(&group);
+            }
+        }
+        taken
     }
 
     pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
@@ -284,9 +303,11 @@ pub(super) fn inodes(word: u64, bits: u64) -> impl Iterator<Item = Ino> {
 #[cfg(test)]
 mod tests {
     use super::{Duration, ENTRIES_MAX, Ino, Instant, Invalidation, LockName, Records, SHORT_TTL};
+    use outrider_core::format::wire::message::Exclusions;
 
     fn invalidation_of(includes_entries: bool) -> Invalidation {
-        Invalidation { name: LockName::inode(Ino(1)), number: 1, includes_entries, pages: None }
+        let (name, excluded) = (LockName::inode(Ino(1)), Exclusions::NONE);
+        Invalidation { name, number: 1, includes_entries, pages: None, excluded }
     }
 
     #[test]

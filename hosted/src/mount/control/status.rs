@@ -100,6 +100,7 @@ pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
     join_fitting(locks.iter().skip(skip).map(|lock| {
         let (kind, number) = match lock.name.scope() {
             Scope::Group(ino) => ("inodes", ino.0),
+            Scope::Inode(ino) => ("inode", ino.0),
             Scope::Index(IndexKind::MetaSeq, number) => ("meta_seq", number),
             Scope::Index(IndexKind::DataSeq, number) => ("data_seq", number),
             Scope::Index(IndexKind::Orphan, number) => ("orphans", number),

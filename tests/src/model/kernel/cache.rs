@@ -16,7 +16,6 @@ use crate::sim::platform::Platform;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
 use outrider_core::format::Ino;
-use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
@@ -233,10 +232,10 @@ impl State {
         }
     }
 
-    fn dirs_under(&self, lock: &LockName) -> Vec<Ino> {
+    fn dirs_under(&self, invalidation: &Invalidation) -> Vec<Ino> {
         let mut dirs: Vec<Ino> = self.cache.names.keys().map(|(dir, _)| *dir).collect();
         dirs.dedup();
-        dirs.retain(|dir| LockName::inode(*dir) == *lock && (*dir == ROOT || self.has_inode(*dir)));
+        dirs.retain(|dir| invalidation.covers(*dir) && (*dir == ROOT || self.has_inode(*dir)));
         dirs
     }
 
@@ -252,7 +251,7 @@ impl State {
             return false;
         }
         if pending.ticket.is_none() && pending.invalidation.includes_entries {
-            pending.dirs = self.dirs_under(&pending.invalidation.name);
+            pending.dirs = self.dirs_under(&pending.invalidation);
         }
         while let Some(dir) = pending.dirs.last().copied() {
             let ticket = pending.ticket.unwrap_or_else(|| {
@@ -271,7 +270,7 @@ impl State {
             pending.ticket = None;
             pending.dirs.pop();
         }
-        self.cache.attributes.retain(|ino, _| LockName::inode(*ino) != pending.invalidation.name);
+        self.cache.attributes.retain(|ino, _| !pending.invalidation.covers(*ino));
         true
     }
 }

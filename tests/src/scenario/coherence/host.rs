@@ -259,14 +259,13 @@ impl Host {
 
     /// Checks that the mount's locks cover everything that the kernel would use.
     pub(super) fn check_caches(&self, platform: &Platform) -> Result<(), String> {
-        let modes = platform.mount.locks().map(|lock| (lock.name, lock.mode)).collect();
         for (ino, _) in self.listings.borrow().iter().filter(|(_, listing)| listing.is_usable()) {
             let name = LockName::inode(*ino);
             if !platform.mount.locks().any(|lock| lock.name == name && lock.mode.reads()) {
                 return Err(format!("the listing of {ino:?} is cached without its lock"));
             }
         }
-        self.caches.borrow().check(self.now(), &modes)
+        self.caches.borrow().check(self.now(), |ino| platform.mount.lock_mode(ino))
     }
 
     /// The requests in flight.

@@ -13,9 +13,9 @@ use crate::format::Term;
 use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet, LockNotify,
-    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice,
-    ShardGrant, Statfs, Verdict,
+    ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet,
+    LockNotify, ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest,
+    SettingsNotice, ShardGrant, Statfs, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::client::Reply;
@@ -46,8 +46,8 @@ enum Received {
     Compaction,
     /// A request, and its answer.
     Answer(Answer),
-    /// A lock grant, revoke or refusal.
-    Lock(LockNotify),
+    /// A lock grant, revoke or refusal, and the exclusions of a partial grant.
+    Lock(LockNotify, Option<Exclusions>),
     /// The start of a freeze that lasts at most this many milliseconds.
     Quiesce(u64),
     Unfreeze,
@@ -204,7 +204,10 @@ impl<'m> Mount<'m> {
             }
             Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Received::Failed(error),
             Some(Incoming::Request(request)) => match request {
-                ServerRequest::LockNotify(notify) => Received::Lock(notify),
+                ServerRequest::LockNotify(notify) => Received::Lock(notify, None),
+                ServerRequest::PartialGrant(grant) => {
+                    Received::Lock(grant.notice(), Some(grant.excluded))
+                }
                 ServerRequest::FileLockNotify(list) => {
                     self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
                     Received::Answer(Answer::FileLockNotify)
@@ -238,9 +241,11 @@ impl<'m> Mount<'m> {
         let Some(ticket) = self.link.leader.session.take(now) else { return Ok(false) };
         match taken {
             Received::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
-            Received::Lock(notify) => {
-                self.on_lock_message(now, &notify)?;
-                let done = Outcome::Done(ClientAnswer::LockNotify);
+            Received::Lock(notify, excluded) => {
+                self.on_lock_message(now, &notify, excluded.as_ref())?;
+                let done =
+                    excluded.map_or(ClientAnswer::LockNotify, |_| ClientAnswer::PartialGrant);
+                let done = Outcome::Done(done);
                 let _ = self.link.leader.session.answer(ticket, &done);
                 return Ok(true);
             }
@@ -312,7 +317,12 @@ impl<'m> Mount<'m> {
     }
 
     /// Handles a lock message. A grant's root is recorded before the grant takes effect.
-    fn on_lock_message(&mut self, now: Instant, notify: &LockNotify) -> Result<(), Violation> {
+    fn on_lock_message(
+        &mut self,
+        now: Instant,
+        notify: &LockNotify,
+        excluded: Option<&Exclusions>,
+    ) -> Result<(), Violation> {
         let message = ToClient::parse(&notify.lock).map_err(|_| Violation)?;
         self.trace_lock_received(now, &message);
         if self.shutdown.quiescing {
@@ -322,7 +332,12 @@ impl<'m> Mount<'m> {
         if let Some(root) = &notify.root {
             self.note_root(root)?;
         }
-        match self.locks.handle_message(now, self.link.leader.session.term(), &message) {
+        let term = self.link.leader.session.term();
+        let reply = match excluded {
+            Some(excluded) => self.locks.handle_partial_grant(now, term, &message, excluded),
+            None => self.locks.handle_message(now, term, &message),
+        };
+        match reply {
             Ok(Reply::Nothing) => Ok(()),
             Ok(Reply::Batch(_)) | Err(_) => Err(Violation),
         }

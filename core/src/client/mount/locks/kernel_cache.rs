@@ -28,7 +28,6 @@ use crate::client::mount::{Mount, context};
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, Request, WriteAt};
 use crate::format::Ino;
 use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
-use crate::lock::LockName;
 use crate::lock::client::kernel_cache::{BRIEF, Invalidation};
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
@@ -67,7 +66,7 @@ impl StaleRetries {
 }
 
 fn is_invalidating(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
-    dirs.iter().flatten().any(|dir| locks.is_invalidating_entries(now, &LockName::inode(*dir)))
+    dirs.iter().flatten().any(|dir| locks.is_invalidating_entries(now, &locks.lock_of(*dir)))
 }
 
 impl Locking<'_> {
@@ -113,7 +112,7 @@ impl Mount<'_> {
             Op::Setattr { ino, set, .. } if set.size.is_some() => ino,
             _ => return false,
         };
-        self.locks.may_have_dirty_pages(&LockName::inode(*ino))
+        self.locks.may_have_dirty_pages(&self.locks.lock_of(*ino))
             && !is_active(Mutant::NoSlotForPages)
     }
 
@@ -219,16 +218,23 @@ impl Mount<'_> {
     ) -> ReplyTtl {
         let invalidations = Some(self.locks.invalidations());
         let (locks, body) = (&mut self.locks, self.ops.slots.body(at));
+        let mut last = None;
         let mut may = |ino: Ino| {
-            let name = LockName::inode(ino);
+            let name = locks.lock_of(ino);
+            // The entries of a listing mostly have the lock of the one before.
+            if let Some((_, ttl)) = last.filter(|(lock, _)| *lock == name) {
+                return ttl;
+            }
             locks.note_thread(&name, body.request.caller.pid);
-            match body.request.op {
+            let ttl = match body.request.op {
                 Op::Readdir { .. } if self.fs.is_descending() => {
                     locks.grant_listing_ttl(now, &name)
                 }
                 Op::Getattr { .. } => locks.grant_getattr_ttl(now, &name),
                 _ => locks.grant_ttl(now, &name),
-            }
+            };
+            last = Some((name, ttl));
+            ttl
         };
         let (names, attributes) = match (&body.request.op, result) {
             (
@@ -251,14 +257,8 @@ impl Mount<'_> {
             (Op::Readdir { ino, plus: true, .. }, Ok(Reply::Bytes)) => {
                 let op_buffer = body.request.buffer.as_ref();
                 let list = op_buffer.map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
-                let (mut group, mut all) = (None, may(*ino));
-                for entry in EntryReader::new(list) {
-                    let name = LockName::inode(entry.ino);
-                    if group.replace(name) != Some(name) {
-                        all = all.min(may(entry.ino));
-                    }
-                }
-                (may(*ino), all)
+                let names = may(*ino);
+                (names, EntryReader::new(list).fold(names, |all, entry| all.min(may(entry.ino))))
             }
             (_, _) => (Duration::ZERO, Duration::ZERO),
         };
@@ -268,17 +268,17 @@ impl Mount<'_> {
             && body.request.caller.checked
             && AclKind::of(name.name()).is_some()
         {
-            self.locks.cache_acl(now, &LockName::inode(*ino));
+            self.locks.cache_acl(now, &self.locks.lock_of(*ino));
         }
         if let Op::Readdir { ino, .. } = body.request.op
             && body.request.caller.checked
             && !is_active(Mutant::ListingNotInvalidated)
         {
-            self.locks.cache_acl(now, &LockName::inode(ino));
+            self.locks.cache_acl(now, &self.locks.lock_of(ino));
         }
         let epochs = match result {
             Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
-                self.locks.epochs(&LockName::inode(attr.ino))
+                self.locks.epochs(&self.locks.lock_of(attr.ino))
             }
             _ => None,
         };

@@ -6,12 +6,13 @@
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
 use crate::client::mount::Mount;
+use crate::format::key::KeyRange;
+use crate::lock::Mode;
 use crate::lock::client::Action;
-use crate::lock::{LockName, Mode};
 use crate::node::More;
 use outrider_hal::Instant;
 
-/// Items dropped per step.
+/// Items dropped per step, in each span of a lock.
 const DROPS_PER_STEP: u32 = 256;
 
 impl Mount<'_> {
@@ -20,8 +21,9 @@ impl Mount<'_> {
         self.locks.handle_timeout(now);
         loop {
             if let Some((name, to)) = self.locking.dropping {
+                let mut spans = self.locks.spans(&name).map(|span| cache_range(&span));
                 if to == Mode::Null
-                    && self.items.invalidate(&lock_range(&name), DROPS_PER_STEP) == More::Yes
+                    && spans.any(|span| self.items.invalidate(&span, DROPS_PER_STEP) == More::Yes)
                 {
                     return More::Yes;
                 }
@@ -40,8 +42,6 @@ impl Mount<'_> {
     }
 }
 
-/// The keys that a lock covers.
-fn lock_range(name: &LockName) -> Range {
-    let range = name.range();
+fn cache_range(range: &KeyRange) -> Range {
     Range { first: key_bytes(&range.first()), last: key_bytes(&range.last()) }
 }

@@ -4,7 +4,8 @@ use crate::mount::coherence::records::{WORD, bit, inodes};
 use crate::mount::mirror::Mirror;
 use outrider_core::format::Ino;
 use outrider_core::format::handover::{Sink, Tag};
-use outrider_core::lock::{GROUP_KEYS, LockName, Mode, Scope};
+use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_core::lock::{GROUP_KEYS, Mode, Scope};
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeMap;
 
@@ -63,12 +64,13 @@ impl CachedInodes {
         self.words.get(&(ino.0 / WORD)).is_some_and(|bits| bits.writable & bit(ino) != 0)
     }
 
-    /// The files under a lock whose pages the mode `kept` does not cover.
-    pub(super) fn under(&self, name: &LockName, kept: Mode) -> Vec<Ino> {
-        let Scope::Group(first) = name.scope() else { return Vec::new() };
+    /// The files under an invalidation's lock whose pages the mode `kept` does not cover.
+    pub(super) fn under(&self, invalidation: &Invalidation, kept: Mode) -> Vec<Ino> {
+        let Scope::Group(first) = invalidation.name.widened().scope() else { return Vec::new() };
         let words = self.words.range(first.0 / WORD..first.0 / WORD + GROUP_KEYS / WORD);
         let beyond = |bits: &Bits| if kept.reads() { bits.writable } else { bits.cached };
-        words.flat_map(|(word, bits)| inodes(*word, beyond(bits))).collect()
+        let files = words.flat_map(|(word, bits)| inodes(*word, beyond(bits)));
+        files.filter(|ino| invalidation.covers(*ino)).collect()
     }
 
     /// All files, with or without those whose pages may be dirty.

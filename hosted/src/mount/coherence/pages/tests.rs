@@ -34,9 +34,9 @@ fn complete(pages: &mut Pages, id: u64) -> Vec<Action> {
 }
 
 fn start_invalidation(pages: &mut Pages, kept: Mode) -> Action {
-    let name = LockName::inode(FILE);
+    let (name, excluded) = (LockName::inode(FILE), Default::default());
     pages.start_invalidation(
-        Invalidation { name, number: 0, includes_entries: false, pages: Some(kept) },
+        Invalidation { name, number: 0, includes_entries: false, pages: Some(kept), excluded },
         kept,
     )
 }

@@ -23,7 +23,7 @@ use outrider_core::client::op::{
     Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, ReplyTtl, WriteAt, XattrNameBuf,
 };
 use outrider_core::format::Ino;
-use outrider_core::lock::{LockName, Mode};
+use outrider_core::lock::Mode;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::Notified;
 use outrider_hosted::mount::coherence::Kernel;
@@ -90,13 +90,12 @@ pub(in crate::scenario::coherence) struct Caches {
 }
 
 impl Caches {
-    /// Whether all that is usable is covered by these locks.
+    /// Whether all that is usable is covered by the mode in which its inode is locked.
     pub(in crate::scenario::coherence) fn check(
         &self,
         now: Instant,
-        modes: &BTreeMap<LockName, Mode>,
+        mode: impl Fn(Ino) -> Mode,
     ) -> Result<(), String> {
-        let mode = |ino| modes.get(&LockName::inode(ino)).copied().unwrap_or(Mode::Null);
         for (place, dentry) in &self.dentries {
             if dentry.expiry.get() > now && !mode(place.0).reads() {
                 return Err(format!("the entry {place:?} is cached without its lock"));
