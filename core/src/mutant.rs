@@ -20,6 +20,10 @@ macro_rules! mutants {
 mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
+    /// A file that is reopened for each append gets no preallocation.
+    LogNotRecognized,
+    /// A mount leaves without trimming the preallocation of closed logs.
+    LogKeptAtUnmount,
     /// A writer always waits for the lock of its file's group.
     LockNeverNarrowed,
     /// An inode's lock is granted while grants of its group still cover it.

@@ -88,6 +88,7 @@ mod buffer;
 mod caller;
 mod calls;
 mod chattr;
+mod copy;
 mod credentials;
 mod decode;
 mod device;
@@ -103,6 +104,7 @@ pub use abandoned::{Connection, SpareConnection};
 pub use buffer::Buffer;
 pub use caller::{has_fatal_signal, is_dying, is_truncating};
 pub use calls::token;
+pub use copy::{CopyRange, FilePosition};
 pub use credentials::verdict;
 pub use decode::Caching;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler, wall_clock};
@@ -125,6 +127,12 @@ pub trait Filesystem: Send + Sync + 'static {
     /// Handles `FITRIM`. The reply is [`Offset`](outrider_core::client::op::Reply::Offset), with
     /// the bytes trimmed. The kernel has not checked the caller.
     fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest);
+
+    /// Handles copy_file_range(2). The reply is [`Count`](outrider_core::client::op::Reply::Count).
+    /// Returns `false` to leave the copy to the kernel.
+    fn handle_copy(&self, _id: RequestId, _caller: Caller, _range: CopyRange) -> bool {
+        false
+    }
 
     /// Reports that the next request reads this inode. Called only with [`Options::relatime`].
     /// Needs no reply.

@@ -54,7 +54,7 @@ impl Relatime {
         let counts = match header.opcode {
             opcode::READ => lacks_noatime(),
             opcode::READDIR | opcode::READDIRPLUS => !self.nodiratime && lacks_noatime(),
-            opcode::READLINK => true,
+            opcode::READLINK | opcode::COPY_FILE_RANGE => true,
             _ => false,
         };
         counts && self.is_enabled()

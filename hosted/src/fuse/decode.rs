@@ -7,6 +7,7 @@
 use super::buffer::Buffer;
 use super::calls::{self, CallFormat, Unchecked};
 use super::chattr::{self, FlagsAbi};
+use super::copy::{self, CopyRange};
 use super::trim::{self, FITRIM, FstrimRange};
 use super::wire::{self, InHeader, fattr, opcode, open};
 use outrider_core::client::op::{
@@ -34,6 +35,8 @@ pub(super) enum Message {
     Lock(LockCommand, FileLock),
     /// `FITRIM`, with its argument.
     Trim(TrimRequest, FstrimRange),
+    /// copy_file_range(2).
+    Copy(CopyRange),
     /// An ioctl of an archive agent.
     Call(Unchecked),
     /// The thread waiting for the request with this id has received a signal.
@@ -83,8 +86,9 @@ pub(super) enum ReplyFormat {
     Call(CallFormat),
     /// A failure has this error, which an archive agent has chosen.
     Refused(Errno),
-    /// An open file. The fields determine its `FOPEN_*` flags.
-    File { writes: bool, direct: bool, caching: Caching },
+    /// An open file. The fields determine its `FOPEN_*` flags, and whether the mount
+    /// [copies](super::copy) to it.
+    File { writes: bool, direct: bool, takes_copies: bool, caching: Caching },
 }
 
 /// The use of the page cache by an open file or directory. Mappings always use it.
@@ -104,8 +108,8 @@ impl ReplyFormat {
     /// Makes the kernel send FLUSH on every close of the file, because the process may hold locks.
     pub(super) fn with_flush_on_close(self) -> ReplyFormat {
         match self {
-            ReplyFormat::File { direct, caching, .. } => {
-                ReplyFormat::File { writes: true, direct, caching }
+            ReplyFormat::File { direct, takes_copies, caching, .. } => {
+                ReplyFormat::File { writes: true, direct, takes_copies, caching }
             }
             ReplyFormat::Plain
             | ReplyFormat::Direct
@@ -159,6 +163,9 @@ pub(super) fn decode(header: &InHeader, body: &[u8], data_len: usize) -> Message
         opcode::FORGET | opcode::BATCH_FORGET => decode_forget(header, &mut parts),
         opcode::INTERRUPT => {
             parts.record::<wire::InterruptIn>().map(|args| Message::Interrupt(args.unique))
+        }
+        opcode::COPY_FILE_RANGE => {
+            parts.record().and_then(|args| copy::decode(header, &args)).map(Message::Copy)
         }
         opcode::SYNCFS => Ok(Message::Syncfs),
         opcode::DESTROY => Ok(Message::Destroy),
@@ -394,6 +401,7 @@ fn file(how: &OpenHow, flags: u32) -> ReplyFormat {
     ReplyFormat::File {
         writes: how.access.writes(),
         direct: flags & open::DIRECT != 0,
+        takes_copies: how.access.writes() && flags & open::DATA_SYNC == 0,
         caching: Caching::DropAndBypass,
     }
 }
@@ -636,6 +644,7 @@ mod tests {
             | Message::Interrupt(_)
             | Message::Syncfs
             | Message::Trim(..)
+            | Message::Copy(_)
             | Message::Call(_)
             | Message::Destroy
             | Message::Lock(..) => Err(Errno::PROTO),

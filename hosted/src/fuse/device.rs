@@ -14,6 +14,7 @@
 use super::atime::Relatime;
 use super::buffer::{BUFFER_BYTES, Pool};
 use super::calls::Scope;
+use super::copy::CopyTargets;
 use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
 use super::mounting::{self, Detach, MountPoint, Options, Staging};
@@ -76,6 +77,7 @@ pub(super) struct Device {
     /// Present if reads update access times.
     relatime: Option<Relatime>,
     superblock: Superblock,
+    copy_targets: CopyTargets,
     scope: Scope,
 }
 
@@ -158,6 +160,11 @@ impl Replies {
     ) -> Delivery {
         let _busy = self.0.gate.busy();
         let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
+        if let ReplyFormat::File { takes_copies: true, .. } = format
+            && let Ok(Reply::Opened(handle) | Reply::Created(_, handle)) = result
+        {
+            self.0.copy_targets.add(handle);
+        }
         let mut body = Vec::new();
         match result {
             Err(OpError::NotFound) if !ttl.names.is_zero() => {
@@ -335,6 +342,7 @@ impl Mount {
             has_locked: AtomicBool::new(false),
             relatime: relatime.map(|relatime| relatime.with_device(point.device())),
             superblock: Superblock::default(),
+            copy_targets: CopyTargets::default(),
             scope: Scope { device: point.device().to_owned(), is_subdir: options.subdir.is_some() },
         });
         Ok(Mount { device, point, flags: 0, anchor: None, readers: Mutex::default() })

@@ -89,6 +89,9 @@ wire! {
     InterruptIn [8] { unique: u64 }
     FallocateIn [32] { fh: u64, offset: u64, length: u64, mode: u32, padding: u32 }
     LseekIn [24] { fh: u64, offset: u64, whence: u32, padding: u32 }
+    CopyFileRangeIn [56] {
+        fh_in: u64, off_in: u64, nodeid_out: u64, fh_out: u64, off_out: u64, len: u64, flags: u64,
+    }
     StatxTime [16] { sec: i64, nsec: u32, reserved: i32 }
     StatxAttr [256] {
         mask: u32, blksize: u32, attributes: u64, nlink: u32, uid: u32, gid: u32, mode: u16,
@@ -146,6 +149,7 @@ pub(super) mod opcode {
     pub(crate) const READDIRPLUS: u32 = 44;
     pub(crate) const RENAME2: u32 = 45;
     pub(crate) const LSEEK: u32 = 46;
+    pub(crate) const COPY_FILE_RANGE: u32 = 47;
     pub(crate) const SYNCFS: u32 = 50;
     pub(crate) const TMPFILE: u32 = 51;
     pub(crate) const STATX: u32 = 52;

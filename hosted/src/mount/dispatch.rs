@@ -19,6 +19,7 @@
 //! can therefore nest, because a completed request frees a slot or a buffer that another waits for.
 //! [`cancel`] ends requests early, and [`invalidation`] serves the core's lock revokes.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
+//! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
 //!
 //! The [parent module](super) has the invariants and the lock order.
 
@@ -36,10 +37,11 @@ use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
-use crate::fuse::{Buffer, Filesystem, Replies, verdict};
+use crate::fuse::{Buffer, CopyRange, Filesystem, Replies, verdict};
 use crate::sync::locked;
 use accounts::OwnListing;
 use admission::Queue;
+use copying::Copying;
 use outrider_core::client::op::{
     Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
 };
@@ -60,6 +62,8 @@ mod accounts;
 mod admission;
 mod calls;
 mod cancel;
+mod copy;
+mod copying;
 mod errno;
 mod handover;
 mod invalidation;
@@ -279,7 +283,18 @@ impl<H: CoreHandle> Dispatcher<H> {
     }
 
     /// Records a request, and passes it to admission once no cached page conflicts with it.
-    fn register(&self, id: RequestId, mut request: Request<Buffer>, timer: Option<RequestTimer>) {
+    fn register(&self, id: RequestId, request: Request<Buffer>, timer: Option<RequestTimer>) {
+        self.register_step(id, request, timer, None);
+    }
+
+    /// As [`register`](Self::register), for a request that may be a step of a copy.
+    fn register_step(
+        &self,
+        id: RequestId,
+        mut request: Request<Buffer>,
+        timer: Option<RequestTimer>,
+        copying: Option<Box<Copying>>,
+    ) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
         let changed = Changed::of(&request.op);
         let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
@@ -288,7 +303,8 @@ impl<H: CoreHandle> Dispatcher<H> {
         let tracked = self.coherence.begin(id, &request, is_ioctl);
         let is_direct_read = matches!(request.op, Op::Read { .. });
         let changed = if is_ioctl { changed } else { Changed::default() };
-        locked(&self.pending).insert(id, Pending { tracked, is_direct_read, changed, ..pending });
+        locked(&self.pending)
+            .insert(id, Pending { tracked, is_direct_read, changed, copying, ..pending });
         match self.kernel.get() {
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {
@@ -375,6 +391,11 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
 
     fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest) {
         self.begin_trim(id, caller, range);
+    }
+
+    fn handle_copy(&self, id: RequestId, caller: Caller, range: CopyRange) -> bool {
+        self.begin_copy(id, caller, range);
+        true
     }
 
     fn handle_access(&self, ino: Ino, now: Time) {

@@ -152,12 +152,15 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::DeletionsDroppedEarly
         | Mutant::FreedWrittenAtOnce
         | Mutant::EvictByOwnClock => (server(20), Detector::Script(scripted::NO_FAULTS)),
-        Mutant::LockNeverNarrowed
-        | Mutant::GroupKeptAtNarrowing
-        | Mutant::NarrowedInRecovery
+        Mutant::LockNeverNarrowed => (None, Detector::Script(scripted::sharing::OWN_FILES)),
+        Mutant::GroupKeptAtNarrowing
         | Mutant::ExclusionsIgnored
-        | Mutant::FillIgnoresExclusions
-        | Mutant::ReloadForgetsExclusions => (None, Detector::Test("narrowing_mutants_are_caught")),
+        | Mutant::FillIgnoresExclusions => (None, Detector::Script(scripted::sharing::GROUP_READ)),
+        Mutant::NarrowedInRecovery => (None, Detector::Script(scripted::sharing::IN_RECOVERY)),
+        Mutant::ReloadForgetsExclusions => (None, Detector::Script(scripted::sharing::RELOADED)),
+        Mutant::LogNotRecognized | Mutant::LogKeptAtUnmount => {
+            (None, Detector::Script(scripted::sharing::LOGS))
+        }
         Mutant::FieldsBeforeBit => (None, Detector::Script(scripted::settings::ENABLED)),
         Mutant::UnknownRootIsTorn => (None, Detector::Script(scripted::settings::UNKNOWN_ROOT)),
         Mutant::GrowBeforeAllSee => (None, Detector::Script(scripted::settings::RESCANS)),

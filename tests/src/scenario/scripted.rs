@@ -26,6 +26,7 @@ pub mod reservations;
 pub mod retained;
 pub mod servers;
 pub mod settings;
+pub mod sharing;
 pub mod tags;
 pub mod trims;
 pub mod waiters;
@@ -160,6 +161,11 @@ pub const ALL: &[Script] = &[
     settings::ENABLED,
     settings::UNKNOWN_ROOT,
     settings::POWER_CUTS,
+    sharing::OWN_FILES,
+    sharing::GROUP_READ,
+    sharing::IN_RECOVERY,
+    sharing::RELOADED,
+    sharing::LOGS,
     servers::REPLACED,
     servers::POWER_CUTS,
     trims::REPEATED,

@@ -3,6 +3,7 @@
 pub(crate) mod acls;
 pub(crate) mod atime;
 pub(crate) mod chattr;
+pub(crate) mod copies;
 pub(crate) mod errno_effects;
 pub(crate) mod file_locks;
 pub(crate) mod handles;

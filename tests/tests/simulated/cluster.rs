@@ -18,5 +18,6 @@ mod rejoin;
 pub(crate) mod scale;
 pub(crate) mod scripted;
 pub(crate) mod server;
+pub(crate) mod sharing;
 pub(crate) mod trims;
 pub(crate) mod voters;

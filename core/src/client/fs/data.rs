@@ -308,8 +308,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Reserves blocks for the hole from `first` up to `last`. For a file that grows by appends it
-    /// also preallocates as many blocks as this handle has reserved so far. So a program that opens
-    /// a file to append one line preallocates nothing, and has nothing to free at close.
+    /// also preallocates as many blocks as this handle has reserved so far. The first allocation of
+    /// a handle preallocates only for a [log](super::prealloc), and that outlasts the close.
     pub(super) fn fill_hole(
         &mut self,
         ino: Ino,
@@ -324,9 +324,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         // No speculative preallocation after fallocate(2). With quotas it would also be charged.
         let is_charged = inode.unwritten_blocks > 0 && self.fs.accounts.is_enabled();
         let grows = first.0 == inode.online_blocks && !inode.preallocated && !is_charged;
-        let ahead = match writes {
-            Some(handle) if grows => self.fs.table.blocks_reserved(handle).0.min(first.0),
-            Some(_) | None => 0,
+        let reserved = writes.filter(|_| grows).map(|it| self.fs.table.blocks_reserved(it).0);
+        let is_reopened = reserved == Some(0) && first.0 > 0;
+        let ahead = match reserved {
+            Some(_) if is_reopened => self.fs.prealloc.for_log(ino, first.0),
+            Some(blocks) => blocks.min(first.0),
+            None => 0,
         };
         let ahead = match ahead {
             0 => 0,
@@ -354,8 +357,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         if run.len() > wanted {
             self.fs.prealloc.insert(ino);
         }
+        if is_reopened {
+            self.fs.prealloc.note_reopened(ino);
+        }
         if let Some(handle) = writes {
-            self.fs.table.reserve_blocks(handle, run.len(), run.len() > wanted);
+            self.fs.table.reserve_blocks(handle, run.len(), run.len() > wanted && !is_reopened);
         }
         Ok(())
     }

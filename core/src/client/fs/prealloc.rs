@@ -4,8 +4,12 @@
 //! space runs out, a background task trims the files that this mount has preallocated for. A scan
 //! of all inodes finds what a crashed mount has left.
 //!
+//! A *log* is a file that has been reopened and extended twice. It keeps its preallocation at
+//! close, until another file takes its place in a table of logs, or the mount leaves.
+//!
 //! # Invariants
 //!
+//! * A closed log keeps no more blocks than it has written, nor more than [`LOG_BLOCKS_MAX`].
 //! * A trim holds the inode's write lock, and frees only unwritten blocks past the end of a file on
 //!   which fallocate(2) has reserved none.
 //! * One background task runs at a time. It skips a file that another task works on, since that
@@ -18,11 +22,16 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::Ino;
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::{FileBlock, ItemKey, Key};
+use crate::lock::client::LockClient;
 use crate::lock::{GROUP_KEYS, Mode};
 use crate::mutant::{Mutant, is_active};
 
 /// Files of one mount that have speculative preallocation at a time. Further ones get none.
 const FILES_MAX: u32 = 4096;
+/// The table of logs has a place for this part of those files.
+const LOGS_PART: u32 = 4;
+/// The most blocks that a log keeps past its end: 1 MiB.
+const LOG_BLOCKS_MAX: u64 = 256;
 /// Growing files together aim at no more than this part of the free space.
 const FREE_PART: u64 = 4;
 
@@ -30,6 +39,10 @@ const FREE_PART: u64 = 4;
 pub(super) struct Prealloc<'m> {
     files: &'m mut [Ino],
     len: usize,
+    /// The files that were last extended after a reopen, in a direct-mapped table.
+    logs: &'m mut [Ino],
+    /// A former log that is still to be trimmed.
+    displaced: Option<Ino>,
     /// The files before this index are still to be trimmed.
     to_trim: usize,
     /// The inode numbers that are still to be scanned.
@@ -42,7 +55,17 @@ pub(super) struct Prealloc<'m> {
 impl<'m> Prealloc<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, handles: u32) -> Result<Prealloc<'m>, ArenaFull> {
         let files = arena.slice(handles.min(FILES_MAX), |_| Ino(0))?;
-        Ok(Prealloc { files, len: 0, to_trim: 0, to_scan: 0..0, found: None, is_running: false })
+        let logs = arena.slice(handles.min(FILES_MAX).div_ceil(LOGS_PART), |_| Ino(0))?;
+        Ok(Prealloc {
+            files,
+            len: 0,
+            logs,
+            displaced: None,
+            to_trim: 0,
+            to_scan: 0..0,
+            found: None,
+            is_running: false,
+        })
     }
 
     pub(super) fn files(&self) -> &[Ino] {
@@ -60,6 +83,28 @@ impl<'m> Prealloc<'m> {
             true => free / (FREE_PART * (self.len as u64 + 1)),
             false => 0,
         }
+    }
+
+    /// Records that a new handle has extended a file.
+    pub(super) fn note_reopened(&mut self, ino: Ino) {
+        let index = self.log_index(ino);
+        let old = self.logs[index];
+        if old != ino && self.displaced.is_none() {
+            self.displaced = self.position(old).map(|_| old);
+            self.logs[index] = ino;
+        }
+    }
+
+    /// The blocks to preallocate when a new handle extends a file that has this many.
+    pub(super) fn for_log(&self, ino: Ino, blocks: u64) -> u64 {
+        let is_log = self.logs[self.log_index(ino)] == ino && !is_active(Mutant::LogNotRecognized);
+        if is_log { blocks.min(LOG_BLOCKS_MAX) } else { 0 }
+    }
+
+    /// Consecutive files have different places, and so mostly do the first of each directory.
+    fn log_index(&self, ino: Ino) -> usize {
+        let offset = (ino.0 / GROUP_KEYS).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        (ino.0.wrapping_add(offset) % self.logs.len() as u64) as usize
     }
 
     /// Records a file for which [`limit`](Self::limit) has allowed some blocks.
@@ -102,13 +147,31 @@ impl Fs<'_> {
     /// Whether trims are scheduled that have not started.
     #[must_use]
     pub fn is_trimming(&self) -> bool {
-        self.prealloc.to_trim > 0 || self.prealloc.found.is_some()
+        self.prealloc.to_trim > 0 || self.prealloc.found.or(self.prealloc.displaced).is_some()
     }
 
     /// Whether inodes are still to be scanned.
     #[must_use]
     pub fn is_scanning(&self) -> bool {
         !self.prealloc.to_scan.is_empty()
+    }
+
+    /// A file to trim before the mount leaves. That must not wait for another host's lock.
+    #[must_use]
+    pub fn last_trim(&self, locks: &LockClient<'_>) -> Option<Ino> {
+        let is_held = |ino: &Ino| {
+            let name = locks.lock_of(*ino);
+            locks.mode(&name) == Mode::Write && locks.is_settled(&name)
+        };
+        self.prealloc.files().iter().copied().rfind(is_held)
+    }
+
+    /// The background task that trims that file, which must then be run.
+    pub fn poll_last_trim(&mut self, locks: &LockClient<'_>) -> Option<(Ino, Task)> {
+        let ino = self.last_trim(locks).filter(|_| !self.prealloc.is_running)?;
+        self.prealloc.remove(ino);
+        self.prealloc.is_running = true;
+        Some((ino, Task::new(Purpose::Trim(ino))))
     }
 
     /// The next background task, which must then be run, and the file that it trims. For a scan
@@ -118,20 +181,21 @@ impl Fs<'_> {
         if prealloc.is_running {
             return None;
         }
-        let (ino, purpose) = if let Some(ino) = prealloc.found.take() {
-            (ino, Purpose::Trim(ino))
-        } else if prealloc.to_trim > 0 {
-            prealloc.to_trim -= 1;
-            let ino = prealloc.files[prealloc.to_trim];
-            (ino, Purpose::Trim(ino))
-        } else if !prealloc.to_scan.is_empty() {
-            // Advanced first, so that a group that cannot be read is passed over.
-            let from = prealloc.to_scan.start;
-            prealloc.to_scan.start = (from | (GROUP_KEYS - 1)).saturating_add(1);
-            (Ino(0), Purpose::Scan(Ino(from.max(1))))
-        } else {
-            return None;
-        };
+        let (ino, purpose) =
+            if let Some(ino) = prealloc.found.take().or_else(|| prealloc.displaced.take()) {
+                (ino, Purpose::Trim(ino))
+            } else if prealloc.to_trim > 0 {
+                prealloc.to_trim -= 1;
+                let ino = prealloc.files[prealloc.to_trim];
+                (ino, Purpose::Trim(ino))
+            } else if !prealloc.to_scan.is_empty() {
+                // Advanced first, so that a group that cannot be read is passed over.
+                let from = prealloc.to_scan.start;
+                prealloc.to_scan.start = (from | (GROUP_KEYS - 1)).saturating_add(1);
+                (Ino(0), Purpose::Scan(Ino(from.max(1))))
+            } else {
+                return None;
+            };
         prealloc.is_running = true;
         Some((ino, Task::new(purpose)))
     }

@@ -204,8 +204,9 @@ impl Mount<'_> {
         }
         let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
         let durable = is_idle && self.items.usage().dirty_items == 0;
+        let has_freed = self.space.orphans.is_empty() && !self.has_last_trims();
         // The leader needs the client's answer to the end of a freeze.
-        if self.is_drained() && self.space.orphans.is_empty() && durable && !self.is_freezing() {
+        if self.is_drained() && has_freed && durable && !self.is_freezing() {
             self.loans.close();
             self.shutdown.quiescing = true;
             if self.is_unrecorded() {

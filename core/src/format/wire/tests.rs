@@ -8,13 +8,14 @@ use super::greeting::{
 use super::message::{
     AT_ONCE_MAX, BadBlockEntry, COMPACT_CHANGE_MAX, COMPACT_INPUTS_MAX, COMPACT_UPPERS_MAX,
     ClientAnswer, ClientInfo, ClientInfoList, ClientList, ClientRequest, ClientStatusRecord,
-    Compact, CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, FREED_MAX,
-    FenceConfirmation, FileLockList, FileLockRecord, FreezeReport, FreezeRequest, FreezeResult,
-    HELD_LOCKS_MAX, Health, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord, INOS_MAX,
-    InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockNotify, LockRecord, LockWaitRecord,
-    OUTPUTS_MAX, Outcome, Payload, Pin, PinRequest, Pool, PoolPart, PoolPartRecord, PoolParts,
-    RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord, ServerAnswer, ServerRequest, Statfs,
-    Status, Transaction, TransactionDone, TrimLoan, TrimRequest, USED_MAX, Verdict, WaitList,
+    Compact, CompactReady, CompactRunRecord, CompactSpaceRecord, Compacted, Emitter, Exclusions,
+    FREED_MAX, FenceConfirmation, FileLockList, FileLockRecord, FreezeReport, FreezeRequest,
+    FreezeResult, HELD_LOCKS_MAX, Health, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord,
+    INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockNotify, LockRecord,
+    LockWaitRecord, OUTPUTS_MAX, Outcome, PartialGrant, Payload, Pin, PinRequest, Pool, PoolPart,
+    PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord,
+    ServerAnswer, ServerRequest, Statfs, Status, Transaction, TransactionDone, TrimLoan,
+    TrimRequest, USED_MAX, Verdict, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
@@ -157,6 +158,8 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     }
     let revoke = LockNotify::sample(LockRecord::REVOKE, key(5));
     let grant = LockNotify::sample(LockRecord::GRANT, key(5));
+    let (root, excluded) = (grant.root.unwrap(), Exclusions(core::array::from_fn(|at| at as u64)));
+    let partial = PartialGrant { lock: grant.lock, root, excluded };
     let held = [HeldRecord { name: key(1), mode: 3 }, HeldRecord { name: key(2), mode: 2 }];
     let (inputs, spaces) = ([input()], [space()]);
     let fixed = Compact::fixed(0x55, 2, true, Some(key(6)));
@@ -166,6 +169,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
         ("request filelocknotify", ServerRequest::FileLockNotify(file_locks())),
         ("request locknotify", ServerRequest::LockNotify(revoke)),
         ("request locknotify grant", ServerRequest::LockNotify(grant)),
+        ("request partialgrant", ServerRequest::PartialGrant(partial)),
         ("request recover", ServerRequest::Recover(key(4))),
         ("request recall", ServerRequest::Recall),
         ("request retainedfiles", ServerRequest::RetainedFiles(files())),
@@ -175,6 +179,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     }
     for (name, answer) in [
         ("answer locknotify", ClientAnswer::LockNotify),
+        ("answer partialgrant", ClientAnswer::PartialGrant),
         ("answer compact", ClientAnswer::Compact),
         ("answer filelocknotify", ClientAnswer::FileLockNotify),
         ("answer recover", ClientAnswer::Recover(HeldLocks::new(&held).unwrap())),

@@ -42,9 +42,12 @@ impl Replies {
     /// The same for a read, or an open for writing, that waits for offline data.
     pub fn expect_waiter(&self, id: RequestId, op: &Op, direct: bool) {
         let format = match op {
-            Op::Open { .. } => {
-                ReplyFormat::File { writes: true, direct, caching: Caching::DropAndBypass }
-            }
+            Op::Open { .. } => ReplyFormat::File {
+                writes: true,
+                direct,
+                takes_copies: false,
+                caching: Caching::DropAndBypass,
+            },
             _ if direct => ReplyFormat::Direct,
             _ => ReplyFormat::Plain,
         };

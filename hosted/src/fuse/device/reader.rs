@@ -109,7 +109,23 @@ impl<F: Filesystem> Reader<F> {
             Message::Operation(op, ..) if header.unique & RESENT != 0 && op.writes() => {
                 let _ = self.device.refuse(header.unique, Errno::IO);
             }
+            Message::Copy(_) if header.unique & RESENT != 0 => {
+                let _ = self.device.refuse(header.unique, Errno::IO);
+            }
+            Message::Copy(range) => {
+                self.device.in_flight().insert(header.unique, ReplyFormat::Plain);
+                let id = RequestId(header.unique);
+                if !self.device.copy_targets.contains(range.to.handle)
+                    || !self.filesystem.handle_copy(id, identify_fully(header), range)
+                {
+                    self.device.in_flight().remove(&header.unique);
+                    let _ = self.device.refuse(header.unique, Errno::OPNOTSUPP);
+                }
+            }
             Message::Operation(op, memory, format) => {
+                if let Op::Release { handle, .. } = op {
+                    self.device.copy_targets.remove(handle);
+                }
                 let needs_flush = self.device.has_locked.load(Ordering::Relaxed);
                 let format = if needs_flush { format.with_flush_on_close() } else { format };
                 self.device.in_flight().insert(header.unique, format);

@@ -30,7 +30,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             // Any signal interrupts a wait for a file lock.
             RequestKind::Lock if pending.signal != Signal::None => error,
             RequestKind::RemovesName if is_cancelled => OpError::Io,
-            RequestKind::Write { through: Some(handle), .. } => {
+            RequestKind::Write { through: Some(handle), .. } if pending.copying.is_none() => {
                 self.failed_writes.add(*handle, pending.pid);
                 if is_cancelled && pending.signal != Signal::Fatal { OpError::Io } else { error }
             }

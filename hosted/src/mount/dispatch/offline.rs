@@ -127,7 +127,7 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// `None` if it may not wait.
     fn pause(&self, id: RequestId) -> Option<(Duration, bool)> {
         let mut all = locked(&self.pending);
-        let pending = all.get_mut(&id)?;
+        let pending = all.get_mut(&id).filter(|pending| pending.copying.is_none())?;
         let (repeat, now) = (pending.repeat.as_mut()?, Instant::now());
         // The kernel then asks for the one page that it needs, so readahead starts no stage.
         if matches!(repeat.op, Op::ReadPages { len, .. } if len as usize > page_size()) {

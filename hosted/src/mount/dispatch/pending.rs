@@ -1,5 +1,6 @@
 //! The state that is kept for a request from its arrival until its reply.
 
+use super::copying::Copying;
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
@@ -24,6 +25,8 @@ pub(super) struct Pending {
     pub(super) changed: Changed,
     /// Its copy, once it is submitted, if it can meet offline data.
     pub(super) repeat: Option<Box<Repeat>>,
+    /// The copy of which it is a step.
+    pub(super) copying: Option<Box<Copying>>,
     /// Its latency timer. `None` for an access time update.
     pub(super) timer: Option<RequestTimer>,
 }
@@ -38,6 +41,7 @@ impl Pending {
             tracked,
             changed,
             repeat: None,
+            copying: None,
             is_direct_read: false,
             signal: Signal::None,
             timer,

@@ -74,7 +74,10 @@ impl<H: CoreHandle> Dispatcher<H> {
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
             let actions = self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
                 caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
-                self.write_reply(replies, id, result, bytes, pending.kind, ttl);
+                match pending.copying {
+                    Some(it) => self.end_copy_step(id, it, (pending.kind, pending.signal), result),
+                    None => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
+                }
             });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));

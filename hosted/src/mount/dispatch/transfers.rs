@@ -19,8 +19,9 @@ impl<H: CoreHandle> Dispatcher<H> {
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
         transfer.epochs.take_if(|_| self.replies.get().is_some_and(|at| at.is_direct(id)));
-        if let Some(pending) = locked(&self.pending).get(&id) {
+        if let Some(pending) = locked(&self.pending).get_mut(&id) {
             self.coherence.begin_transfer(id, &pending.tracked);
+            pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
         }
         // Held across the allocation, so that a buffer freed after a failure finds this transfer in
         // `starved`.

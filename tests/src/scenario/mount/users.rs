@@ -89,7 +89,15 @@ enum Stage {
     /// Finds, or makes, its own directory.
     FindOwn,
     MakeOwn,
-    /// Works in it.
+    /// Opens an existing file under read locks, so that the write has to wait for its own.
+    FindWritten {
+        file: u64,
+    },
+    OpenWritten {
+        file: u64,
+        ino: Ino,
+    },
+    /// Works in its directory.
     Create {
         file: u64,
     },
@@ -224,6 +232,7 @@ impl Users {
             let file = self.rng.below(FILES);
             user.stage = match self.rng.below(8) {
                 _ if user.dir.is_none() => Stage::FindOwn,
+                0..=1 if log.least((user.host, file)) > 0 => Stage::FindWritten { file },
                 0..=3 => Stage::Create { file },
                 4 => Stage::MakeScratch,
                 _ => Stage::FindOther { other: *self.rng.pick(&others).expect("one"), file },
@@ -242,6 +251,10 @@ impl Users {
             Stage::Begin => unreachable!("it was just left"),
             Stage::FindOwn => Op::Lookup { dir: ROOT, name: home(user.host) },
             Stage::MakeOwn => Op::Mkdir { dir: ROOT, name: home(user.host), mode },
+            Stage::FindWritten { file } => {
+                Op::Lookup { dir: own, name: name(&format!("file-{file}")) }
+            }
+            Stage::OpenWritten { ino, .. } => Op::Open { ino, how: all },
             Stage::Create { file } => {
                 let name = name(&format!("file-{file}"));
                 Op::Create { dir: own, name, mode, how: all, exclusive: false }
@@ -318,6 +331,14 @@ impl Users {
                 user.looked_up.push(attr.ino);
                 let version = log.files.entry((user.host, file)).or_default().begun + 1;
                 Stage::Write { file, ino: attr.ino, handle, version }
+            }
+            (Stage::FindWritten { file }, Reply::Entry(attr)) => {
+                user.looked_up.push(attr.ino);
+                Stage::OpenWritten { file, ino: attr.ino }
+            }
+            (Stage::OpenWritten { file, ino }, Reply::Opened(handle)) => {
+                let version = log.files.entry((user.host, file)).or_default().begun + 1;
+                Stage::Write { file, ino, handle, version }
             }
             (Stage::Write { file, ino, handle, version }, Reply::Count(count)) => {
                 let whole = count as usize == bytes_of(file);

@@ -119,7 +119,23 @@ impl Mount<'_> {
             self.ops.slots.begin_background(ino, task);
             return More::Yes;
         }
+        if self.has_last_trims()
+            && self.ops.slots.has_room_for_deletion()
+            && let Some((ino, task)) = self.fs.poll_last_trim(&self.locks)
+        {
+            self.ops.slots.begin_background(ino, task);
+            return More::Yes;
+        }
         More::No
+    }
+
+    /// Whether the mount is leaving, and can first trim the preallocation of closed logs.
+    pub(in crate::client::mount) fn has_last_trims(&self) -> bool {
+        self.lifecycle == Lifecycle::Leaving
+            && !self.shutdown.quiescing
+            && self.link.reaches_leader()
+            && !is_active(Mutant::LogKeptAtUnmount)
+            && self.fs.last_trim(&self.locks).is_some()
     }
 
     /// Starts to reclaim speculative preallocation, because a request here lacks space.

@@ -1,0 +1,74 @@
+//! copy_file_range(2) inside the mount: runs the [steps](super::copying) of a copy.
+
+use super::copying::{Copying, Next};
+use super::pending::{RequestKind, Signal};
+use super::{CoreHandle, Dispatcher};
+use crate::fuse::{CopyRange, Filesystem, verdict, wall_clock};
+use crate::mount::io::transfer::block_start;
+use outrider_core::client::op::{
+    Caller, Capability, OpBuffer, OpError, Question, Reply, Request, RequestId, Verdict,
+};
+
+impl<H: CoreHandle> Dispatcher<H> {
+    /// Starts a copy.
+    pub(super) fn begin_copy(&self, id: RequestId, caller: Caller, range: CopyRange) {
+        // Only writes tell the mount whether their caller may keep the set-ID bits.
+        let clear_setid = match verdict(&caller, Question::Capable(Capability::Fsetid)) {
+            Verdict::Yes => false,
+            Verdict::Unknown => caller.uid != 0,
+            Verdict::No => true,
+        };
+        let mut copying = Box::new(Copying::new(caller, range, clear_setid));
+        let next = copying.proceed();
+        self.continue_copy(id, copying, next);
+    }
+
+    /// Takes the result of a step in place of a reply, and frees the buffer of a read.
+    pub(super) fn end_copy_step(
+        &self,
+        id: RequestId,
+        mut copying: Box<Copying>,
+        (kind, signal): (RequestKind, Signal),
+        result: Result<Reply, OpError>,
+    ) {
+        let Some(this) = self.this.upgrade() else { return };
+        // On this thread, steps that need no device would nest, and could keep a reader for long.
+        self.pool.run(move || {
+            copying.has_signal |= signal != Signal::None;
+            let (at, buf) = match kind {
+                RequestKind::Read { at, buf, .. } => (at, buf),
+                _ => (0, None),
+            };
+            let count = if let Ok(Reply::Count(count)) = result { count as usize } else { 0 };
+            let skip = (at - block_start(at)) as usize;
+            let data = buf.as_deref().and_then(|buf| buf.get(skip..skip + count));
+            // A punch drops no pages, and the kernel drops only those that the reply counts.
+            let may_punch = !this.coherence.has_pages(copying.range.to.ino);
+            let next = copying.advance(result, data.unwrap_or_default(), may_punch);
+            buf.into_iter().for_each(|buf| this.release_buffer(buf));
+            this.continue_copy(id, copying, next);
+        });
+    }
+
+    fn continue_copy(&self, id: RequestId, copying: Box<Copying>, next: Next) {
+        match next {
+            Next::Step(op, data) => {
+                let (timer, has_signal) = (self.stats.note_request(&op), copying.has_signal);
+                let buffer = data.map(|buf| OpBuffer { len: buf.len(), buf });
+                let request =
+                    Request { caller: copying.caller.clone(), now: wall_clock(), op, buffer };
+                self.register_step(id, request, Some(timer), Some(copying));
+                // The kernel reports one signal for the whole copy.
+                if has_signal {
+                    self.handle_interrupt(id);
+                }
+            }
+            Next::End(result) => {
+                self.replies
+                    .get()
+                    .into_iter()
+                    .for_each(|replies| _ = replies.reply(id, result, &[]));
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! copy_file_range(2) inside a mount, as another host sees it.
+//!
+//! Needs root and /dev/fuse.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use crate::volume::Volume;
+use rustix::fs::{OFlags, copy_file_range};
+use rustix::io::Errno;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::time::SystemTime;
+
+const MIB: usize = 1 << 20;
+
+fn create(path: &Path) -> File {
+    File::options().read(true).write(true).create_new(true).open(path).unwrap()
+}
+
+fn copy(
+    (from, at): (&File, usize),
+    (to, to_at): (&File, usize),
+    len: usize,
+) -> Result<usize, Errno> {
+    copy_file_range(from, Some(&mut (at as u64)), to, Some(&mut (to_at as u64)), len)
+}
+
+#[test]
+fn copies_keep_data_and_holes_and_change_attributes_as_writes_do() {
+    Volume::on_two_hosts(|here, there| {
+        // Data, a hole of 4 MiB, data, and a hole up to the end.
+        let mut bytes = vec![0; 10 * MIB];
+        let source = create(&here.join("source"));
+        for range in [0..MIB + 5, 6 * MIB..7 * MIB] {
+            range.clone().for_each(|at| bytes[at] = (at % 251) as u8 + 1);
+            source.write_all_at(&bytes[range.clone()], range.start as u64).unwrap();
+        }
+        source.set_len(bytes.len() as u64).unwrap();
+        let holds = |name: &str, bytes: &[u8]| fs::read(there.join(name)).unwrap() == bytes;
+        let space = |name: &str| fs::metadata(there.join(name)).unwrap().blocks() as usize * 512;
+
+        let sparse = create(&here.join("sparse"));
+        assert_eq!(copy((&source, 0), (&sparse, 0), 99 * MIB), Ok(bytes.len()));
+        assert!(holds("sparse", &bytes) && space("sparse") < 4 * MIB);
+        assert_eq!(copy((&source, bytes.len()), (&sparse, 0), 1), Ok(0));
+
+        // Unaligned, over older data.
+        let (full, mut expected) = (create(&here.join("full")), vec![9; 9 * MIB]);
+        full.write_all_at(&expected, 0).unwrap();
+        assert_eq!(copy((&source, 3), (&full, 1000), 8 * MIB), Ok(8 * MIB));
+        expected[1000..][..8 * MIB].copy_from_slice(&bytes[3..][..8 * MIB]);
+        assert_eq!(copy((&full, 0), (&full, 10), 11), Err(Errno::INVAL));
+        assert_eq!(copy((&full, 0), (&full, 2 * MIB), 2 * MIB), Ok(2 * MIB));
+        expected.copy_within(..2 * MIB, 2 * MIB);
+        assert!(holds("full", &expected));
+
+        // The kernel copies to a synchronous file, by writes that fill the holes.
+        let mut options = File::options();
+        options.write(true).create(true).custom_flags(OFlags::DSYNC.bits().cast_signed());
+        let synced = options.open(here.join("synced")).unwrap();
+        assert_eq!(copy((&source, 2 * MIB), (&synced, 0), MIB), Ok(MIB));
+        assert!(holds("synced", &bytes[2 * MIB..3 * MIB]) && space("synced") == MIB);
+
+        full.set_permissions(Permissions::from_mode(0o4755)).unwrap();
+        full.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let after_copy = || {
+            assert_eq!(copy((&source, 0), (&full, 0), 1), Ok(1));
+            let found = fs::metadata(there.join("full")).unwrap();
+            (found.mode() & 0o7777, found.mtime() > 0)
+        };
+        assert_eq!(after_copy(), (0o4755, true));
+        let unprivileged = || {
+            let mut sets = capabilities(None).unwrap();
+            sets.effective.remove(CapabilitySet::FSETID);
+            set_capabilities(None, sets).unwrap();
+            after_copy()
+        };
+        assert_eq!(std::thread::scope(|it| it.spawn(unprivileged).join().unwrap()), (0o755, true));
+    });
+}
