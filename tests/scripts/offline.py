@@ -275,14 +275,19 @@ def locked_directory():
 @trial
 def locked_page():
     """While a fault waits, another host changes the file's times, and a write waits behind it."""
+    if options.agent == options.mount:
+        raise Skipped("needs a second mount")
     file = Offline()
     child = file.awaited(python(MAP, file.path))
-    writer = python("os.write(os.open(path, os.O_WRONLY | os.O_NONBLOCK), b'ab')", file.path)
+    code = f"os.pwrite(os.open(path, os.O_WRONLY | os.O_NONBLOCK), {DATA[:2]!r}, 0)"
+    writer = python(code, file.path)
     finish(start("touch", file.there))
     time.sleep(0.2)
-    writer.kill()
-    writer.wait(TIMEOUT)
+    # Linux may make the writer wait for the locked page, and then no signal ends that.
+    assert writer.poll() is None
     assert file.serve(child) == DATA
+    finish(writer)
+    assert read(file.there) == DATA
 
 
 @trial
