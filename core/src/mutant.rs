@@ -393,6 +393,8 @@ mutants! {
     AnyHandleCompletes,
     /// A listing that began in the cache omits the entries that are newer than its handle.
     CachedRewindIgnored,
+    /// A cached listing stays usable if its lock has stopped waiting for it to be dropped.
+    LateListingDropIgnored,
     /// Caches are invalidated without waiting for threads to apply their replies.
     BarrierSkipped,
     /// The kernel is made to discard the first attributes that it gets under a grant.

@@ -33,7 +33,7 @@
 //!
 //! * `queue`, then the core's lock.
 //! * `starved`, then `pending`, then the buffer pool's lock.
-//! * `pending`, then the page records in [`coherence`].
+//! * `pending`, then the page records and late drops in [`coherence`].
 //! * The I/O workers' job queue, then the write-behind state.
 //! * The core's lock, then the schedule of waiters for offline data, then `pending`.
 //!

@@ -23,6 +23,7 @@
 use super::mirror::Mirror;
 use crate::fuse::{Buffer, Caching, Notified};
 use crate::sync::locked;
+use late_drops::LateDrops;
 use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
@@ -41,6 +42,7 @@ use std::time::Duration;
 
 mod barrier;
 pub(super) mod failed_writes;
+mod late_drops;
 mod linux;
 mod listings;
 mod metadata;
@@ -57,7 +59,8 @@ const WRITE_BACK_ROUNDS: u32 = 3;
 /// A late write-back that has waited this long for its lock may be part of a deadlock.
 const LATE_WRITE_BACK: Duration = Duration::from_secs(1);
 /// How long a lock waits for listings to be dropped. A thread keeps a page of one locked while it
-/// copies entries to its buffer, and a fault there can wait for the lock.
+/// copies entries to its buffer, and a fault there can wait for the lock. After that, the
+/// [readers of the listing wait](late_drops) instead.
 const LISTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first pause between two checks of that.
 const LISTINGS_POLL: Duration = Duration::from_micros(50);
@@ -187,6 +190,7 @@ pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
     listings: Mutex<Listings>,
+    late_drops: Mutex<LateDrops>,
     mirror: OnceLock<Mirror>,
 }
 
@@ -229,7 +233,7 @@ impl Coherence {
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
-    /// when no cached page conflicts with it any more.
+    /// when no cached page or listing conflicts with it any more.
     pub fn enqueue(
         &self,
         kernel: &impl Kernel,
@@ -238,6 +242,10 @@ impl Coherence {
     ) -> Vec<Action> {
         if let Op::Readdir { ino, handle, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
+        }
+        if let Op::Getattr { ino } = request.op {
+            let passed = locked(&self.late_drops).hold(ino, id, request);
+            return passed.into_iter().map(|request| Action::Submit(id, request)).collect();
         }
         match Role::of(&request.op) {
             Role::Queued(ino) => locked(&self.pages).enqueue(ino, id, request),
@@ -261,6 +269,7 @@ impl Coherence {
     /// can be failed. Returns whether it did.
     pub fn withdraw(&self, id: RequestId, tracked: &Tracked) -> bool {
         matches!(tracked.role, Role::Queued(ino) if locked(&self.pages).withdraw(ino, id))
+            || locked(&self.late_drops).withdraw(id)
     }
 
     /// Records whether a request waits for offline data. No invalidation waits for it meanwhile:
@@ -297,9 +306,12 @@ impl Coherence {
         kernel: &impl Kernel,
         policy: PagePolicy,
         (id, tracked): (RequestId, &Tracked),
-        outcome: Outcome<'_>,
+        mut outcome: Outcome<'_>,
         write: impl FnOnce(&ReplyTtl, Option<Caching>),
     ) -> Vec<Action> {
+        if !outcome.ttl.attributes.is_zero() && !locked(&self.late_drops).is_empty() {
+            outcome.ttl.attributes = Duration::ZERO;
+        }
         let open = |ino, handle, access| {
             let is_stable = access == OpenAccess::Execute
                 || outcome.ttl.file_state.is_some_and(|file| file.immutable);
@@ -411,7 +423,12 @@ impl Coherence {
     /// loss `is_permanent`.
     pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
         let pages = locked(&self.pages).lose_lease(is_permanent);
-        let listings = locked(&self.listings).outdate(..).into_iter().map(drop_listing);
+        let dirs = locked(&self.listings).outdate(..);
+        let listings = dirs.into_iter().map(|dir| {
+            let is_done = Arc::default();
+            locked(&self.late_drops).add(dir, &is_done);
+            Work::DropListing(dir, is_done).into()
+        });
         pages.into_iter().chain(listings).chain([Work::InvalidateAllAttributes.into()]).collect()
     }
 
@@ -469,13 +486,15 @@ impl Coherence {
                 // An error means that the connection has ended.
                 let _ = kernel.invalidate_pages(dir, 0..u64::MAX).await;
                 is_done.store(true, Ordering::SeqCst);
+                let held = locked(&self.late_drops).end();
+                held.into_iter().for_each(|(id, request)| perform(Action::Submit(id, request)));
             }
             Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
             Work::InvalidateAll => {
                 self.metadata.await_expiry(kernel).await;
                 self.metadata.invalidate_all(kernel);
                 let dirs = locked(&self.listings).outdate(..);
-                drop_listings(kernel, dirs, &perform).await;
+                self.drop_listings(kernel, dirs, &perform).await;
                 let next = locked(&self.pages).invalidate_all();
                 perform(next);
             }
@@ -509,8 +528,22 @@ impl Coherence {
             action => perform(action),
         };
         self.metadata.invalidate(kernel, invalidation, &unless_done).await;
-        drop_listings(kernel, dirs, perform).await;
+        self.drop_listings(kernel, dirs, perform).await;
         perform(Action::Invalidated(invalidation));
+    }
+
+    /// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].
+    async fn drop_listings(&self, kernel: &impl Kernel, dirs: Vec<Ino>, perform: &impl Fn(Action)) {
+        for dir in dirs {
+            let (is_done, deadline) = (Arc::default(), kernel.now().plus(LISTINGS_TIMEOUT));
+            perform(Work::DropListing(dir, Arc::clone(&is_done)).into());
+            let mut pause = LISTINGS_POLL;
+            while !is_done.load(Ordering::SeqCst) && kernel.now() < deadline {
+                kernel.sleep(pause).await;
+                pause = RETRY_DELAY.min(2 * pause);
+            }
+            locked(&self.late_drops).add(dir, &is_done);
+        }
     }
 
     async fn invalidate_pages(
@@ -579,17 +612,4 @@ impl Coherence {
 
 fn drop_listing(dir: Ino) -> Action {
     Work::DropListing(dir, Arc::default()).into()
-}
-
-/// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].
-async fn drop_listings(kernel: &impl Kernel, dirs: Vec<Ino>, perform: &impl Fn(Action)) {
-    for dir in dirs {
-        let (is_done, deadline) = (Arc::default(), kernel.now().plus(LISTINGS_TIMEOUT));
-        perform(Work::DropListing(dir, Arc::clone(&is_done)).into());
-        let mut pause = LISTINGS_POLL;
-        while !is_done.load(Ordering::SeqCst) && kernel.now() < deadline {
-            kernel.sleep(pause).await;
-            pause = RETRY_DELAY.min(2 * pause);
-        }
-    }
 }

@@ -268,6 +268,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::OpenListingKept
         | Mutant::CachedRewindIgnored
         | Mutant::AnyHandleCompletes => (None, Detector::Test("listing_mutants_caught")),
+        Mutant::LateListingDropIgnored => (None, Detector::Test("late_listing_drop_mutant_caught")),
         Mutant::OldHandleWrites
         | Mutant::LostLockIgnored
         | Mutant::LockHolderWrites

@@ -305,6 +305,7 @@ impl DataDevice {
         part: &[u8],
         bounce: &mut Bounce,
     ) -> Result<(), IoError> {
+        self.offset(block, BLOCK)?;
         let whole = &mut bounce.0[..BLOCK];
         if fresh {
             whole.fill(0);
@@ -341,6 +342,7 @@ mod tests {
     use crate::fuse::Buffer;
     use crate::platform::disk::Access;
     use outrider_core::client::op::{IoRange, Place};
+    use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BlockNo, IoError};
     use proptest::prelude::*;
 
@@ -448,6 +450,10 @@ mod tests {
             let written = device.write(&[range], None, 0, &buf, &mut Bounce::new());
             assert_eq!(written, Err(IoError::OutOfRange));
         }
+        let part = range(1, Place::Blocks(BlockNo(u64::MAX)));
+        let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
+        let written = device.write(&[part], epochs, 0, &buf, &mut Bounce::new());
+        assert_eq!(written, Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Hole);
         assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));

@@ -19,6 +19,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+mod late_drops;
+
 fn run(seed: u64) -> Report {
     SCENARIO.run(&mut (SCENARIO.world)(seed))
 }

@@ -1,0 +1,64 @@
+//! Cached listings that have outlived their lock, because their pages could not be dropped in time.
+//!
+//! The kernel refreshes a directory's expired attributes before it lists cached pages from the
+//! start. So no listing begins in those pages while that GETATTR has no reply.
+//!
+//! # Invariants
+//!
+//! * A late drop is recorded before its lock is released, and until its pages are gone.
+//! * Meanwhile no attributes get a TTL, and a GETATTR of that directory is held.
+
+use crate::fuse::Buffer;
+use outrider_core::client::op::{Request, RequestId};
+use outrider_core::format::Ino;
+use outrider_core::mutant::{Mutant, is_active};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The late drops of one kernel, and the requests that wait for them.
+#[derive(Debug, Default)]
+pub(super) struct LateDrops {
+    /// The directory of each, and the flag that is set before it [ends](Self::end).
+    drops: Vec<(Ino, Arc<AtomicBool>)>,
+    held: Vec<(Ino, RequestId, Request<Buffer>)>,
+}
+
+impl LateDrops {
+    /// Records a drop that its lock no longer waits for, unless it is done.
+    pub(super) fn add(&mut self, dir: Ino, is_done: &Arc<AtomicBool>) {
+        if !is_done.load(Ordering::SeqCst) && !is_active(Mutant::LateListingDropIgnored) {
+            self.drops.push((dir, Arc::clone(is_done)));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.drops.is_empty()
+    }
+
+    /// Takes a GETATTR of this inode. Returns it unless it must wait.
+    pub(super) fn hold(
+        &mut self,
+        ino: Ino,
+        id: RequestId,
+        request: Request<Buffer>,
+    ) -> Option<Request<Buffer>> {
+        if self.drops.iter().all(|(dir, _)| *dir != ino) {
+            return Some(request);
+        }
+        self.held.push((ino, id, request));
+        None
+    }
+
+    /// Removes a held request. Returns whether there was one.
+    pub(super) fn withdraw(&mut self, id: RequestId) -> bool {
+        let at = self.held.iter().position(|(_, held, _)| *held == id);
+        at.map(|at| self.held.remove(at)).is_some()
+    }
+
+    /// Forgets the drops that are done. Returns the requests that have waited only for those.
+    pub(super) fn end(&mut self) -> Vec<(RequestId, Request<Buffer>)> {
+        self.drops.retain(|(_, is_done)| !is_done.load(Ordering::SeqCst));
+        let held = std::mem::take(&mut self.held).into_iter();
+        held.filter_map(|(ino, id, request)| Some((id, self.hold(ino, id, request)?))).collect()
+    }
+}
