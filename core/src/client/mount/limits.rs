@@ -90,6 +90,8 @@ impl MountLimits {
         ..MountLimits::of(
             (5 << 12) + 1,
             128,
+            // Unlinks among 10^6 files use 977 groups, and as many regions of the orphan index.
+            800,
             items::Limits {
                 items: 1 << 18,
                 chunks: 1 << 18,
@@ -126,12 +128,13 @@ impl MountLimits {
         };
         let window = WindowLimits { items: 64, bytes: 1 << 14 };
         let reader = ReaderLimits { fills: 4, frames: 256, prefetch: 32, window };
-        MountLimits::of(16, 18, items, fs::Limits { inodes: 1024, handles: 256 }, reader)
+        MountLimits::of(16, 18, 0, items, fs::Limits { inodes: 1024, handles: 256 }, reader)
     }
 
     const fn of(
         requests: u32,
         active: u32,
+        more_idle: u32,
         items: items::Limits,
         fs: fs::Limits,
         reader: ReaderLimits,
@@ -139,9 +142,10 @@ impl MountLimits {
         let (deletions, prefetches) = (2, active / 16);
         let ops = requests + deletions + prefetches + 1;
         let holds = ops * fs::HOLDS_MAX as u32;
-        // As many idle locks as the active operations, the deletions and one more can hold.
+        // As many idle locks as the active operations, the deletions and one more can hold,
+        // plus `more_idle`.
         let working = if active < requests { active } else { requests };
-        let idle = (working + deletions + 1) * fs::HOLDS_MAX as u32;
+        let idle = (working + deletions + 1) * fs::HOLDS_MAX as u32 + more_idle;
         let locks = lock::client::Limits {
             ops,
             holds_per_op: fs::HOLDS_MAX as u32,

@@ -1,7 +1,7 @@
 //! Locks of single inodes in the randomized scenarios.
 
 use outrider_core::lock::LockName;
-use outrider_tests::scenario::{Scenario, coherence};
+use outrider_tests::scenario::{coherence, mount};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::time::MINUTE;
 use outrider_tests::sim::world::World;
@@ -15,12 +15,13 @@ fn has_narrowed(world: &World) -> bool {
     held().filter(LockName::is_single).any(|single| held().any(|name| name == single.widened()))
 }
 
-fn reaches_narrowing(scenario: &Scenario, seed: u64) -> bool {
-    (scenario.world)(seed).run_until(MINUTE, has_narrowed).expect("nothing is violated")
+fn reaches_narrowing(mut world: World) -> bool {
+    world.run_until(MINUTE, has_narrowed).expect("nothing is violated")
 }
 
 #[test]
 fn random_scenarios_give_files_their_own_locks() {
+    assert!((0..4).map(mount::without_faults).any(reaches_narrowing));
     // This seed's threads use the pages of one file.
-    assert!(reaches_narrowing(&coherence::SCENARIO, 3));
+    assert!(reaches_narrowing((coherence::SCENARIO.world)(3)));
 }
