@@ -10,7 +10,7 @@ extern crate std;
 
 use super::client::{Acquired, Action, Class, LockClient, OpId, Refused, Reply};
 use super::server::{self, LockServer};
-use super::{Held, LockName, Mode, ToClient, ToServer, client};
+use super::{Held, LockName, Mode, Scope, ToClient, ToServer, client};
 use crate::arena::{Arena, REGION_ALIGN};
 use crate::format::key::IndexKind;
 use crate::format::{ClientId, Ino, Seq, Term};
@@ -365,7 +365,7 @@ impl World {
             let name = names
                 [if bits & 1 == 0 { bits >> 2 & 31 } else { bits >> 2 & 3 } as usize % names.len()];
             let mode = match bits >> 6 & 3 {
-                _ if name.rank().0 == 3 && bits & 4 == 0 => Mode::WriteOnly,
+                _ if matches!(name.scope(), Scope::Index(..)) && bits & 4 == 0 => Mode::WriteOnly,
                 0 | 1 => Mode::Read,
                 _ => Mode::Write,
             };
