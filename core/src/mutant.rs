@@ -36,6 +36,8 @@ mutants! {
     FillIgnoresExclusions,
     /// A reloaded mount takes its grants to cover their whole groups.
     ReloadForgetsExclusions,
+    /// An operation waits on for an inode's lock when a grant of the group covers the inode.
+    InodeWaiterNotWoken,
     /// A mount is exported with changes that are not committed.
     ReloadBeforeCommit,
     /// A reloaded mount numbers its loan requests from 1 again.

@@ -557,7 +557,8 @@ impl<'m> LockClient<'m> {
         self.trim(now);
     }
 
-    /// The next operation whose wait has ended: it holds the lock now, or was refused.
+    /// The next operation whose wait has ended: it holds the lock now, was refused, or should
+    /// [choose its lock](Self::lock_for) again.
     pub fn poll_ready(&mut self) -> Option<(OpId, Result<(), Refused>)> {
         let op = self.ready.pop_front(&mut self.in_ready)?;
         Some((OpId(op), self.ops[op as usize].result))

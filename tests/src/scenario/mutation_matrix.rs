@@ -157,6 +157,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::ExclusionsIgnored
         | Mutant::FillIgnoresExclusions => (None, Detector::Script(scripted::sharing::GROUP_READ)),
         Mutant::NarrowedInRecovery => (None, Detector::Script(scripted::sharing::IN_RECOVERY)),
+        Mutant::InodeWaiterNotWoken => (None, Detector::Core("inode_waiter_not_woken_is_caught")),
         Mutant::ReloadForgetsExclusions => (None, Detector::Script(scripted::sharing::RELOADED)),
         Mutant::LogNotRecognized | Mutant::LogKeptAtUnmount => {
             (None, Detector::Script(scripted::sharing::LOGS))

@@ -162,6 +162,8 @@ impl LockClient<'_> {
         lock.server_mode = mode;
         if let Scope::Inode(ino) = name.scope() {
             self.hints.note(ino, Hint::Separate);
+        } else if let Scope::Group(_) = name.scope() {
+            self.wake_inode_waiters(&name);
         }
         self.advance(now, slot);
         Ok(())

@@ -13,8 +13,10 @@
 //!   lock's epoch must apply to all that it covers. To exclude more than the server does is safe.
 //! * An operation keeps to the lock that it uses. Otherwise the choice is only a matter of speed:
 //!   either request leads to a lock that covers the inode.
+//! * A grant of a group wakes the operations that wait for locks of its inodes, to choose again.
+//!   Such a lock waits for the write-back of pages under that grant, which waits for their claims.
 
-use super::{Class, HoldState, LockClient, OpId, Reply, Violation};
+use super::{Class, HoldState, LockClient, NONE, OpId, Reply, Violation};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::handover::{ImportError, Sink, Tag, joined, known};
 use crate::format::key::KeyRange;
@@ -77,6 +79,20 @@ impl LockClient<'_> {
             self.excluded[slot as usize] = *excluded;
         }
         Ok(reply)
+    }
+
+    /// Wakes the operations that wait for the lock of an inode in this group. They stay queued.
+    pub(super) fn wake_inode_waiters(&mut self, group: &LockName) {
+        for op in 0..self.ops.len() {
+            let waits = self.ops[op].waits;
+            let name = (waits != NONE).then(|| self.holds[waits as usize].name);
+            if name.is_some_and(|name| name.is_single() && name.widened() == *group)
+                && !is_active(Mutant::InodeWaiterNotWoken)
+            {
+                self.ops[op].result = Ok(());
+                self.ready.include(&mut self.in_ready, op as u32);
+            }
+        }
     }
 
     /// The slot of a lock that is held.

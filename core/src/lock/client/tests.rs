@@ -300,6 +300,30 @@ fn grant_of_older_term_caught() {
     assert!(holds);
 }
 
+/// The group is granted while a reader waits for the lock of its file. Returns whether the reader
+/// is woken, and would then use the group.
+fn inode_waiter_takes_the_group() -> bool {
+    let (mut client, ino) = (mounted(), Ino(7));
+    assert_eq!(acquire(&mut client, 0, name(), Mode::Write), Ok(Acquired::Waiting));
+    assert_eq!(acquire(&mut client, 1, LockName::single(ino), Mode::Read), Ok(Acquired::Waiting));
+    let other = LockName::single(Ino(2000));
+    assert_eq!(acquire(&mut client, 2, other, Mode::Read), Ok(Acquired::Waiting));
+    grant(&mut client, name(), 5, Mode::Write);
+    let woken: Vec<_> = core::iter::from_fn(|| client.poll_ready()).collect();
+    assert!(!woken.contains(&(OpId(2), Ok(()))));
+    woken.contains(&(OpId(1), Ok(())))
+        && client.lock_for(OpId(1), (ino, Mode::Read), Class::Ordinary, false) == name()
+}
+
+#[test]
+fn inode_waiter_not_woken_is_caught() {
+    assert!(inode_waiter_takes_the_group());
+    activate(Some(Mutant::InodeWaiterNotWoken));
+    let takes = inode_waiter_takes_the_group();
+    activate(None);
+    assert!(!takes);
+}
+
 #[test]
 fn holder_never_waits_for_its_lock() {
     let mut client = mounted();
