@@ -24,19 +24,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The program, built first: cargo builds only the programs of the package that is tested.
 pub(crate) fn program() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
-        let test = std::env::current_exe().unwrap();
-        let target = test.parent().and_then(Path::parent).unwrap();
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--quiet", "--workspace", "--bin", "outrider"]);
-        cargo.arg("--target-dir").arg(target.parent().unwrap());
-        if target.ends_with("release") {
-            cargo.arg("--release");
+    BUILT.get_or_init(|| build("outrider"))
+}
+
+/// Builds a program of the workspace as the tests were built, and returns its path.
+pub(crate) fn build(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let target = test.parent().and_then(Path::parent).unwrap();
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--workspace", "--bin", name]);
+    cargo.arg("--target-dir").arg(target.parent().unwrap());
+    cargo.args(target.ends_with("release").then_some("--release"));
+    // The build script of ring would run again if these changed.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(&name);
         }
-        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        assert!(cargo.status().unwrap().success(), "the program can't be built");
-        target.join("outrider")
-    })
+    }
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    assert!(cargo.status().unwrap().success(), "{name} can't be built");
+    target.join(name)
 }
 
 /// A directory in memory if possible: a lease is short, and a busy disk's flush is not.

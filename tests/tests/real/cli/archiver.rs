@@ -4,29 +4,14 @@
 //! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{memory_dir, program};
+use crate::process::{build, memory_dir, program};
 use crate::volume::Volume;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Once;
-
-/// Builds `outrider-archive` beside `outrider`.
-fn build_archiver() {
-    static BUILT: Once = Once::new();
-    BUILT.call_once(|| {
-        let profile = program().parent().unwrap();
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--quiet", "--workspace", "--bin", "outrider-archive"]);
-        cargo.arg("--target-dir").arg(profile.parent().unwrap());
-        cargo.args(profile.ends_with("release").then_some("--release"));
-        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        assert!(cargo.status().unwrap().success(), "the archiver can't be built");
-    });
-}
 
 fn run_script(test: &str) {
     let Some(_can_mount) = Volume::empty() else { return };
-    build_archiver();
+    build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());
     python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/archive.py"));
     let output = python.arg(test).env("OUTRIDER", program()).env("TMPDIR", dir.path()).output();
