@@ -50,7 +50,7 @@ const LAST_TURNS: u32 = 64;
 /// Debug events that the server can record in one turn of the pump.
 const TRACE_RECORDS: u32 = 512;
 /// Blocks in the server's cache: fewer than on Linux, so that 64 clients fit in 32 MiB.
-const CACHE_FRAMES: u32 = 1536;
+const CACHE_FRAMES: u32 = 1408;
 
 /// Serves until a shutdown is requested.
 pub(crate) fn run(mut platform: Platform, slot: Slot) -> ! {
