@@ -11,6 +11,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{Op, SetAttr, WriteAt};
+use outrider_core::format::features::INCOMPAT_INODE_LOCKS;
 use outrider_core::lock::Mode;
 
 const MAPPER: HostId = HostId(1);
@@ -18,7 +19,7 @@ const OTHER: HostId = HostId(2);
 
 /// The write waits until the pages are invalidated, and a page read meanwhile returns the new data.
 pub(super) fn mapped_and_written() -> Result<(), Violation> {
-    let (mut world, mapped, other) = mapping(23, false)?;
+    let (mut world, mapped, other) = mapping(23)?;
     let world = &mut world;
     let written = write(world, other, WriteAt::Offset(0), b"new");
     run(world, 10 * SECOND)?;
@@ -36,7 +37,7 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
 pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
     let mut limits = MountLimits::small();
     limits.locks.ttl = TIMING.lease / 10;
-    let (mut world, mapped, other) = mapping_with(27, false, limits)?;
+    let (mut world, mapped, other) = mapping_in(mount::fault_free(27, 2, limits), false)?;
     let (world, moment) = (&mut world, limits.locks.ttl / 4);
     run(world, SECOND)?;
     call(world, MAPPER, Op::Getattr { ino: mapped.ino })?;
@@ -63,7 +64,17 @@ pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
 
 /// The read waits for the write-back, which overtakes the waiting page reads.
 pub(super) fn stored_and_read() -> Result<(), Violation> {
-    let (mut world, mapped, File { ino, handle, .. }) = mapping(24, true)?;
+    [false, true].into_iter().try_for_each(stored_and_read_with)
+}
+
+/// With inode locks, the waiting page reads request the file's own lock. That revokes the rest of
+/// the group's grant, so they also wait for a second invalidation, which skips their pages.
+/// Their pages may then be dirty, so the read waits for a third, under the file's lock.
+fn stored_and_read_with(has_inode_locks: bool) -> Result<(), Violation> {
+    let volume =
+        mount::formatted_without(1, if has_inode_locks { 0 } else { INCOMPAT_INODE_LOCKS });
+    let world = mount::fault_free_on(24, 2, MountLimits::small(), volume);
+    let (mut world, mapped, File { ino, handle, .. }) = mapping_in(world, true)?;
     let world = &mut world;
     let read = begin(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 });
     run(world, SECOND)?;
@@ -75,6 +86,15 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
     run(world, SECOND)?;
     require(world, has_ended(world, MAPPER, stored), "a page and its lock wait for each other")?;
     complete_invalidation(world, Mode::Read)?;
+    if has_inode_locks {
+        run(world, SECOND)?;
+        let is_served = asked.iter().any(|call| has_ended(world, MAPPER, *call));
+        require(world, !is_served, "a file's pages are cached under two locks")?;
+        complete_invalidation(world, Mode::Null)?;
+        run(world, SECOND)?;
+        require(world, !has_ended(world, OTHER, read), "a read has missed what was stored")?;
+        complete_invalidation(world, Mode::Read)?;
+    }
     for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
         let data = end(world, host, call)?.data;
         require(world, data == b"new", "what was stored is lost")?;
@@ -84,7 +104,7 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
 
 /// A cached block is not returned after a local or remote change.
 pub(super) fn readahead_invalidated() -> Result<(), Violation> {
-    let (mut world, mapped, File { ino, handle, .. }) = mapping(25, false)?;
+    let (mut world, mapped, File { ino, handle, .. }) = mapping(25)?;
     let world = &mut world;
     let reads = |world: &mut World, expected: &[u8]| {
         let data = call(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 })?.data;
@@ -109,7 +129,7 @@ pub(super) fn readahead_invalidated() -> Result<(), Violation> {
 
 /// After a failed flush, the writer reads what the device has, as other hosts do.
 pub(super) fn write_lost() -> Result<(), Violation> {
-    let (mut world, file @ File { ino, handle, .. }, _) = mapping(28, false)?;
+    let (mut world, file @ File { ino, handle, .. }, _) = mapping(28)?;
     let world = &mut world;
     let read = Op::Read { ino, handle, at: 0, len: 3 };
     world.with(MAPPER, |at: &mut Platform, _| at.loses_writes = true);
@@ -124,7 +144,7 @@ pub(super) fn write_lost() -> Result<(), Violation> {
 
 /// A write completes before an earlier read only if they touch different blocks.
 pub(super) fn write_during_read() -> Result<(), Violation> {
-    let (mut world, file @ File { ino, handle, .. }, _) = mapping(26, false)?;
+    let (mut world, file @ File { ino, handle, .. }, _) = mapping(26)?;
     let world = &mut world;
     for (at, may_pass) in [(4096, true), (9, false)] {
         let mut has_passed = false;
@@ -143,16 +163,11 @@ pub(super) fn write_during_read() -> Result<(), Violation> {
 }
 
 /// A world with a file that is open at two mounts, the first of which has its page.
-fn mapping(seed: u64, stores: bool) -> Result<(World, File, File), Violation> {
-    mapping_with(seed, stores, MountLimits::small())
+fn mapping(seed: u64) -> Result<(World, File, File), Violation> {
+    mapping_in(mount::fault_free(seed, 2, MountLimits::small()), false)
 }
 
-fn mapping_with(
-    seed: u64,
-    stores: bool,
-    limits: MountLimits,
-) -> Result<(World, File, File), Violation> {
-    let mut world = mount::fault_free(seed, 2, limits);
+fn mapping_in(mut world: World, stores: bool) -> Result<(World, File, File), Violation> {
     let is_mounted = |world: &World, host| {
         world.guest(host).is_some_and(|at: &Platform| at.mount.state() == MountState::Mounted)
     };
