@@ -21,6 +21,7 @@ use outrider_core::arena::Arena;
 use outrider_core::client::mount::{
     MountConfig, MountLimits, MountState, MountTiming, SnapshotVolume,
 };
+use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::client::op::{
     EntryReader, Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,
 };
@@ -363,6 +364,31 @@ pub fn read_tree(fs: &mut impl Executor) -> Result<(Tree, BTreeMap<String, Ino>)
         tree.insert(path, seen);
     }
     Ok((tree, firsts.into_iter().map(|(ino, path)| (path, ino)).collect()))
+}
+
+/// Reads an inode's hidden attributes, which [`read_tree`] omits. The volume must have the feature
+/// `archive`.
+///
+/// # Errors
+///
+/// That of the first operation that fails.
+pub fn hidden_xattrs(
+    fs: &mut impl Executor,
+    ino: Ino,
+) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, OpError> {
+    let (mut xattrs, mut from) = (BTreeMap::new(), None);
+    loop {
+        let bytes = execute(fs, &Op::Tags { query: TagQuery::Hidden(ino), from })?.data;
+        let page = TagPage::parse(&bytes).ok_or(OpError::Invalid)?;
+        for name in page.names() {
+            let parsed = XattrNameBuf::parse(name).map_err(OpError::from)?;
+            xattrs.insert(name.to_vec(), execute(fs, &Op::Getxattr { ino, name: parsed })?.data);
+        }
+        from = page.next;
+        if from.is_none() {
+            return Ok(xattrs);
+        }
+    }
 }
 
 /// Whether each file reads as zeros past its old EOF when extended to a block boundary.
