@@ -100,6 +100,8 @@ struct Request {
     ticket: Option<Ticket>,
     /// The caching information of its reply.
     cache_info: ReplyCacheInfo,
+    /// The inodes that its process has found under the names that it removes or renames.
+    children: Vec<Ino>,
 }
 
 #[derive(Debug, Default)]
@@ -352,10 +354,9 @@ impl State {
     }
 
     fn complete(&mut self, id: u64, result: Result<OpOutput, OpError>) {
-        let Some(op) = self.requests.get(&id).map(|request| request.call.op.clone()) else {
-            return;
-        };
-        self.note_changes(&op, &result);
+        let Some(request) = self.requests.get(&id) else { return };
+        let (op, children) = (request.call.op.clone(), request.children.clone());
+        self.note_changes(&op, &children, &result);
         let request = self.requests.get_mut(&id).expect("the request exists");
         self.counts.requests += 1;
         self.counts.aborted += u64::from(result == Err(OpError::Interrupted));
@@ -640,7 +641,8 @@ impl Kernel {
         let interrupted = signal.is_some() && !is_forced(&call.op);
         let cache_info =
             ReplyCacheInfo { changes_at_send: state.cache.changes(), ..ReplyCacheInfo::default() };
-        let request = Request { call, pid, stage, interrupted, ticket, cache_info };
+        let children = Vec::new();
+        let request = Request { call, pid, stage, interrupted, ticket, cache_info, children };
         state.requests.insert(id, request);
         state.queue.push_back(id);
         Some(id)

@@ -5,6 +5,8 @@
 //! * A cache hit is recorded in the history like a request. It begins and ends at once.
 //! * A local change drops the inode's cached attributes. Replies to requests sent before the change
 //!   are not cached.
+//! * A removal or rename changes the inodes that its process has looked up, even if their dentries
+//!   were dropped since. In Linux, the call holds references to those dentries.
 //! * A renamed dentry keeps its expiry time.
 //! * Invalidating a directory's dentries takes its lock exclusively, as a change of names does. It
 //!   begins only after every earlier reply has been applied by its process.
@@ -161,8 +163,12 @@ impl State {
     }
 
     /// Drops the cached attributes and dentries that a completed request may have changed.
-    pub(super) fn note_changes(&mut self, op: &Op, result: &Result<OpOutput, OpError>) {
-        let child = |dir: &Ino, name: &NameBuf| self.names.get(&(*dir, name.clone())).copied();
+    pub(super) fn note_changes(
+        &mut self,
+        op: &Op,
+        children: &[Ino],
+        result: &Result<OpOutput, OpError>,
+    ) {
         let changed = match op {
             Op::Write { ino, .. }
             | Op::Fallocate { ino, .. }
@@ -170,27 +176,24 @@ impl State {
             | Op::Setxattr { ino, .. }
             | Op::Removexattr { ino, .. }
             | Op::Release { ino, .. }
-            | Op::Open { ino, .. } => [Some(*ino), None, None, None],
-            Op::Link { ino, dir, .. } => [Some(*ino), Some(*dir), None, None],
-            Op::Mkdir { dir, .. } | Op::Mknod { dir, .. } | Op::Symlink { dir, .. } => {
-                [Some(*dir), None, None, None]
-            }
+            | Op::Open { ino, .. } => [Some(*ino), None],
+            Op::Link { ino, dir, .. } => [Some(*ino), Some(*dir)],
+            Op::Mkdir { dir, .. }
+            | Op::Mknod { dir, .. }
+            | Op::Symlink { dir, .. }
+            | Op::Unlink { dir, .. }
+            | Op::Rmdir { dir, .. } => [Some(*dir), None],
             Op::Create { dir, .. } => {
                 let made = match result {
                     Ok(OpOutput { reply: Reply::Created(attr, _), .. }) => Some(attr.ino),
                     _ => None,
                 };
-                [Some(*dir), made, None, None]
+                [Some(*dir), made]
             }
-            Op::Unlink { dir, name } | Op::Rmdir { dir, name } => {
-                [Some(*dir), child(dir, name), None, None]
-            }
-            Op::Rename { dir, name, to_dir, to_name, .. } => {
-                [Some(*dir), Some(*to_dir), child(dir, name), child(to_dir, to_name)]
-            }
-            _ => [None; 4],
+            Op::Rename { dir, to_dir, .. } => [Some(*dir), Some(*to_dir)],
+            _ => [None; 2],
         };
-        changed.into_iter().flatten().for_each(|ino| self.cache.change(ino));
+        changed.iter().flatten().chain(children).for_each(|ino| self.cache.change(*ino));
         if result.is_ok() {
             self.change_names(op);
         }

@@ -177,6 +177,13 @@ impl Process {
         self.kernel.answer(self.pid, id).await
     }
 
+    /// Requests a removal or a rename, which changes these `children` of its directories.
+    async fn request_on(&self, op: Op, children: Vec<Ino>) -> Result<OpOutput> {
+        let id = self.send(op, Vec::new())?;
+        self.kernel.0.borrow_mut().requests.entry(id).and_modify(|sent| sent.children = children);
+        self.kernel.answer(self.pid, id).await
+    }
+
     async fn lock(&self, pin: &Pin, hold: RwMode) -> LockGuard {
         self.kernel.lock(Some(pin.ino), hold).await
     }
@@ -607,7 +614,7 @@ impl Process {
                 true => Op::Rmdir { dir: dir_ino, name: name.clone() },
                 false => Op::Unlink { dir: dir_ino, name: name.clone() },
             };
-            self.request(op).await?;
+            self.request_on(op, vec![pin.ino]).await?;
             self.kernel.0.borrow_mut().drop_name(dir_ino, &name);
             Ok(())
         })
@@ -652,7 +659,8 @@ impl Process {
                 to_name: to_name.clone(),
                 mode,
             };
-            self.request(op).await?;
+            let children = replaced.iter().map(|(other, _)| other.ino).chain([pin.ino]);
+            self.request_on(op, children.collect()).await?;
             let mut state = self.kernel.0.borrow_mut();
             state.names.remove(&(dir.ino, name.clone()));
             match (mode, &replaced) {

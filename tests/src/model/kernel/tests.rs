@@ -1,5 +1,5 @@
-//! Deadlock tests of the kernel model, on a model mount whose replies the test schedules. Every
-//! call must complete under any interleaving.
+//! Tests of the kernel model, on a model mount whose replies the test schedules. Every
+//! call must complete under any interleaving, and leave no outdated attributes in the cache.
 
 use super::calls::{OpenFlags, Path, Process};
 use super::history::History;
@@ -15,6 +15,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 const NOW: Time = Time { sec: 1, nsec: 0 };
 
@@ -233,6 +234,51 @@ fn an_exchange_locks_the_directory_before_the_file() {
     bench.serve(renamer, 3);
     bench.serve(linker, 1);
     bench.serve_all();
+}
+
+/// Starts a call that looks up these files and then changes them. Drops their dentries before the
+/// reply, and asserts that the reply still drops their cached attributes.
+fn change_without_dentries<F: Future<Output = ()> + 'static>(
+    files: &[&'static str],
+    call: impl FnOnce(Process) -> F,
+) {
+    let mut bench = Fixture::new(1);
+    for &file in files {
+        bench.spawn(|at| async move { create(&at, &path(file)).await.unwrap() });
+        bench.serve_all();
+    }
+    let inos: Vec<Ino> = files.iter().map(|file| bench.find(&path(file)).unwrap()).collect();
+    let caller = bench.spawn(call);
+    for _ in files {
+        for request in bench.kernel.0.borrow_mut().requests.values_mut() {
+            request.cache_info.ttl.attributes = Duration::from_secs(1);
+        }
+        bench.serve(caller, 1);
+    }
+    for file in files {
+        bench.kernel.0.borrow_mut().drop_name(ROOT, &path(file)[0]);
+    }
+    let cached = |bench: &Fixture| {
+        inos.iter().filter_map(|ino| bench.kernel.getattr_cached(None, *ino)).count()
+    };
+    assert_eq!(cached(&bench), files.len());
+    bench.serve_all();
+    assert_eq!(cached(&bench), 0);
+}
+
+#[test]
+fn rename_drops_attributes_of_files_without_dentries() {
+    for mode in [RenameMode::Replace, RenameMode::Exchange] {
+        change_without_dentries(&["f", "g"], |at| rename(at, "f", "g", mode));
+    }
+}
+
+#[test]
+fn unlink_drops_attributes_of_a_file_without_a_dentry() {
+    change_without_dentries(
+        &["f"],
+        |at| async move { at.remove(&path("f"), false).await.unwrap() },
+    );
 }
 
 /// The random calls of one process. Their results are ignored.
