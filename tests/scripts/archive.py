@@ -342,6 +342,8 @@ class Load:
                 time.sleep(0.2)
 
     def write(self, mount):
+        # All of it is read back twice afterwards.
+        time.sleep(1.5)
         if self.site.archive("wait", "--timeout=2s", mount.at, codes=(0, 1)):
             return
         number = len(self.written) + self.errors
