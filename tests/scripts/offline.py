@@ -342,7 +342,8 @@ def versitygw():
     with open(f"{here}/object", "w+b", buffering=0) as target:
 
         def move(source, size):
-            request = struct.pack("=6Q", source.fileno(), 0, size, os.stat(target.name).st_size, 0, 0)
+            end = os.stat(target.name).st_size
+            request = struct.pack("=6Q", source.fileno(), 0, size, end, 0, 0)
             try:
                 fcntl.ioctl(target, MOVE_BLOCKS, request)
             except OSError as error:
