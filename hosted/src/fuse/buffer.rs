@@ -54,6 +54,12 @@ impl Buffer {
         self
     }
 
+    /// Whether it belongs to a pool, and so is large whatever its length.
+    #[must_use]
+    pub fn is_pooled(&self) -> bool {
+        self.pool.is_some()
+    }
+
     fn align(bytes: Vec<u8>, len: usize, pool: Option<Arc<Pool>>) -> Buffer {
         let start = bytes.as_ptr().addr().next_multiple_of(ALIGN) - bytes.as_ptr().addr();
         Buffer { bytes, start, len, pool }

@@ -9,6 +9,10 @@ use outrider_core::client::op::{
     Caller, Capability, OpBuffer, OpError, Question, Reply, Request, RequestId, Verdict,
 };
 
+/// The first read and write of a copy, up to this size, are followed up on the thread that ends
+/// them. Other steps go to a pool thread: they would nest, and could keep a reader for long.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+
 impl<H: CoreHandle> Dispatcher<H> {
     /// Starts a copy.
     pub(super) fn begin_copy(&self, id: RequestId, caller: Caller, range: CopyRange) {
@@ -31,15 +35,14 @@ impl<H: CoreHandle> Dispatcher<H> {
         (kind, signal): (RequestKind, Signal),
         result: Result<Reply, OpError>,
     ) {
-        let Some(this) = self.this.upgrade() else { return };
-        // On this thread, steps that need no device would nest, and could keep a reader for long.
-        self.pool.run(move || {
+        let count = if let Ok(Reply::Count(count)) = result { count as usize } else { 0 };
+        let is_inline = copying.is_at_start() && count <= INLINE_BYTES_MAX;
+        let advance = move |this: &Self| {
             copying.has_signal |= signal != Signal::None;
             let (at, buf) = match kind {
                 RequestKind::Read { at, buf, .. } => (at, buf),
                 _ => (0, None),
             };
-            let count = if let Ok(Reply::Count(count)) = result { count as usize } else { 0 };
             let skip = (at - block_start(at)) as usize;
             let data = buf.as_deref().and_then(|buf| buf.get(skip..skip + count));
             // A punch drops no pages, and the kernel drops only those that the reply counts.
@@ -47,7 +50,12 @@ impl<H: CoreHandle> Dispatcher<H> {
             let next = copying.advance(result, data.unwrap_or_default(), may_punch);
             buf.into_iter().for_each(|buf| this.release_buffer(buf));
             this.continue_copy(id, copying, next);
-        });
+        };
+        if is_inline {
+            advance(self);
+        } else if let Some(this) = self.this.upgrade() {
+            self.pool.run(move || advance(&this));
+        }
     }
 
     fn continue_copy(&self, id: RequestId, copying: Box<Copying>, next: Next) {

@@ -80,6 +80,11 @@ impl Copying {
         self.has_data |= transfer.ranges.iter().any(|range| range.place != Place::Hole);
     }
 
+    /// Whether nothing is copied yet. That holds for at most two steps.
+    pub(super) fn is_at_start(&self) -> bool {
+        self.done == 0
+    }
+
     /// Reads on, or ends the copy.
     pub(super) fn proceed(&mut self) -> Next {
         if self.has_signal && self.done > 0 {

@@ -72,15 +72,19 @@ impl<H: CoreHandle> Dispatcher<H> {
                 op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let outcome = Outcome { result: &result, listing: bytes, ttl };
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
+            let mut copy_step = None;
             let actions = self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
                 caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
                 match pending.copying {
-                    Some(it) => self.end_copy_step(id, it, (pending.kind, pending.signal), result),
+                    Some(copying) => copy_step = Some((copying, (pending.kind, pending.signal))),
                     None => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
                 }
             });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));
+            if let Some((copying, request)) = copy_step {
+                self.end_copy_step(id, copying, request, result);
+            }
         }
         if let Some(op_buffer) = op_buffer {
             self.release_buffer(op_buffer.buf);

@@ -314,10 +314,25 @@ impl IoPool {
         if extents.len() < io_ranges.len() {
             return Err(data);
         }
-        let patch = match &io_ranges[..] {
-            [range] if len <= COPIED_BYTES_MAX => SmallWrite::new(range, transfer.epochs, bytes),
+        let small = match &io_ranges[..] {
+            [range] if len <= COPIED_BYTES_MAX => Some(range),
             _ => None,
         };
+        // Whole blocks in a buffer of their own size, as from O_DIRECT, need no copy.
+        if let Some(range) = small.filter(|_| is_all && !data.is_pooled())
+            && range.blocks() as usize * BLOCK_BYTES == len
+        {
+            let patch = SmallWrite::of_blocks(extents[0].start(), transfer.epochs, data);
+            if self.jobs().absorb(&patch, &extents) {
+                return Ok(Some(patch.into_blocks()));
+            }
+            let Some(seq) = write_behind.begin(&extents, len) else {
+                return Err(patch.into_blocks());
+            };
+            self.enqueue(Queued { work: Work::Small(patch), seq, extents });
+            return Ok(None);
+        }
+        let patch = small.and_then(|range| SmallWrite::new(range, transfer.epochs, bytes));
         if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
             return Ok(Some(data));
         }

@@ -49,6 +49,16 @@ impl SmallWrite {
         Some(SmallWrite { first, blocks, dirty, epochs })
     }
 
+    /// A write of whole blocks that keeps their buffer.
+    pub(super) fn of_blocks(first: BlockNo, epochs: Option<Epochs>, blocks: Buffer) -> SmallWrite {
+        SmallWrite { first, dirty: 0..blocks.len(), blocks, epochs }
+    }
+
+    /// Gives the buffer back.
+    pub(super) fn into_blocks(self) -> Buffer {
+        self.blocks
+    }
+
     /// Merges a later write that lies within these blocks and leaves no gap. Returns whether it
     /// did.
     pub(super) fn absorb(&mut self, later: &SmallWrite) -> bool {
