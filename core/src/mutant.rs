@@ -108,6 +108,12 @@ mutants! {
     CopyErrorIgnored,
     /// The commit of a lock handover takes the first blocks of its reserve, adjacent or not.
     NodesScattered,
+    /// The leader sends no blocks ahead of a grant.
+    BlocksNotForwarded,
+    /// A forwarded node that was sealed for its mirror's address is sealed again without a check.
+    ForwardedMirrorUnverified,
+    /// Each answer to a lock message is sent at once, in a packet of its own.
+    AnswersSentAlone,
     /// A compaction causes its own commits although a lock handover is expected.
     CompactionCommitsAlone,
     /// The filter and the items of a small new run are read one after the other.

@@ -81,9 +81,9 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH,
-    FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
-    FEATURE_SETTINGS, FEATURE_TRIM,
+    FEATURE_BAD_BLOCKS, FEATURE_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
+    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE,
+    FEATURE_ONE_DEVICE, FEATURE_SETTINGS, FEATURE_TRIM,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -147,13 +147,21 @@ impl Cluster {
             server: Incarnation([0; 16]),
         }
     }
+
+    /// Adds block frames to the features. A client must then [take](ClientSession::take_blocks)
+    /// them, or they hold up its messages.
+    #[must_use]
+    pub const fn with_blocks(self) -> Cluster {
+        Cluster { features: self.features | FEATURE_BLOCKS, ..self }
+    }
 }
 
 /// Connection timeouts and intervals. They only limit waiting: the sole effect of a timeout is to
 /// close a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Maximum delay of an acknowledgement while it waits for a frame to carry it.
+    /// Maximum delay of an acknowledgement, or of an answer that is no more than one, while it waits
+    /// for another frame.
     pub ack_delay: Duration,
     /// Maximum interval between two frames sent.
     pub keepalive: Duration,

@@ -154,7 +154,8 @@ impl<'m> Server<'m> {
             tag_base: Store::TAGS,
         };
         let blocks = VoterBlocks::carve(arena)?;
-        let cluster = Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key));
+        let cluster =
+            Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)).with_blocks();
         let features = match limits.file_locks == crate::file_locks::server::Limits::LARGE {
             true => cluster.features,
             false => cluster.features & !FEATURE_LARGE_LOCK_TABLES,

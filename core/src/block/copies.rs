@@ -8,13 +8,15 @@
 //! * A copy takes a frame only if no request waits for one and a request's pins are left, and gives
 //!   it back when its write completes. So it cannot take part in a deadlock.
 //! * A block of a run that comes from memory is verified like one from the device. Run numbers are
-//!   never reused, so it is the block that a reference with its address and number names.
+//!   never reused, so it is the block that a reference with its address and number names. So is a
+//!   node of a confirmed commit, for its address and commit number.
 
 use super::{Cache, FrameId, State};
 use crate::error::Error;
-use crate::format::block::{Magic, header, seal};
+use crate::format::block::{ExpectedHeader, Magic, header, open, seal};
 use crate::format::btree::BlockRef;
 use crate::format::run::RunHeader;
+use crate::format::wire::blocks::PackedBlock;
 use crate::list::List;
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{Block, BlockNo, BlockResult};
@@ -83,15 +85,48 @@ impl Cache<'_> {
 
     /// Caches an item, index or filter block that this node has written, if a frame is spare.
     pub fn adopt(&mut self, block: &Block) {
+        if !is_active(Mutant::OwnRunNotKept) {
+            self.insert(block);
+        }
+    }
+
+    /// Caches a block that the leader has forwarded, if it is valid and a frame is spare.
+    pub fn adopt_packed(&mut self, packed: &PackedBlock<'_>) {
+        let block = self.scratch.take().expect("no update is in progress");
+        packed.unpack(block);
+        let (blkno, seq) = (packed.blkno(), header(block).seq.get());
+        let mirror = BlockNo(blkno.0.wrapping_add(1));
+        let mirror = ExpectedHeader { magic: Magic::Btree, blkno: mirror, seq: None };
+        if header(block).blkno.get() != blkno.0
+            && (open(block, &self.volume, &mirror).is_ok()
+                || is_active(Mutant::ForwardedMirrorUnverified))
+        {
+            seal(block, &self.volume, Magic::Btree, blkno, seq);
+        }
+        self.insert(block);
+        self.scratch = Some(block);
+    }
+
+    fn insert(&mut self, block: &Block) {
         let (magic, blkno) = (header(block).magic.get(), header(block).blkno.get());
-        let kinds = [Magic::RunItems, Magic::RunIndex, Magic::RunFilter];
+        let kinds = [Magic::Btree, Magic::RunItems, Magic::RunIndex, Magic::RunFilter];
         let Some(magic) = kinds.into_iter().find(|kind| *kind as u32 == magic) else { return };
         let at = BlockRef::new(BlockNo(blkno), header(block).seq.get());
-        if !is_active(Mutant::OwnRunNotKept) && self.make_way(at) {
+        if self.make_way(at) {
             let (run, _) = RunHeader::ref_from_prefix(&block.0).expect("a block has a header");
-            let id = self.start_read(at, magic, run.index.get());
+            let index = if magic == Magic::Btree { 0 } else { run.index.get() };
+            let id = self.start_read(at, magic, index);
             self.complete_read(id, block);
         }
+    }
+
+    /// The block that a reference names, if it is cached and matches the device. A node may be
+    /// sealed for its mirror's address.
+    #[must_use]
+    pub fn clean_block(&self, at: BlockRef, magic: Magic) -> Option<&Block> {
+        let id = self.resident(at)?;
+        let frame = &self.frames[id.0 as usize];
+        (frame.state == State::Clean && frame.magic == magic).then(|| self.block(id))
     }
 
     /// Completes the queued reads of the blocks that `other` has cached. Returns whether there was

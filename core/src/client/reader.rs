@@ -72,6 +72,7 @@ use crate::format::btree::{BlockRef, TreeRoot};
 use crate::format::records::ManifestEntry;
 use crate::format::run::{self, Value};
 use crate::format::super_block::Super;
+use crate::format::wire::blocks::PackedBlocks;
 use crate::format::wire::message::ManifestRoot;
 use crate::lsm::KeyRange;
 use crate::lsm::manifest::Manifest;
@@ -630,6 +631,11 @@ impl<'m> Reader<'m> {
     /// Caches a block of a run that this client has written.
     pub fn adopt(&mut self, block: &Block) {
         self.cache.adopt(block);
+    }
+
+    /// Caches the blocks that the leader has forwarded.
+    pub fn adopt_packed(&mut self, blocks: PackedBlocks<'_>) {
+        blocks.for_each(|block| self.cache.adopt_packed(&block));
     }
 
     /// The cached blocks.

@@ -6,6 +6,7 @@
 //!   body       := greeting           the first two records of either side, see `greeting`
 //!               | frame              all later ones
 //!   frame      := FrameHeader payload
+//!               | block frame        see `blocks`
 //!   payload    := that of a request or a reply, see `message`
 //! ```
 //!
@@ -31,6 +32,7 @@
 //! structure requires a new version. An optional addition uses a feature bit; [`greeting`] defines
 //! the bits.
 
+pub mod blocks;
 pub mod greeting;
 pub mod message;
 
@@ -91,7 +93,7 @@ record! {
         request: U64,
         /// The [`Kind`] of the request; 0 in an acknowledgement-only frame.
         kind: U16,
-        /// [`FLAG_ANSWER`].
+        /// [`FLAG_ANSWER`], [`FLAG_BLOCKS`](blocks::FLAG_BLOCKS).
         flags: u8,
         /// The [`ErrorCode`] of a failed request; 0 in requests and successful replies.
         error: u8,

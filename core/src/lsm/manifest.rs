@@ -168,6 +168,14 @@ impl RunPlace {
         }
     }
 
+    /// The blocks that lookups use, with their types: all but the parity block.
+    pub fn searched_blocks(&self) -> impl Iterator<Item = (RunBlock, Magic)> + '_ {
+        let items = (0..self.item_blocks).map(|nth| (self.items(nth), Magic::RunItems));
+        let index = (0..self.index_blocks).map(|nth| (self.index(nth), Magic::RunIndex));
+        let filter = (0..self.filter_blocks).map(|nth| (self.filter(nth), Magic::RunFilter));
+        items.chain(index).chain(filter)
+    }
+
     /// The item blocks and the parity block, if the run has one.
     #[must_use]
     pub fn stripe(&self) -> Option<Stripe> {

@@ -626,9 +626,7 @@ impl<'m> Fill<'m> {
 
 /// Prefetches the item and index blocks of a run.
 fn hint_whole(run: &RunPlace, cache: &mut Cache<'_>) {
-    let items = (0..run.item_blocks()).map(|nth| (run.items(nth), Magic::RunItems));
-    let index = (0..run.index_blocks()).map(|nth| (run.index(nth), Magic::RunIndex));
-    for (at, magic) in items.chain(index) {
+    for (at, magic) in run.searched_blocks() {
         if !cache.is_known_bad(&at) && !is_active(Mutant::SmallRunReadInParts) {
             cache.hint_run(&at, magic);
         }

@@ -27,6 +27,7 @@ use super::session::{
 use super::{Cluster, End, ProtocolViolation, Timing};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::quorum::Incarnation;
+use crate::format::wire::blocks::PackedBlocks;
 use crate::format::wire::greeting::{FEATURE_LOAN_PURPOSE, Greeting, Machine, RANDOM_BYTES, Role};
 use crate::format::wire::message::{
     Client, ClientAnswer, ClientRequest, LoanPurpose, Outcome, Server,
@@ -364,6 +365,17 @@ impl<'m> ClientSession<'m> {
         if self.is_up() { self.framed.head::<Client>() } else { None }
     }
 
+    /// If a block frame is at the head, passes it to `use_blocks`, takes it and returns true.
+    pub fn take_blocks(&mut self, now: Instant, use_blocks: impl FnOnce(PackedBlocks<'_>)) -> bool {
+        let Some(blocks) = self.framed.blocks().filter(|_| self.is_up()) else { return false };
+        use_blocks(blocks);
+        self.framed.consume();
+        if let Err(end) = self.framed.advance(now, &mut self.session) {
+            self.end(end);
+        }
+        true
+    }
+
     /// Takes the message at the head.
     pub fn take(&mut self, now: Instant) -> Option<Ticket> {
         if !self.is_up() {
@@ -464,6 +476,7 @@ impl<'m> ClientSession<'m> {
         self.session_term = term;
         self.client = Some(admission.client).filter(|client| *client != ClientId(0));
         self.framed.rekey(now, seeds.to_client, seeds.to_server);
+        self.framed.set_features(features);
         self.phase = Phase::Open;
         let renewed = renewed || self.up.is_some();
         self.up = Some(ClientSessionEvent::Up { term, client: admission.client, renewed });

@@ -15,6 +15,10 @@
 //! * A frame is appended to `send` entirely or not at all. An acknowledgement-only frame is
 //!   appended when an acknowledgement has waited for `ack_delay`, or nothing was sent for
 //!   `keepalive`.
+//! * Answers that [can wait](Session::can_wait) are appended with the next other message, and at the
+//!   latest when an acknowledgement would be. So a lock message costs one packet and not two.
+//! * A block frame bypasses the session. It is appended only if it fits at once, and stays in `recv`
+//!   until the owner takes it.
 //! * `received_at` advances only when a complete record arrives, so neither a corrupt length nor a
 //!   trickle of bytes keeps a connection open forever. The idle timeout does not run while a
 //!   message waits for the owner (`offered`).
@@ -24,9 +28,10 @@
 use super::record::{Channel, OVERHEAD_BYTES};
 use super::session::{Incoming, Session, Ticket, Verdict};
 use super::{End, Timing};
-use crate::format::wire::greeting::GREETING_BYTES_MAX;
+use crate::format::wire::blocks::{self, PackedBlocks};
+use crate::format::wire::greeting::{FEATURE_BLOCKS, GREETING_BYTES_MAX};
 use crate::format::wire::message::Side;
-use crate::format::wire::{BODY_BYTES_MAX, Frame, FrameHeader, Message, RECORD_BYTES_MAX};
+use crate::format::wire::{BODY_BYTES_MAX, Frame, FrameHeader, Message, Party, RECORD_BYTES_MAX};
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
@@ -53,6 +58,9 @@ impl BufferLimits {
     }
 }
 
+/// Space that a block frame leaves in the send buffer, so that its grant is sent together with it.
+const GRANT_BYTES: usize = 512;
+
 /// A framed connection.
 pub(super) struct FramedStream<'m> {
     recv: &'m mut [u8],
@@ -68,8 +76,10 @@ pub(super) struct FramedStream<'m> {
     opened: Option<usize>,
     /// The opened record is a message that the owner may take.
     offered: bool,
+    /// Both ends support block frames.
+    has_blocks: bool,
     ack_sent: u64,
-    /// The time since which an acknowledgement has been waiting for a frame.
+    /// The time since which an acknowledgement or an answer has been waiting for a frame.
     ack_pending_since: Option<Instant>,
     received_at: Instant,
     /// The last time the peer acknowledged a new message or had none left to acknowledge.
@@ -91,6 +101,7 @@ impl<'m> FramedStream<'m> {
             body_max: GREETING_BYTES_MAX,
             opened: None,
             offered: false,
+            has_blocks: false,
             ack_sent: 0,
             ack_pending_since: None,
             received_at: Instant(0),
@@ -106,7 +117,7 @@ impl<'m> FramedStream<'m> {
         (self.incoming, self.outgoing) = (Channel::NEW, Channel::NEW);
         self.body_max = GREETING_BYTES_MAX;
         self.opened = None;
-        self.offered = false;
+        (self.offered, self.has_blocks) = (false, false);
         self.ack_sent = 0;
         self.ack_pending_since = None;
         (self.received_at, self.progress_at, self.sent_at) = (now, now, now);
@@ -185,34 +196,73 @@ impl<'m> FramedStream<'m> {
     /// not fit.
     pub(super) fn push(&mut self, now: Instant, head: &[u8], tail: &[u8]) -> bool {
         let bytes = OVERHEAD_BYTES + head.len() + tail.len();
-        if self.send.len() - self.send_end < bytes {
+        let Some(record) = self.send_space(bytes).get_mut(..bytes) else {
+            return false;
+        };
+        record[bytes - tail.len()..].copy_from_slice(tail);
+        self.seal(now, head, bytes);
+        true
+    }
+
+    /// Returns the free end of the send buffer, with at least `wanted` bytes if possible.
+    fn send_space(&mut self, wanted: usize) -> &mut [u8] {
+        if self.send.len() - self.send_end < wanted {
             self.send.copy_within(self.send_start..self.send_end, 0);
             self.send_end -= self.send_start;
             self.send_start = 0;
         }
-        let Some(record) = self.send[self.send_end..].get_mut(..bytes) else {
-            return false;
-        };
-        let body = &mut record[OVERHEAD_BYTES..];
-        body[..head.len()].copy_from_slice(head);
-        body[head.len()..].copy_from_slice(tail);
+        &mut self.send[self.send_end..]
+    }
+
+    /// Completes a record of this many bytes in the send space, whose body lacks only `head`.
+    fn seal(&mut self, now: Instant, head: &[u8], bytes: usize) {
+        let record = &mut self.send[self.send_end..][..bytes];
+        record[OVERHEAD_BYTES..][..head.len()].copy_from_slice(head);
         self.outgoing.seal(record);
         self.send_end += bytes;
         self.sent_at = now;
-        true
     }
 
-    /// Processes frames until one holds a message for the owner. The work is bounded by the buffer
-    /// size.
+    /// Records the features that the greeting has negotiated.
+    pub(super) fn set_features(&mut self, features: u64) {
+        self.has_blocks = features & FEATURE_BLOCKS != 0;
+    }
+
+    /// Appends a block frame if the peer supports them. `fill` writes the payload, and returns its
+    /// length, or 0 for no frame.
+    pub(super) fn push_blocks(&mut self, now: Instant, fill: impl FnOnce(&mut [u8]) -> usize) {
+        if !self.has_blocks {
+            return;
+        }
+        let (start, space) =
+            (OVERHEAD_BYTES + size_of::<FrameHeader>(), self.send_space(RECORD_BYTES_MAX));
+        let end = space.len().saturating_sub(GRANT_BYTES).min(RECORD_BYTES_MAX);
+        if let Some(len @ 1..) = space.get_mut(start..end).map(fill) {
+            self.seal(now, blocks::HEADER.as_bytes(), start + len);
+        }
+    }
+
+    /// Returns the block frame at the head of the input, until [`consume`](Self::consume) is
+    /// called.
+    pub(super) fn blocks(&self) -> Option<PackedBlocks<'_>> {
+        PackedBlocks::parse(self.opened_body()?).ok()?
+    }
+
+    /// Processes frames until one holds a message or blocks for the owner. The work is bounded by
+    /// the buffer size.
     pub(super) fn advance<S: Side>(
         &mut self,
         now: Instant,
         session: &mut Session<'_, S>,
     ) -> Result<(), End> {
+        let takes_blocks = self.has_blocks && S::PARTY == Party::Client;
         while !self.offered {
             let Some(body) = self.body(now)? else {
                 return Ok(());
             };
+            if takes_blocks && PackedBlocks::parse(body)?.is_some() {
+                return Ok(());
+            }
             let frame = Frame::parse(body)?;
             let made_progress = session.on_ack(frame.ack)?;
             match frame.message {
@@ -262,7 +312,9 @@ impl<'m> FramedStream<'m> {
         timing: &Timing,
         session: &mut Session<'_, S>,
     ) {
-        while let Some(frame) = session.next() {
+        let is_due = self.idle_frame_due(timing).is_some_and(|due| due <= now);
+        let waits = !is_due && session.can_wait();
+        while let Some(frame) = session.next().filter(|_| !waits) {
             let (ack, payload) = (frame.ack, frame.message.map_or(&[][..], |it| it.payload));
             if !self.push(now, frame.header().as_bytes(), payload) {
                 break;
@@ -271,7 +323,7 @@ impl<'m> FramedStream<'m> {
             session.on_sent();
         }
         let ack = session.ack();
-        if ack == self.ack_sent {
+        if ack == self.ack_sent && !(waits && session.next().is_some()) {
             self.ack_pending_since = None;
         } else if self.ack_pending_since.is_none() {
             self.ack_pending_since = Some(now);

@@ -31,6 +31,9 @@ use crate::format::wire::{Frame, Kind, Malformed, Message, Part, Party, Window};
 use crate::mutant::{Mutant, is_active};
 use core::marker::PhantomData;
 
+/// Maximum number of answers that wait for another frame.
+const DELAYED_ANSWERS_MAX: usize = 4;
+
 /// The sizes of a session's shared windows. The greeting fails if one end's `own_requests_max`
 /// exceeds the other's `peer_requests_max`.
 ///
@@ -328,6 +331,20 @@ impl<'m, S: Side> Session<'m, S> {
     pub(super) fn next(&self) -> Option<Frame<'_>> {
         let message = self.queue.after(self.sent)?;
         Some(Frame { ack: self.ack(), message: Some(message) })
+    }
+
+    /// Whether the unsent messages are a few answers to lock messages. Those only free the peer's
+    /// window, which has room for more meanwhile.
+    pub(super) fn can_wait(&self) -> bool {
+        let entries = self.queue.entries();
+        let unsent = &entries[entries.partition_point(|kept| kept.seq <= self.sent)..];
+        let is_receipt = |kept: &QueuedMessage| {
+            kept.part == Part::Answer(None)
+                && matches!(kept.kind, Kind::LockRequest | Kind::LockNotify)
+        };
+        unsent.len() <= DELAYED_ANSWERS_MAX.min(usize::from(self.limits.peer_requests_max) / 4)
+            && unsent.iter().all(is_receipt)
+            && !is_active(Mutant::AnswersSentAlone)
     }
 
     /// Reports that the message returned by `next` was sent.

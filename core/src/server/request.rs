@@ -42,6 +42,7 @@ mod declaration;
 pub(super) mod eviction;
 mod execute;
 mod farewell;
+pub(super) mod forwarding;
 pub(super) mod freed;
 pub(super) mod freed_regions;
 pub(super) mod greeting;
@@ -80,6 +81,7 @@ use crate::store::loans::Loans;
 use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
 use claims::Claims;
+use forwarding::RecentRuns;
 use freed::FreedDrain;
 use freed_regions::FreedRegions;
 use heapless::Vec;
@@ -101,6 +103,7 @@ pub(super) struct Requests<'m> {
     claims: Claims,
     /// Until this time, another lock handover is expected.
     handover_window_end: Instant,
+    recent_runs: RecentRuns,
     scratch: Option<&'m mut Scratch>,
     /// Fault injection: makes the first attempt of a loan find no space.
     chaos: Option<Chaos>,
@@ -118,6 +121,7 @@ impl<'m> Requests<'m> {
             last_freeing_commit: CommitNo(0),
             claims: Claims::default(),
             handover_window_end: Instant(0),
+            recent_runs: RecentRuns::default(),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             chaos: None,
         })
@@ -127,7 +131,7 @@ impl<'m> Requests<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
         self.claims.reset();
-        self.handover_window_end = Instant(0);
+        (self.handover_window_end, self.recent_runs) = (Instant(0), RecentRuns::default());
         self.regions = FreedRegions::NEW;
         (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));
     }
@@ -186,6 +190,8 @@ pub(super) struct Context<'a, 'm> {
     pub(super) scratch: &'a mut Scratch,
     /// The size of the volume in blocks.
     pub(super) volume_blocks: u64,
+    /// Takes the client's runs, if locks are changing hands.
+    pub(super) recent_runs: Option<&'a mut RecentRuns>,
 }
 
 /// Scratch memory that all attempts share.

@@ -200,7 +200,7 @@ impl Rig {
         }
         let (store, pins) = (&mut self.store, &mut job.pins);
         let scratch = &mut self.scratch;
-        let mut cx = Context { store, pins, scratch, volume_blocks: BLOCKS };
+        let mut cx = Context { store, pins, scratch, volume_blocks: BLOCKS, recent_runs: None };
         let ran = match at {
             0 => self.planner.run(&mut cx, &mut self.members, self.local_compaction.inputs()),
             _ => self.local_compaction.run(&mut cx),
@@ -257,7 +257,13 @@ impl Rig {
         for _ in 0..100_000 {
             let (store, pins) = (&mut self.store, &mut self.pins);
             let scratch = &mut self.scratch;
-            let ran = request(&mut Context { store, pins, scratch, volume_blocks: BLOCKS });
+            let ran = request(&mut Context {
+                store,
+                pins,
+                scratch,
+                volume_blocks: BLOCKS,
+                recent_runs: None,
+            });
             match ran {
                 Err(Stop::Wait(Wait::Again)) => {}
                 Err(Stop::Wait(_)) => {

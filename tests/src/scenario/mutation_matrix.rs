@@ -402,7 +402,12 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Script(scripted::quotas::RACE))
         }
         Mutant::CopyErrorIgnored => (None, Detector::Core("ignored_error_of_a_copy_is_caught")),
+        Mutant::ForwardedMirrorUnverified => {
+            (None, Detector::Core("unverified_forwarded_mirror_is_caught"))
+        }
         Mutant::NodesScattered
+        | Mutant::BlocksNotForwarded
+        | Mutant::AnswersSentAlone
         | Mutant::CompactionCommitsAlone
         | Mutant::SmallRunReadInParts
         | Mutant::OwnRunNotKept

@@ -159,6 +159,8 @@ pub const FEATURE_HEALTH: u64 = 1 << 10;
 pub const FEATURE_FREEZE: u64 = 1 << 11;
 /// In [`Hello::features`]: the leader lends free space to mounts that discard it.
 pub const FEATURE_TRIM: u64 = 1 << 14;
+/// In [`Hello::features`]: the leader may send [block frames](super::blocks).
+pub const FEATURE_BLOCKS: u64 = 1 << 16;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

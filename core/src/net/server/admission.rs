@@ -159,6 +159,7 @@ impl ServerSessions<'_> {
         let fits = framed.push(now, welcome.as_bytes(), &[]);
         assert!(fits, "the buffer holds challenge and welcome");
         framed.rekey(now, seeds.to_server, seeds.to_client);
+        framed.set_features(responder.features());
         *phase = Phase::Open { member: index as u16 };
         member.slot = Some(slot as u16);
         member.id(index)

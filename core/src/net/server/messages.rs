@@ -92,6 +92,19 @@ impl ServerSessions<'_> {
         self.members[index].session.request(request)
     }
 
+    /// Sends a block frame before all queued messages, if the client is connected and supports
+    /// them. `fill` writes the payload, and returns its length, or 0 for no frame.
+    pub fn send_blocks(
+        &mut self,
+        now: Instant,
+        id: SessionId,
+        fill: impl FnOnce(&mut [u8]) -> usize,
+    ) {
+        if let Some(slot) = self.member(id).and_then(|index| self.members[index].slot) {
+            self.slots[usize::from(slot)].framed.push_blocks(now, fill);
+        }
+    }
+
     /// Answers a request that was taken. The answer to a farewell is the last message that a client
     /// receives.
     ///

@@ -10,6 +10,7 @@ use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::server::compaction::remote::RemoteCompactions;
+use crate::server::request::forwarding::Forwarded;
 use outrider_hal::Instant;
 
 /// The membership state of a client.
@@ -86,6 +87,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) is_courtesy: bool,
     /// Its version takes part in a freeze.
     pub(in crate::server) can_freeze: bool,
+    /// The blocks that it was sent with its grants.
+    pub(in crate::server) forwarded: Forwarded,
     /// Its part in a freeze.
     pub(in crate::server) quiescence: Quiescence,
     /// Its remote compactions.
@@ -217,6 +220,7 @@ impl Member {
             fence_waiter: None,
             is_courtesy: false,
             can_freeze: false,
+            forwarded: Forwarded::default(),
             quiescence: Quiescence::Running,
             compactions: RemoteCompactions::default(),
             lent: 0,

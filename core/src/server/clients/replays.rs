@@ -33,7 +33,7 @@ impl Server<'_> {
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;
         let volume_blocks = store.volume().blocks();
-        let mut cx = Context { store, pins, scratch, volume_blocks };
+        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs: None };
         let stepped = replay.step(&mut cx, member, payload);
         let client = *client;
         let unreadable = match stepped {

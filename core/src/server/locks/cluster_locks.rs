@@ -193,20 +193,23 @@ impl Server<'_> {
                 self.leader.clients.members.all_mut()[at].is_recovery_requested = asked;
             }
             if !is_new || self.leader.clients.members.all()[at].is_recovery_requested {
-                self.notify(session, client);
+                self.notify(now, session, client);
             }
         }
         more
     }
 
     /// Sends a client its pending lock messages, as far as the windows allow.
-    fn notify(&mut self, session: SessionId, client: ClientId) {
+    fn notify(&mut self, now: Instant, session: SessionId, client: ClientId) {
         let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
         let kinds = [Kind::LockNotify, Kind::PartialGrant, Kind::Recover];
         while kinds.into_iter().all(|kind| can(self, kind)) {
             let Some(message) = self.leader.locks.cluster.server.poll_message(client) else {
                 return;
             };
+            if matches!(message, ToClient::Grant { .. }) {
+                self.forward_blocks(now, session, client);
+            }
             let sent = self.send(session, &message);
             assert!(sent, "the window was checked");
         }

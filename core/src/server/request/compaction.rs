@@ -68,7 +68,7 @@ pub(in crate::server) fn compacted(
         }
         Some(Ok(outputs)) => {
             let entries = outputs.iter().map(|run| &run.entry);
-            let is_here = are_on_device(entries, &mut cx.store.cache, cx.pins)?;
+            let is_here = are_on_device(cx, member.client, entries)?;
             Some(if is_here { Ok(outputs) } else { Err(ErrorCode::NotArrived) })
         }
         validated => validated,

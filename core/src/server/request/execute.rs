@@ -255,9 +255,10 @@ impl Server<'_> {
             && table.active().any(|slot| slot.loan.space_wait.is_some());
         let error_if_full =
             if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
+        let is_forwarded = now < self.leader.requests.handover_window_end || self.hands_over(index);
         let Server { leader, store, config, counters, bad_blocks, .. } = self;
         let LeaderState { requests, clients, compactions, .. } = leader;
-        let Requests { table, drain, regions, scratch, .. } = requests;
+        let Requests { table, drain, regions, scratch, recent_runs, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
         let Place { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
@@ -265,7 +266,8 @@ impl Server<'_> {
         let client = *client;
         let scratch = scratch.as_deref_mut().expect("carved");
         let volume_blocks = store.volume().blocks();
-        let mut cx = Context { store, pins, scratch, volume_blocks };
+        let recent_runs = is_forwarded.then_some(recent_runs);
+        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs };
         let payload = &buffer[..*payload_len];
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {

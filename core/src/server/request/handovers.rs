@@ -24,11 +24,9 @@ impl Server<'_> {
     /// Schedules the closing of the open commit, which this request has joined.
     pub(super) fn schedule_commit(&mut self, now: Instant, index: usize) {
         let slot = &self.leader.requests.table.slots[index];
-        let hands_over = matches!(slot.work, Work::Transaction { .. })
-            && self.leader.locks.cluster().is_contended(slot.client);
         let compacts = matches!(slot.work, Work::PickCompaction | Work::Compacted { .. });
         let window_end = self.leader.requests.handover_window_end;
-        if hands_over {
+        if self.hands_over(index) {
             self.leader.requests.handover_window_end = now.plus(WINDOW);
             self.timers.set_at(Timer::GroupCommit, now);
         } else if compacts && now < window_end && self.may_delay_compaction() {
@@ -37,6 +35,13 @@ impl Server<'_> {
         } else {
             self.timers.start(now, Timer::GroupCommit);
         }
+    }
+
+    /// Whether a request is the transaction of a client whose lock is awaited.
+    pub(super) fn hands_over(&self, index: usize) -> bool {
+        let slot = &self.leader.requests.table.slots[index];
+        matches!(slot.work, Work::Transaction { .. })
+            && self.leader.locks.cluster().is_contended(slot.client)
     }
 
     fn may_delay_compaction(&self) -> bool {

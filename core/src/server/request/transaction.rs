@@ -131,7 +131,7 @@ pub(super) fn validate_changes(
     if written.pool == Pool::Journal {
         return Ok(());
     }
-    match are_on_device(written.runs.iter().map(|run| &run.entry), cache, pins)? {
+    match are_on_device(cx, client, written.runs.iter().map(|run| &run.entry))? {
         true => Ok(()),
         false => Err(Halt::Refuse(ErrorCode::NotArrived)),
     }

@@ -9,22 +9,28 @@
 //!   write a run's blocks in order, and a device is replaced between two writes, so the earlier
 //!   blocks are present too.
 
-use crate::block::{Cache, Pins};
+use super::Context;
 use crate::error::{Error, Stop};
+use crate::format::ClientId;
 use crate::format::records::ManifestEntry;
 use crate::lsm::manifest::Run;
 use crate::mutant::{Mutant, is_active};
 
 /// Whether all these runs are on the device. The caller has checked them against the volume's size.
 pub(super) fn are_on_device<'e>(
+    cx: &mut Context<'_, '_>,
+    writer: ClientId,
     entries: impl Iterator<Item = &'e ManifestEntry> + Clone,
-    cache: &mut Cache<'_>,
-    pins: &mut Pins<'_>,
 ) -> Result<bool, Stop> {
     if is_active(Mutant::RunsNotVerified) {
         return Ok(true);
     }
-    let blocks = entries.map(|entry| Run::new(0, 0, *entry).place().last_block());
+    let (cache, pins) = (&mut cx.store.cache, &mut *cx.pins);
+    let runs = entries.map(|entry| Run::new(0, 0, *entry).place());
+    if let Some(recent) = &mut cx.recent_runs {
+        runs.clone().for_each(|run| recent.add(run, writer, cache));
+    }
+    let blocks = runs.map(|run| run.last_block());
     for (at, magic) in blocks.clone() {
         cache.hint_run(&at, magic);
     }

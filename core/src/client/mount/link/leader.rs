@@ -102,7 +102,8 @@ impl<'m> LeaderLink<'m> {
     ) -> Result<Option<LeaderLink<'m>>, ArenaFull> {
         let volume = &config.volume;
         let session = ClientSessionConfig {
-            cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key)),
+            cluster: Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key))
+                .with_blocks(),
             timing: config.net,
             role: Role::Mount,
             nonce: config.nonce,

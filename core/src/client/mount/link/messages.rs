@@ -148,6 +148,8 @@ impl<'m> Mount<'m> {
 
     /// Handles the next message. Returns false if there is none.
     fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
+        while self.link.leader.session.take_blocks(now, |blocks| self.reader.adopt_packed(blocks)) {
+        }
         let taken = match self.link.leader.session.head() {
             None => return Ok(false),
             Some(Incoming::Answer(_, Outcome::Done(answer))) => {
