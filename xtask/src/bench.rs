@@ -4,8 +4,8 @@ mod boot;
 mod failover;
 mod idle;
 mod mount;
-mod quotas;
 mod repair;
+mod script;
 
 use crate::cluster::{self, Kind};
 use crate::guests;
@@ -17,6 +17,7 @@ use crate::tools::{Failure, GETFATTR, Tools, root};
 pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const BOOT: &str = "boot";
     const CREATE: &str = "create";
+    const DIRECTORY: &str = "directory";
     const ENGINE: &str = "engine";
     const FAILOVER: &str = "failover";
     const IDLE: &str = "idle";
@@ -28,6 +29,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const SERVER: &str = "server";
     // Only options may follow these names.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
+        Some((DIRECTORY, options)) => return script::run(tools, "large_directory.py", options),
         Some((ENGINE, options)) => return simulate::engine(options),
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),
@@ -36,7 +38,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
             // A later `--compare` overrides this number of rounds.
             return guests::run(tools, &[&["--compare=3".to_owned()], options].concat());
         }
-        Some((QUOTAS, options)) => return quotas::run(tools, options),
+        Some((QUOTAS, options)) => return script::run(tools, "quotas.py", options),
         Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SERVER, [])) => return server_cost(tools),
         Some((LOCKS, [])) => return lock_cost(tools),

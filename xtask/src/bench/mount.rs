@@ -16,6 +16,7 @@ mod groups;
 mod operations;
 mod passthrough;
 mod phases;
+mod profile;
 mod results;
 mod systems;
 
@@ -26,6 +27,7 @@ use clap::Parser;
 use groups::{APPLICATIONS, GROUPS, Group, Placement};
 use operations::{Place, Worker};
 use phases::Phase;
+use profile::Profile;
 use results::Results;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
@@ -56,6 +58,9 @@ struct Options {
     /// Skip ext4 and passthrough_hp.
     #[arg(long)]
     alone: bool,
+    /// Also print where the time of each phase goes: FUSE requests, and shares of the CPUs.
+    #[arg(long)]
+    profile: bool,
     /// Build the program without optimisation.
     #[arg(long)]
     dev: bool,
@@ -114,6 +119,9 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     }
     drop(systems);
     results.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
+    if options.profile {
+        results.profiles().iter().for_each(|line| println!("{line}"));
+    }
     if let Ok(took) = operations::bare_sync(&scratch.0.join("bare"), time) {
         println!("  the bare disk writes and flushes 4 KiB in {} us", took.as_micros());
     }
@@ -129,6 +137,11 @@ struct Sample {
     cpu_time: f64,
     /// Context switches for each operation.
     switches: f64,
+    /// The number of operations, and the time of the slowest thread.
+    count: u64,
+    took: Duration,
+    /// The readings before and after.
+    profile: [Profile; 2],
 }
 
 /// One run of a group of phases on one file system.
@@ -202,7 +215,7 @@ impl Run<'_> {
         // passthrough_hp keeps a descriptor for each file.
         let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;
         let most = files / self.threads as u64;
-        let before = system.cpu()?;
+        let (profile, before) = (system.profile()?, system.cpu()?);
         let done = thread::scope(|scope| {
             let threads: Vec<_> = workers
                 .iter_mut()
@@ -222,6 +235,9 @@ impl Run<'_> {
             rate: done.iter().map(|done| done.count as f64 / done.took.as_secs_f64()).sum(),
             cpu_time: asked.cpu_time.as_secs_f64() * 1e6 * each,
             switches: asked.switches as f64 * each,
+            count,
+            took: done.iter().map(|done| done.took).max().unwrap_or_default(),
+            profile: [profile, system.profile()?],
         })
     }
 }

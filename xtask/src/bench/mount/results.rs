@@ -3,6 +3,7 @@
 use super::Sample;
 use super::groups::{APPLICATIONS, Group};
 use super::phases::Phase;
+use super::profile::Profile;
 use std::time::Duration;
 
 /// The samples of each phase, by file system and round.
@@ -70,6 +71,19 @@ impl Results {
         lines
     }
 
+    /// The lines of the first file system's profiles, each over all rounds.
+    pub(super) fn profiles(&self) -> Vec<String> {
+        let mut lines = vec![
+            "profile: FUSE requests for an operation, and percent of all CPUs' time".to_owned(),
+            format!("  {:<28}{:>8}{}", "phase", "threads", Profile::head()),
+        ];
+        for rows in self.rows.chunk_by(|one, next| one.group == next.group) {
+            lines.push(format!("  {}", rows[0].group));
+            lines.extend(rows.iter().map(Row::profile));
+        }
+        lines
+    }
+
     /// The geometric means of the applications' median ratios.
     fn mean_of_applications(&self) -> Option<String> {
         let rows: Vec<&Row> = self.rows.iter().filter(|row| row.group == APPLICATIONS).collect();
@@ -89,6 +103,16 @@ impl Row {
         let pairs = self.samples[0].iter().zip(&self.samples[system]);
         let ratios: Vec<f64> = pairs.map(|(ours, theirs)| ours.rate / theirs.rate).collect();
         (!ratios.is_empty()).then(|| quartiles(ratios))
+    }
+
+    fn profile(&self) -> String {
+        let (mut profile, mut count, mut took) = (Profile::default(), 0, Duration::ZERO);
+        for sample in &self.samples[0] {
+            profile.add(&sample.profile[0], &sample.profile[1]);
+            (count, took) = (count + sample.count, took + sample.took);
+        }
+        let line = profile.line(count, took.as_secs_f64());
+        format!("    {:<26}{:>8}{line}", self.phase, self.threads)
     }
 
     fn line(&self) -> String {

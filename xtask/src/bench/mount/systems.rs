@@ -4,6 +4,7 @@
 //! * Dropping a file system unmounts it and stops its processes.
 
 use super::cpu::CpuUsage;
+use super::profile::Profile;
 use crate::cluster::launcher::Launcher;
 use crate::cluster::mount::Mount;
 use crate::cluster::process::{Process, StopMethod};
@@ -138,6 +139,15 @@ impl System {
         };
         let mut cpu = pids.into_iter().map(CpuUsage::by_process);
         cpu.try_fold(CpuUsage::default(), |sum, cpu| Ok(sum.plus(&cpu?)))
+    }
+
+    /// The totals for a profile. They are zero unless it is an Outrider volume.
+    pub(super) fn profile(&self) -> io::Result<Profile> {
+        let Kind::Outrider { server, mounts, .. } = &self.kind else {
+            return Ok(Profile::default());
+        };
+        let running = mounts.iter().filter_map(|mount| Some((mount.dir.as_path(), mount.pid()?)));
+        Profile::read(&running.collect::<Vec<_>>(), server.as_ref().map(Process::pid))
     }
 
     /// Writes back all dirty data.

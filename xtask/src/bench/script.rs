@@ -1,16 +1,16 @@
-//! The `quotas` benchmark: runs `tests/scripts/quotas.py`, which describes it.
+//! Benchmarks that are scripts in `tests/scripts`, which start their own hosts.
 
 use crate::tools::{Failure, PYTHON, Tools, build_program, root, succeed};
 use std::process::Command;
 
-/// Runs the script with `options`.
-pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
+/// Runs a script with `options`.
+pub(crate) fn run(tools: &Tools, script: &str, options: &[String]) -> Result<(), Failure> {
     let mut python = Command::new(PYTHON.program);
-    python.arg("-B").arg(root().join("tests/scripts/quotas.py")).args(options);
+    python.arg("-B").arg(root().join("tests/scripts").join(script)).args(options);
     tools.need(&PYTHON)?;
     if !options.iter().any(|option| ["-h", "--help"].contains(&option.as_str())) {
         tools.need_mounts()?;
         python.env("OUTRIDER", build_program(false)?);
     }
-    succeed("quotas.py", &mut python)
+    succeed(script, &mut python)
 }
