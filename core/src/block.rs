@@ -371,6 +371,14 @@ impl<'m> Cache<'m> {
         self.has_spare_frame()
     }
 
+    /// Drops a block of a sorted run that will not be needed again, unless it is being read.
+    pub fn forget_run(&mut self, at: &RunBlock) {
+        let resident = self.resident(BlockRef::new(at.blkno, at.run.0));
+        if let Some(id) = resident.filter(|id| self.frames[id.0 as usize].state == State::Clean) {
+            self.displace(id);
+        }
+    }
+
     /// Whether a block of a sorted run is cached, or being read.
     #[must_use]
     pub fn has_run(&self, at: &RunBlock) -> bool {

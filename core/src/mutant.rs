@@ -114,6 +114,12 @@ mutants! {
     ForwardedMirrorUnverified,
     /// Each answer to a lock message is sent at once, in a packet of its own.
     AnswersSentAlone,
+    /// A merge reads each input block when it needs it.
+    MergeWithoutReadahead,
+    /// A merge leaves the blocks that it has used up in the cache.
+    MergedBlocksKept,
+    /// A client's compaction writes each block as soon as it is full.
+    MergeWritesSingly,
     /// A compaction causes its own commits although a lock handover is expected.
     CompactionCommitsAlone,
     /// The filter and the items of a small new run are read one after the other.

@@ -119,6 +119,7 @@ structures! { journals:
 structures! { conversation:
     wire::RecordHeader,
     wire::FrameHeader,
+    wire::blocks::PackedHeader,
     greeting::Hello,
     greeting::Challenge,
     greeting::Proof,

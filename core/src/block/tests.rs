@@ -2,6 +2,8 @@
 
 extern crate std;
 
+mod forwarded;
+
 use super::wait::WaitingFor;
 use super::{
     Cache, Chaos, FrameId, Limits, LimitsError, Margin, Pins, RequestId, Space, SpaceFull, State,

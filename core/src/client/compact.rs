@@ -28,7 +28,8 @@
 //!
 //! The compactor has its own cache and memory. A [`step`](Compactor::step) merges at most
 //! [`ITEMS_PER_STEP`] items, and at most [`IN_FLIGHT_MAX`] block requests are in flight. The mount
-//! submits them only when no other component has a request to submit.
+//! submits them only when no other component has a request to submit. A job holds its output until
+//! it has no buffer left, and then writes those adjacent blocks together.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
@@ -48,6 +49,7 @@ use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
 use crate::lsm::picker::{LOWERS_MAX, Pick, UPPERS_DOWN_MAX, UPPERS_MAX};
+use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::fmt;
 use heapless::{Deque, Vec};
@@ -56,8 +58,9 @@ use zerocopy::FromZeros;
 
 /// Items merged per step, across all compactions.
 pub const ITEMS_PER_STEP: u32 = 256;
-/// Maximum block requests in flight, across all compactions.
-pub const IN_FLIGHT_MAX: u32 = 8;
+/// Maximum block requests in flight, across all compactions. The platform merges them into a few
+/// transfers.
+pub const IN_FLIGHT_MAX: u32 = 64;
 /// Items that one job merges before the next gets its turn.
 const ITEMS_PER_RUN: u32 = 64;
 /// Tags per compaction: one for each write, then one for the flush.
@@ -169,6 +172,8 @@ struct Job<'m> {
     /// The compaction's number.
     id: u64,
     writes: Deque<Sealed<'m>, POOL_MAX>,
+    /// All of `writes` are to be submitted.
+    is_write_due: bool,
     /// Bitmap of the tags of in-flight writes.
     tags: u32,
     /// The job has issued a write.
@@ -230,6 +235,7 @@ impl<'m> Compactor<'m> {
         let jobs = arena.slice(at_once, |index| {
             let (pins, space) = parts.pop().expect("one part per job");
             let mut merge = Merge::new(space, &of, &key);
+            merge.set_readahead((limits.frames - PINS_PER_MERGE) / at_once);
             blocks.by_ref().take(POOL_MAX).for_each(|block| merge.give_block(block));
             Job {
                 request: RequestId { index, generation: 0 },
@@ -239,6 +245,7 @@ impl<'m> Compactor<'m> {
                 pause: Pause::None,
                 id: 0,
                 writes: Deque::new(),
+                is_write_due: false,
                 tags: 0,
                 written: false,
                 writes_suspect: false,
@@ -539,7 +546,9 @@ impl<'m> Job<'m> {
                 self.writes.push_back(sealed).map_err(drop).expect("at most POOL_MAX writes");
                 self.written = true;
             }
-            Progress::Block | Progress::Change if self.is_writing() => self.pause = Pause::Write,
+            Progress::Block | Progress::Change if self.is_writing() => {
+                (self.pause, self.is_write_due) = (Pause::Write, !self.writes.is_empty());
+            }
             Progress::Block => unreachable!("an idle merge has enough blocks"),
             Progress::Space => self.fail(ErrorCode::NoSpace, cache),
             Progress::Change if self.written => self.stage = Stage::Flushing { submitted: false },
@@ -588,7 +597,11 @@ impl<'m> Job<'m> {
             *submitted = true;
             return Some((POOL_MAX as u32, BlockOp::Flush));
         }
+        if !self.is_write_due && !is_active(Mutant::MergeWritesSingly) {
+            return None;
+        }
         let Sealed { blkno, block } = self.writes.pop_front()?;
+        self.is_write_due = !self.writes.is_empty();
         let tag = self.tags.trailing_ones();
         self.tags |= 1 << tag;
         Some((tag, BlockOp::Write(blkno, block)))

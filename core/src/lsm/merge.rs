@@ -23,6 +23,8 @@
 //!   also replaces a bad item block that the cache can recover.
 //! * A step pins at most one block per source and saves its position as indexes in `sources`, so no
 //!   block has to stay cached between steps.
+//! * Each source is read ahead, in requests of up to [`READAHEAD_MAX`] blocks. A block leaves the
+//!   cache when it is used up, so that a fast source does not evict the readahead of a slow one.
 //!
 //! The caller picks the inputs, supplies the output space and performs the writes.
 
@@ -32,7 +34,7 @@ use super::picker::{LOWERS_MAX, Pick, UPPERS_MAX};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
-use crate::format::block::Volume;
+use crate::format::block::{Magic, Volume};
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::run::{Items, SEGMENT_BLOCKS, Value};
@@ -47,6 +49,8 @@ pub const PINS_PER_MERGE: u32 = UPPERS_MAX as u32 + 1;
 pub const POOL_MAX: usize = FILTER_BLOCKS_MAX + 6;
 /// Minimum number of buffers; with fewer, a merge stalls.
 pub const POOL_MIN: usize = FILTER_BLOCKS_MAX + 2;
+/// Maximum number of a source's blocks that are read together.
+pub const READAHEAD_MAX: u32 = 16;
 const INPUTS_MAX: usize = UPPERS_MAX + LOWERS_MAX;
 
 /// The next action that a merge needs from its caller.
@@ -129,6 +133,7 @@ pub struct Merge<'m> {
     builder_items: u64,
     sealed: Option<Sealed<'m>>,
     pool: Vec<&'m mut Block, POOL_MAX>,
+    readahead_frames: u32,
 }
 
 impl<'m> Merge<'m> {
@@ -165,7 +170,13 @@ impl<'m> Merge<'m> {
             builder_items: 0,
             sealed: None,
             pool: Vec::new(),
+            readahead_frames: 0,
         }
+    }
+
+    /// Lets it read ahead into this many frames of its cache, for all sources together.
+    pub fn set_readahead(&mut self, frames: u32) {
+        self.readahead_frames = frames;
     }
 
     /// Starts merging the runs of `pick`.
@@ -296,6 +307,7 @@ impl<'m> Merge<'m> {
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<Progress, Stop> {
+        self.read_ahead(cache);
         let mark = pins.mark();
         let mut frames = Vec::<(usize, FrameId), { UPPERS_MAX + 1 }>::new();
         for (number, source) in self.sources.iter().enumerate() {
@@ -339,6 +351,26 @@ impl<'m> Merge<'m> {
             }
         }
         Ok(Progress::Step)
+    }
+
+    /// Drops the block that each source has used up, and reads ahead of those that lack their next.
+    fn read_ahead(&self, cache: &mut Cache<'_>) {
+        let share = self.readahead_frames / self.sources.len() as u32;
+        let depth = share.clamp(1, READAHEAD_MAX) as u16;
+        for source in self.sources.iter().filter(|it| it.input < it.end && it.item == 0) {
+            let run = self.inputs[source.input].place();
+            if source.block > 0 && !is_active(Mutant::MergedBlocksKept) {
+                cache.forget_run(&run.items(source.block - 1));
+            }
+            if cache.has_run(&run.items(source.block)) || is_active(Mutant::MergeWithoutReadahead) {
+                continue;
+            }
+            for at in (source.block..run.item_blocks()).take(depth.into()).map(|it| run.items(it)) {
+                if !cache.is_known_bad(&at) {
+                    cache.hint_run(&at, Magic::RunItems);
+                }
+            }
+        }
     }
 
     /// Returns the next item of a source from `block`. A valid checksum does not prove valid

@@ -342,7 +342,7 @@ impl<'m, S: Side> Session<'m, S> {
             kept.part == Part::Answer(None)
                 && matches!(kept.kind, Kind::LockRequest | Kind::LockNotify)
         };
-        unsent.len() <= DELAYED_ANSWERS_MAX.min(usize::from(self.limits.peer_requests_max) / 4)
+        unsent.len() <= DELAYED_ANSWERS_MAX.min(usize::from(self.limits.peer_requests_max) / 3)
             && unsent.iter().all(is_receipt)
             && !is_active(Mutant::AnswersSentAlone)
     }

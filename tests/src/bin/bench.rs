@@ -104,15 +104,18 @@ fn block_open() {
 /// Device requests, messages and serial waits per operation, in a simulated cluster.
 fn costs() {
     const COUNT: u32 = 100;
-    println!("  {:<22} reads writes flushes messages device waits network trips other ms", "");
+    println!(
+        "  {:<22} reads writes flushes messages sends device waits network trips other ms",
+        ""
+    );
     for (work, name) in Work::ALL {
         let latencies = [Latency::NONE, Latency::DEVICE, Latency::NETWORK];
         match latencies.map(|latency| measure(work, latency, COUNT)) {
             [Ok(base), Ok(device), Ok(network)] => {
-                let Cost { reads, writes, flushes, messages, .. } = device;
+                let Cost { reads, writes, flushes, messages, sends, .. } = device;
                 let [waits, trips] = [device, network].map(|cost| (cost.ms - base.ms).max(0.0));
                 print!("  {name:<22} {reads:5.1} {writes:6.1} {flushes:7.1} {messages:8.1}");
-                println!(" {waits:12.1} {trips:13.1} {:8.1}", base.ms);
+                println!(" {sends:5.1} {waits:12.1} {trips:13.1} {:8.1}", base.ms);
             }
             [Err(what), _, _] | [_, Err(what), _] | [_, _, Err(what)] => {
                 println!("  {name:<22} failed: {what}");

@@ -405,6 +405,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::ForwardedMirrorUnverified => {
             (None, Detector::Core("unverified_forwarded_mirror_is_caught"))
         }
+        Mutant::MergeWithoutReadahead | Mutant::MergedBlocksKept | Mutant::MergeWritesSingly => {
+            (None, Detector::Core("needless_transfers_of_a_compaction_are_caught"))
+        }
         Mutant::NodesScattered
         | Mutant::BlocksNotForwarded
         | Mutant::AnswersSentAlone

@@ -65,6 +65,8 @@ pub struct NetStats {
     pub bytes_received: u64,
     /// Wire records sent since the latency was [fixed](Net::fix_latency).
     pub records: u64,
+    /// Writes to connections since then, each of which takes at least one packet.
+    pub sends: u64,
 }
 
 #[derive(Debug)]
@@ -317,6 +319,7 @@ impl Net {
         }
         if self.fixed_latency.is_some() {
             let headers = segment.windows(4).filter(|at| *at == RECORD_MAGIC.to_le_bytes());
+            self.stats.sends += 1;
             self.stats.records += headers.count() as u64;
         }
         pipe.unacked += len;

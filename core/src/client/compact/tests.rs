@@ -4,6 +4,7 @@
 extern crate std;
 
 mod merges;
+mod transfers;
 
 use super::{CompactLimits, CompactLimitsError, Compactor, Counters, IN_FLIGHT_MAX};
 use crate::btree::rig::{Rng, carve};

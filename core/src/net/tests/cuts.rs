@@ -34,7 +34,7 @@ fn cut_everywhere(fail_over_on_cut: bool, farewell: bool) {
             world.client_requests(Kind::Farewell);
             world.settle();
         }
-        assert!(world.asked.len() >= 6);
+        assert!(world.asked.len() >= 6 && world.block_frames > 0);
         world.delivered
     });
     for (direction, total) in total.into_iter().enumerate() {

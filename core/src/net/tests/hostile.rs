@@ -11,7 +11,7 @@ use crate::format::wire::message::{
     ClientRequest, LockNotify, LockRecord, Outcome, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{
-    BODY_BYTES_MAX, ErrorCode, Frame, Kind, Malformed, Message, Part, RECORD_MAGIC,
+    BODY_BYTES_MAX, ErrorCode, Frame, Kind, Malformed, Message, Part, RECORD_MAGIC, blocks,
 };
 use crate::format::{ClientId, Term};
 use crate::net::{
@@ -20,7 +20,7 @@ use crate::net::{
 };
 use outrider_hal::StreamId;
 use proptest::prelude::*;
-use zerocopy::FromZeros;
+use zerocopy::{FromZeros, IntoBytes};
 
 const STREAM: StreamId = StreamId(1);
 const TERM: Term = Term::new(1, 0);
@@ -373,6 +373,25 @@ proptest! {
                     client.recorded(ticket);
                 }
             }
+        });
+    }
+}
+
+#[test]
+fn block_frame_is_neither_sent_to_a_peer_without_the_feature_nor_taken_from_a_client() {
+    let mut body = blocks::HEADER.as_bytes().to_vec();
+    body.resize(body.len() + size_of::<blocks::PackedHeader>(), 0);
+    for features in [cluster(), cluster().with_blocks()] {
+        let mut measure = Arena::measuring();
+        carve_server(&mut measure, cluster());
+        with_arena(measure.bytes_used(), |arena| {
+            let server = &mut carve_server(arena, cluster().with_blocks());
+            server.begin(TERM);
+            let mut raw = Raw::client(server, &features, STREAM, &first_greeting());
+            server.send_blocks(NOW, server.find(ClientId(9)).unwrap(), |_| 72);
+            assert_eq!(server.send_bytes(STREAM).is_empty(), features == cluster());
+            feed_server(server, STREAM, &raw.seal(&body));
+            assert_eq!(server.poll_close(), Some((STREAM, End::Malformed(Malformed::Value))));
         });
     }
 }

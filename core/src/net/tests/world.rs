@@ -4,6 +4,7 @@
 use super::std::collections::{BTreeMap, VecDeque};
 use crate::arena::Arena;
 use crate::format::key::Key;
+use crate::format::wire::blocks::{PackedBlock, pack};
 use crate::format::wire::greeting::{Greeting, Machine, Role};
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, HeldLocks, LockNotify, LockRecord, ManifestRoot, Outcome, Pool,
@@ -18,7 +19,7 @@ use crate::net::{
 };
 use core::mem::MaybeUninit;
 use core::time::Duration;
-use outrider_hal::{Instant, StreamId};
+use outrider_hal::{Block, BlockNo, Instant, StreamId};
 use zerocopy::FromZeros;
 
 use super::std::vec;
@@ -146,12 +147,20 @@ pub(super) struct World<'m> {
     pub(super) evicted: bool,
     pub(super) resumed: u32,
     pub(super) renewed: u32,
+    /// Block frames that the client has taken.
+    pub(super) block_frames: u32,
 }
 
 /// Returns a lock record from `server`. The client uses server number 0.
 fn lock(server: usize, serial: u64) -> LockRecord {
     let name = Key { first: server as u64, ..Key::MIN }.into();
     LockRecord { kind: 4, name, generation: serial.into(), ..LockRecord::new_zeroed() }
+}
+
+fn block_at(blkno: BlockNo) -> Block {
+    let mut block = Block::ZERO;
+    block.0[blkno.0 as usize % 4096] = 1;
+    block
 }
 
 /// Two correct nodes never report a protocol violation, whatever happens to the bytes in transit.
@@ -161,8 +170,9 @@ fn assert_no_violation(end: End) {
 
 impl<'m> World<'m> {
     fn carve(arena: &mut Arena<'m>) -> World<'m> {
-        let client = carve_client(arena, client_config(cluster(), 1));
-        let mut servers: Vec<_> = (0..SERVERS).map(|_| carve_server(arena, cluster())).collect();
+        let cluster = cluster().with_blocks();
+        let client = carve_client(arena, client_config(cluster, 1));
+        let mut servers: Vec<_> = (0..SERVERS).map(|_| carve_server(arena, cluster)).collect();
         servers[0].begin(Term::new(1, 0));
         World {
             now: Instant(0),
@@ -188,6 +198,7 @@ impl<'m> World<'m> {
             evicted: false,
             resumed: 0,
             renewed: 0,
+            block_frames: 0,
         }
     }
 
@@ -368,6 +379,11 @@ impl<'m> World<'m> {
             }
             _ => ServerRequest::LockNotify(LockNotify { lock, root: None }),
         };
+        if kind == Kind::LockNotify {
+            let blkno = BlockNo(model.asked.len() as u64);
+            let fill = |space: &mut [u8]| pack(blkno, &block_at(blkno), space).unwrap_or(0);
+            self.servers[server].send_blocks(self.now, session, fill);
+        }
         if let Ok(name) = self.servers[server].request(session, &request) {
             model.names.insert(name.0, model.asked.len() as u64);
             model.asked.push(false);
@@ -381,6 +397,14 @@ impl<'m> World<'m> {
             return;
         };
         let server = wire.server;
+        let check = |packed: PackedBlock<'_>| {
+            let mut block = Block::ZERO;
+            packed.unpack(&mut block);
+            assert_eq!(block.0, block_at(packed.blkno()).0);
+        };
+        while self.client.take_blocks(self.now, |blocks| blocks.for_each(check)) {
+            self.block_frames += 1;
+        }
         let serial = match self.client.head() {
             None => return,
             Some(Incoming::Request(request)) => {

@@ -124,6 +124,8 @@ impl<'m> LocalCompaction<'m> {
         let (of, key) = (volume.volume(), volume.fields().name_key);
         let made = arena.slice(1, |_| Merge::new(space.take().expect("one merge"), &of, &key))?;
         let mut merge = made.first_mut();
+        // The share of the cache that item blocks keep while nodes need the rest.
+        merge.iter_mut().for_each(|merge| merge.set_readahead(limits.cache.frames / 16));
         for block in arena.slice(POOL_MAX as u32, |_| Block::ZERO)? {
             merge.as_deref_mut().expect("not measuring").give_block(block);
         }

@@ -8,6 +8,7 @@ use super::calls::{File, begin_with, call, create_named, end, fsync, open, outco
 use crate::check::Violation;
 use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
 use crate::sim::disk::meter::Requests;
+use crate::sim::net::NetStats;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -84,6 +85,8 @@ pub struct Cost {
     pub flushes: f64,
     /// Messages in both directions, with replies.
     pub messages: f64,
+    /// Writes to connections, each with one or more messages.
+    pub sends: f64,
     /// Lock requests and releases.
     pub lock_messages: f64,
     /// Virtual time, in milliseconds.
@@ -195,9 +198,9 @@ impl Cluster {
         }
     }
 
-    fn totals(&self) -> (Requests, u64, u64, Time) {
+    fn totals(&self) -> (Requests, NetStats, u64, Time) {
         let world = &self.world;
-        (world.disk().requests(), world.net().stats().records, self.lock_messages(), world.now())
+        (world.disk().requests(), world.net().stats(), self.lock_messages(), world.now())
     }
 }
 
@@ -215,7 +218,7 @@ pub fn measure(work: Work, latency: Latency, count: u32) -> Result<Cost, Violati
         cluster.wait(2 * SECOND)?;
     }
     (0..first).try_for_each(|number| cluster.perform(work, files, number))?;
-    let (requests, records, lock_messages, began) = cluster.totals();
+    let (requests, net, lock_messages, began) = cluster.totals();
     (first..first + count).try_for_each(|number| cluster.perform(work, files, number))?;
     let after = cluster.totals();
     let mean = |before: u64, after: u64| (after - before) as f64 / f64::from(count);
@@ -223,7 +226,8 @@ pub fn measure(work: Work, latency: Latency, count: u32) -> Result<Cost, Violati
         reads: mean(requests.reads, after.0.reads),
         writes: mean(requests.writes, after.0.writes),
         flushes: mean(requests.flushes, after.0.flushes),
-        messages: mean(records, after.1),
+        messages: mean(net.records, after.1.records),
+        sends: mean(net.sends, after.1.sends),
         lock_messages: mean(lock_messages, after.2),
         ms: after.3.since(began).as_secs_f64() * 1e3 / f64::from(count),
     })
