@@ -114,6 +114,10 @@ mutants! {
     ForwardedMirrorUnverified,
     /// Each answer to a lock message is sent at once, in a packet of its own.
     AnswersSentAlone,
+    /// The fast path runs a request although the lease has expired since the last step.
+    FastPathIgnoresLease,
+    /// The fast path never makes a step due.
+    FastPathUnbounded,
     /// A merge reads each input block when it needs it.
     MergeWithoutReadahead,
     /// A merge leaves the blocks that it has used up in the cache.

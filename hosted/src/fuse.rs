@@ -110,6 +110,7 @@ pub use decode::Caching;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler, wall_clock};
 pub use mounting::{Fuseblk, Options, mount_point, remove_dead_mount};
 pub use notify::{Notified, Notifier};
+pub use reader_token::holds_reader_token;
 
 /// The receiver of decoded requests. No method may block.
 pub trait Filesystem: Send + Sync + 'static {
@@ -119,6 +120,9 @@ pub trait Filesystem: Send + Sync + 'static {
     /// [`Request::buffer`] is the operation's buffer. For
     /// [`Op::Write`](outrider_core::client::op::Op::Write) it holds the data, page-aligned.
     fn handle_request(&self, id: RequestId, request: Request<Buffer>);
+
+    /// Reports that no request is queued. The calling reader may sleep next.
+    fn handle_idle(&self) {}
 
     /// Handles a file lock request of process `pid`, which needs a reply like any other. Called
     /// only with [`Options::file_locks`].

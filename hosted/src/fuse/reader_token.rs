@@ -61,6 +61,13 @@ std::thread_local! {
     static REQUEST: Cell<Option<(u64, u32)>> = const { Cell::new(None) };
 }
 
+/// Whether the calling thread holds a token. It, or the next holder, then finds the kernel's queue
+/// empty before the readers sleep.
+#[must_use]
+pub fn holds_reader_token() -> bool {
+    ROLE.get() == Role::Holder
+}
+
 /// The token shared by the readers of one connection.
 #[derive(Debug)]
 pub(super) struct ReaderToken {

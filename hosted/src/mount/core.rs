@@ -129,6 +129,16 @@ pub trait CoreHandle: Send + Sync + 'static {
         act: impl FnOnce(&mut Self::Core, Instant) -> R,
         collect: impl FnMut(&mut Self::Core),
     ) -> R;
+
+    /// Like [`work`](Self::work), but tries the [fast path](Mount::try_fast_path) in place of the
+    /// steps. Also returns whether that has succeeded: a call of `work` is then owed.
+    fn work_fast<R>(
+        &self,
+        act: impl FnOnce(&mut Self::Core, Instant) -> R,
+        collect: impl FnMut(&mut Self::Core),
+    ) -> (R, bool) {
+        (self.work(act, collect), false)
+    }
 }
 
 impl Core for Client {
@@ -264,21 +274,39 @@ impl CoreHandle for Handle<Client> {
     fn work<R>(
         &self,
         act: impl FnOnce(&mut Client, Instant) -> R,
-        mut collect: impl FnMut(&mut Client),
+        collect: impl FnMut(&mut Client),
     ) -> R {
-        let (before, changes) = (Cell::new(None), Cell::new(false));
-        let act = |mount: &mut Client, now| {
-            before.set(Some(Mount::state(mount)));
-            act(mount, now)
-        };
-        let result = Handle::work(self, act, |mount| {
-            changes.set(changes.get() || before.get() != Some(Mount::state(mount)));
-            collect(mount);
-        });
-        // The owner sees a state change only after a turn of the pump.
-        if changes.get() {
-            self.wake();
-        }
-        result
+        work(self, act, false, collect).0
     }
+
+    fn work_fast<R>(
+        &self,
+        act: impl FnOnce(&mut Client, Instant) -> R,
+        collect: impl FnMut(&mut Client),
+    ) -> (R, bool) {
+        work(self, act, true, collect)
+    }
+}
+
+fn work<R>(
+    node: &Handle<Client>,
+    act: impl FnOnce(&mut Client, Instant) -> R,
+    may_be_fast: bool,
+    mut collect: impl FnMut(&mut Client),
+) -> (R, bool) {
+    let (before, changes) = (Cell::new(None), Cell::new(false));
+    let act = |mount: &mut Client, now| {
+        before.set(Some(Mount::state(mount)));
+        act(mount, now)
+    };
+    let is_fast = |mount: &mut Client, now| may_be_fast && mount.try_fast_path(now);
+    let result = node.work_unless(act, is_fast, |mount| {
+        changes.set(changes.get() || before.get() != Some(Mount::state(mount)));
+        collect(mount);
+    });
+    // The owner sees a state change only after a turn of the pump.
+    if changes.get() {
+        node.wake();
+    }
+    result
 }

@@ -37,7 +37,7 @@ use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
-use crate::fuse::{Buffer, CopyRange, Filesystem, Replies, verdict};
+use crate::fuse::{Buffer, CopyRange, Filesystem, Replies, holds_reader_token, verdict};
 use crate::sync::locked;
 use accounts::OwnListing;
 use admission::Queue;
@@ -114,6 +114,8 @@ pub struct Dispatcher<H: CoreHandle> {
     failing: AtomicBool,
     /// A program has requested a file lock.
     has_locked: AtomicBool,
+    /// The last request of a reader took the fast path, and the core has yet to be stepped.
+    is_step_owed: AtomicBool,
     stats: RequestStats,
 }
 
@@ -149,6 +151,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             threads: Mutex::default(),
             failing: AtomicBool::new(false),
             has_locked: AtomicBool::new(false),
+            is_step_owed: AtomicBool::new(false),
             stats: RequestStats::default(),
         });
         for index in 0..WORKERS {
@@ -265,12 +268,34 @@ impl<H: CoreHandle> Dispatcher<H> {
     /// Calls into the core, steps it, and starts the invalidations that it requests. Returns its
     /// answers unhandled.
     fn call_core<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
+        self.call_core_as(false, act)
+    }
+
+    /// Like [`call_core`](Self::call_core), for a request that `act` submits or resumes. A reader
+    /// may put the step off until it is [idle](Filesystem::handle_idle).
+    fn run_request<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
+        self.call_core_as(holds_reader_token(), act)
+    }
+
+    fn call_core_as<R>(
+        &self,
+        may_be_fast: bool,
+        act: impl FnOnce(&mut H::Core, Instant) -> R,
+    ) -> (R, Answers) {
         let (mut answers, mut invalidations, mut tasks) = (Answers::new(), Vec::new(), Vec::new());
-        let result = self.core.work(act, |core| {
+        let collect = |core: &mut H::Core| {
             answers.extend(std::iter::from_fn(|| core.poll_answer()));
             invalidations.extend(std::iter::from_fn(|| core.poll_invalidation()));
             tasks.extend(std::iter::from_fn(|| core.poll_task()));
-        });
+        };
+        let (result, is_fast) = match may_be_fast {
+            true => self.core.work_fast(act, collect),
+            false => (self.core.work(act, collect), false),
+        };
+        if may_be_fast {
+            // Only the token's holder gets here, so these stores are in the order of the calls.
+            self.is_step_owed.store(is_fast, Ordering::SeqCst);
+        }
         self.start_invalidations(invalidations);
         self.start_tasks(tasks);
         (result, answers)
@@ -367,6 +392,14 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
             return;
         }
         self.register(id, request, Some(timer));
+    }
+
+    fn handle_idle(&self) {
+        if self.is_step_owed.load(Ordering::SeqCst)
+            && self.is_step_owed.swap(false, Ordering::SeqCst)
+        {
+            self.drive_core(|_, _| ());
+        }
     }
 
     fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock) {

@@ -187,9 +187,24 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         act: impl FnOnce(&mut N, Instant) -> R,
         collect: impl FnMut(&mut N),
     ) -> R {
+        self.work_unless(act, |_, _| false, collect).0
+    }
+
+    /// Like [`work`](Self::work), but only collects if `is_done` returns true after `act`. Returns
+    /// that too. The caller then owes a call of `work`, before it sleeps.
+    pub fn work_unless<R>(
+        &self,
+        act: impl FnOnce(&mut N, Instant) -> R,
+        is_done: impl FnOnce(&mut N, Instant) -> bool,
+        mut collect: impl FnMut(&mut N),
+    ) -> (R, bool) {
         let mut driven = self.0.lock();
         let now = driven.pump.clock_mut().now();
         let result = act(driven.pump.node_mut(), now);
+        if is_done(driven.pump.node_mut(), now) {
+            collect(driven.pump.node_mut());
+            return (result, true);
+        }
         let wanted = NextTurn::from(driven.pump.follow_up(STEPS, collect));
         driven.pump.device_mut().start();
         driven.forward_trace();
@@ -199,7 +214,7 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         if wakes {
             self.0.waker.wake();
         }
-        result
+        (result, false)
     }
 
     /// Wakes the pump thread, so that [`Owner::collect`] runs.

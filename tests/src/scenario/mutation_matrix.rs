@@ -408,6 +408,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::MergeWithoutReadahead | Mutant::MergedBlocksKept | Mutant::MergeWritesSingly => {
             (None, Detector::Core("needless_transfers_of_a_compaction_are_caught"))
         }
+        Mutant::FastPathIgnoresLease | Mutant::FastPathUnbounded => {
+            (None, Detector::Core("fast_path_mutants_are_caught"))
+        }
         Mutant::NodesScattered
         | Mutant::BlocksNotForwarded
         | Mutant::AnswersSentAlone

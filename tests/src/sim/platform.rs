@@ -640,7 +640,8 @@ impl Node<'static> for Platform {
     fn step(&mut self, now: Instant) -> More {
         self.step_rejoin(now);
         self.submit_waiting(now);
-        let mut more = self.mount.step(now);
+        // The next call steps the core, unless a request takes the fast path again.
+        let mut more = if self.mount.try_fast_path(now) { More::Yes } else { self.mount.step(now) };
         if self.take_answers(now) | self.drive_transfers(now) {
             more = More::Yes;
         }

@@ -2,6 +2,7 @@
 
 mod aborts;
 mod attempts;
+mod fast_path;
 mod feed;
 mod fills;
 mod listing;
@@ -26,6 +27,8 @@ pub(super) struct Ops<'m> {
     pub(super) waiters: Waiters<'m>,
     /// The slot of the listing of accounts, or the scan of tags, that the reader is serving.
     listing: Option<usize>,
+    /// Attempts on the fast path since the last step.
+    fast_streak: u32,
 }
 
 impl<'m> Ops<'m> {
@@ -41,6 +44,7 @@ impl<'m> Ops<'m> {
             feed: FeedState::default(),
             waiters: Waiters::carve(arena, limits.requests)?,
             listing: None,
+            fast_streak: 0,
         })
     }
 }

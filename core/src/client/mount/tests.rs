@@ -39,6 +39,7 @@ use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, Completion, Endpoint, Instant, StreamId};
 use std::vec::Vec;
 
+mod fast_path;
 mod waiters;
 
 const CLIENT: ClientId = ClientId(7);

@@ -64,6 +64,7 @@ impl<F: Filesystem> Reader<F> {
             }
             if read == Err(Errno::AGAIN) {
                 device.token.note_empty_queue();
+                self.filesystem.handle_idle();
             }
             device.token.end();
             drop(busy);

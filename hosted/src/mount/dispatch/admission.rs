@@ -149,7 +149,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         let buffer = self.alloc_op_buffer(&request);
         let Request { caller, now: time, op, buffer: payload } = request;
         let request = Request { caller, now: time, op, buffer };
-        let ((refused, state), produced) = self.call_core(|core, now| {
+        let ((refused, state), produced) = self.run_request(|core, now| {
             let refused = core.submit(now, id, request).err();
             if refused.is_some() {
                 self.has_queued.store(true, SeqCst);

@@ -174,7 +174,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         &self,
         results: impl IntoIterator<Item = (RequestId, Result<(), IoError>)>,
     ) -> Answers {
-        let resumed = self.call_core(|core, now| {
+        let resumed = self.run_request(|core, now| {
             core.note_write_behind(self.workers.has_pending_writes());
             for (id, result) in results {
                 core.resume(now, id, Resume::Transferred(result));

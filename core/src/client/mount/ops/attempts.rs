@@ -15,7 +15,7 @@ use crate::node::More;
 use outrider_hal::Instant;
 
 /// Operation attempts per step.
-const ATTEMPTS_PER_STEP: u32 = 64;
+pub(super) const ATTEMPTS_PER_STEP: u32 = 64;
 
 impl Ops<'_> {
     /// Queues an operation's answer for the platform.
@@ -49,6 +49,7 @@ impl Mount<'_> {
     /// Runs the ready operations. If any ran, another step is needed: it may wait for another
     /// component, or have released something that one waits for.
     pub(in crate::client::mount) fn step_operations(&mut self, now: Instant) -> More {
+        self.ops.fast_streak = 0;
         self.step_lock_waiters(now);
         self.step_zeroing();
         self.ops.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
@@ -68,7 +69,7 @@ impl Mount<'_> {
     }
 
     /// Runs one attempt of an operation.
-    fn run(&mut self, now: Instant, at: usize) {
+    pub(super) fn run(&mut self, now: Instant, at: usize) {
         self.counters.runs += 1;
         if self.hold_back(now, at) {
             return;
@@ -156,7 +157,7 @@ impl Mount<'_> {
     }
 
     /// Wakes or fails the operations whose lock waits have ended.
-    fn step_lock_waiters(&mut self, now: Instant) {
+    pub(super) fn step_lock_waiters(&mut self, now: Instant) {
         while let Some((op, result)) = self.locks.poll_ready() {
             let at = op.0 as usize;
             if !matches!(self.ops.slots.stage(at), Stage::Parked(Park::Lock)) {
