@@ -13,7 +13,7 @@ use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::overlay::Overlay;
 use crate::platform::write_behind::WriteBehind;
 use crate::platform::write_gate::WriteGate;
-use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, Transfer};
+use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
@@ -30,6 +30,8 @@ const BLOCK: usize = BLOCK_BYTES;
 /// Beyond this offset of a file, only small transfers are cached.
 const CACHED_FILE_BYTES: u64 = 4 << 20;
 const SMALL_BYTES: u32 = 64 << 10;
+/// Size of a bounce buffer. Unaligned data is written in pieces of this size.
+const BOUNCE_BYTES: usize = 256 << 10;
 
 /// The device, opened for file data.
 #[derive(Debug)]
@@ -50,7 +52,7 @@ pub(in crate::mount) struct Bounce(Buffer);
 
 impl Bounce {
     pub(in crate::mount) fn new() -> Bounce {
-        Bounce(Buffer::new(IO_BYTES_MAX as usize))
+        Bounce(Buffer::new(BOUNCE_BYTES))
     }
 }
 
@@ -330,9 +332,13 @@ impl DataDevice {
         if data.as_ptr().addr().is_multiple_of(BLOCK) {
             return self.write_blocks(block, data, epochs);
         }
-        let aligned = &mut bounce.0[..data.len()];
-        aligned.copy_from_slice(data);
-        self.write_blocks(block, aligned, epochs)
+        self.offset(block, data.len())?;
+        for (skip, piece) in (0..).step_by(BOUNCE_BYTES / BLOCK).zip(data.chunks(BOUNCE_BYTES)) {
+            let aligned = &mut bounce.0[..piece.len()];
+            aligned.copy_from_slice(piece);
+            self.write_blocks(block.plus(skip), aligned, epochs)?;
+        }
+        Ok(())
     }
 }
 
@@ -382,6 +388,19 @@ mod tests {
         device.read(&io_ranges(kinds, at, len), None, at, &mut buf).unwrap();
         let from = (at - block_start(at)) as usize;
         buf[from..from + len as usize].to_vec()
+    }
+
+    #[test]
+    fn unaligned_write_larger_than_the_bounce_buffer_is_whole() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), vec![0; 200 * BLOCK]).unwrap();
+        let device = DataDevice::open(file.path(), Access::ReadWrite, 0).unwrap();
+        let bytes: Vec<u8> = (0..150 * BLOCK).map(|at| (at % 251) as u8 + 1).collect();
+        let range = IoRange { at: 100, len: bytes.len() as u32, place: Place::Blocks(BlockNo(3)) };
+        device.write(&[range], None, 100, &Buffer::copy(&bytes), &mut Bounce::new()).unwrap();
+        let mut wanted = vec![0; 200 * BLOCK];
+        wanted[3 * BLOCK + 100..][..bytes.len()].copy_from_slice(&bytes);
+        assert!(std::fs::read(file.path()).unwrap() == wanted);
     }
 
     proptest! {

@@ -19,20 +19,22 @@ use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
 use crate::platform::write_behind::{WriteBehind, WriteSeq, extents, overlap};
-use crate::sync::{locked, unpoisoned};
+use crate::sync::locked;
 use coalescing::{CoalesceTimer, SmallWrite};
 use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, RequestId, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, Clock, Instant, IoError};
 use ring::Ring;
+use sleepers::Sleepers;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 mod coalescing;
 mod ring;
+mod sleepers;
 
 /// The buffer of a job.
 #[derive(Debug)]
@@ -90,8 +92,8 @@ impl Queued {
     }
 }
 
-/// Number of I/O workers. Further transfers wait in their queue.
-pub(in crate::mount) const WORKERS: usize = 8;
+/// Number of I/O workers, and so the queue depth of writes on the device.
+pub(in crate::mount) const WORKERS: usize = 32;
 /// Writes up to this size are copied, which frees their buffer for the next request. Larger ones
 /// keep it.
 const COPIED_BYTES_MAX: usize = 64 << 10;
@@ -179,7 +181,7 @@ impl Jobs {
 pub(in crate::mount) struct IoPool {
     device: DataDevice,
     jobs: Mutex<Jobs>,
-    work: Condvar,
+    sleepers: Sleepers,
     ring: Ring,
 }
 
@@ -187,10 +189,10 @@ impl IoPool {
     pub(in crate::mount) fn new(device: DataDevice) -> Arc<IoPool> {
         // Without a lease there is no deadline.
         let deadline = IoDeadline::Until(Instant(u64::MAX));
-        let (waiting, coalescer, streams, ring) = Default::default();
+        let (waiting, coalescer, streams, sleepers, ring) = Default::default();
         let jobs =
             Jobs { waiting, is_notified: false, coalescer, streams, deadline, closing: false };
-        let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), work: Condvar::new(), ring });
+        let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), sleepers, ring });
         if let Some(write_behind) = &pool.device.write_behind {
             let pool = Arc::downgrade(&pool);
             write_behind
@@ -379,7 +381,7 @@ impl IoPool {
     fn notify(&self, mut jobs: MutexGuard<'_, Jobs>) {
         if !jobs.waiting.is_empty() && !std::mem::replace(&mut jobs.is_notified, true) {
             drop(jobs);
-            self.work.notify_one();
+            self.sleepers.wake_one();
         }
     }
 
@@ -388,7 +390,7 @@ impl IoPool {
         let mut jobs = self.jobs();
         let is_new = std::mem::replace(&mut jobs.deadline, deadline) != deadline;
         if is_new && !jobs.waiting.is_empty() {
-            self.work.notify_all();
+            self.sleepers.wake_all();
         }
         is_new
     }
@@ -402,21 +404,21 @@ impl IoPool {
     pub(in crate::mount) fn close(&self) {
         self.ring.close();
         self.jobs().closing = true;
-        self.work.notify_all();
+        self.sleepers.wake_all();
     }
 
     fn next(&self) -> Option<(Vec<Queued>, bool)> {
-        let mut jobs = self.jobs();
         loop {
+            let mut jobs = self.jobs();
             jobs.is_notified = false;
             if let Some(left) = jobs.coalescer.remaining() {
-                jobs = unpoisoned(self.work.wait_timeout(jobs, left)).0;
+                self.sleepers.sleep(jobs, Some(left));
                 continue;
             }
             if let Some(next) = jobs.next(self.device.write_behind.as_deref()) {
                 if jobs.closing {
                     // The other workers may now be able to exit.
-                    self.work.notify_all();
+                    self.sleepers.wake_all();
                 }
                 self.notify(jobs);
                 return Some(next);
@@ -424,7 +426,7 @@ impl IoPool {
             if jobs.closing && jobs.waiting.is_empty() {
                 return None;
             }
-            jobs = unpoisoned(self.work.wait(jobs));
+            self.sleepers.sleep(jobs, None);
         }
     }
 
