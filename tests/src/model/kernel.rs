@@ -492,6 +492,17 @@ impl Kernel {
         state.shrink(Chance::ALWAYS);
     }
 
+    /// Whether the mount waits for an invalidation, after the connection was aborted.
+    #[must_use]
+    pub fn has_failed_invalidations(&self, platform: &Platform) -> bool {
+        self.0.borrow().has_failed_invalidations() || !platform.invalidations.is_empty()
+    }
+
+    /// Completes those invalidations, if every TTL has expired.
+    pub fn end_failed_invalidations(&self, platform: &mut Platform, now: Instant) {
+        self.0.borrow_mut().end_failed_invalidations(platform, now);
+    }
+
     /// Aborts the connection: every call fails.
     pub fn abort(&self) {
         let mut guard = self.0.borrow_mut();

@@ -18,7 +18,7 @@ use crate::sim::platform::Platform;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
 use outrider_core::format::Ino;
-use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_core::lock::client::kernel_cache::{Invalidation, cache_lifetime};
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,6 +66,8 @@ pub(super) struct KernelCache {
     changes: u64,
     changed: BTreeMap<Ino, u64>,
     invalidations: Vec<PendingInvalidation>,
+    /// The invalidations that were in progress when the connection was aborted.
+    failed: Vec<Invalidation>,
     /// The last reply that each process received.
     last_reply: BTreeMap<Pid, ReplyCacheInfo>,
 }
@@ -224,15 +226,30 @@ impl State {
         }
     }
 
-    /// Cancels all invalidations, because the connection was aborted.
+    /// Makes all invalidations fail, because the connection was aborted.
     pub(super) fn cancel_invalidations(&mut self) {
-        for PendingInvalidation { dirs, ticket, .. } in
+        for PendingInvalidation { invalidation, dirs, ticket, .. } in
             std::mem::take(&mut self.cache.invalidations)
         {
+            self.cache.failed.push(invalidation);
             if let (Some(dir), Some(ticket)) = (dirs.last(), ticket) {
                 self.inode(*dir).sema.cancel(ticket);
             }
         }
+    }
+
+    /// Completes the invalidations of an aborted connection once every TTL has expired, as a mount
+    /// does when its notifications fail.
+    pub(super) fn end_failed_invalidations(&mut self, platform: &mut Platform, now: Instant) {
+        if now >= self.cache.now.plus(cache_lifetime(platform.mount.config().timing.lease)) {
+            self.cache.failed.extend(platform.invalidations.drain(..));
+            self.cache.failed.drain(..).for_each(|it| platform.mount.invalidated(now, &it));
+        }
+    }
+
+    /// Whether an invalidation has failed, and is not complete.
+    pub(super) fn has_failed_invalidations(&self) -> bool {
+        !self.cache.failed.is_empty()
     }
 
     fn dirs_under(&self, invalidation: &Invalidation) -> Vec<Ino> {

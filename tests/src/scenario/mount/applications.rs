@@ -185,7 +185,10 @@ impl Applications {
             return;
         }
         let state = world.guest::<Platform>(host).map(|at| at.mount.state());
-        if self.app_hosts[at].mounted.as_ref().is_some_and(|mounted| mounted.cut) {
+        if let Some(Mounted { kernel, cut: true, .. }) = &self.app_hosts[at].mounted {
+            if world.guest(host).is_some_and(|platform| kernel.has_failed_invalidations(platform)) {
+                world.with(host, |platform, now| kernel.end_failed_invalidations(platform, now));
+            }
             if state == Some(MountState::Left) {
                 self.end(at, true);
                 world.crash(host);
