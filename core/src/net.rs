@@ -160,8 +160,8 @@ impl Cluster {
 /// close a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Maximum delay of an acknowledgement, or of an answer that is no more than one, while it waits
-    /// for another frame.
+    /// Maximum delay of an acknowledgement, or of an answer that is no more than one, while it
+    /// waits for another frame.
     pub ack_delay: Duration,
     /// Maximum interval between two frames sent.
     pub keepalive: Duration,
@@ -194,6 +194,8 @@ impl Timing {
         self.ack_delay <= self.keepalive
             // One missed keepalive must not trigger the idle timeout.
             && self.suspect_after() < self.idle_timeout
+            // Answers that wait for another frame are sent at a later step.
+            && !self.ack_delay.is_zero()
             && !self.keepalive.is_zero()
             && !self.greeting.is_zero()
     }

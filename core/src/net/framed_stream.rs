@@ -15,10 +15,10 @@
 //! * A frame is appended to `send` entirely or not at all. An acknowledgement-only frame is
 //!   appended when an acknowledgement has waited for `ack_delay`, or nothing was sent for
 //!   `keepalive`.
-//! * Answers that [can wait](Session::can_wait) are appended with the next other message, and at the
-//!   latest when an acknowledgement would be. So a lock message costs one packet and not two.
-//! * A block frame bypasses the session. It is appended only if it fits at once, and stays in `recv`
-//!   until the owner takes it.
+//! * Answers that [can wait](Session::can_wait) are appended with the next other message, and at
+//!   the latest when an acknowledgement would be. So a lock message costs one packet and not two.
+//! * A block frame bypasses the session. It is appended only if it fits at once, and stays in
+//!   `recv` until the owner takes it.
 //! * `received_at` advances only when a complete record arrives, so neither a corrupt length nor a
 //!   trickle of bytes keeps a connection open forever. The idle timeout does not run while a
 //!   message waits for the owner (`offered`).

@@ -395,9 +395,8 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
     }
 
     fn handle_idle(&self) {
-        if self.is_step_owed.load(Ordering::SeqCst)
-            && self.is_step_owed.swap(false, Ordering::SeqCst)
-        {
+        // An answer of the step can lead to the fast path again.
+        while self.is_step_owed.swap(false, Ordering::SeqCst) {
             self.drive_core(|_, _| ());
         }
     }

@@ -8,8 +8,8 @@
 //! * Only blocks that are durable and immutable are sent: nodes of the confirmed manifest, and
 //!   blocks that this server has read from a client's run. The client verifies each, and uses it
 //!   only for a reference with its address and version.
-//! * Forwarding never waits or reads. A block that is not cached, or does not fit one frame, is left
-//!   out, and the client reads it from the device.
+//! * Forwarding never waits or reads. A block that is not cached, or does not fit one frame, is
+//!   left out, and the client reads it from the device.
 
 use crate::block::Cache;
 use crate::format::block::Magic;

@@ -8,6 +8,7 @@ use crate::mount::io::transfer::block_start;
 use outrider_core::client::op::{
     Caller, Capability, OpBuffer, OpError, Question, Reply, Request, RequestId, Verdict,
 };
+use std::sync::atomic::Ordering::SeqCst;
 
 /// The first read and write of a copy, up to this size, are followed up on the thread that ends
 /// them. Other steps go to a pool thread: they would nest, and could keep a reader for long.
@@ -36,7 +37,9 @@ impl<H: CoreHandle> Dispatcher<H> {
         result: Result<Reply, OpError>,
     ) {
         let count = if let Ok(Reply::Count(count)) = result { count as usize } else { 0 };
-        let is_inline = copying.is_at_start() && count <= INLINE_BYTES_MAX;
+        // A request that waits for a slot may be another copy, whose steps would nest in turn.
+        let is_inline =
+            copying.is_at_start() && count <= INLINE_BYTES_MAX && !self.has_queued.load(SeqCst);
         let advance = move |this: &Self| {
             copying.has_signal |= signal != Signal::None;
             let (at, buf) = match kind {
