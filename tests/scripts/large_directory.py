@@ -15,8 +15,9 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-from hosts import Cluster, run
+from hosts import Cluster, Host, run
 
 # The most operations of each kind that are timed.
 SAMPLE = 20_000
@@ -27,31 +28,47 @@ def create(path: str) -> None:
     os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
 
 
-def timed(act: Callable[[str], object], top: Path, numbers: Sequence[int]) -> float:
-    """The mean microseconds of an operation on these files."""
-    start = time.monotonic()
-    for number in numbers:
-        act(f"{top}/{number}")
-    return 1e6 * (time.monotonic() - start) / len(numbers)
+class Cost(NamedTuple):
+    """The mean cost of an operation."""
+
+    micros: float
+    # Blocks of metadata that the mount has read, without those of compactions.
+    blocks: float
 
 
-def with_entries(entries: int) -> dict[str, float]:
-    """The microseconds of each operation in a directory of this size."""
+def measure(host: Host, count: int, work: Callable[[], object]) -> Cost:
+    """The cost of each of the operations that `work` does on a mount."""
+    def blocks() -> int:
+        return int(host.ask("counters", host.at)["mount.blocks_read"])
+
+    before, start = blocks(), time.monotonic()
+    work()
+    return Cost(1e6 * (time.monotonic() - start) / count, (blocks() - before) / count)
+
+
+def on_files(host: Host, act: Callable[[str], object], numbers: Sequence[int]) -> Cost:
+    """The cost of an operation on these files."""
+    top = host.at / "directory"
+    return measure(host, len(numbers), lambda: [act(f"{top}/{number}") for number in numbers])
+
+
+def with_entries(entries: int) -> dict[str, Cost]:
+    """The cost of each operation in a directory of this size."""
     count, chance = min(SAMPLE, entries // 5), random.Random(1)
     with Cluster(1, 2, 512 + entries // 500) as cluster:
-        near, far = (host.at / "directory" for host in cluster.mounts)
-        near.mkdir()
-        timed(create, near, range(entries - count))
-        costs = {"create": timed(create, near, range(entries - count, entries))}
-        run("sync", "-f", near)
-        costs["stat"] = timed(os.stat, near, chance.sample(range(entries), count))
-        costs["unlink"] = timed(os.unlink, near, chance.sample(range(entries), count))
-        start = time.monotonic()
-        left = [int(name) for name in os.listdir(far)]
-        costs["list, cold"] = 1e6 * (time.monotonic() - start) / len(left)
+        near, far = cluster.mounts
+        (near.at / "directory").mkdir()
+        on_files(near, create, range(entries - count))
+        costs = {"create": on_files(near, create, range(entries - count, entries))}
+        run("sync", "-f", near.at)
+        costs["stat"] = on_files(near, os.stat, chance.sample(range(entries), count))
+        costs["unlink"] = on_files(near, os.unlink, chance.sample(range(entries), count))
+        left: list[str] = []
+        costs["list, cold"] = measure(
+            far, entries - count, lambda: left.extend(os.listdir(far.at / "directory")))
         if len(set(left)) != entries - count:
             raise RuntimeError(f"{len(set(left))} entries are listed, not {entries - count}")
-        costs["stat, cold"] = timed(os.stat, far, chance.sample(left, count))
+        costs["stat, cold"] = on_files(far, os.stat, list(map(int, chance.sample(left, count))))
         cluster.check()
     return costs
 
@@ -66,7 +83,7 @@ def create_until(top: Path, mount: int, end: float) -> tuple[int, float]:
 
 
 def with_mounts(mounts: int, seconds: float) -> tuple[float, bool]:
-    """The microseconds between two creates of any mounts, and whether the mounts' shares are fair."""
+    """The microseconds between two creates of any mounts, and whether their shares are fair."""
     with Cluster(1, mounts, 4096) as cluster:
         tops = [host.at / "directory" for host in cluster.mounts]
         tops[0].mkdir()
@@ -107,7 +124,9 @@ def main() -> int:
     are_met = []
     if "entries" in parts:
         small, large = with_entries(options.entries // 10), with_entries(options.entries)
-        are_met += [compare(name, small[name], large[name]) for name in small]
+        for name, cost in small.items():
+            title = f"{name} ({cost.blocks:.2f} and {large[name].blocks:.2f} blocks read)"
+            are_met.append(compare(title, cost.micros, large[name].micros))
     if "mounts" in parts:
         (few, _), (many, is_fair) = (with_mounts(count, options.seconds) for count in (2, 16))
         are_met += [compare("create from 2 and 16 mounts", few, many), is_fair]

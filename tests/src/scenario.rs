@@ -30,6 +30,8 @@ use crate::check::Violation;
 use crate::sim::faults::{Coverage, Fault, FaultSet};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
+#[cfg(outrider_mutants)]
+use outrider_core::mutant::{Mutant, activate};
 use outrider_core::server::Server;
 use std::time::Duration;
 
@@ -103,6 +105,37 @@ impl Scenario {
         });
         let work = self.goals.iter().map(|(what, count)| ((*what).to_owned(), *count));
         work.chain(faults)
+    }
+
+    /// Runs the first `seeds` seeds.
+    ///
+    /// # Panics
+    ///
+    /// If one has a violation, or none does some of the required work.
+    pub fn assert_passes(&self, seeds: u64) {
+        let reports: Vec<Report> =
+            (0..seeds).map(|seed| self.run(&mut (self.world)(seed))).collect();
+        for (seed, report) in reports.iter().enumerate() {
+            assert!(report.violation.is_none(), "seed {seed}: {:?}", report.violation);
+        }
+        let work = || reports.iter().flat_map(|report| &report.work);
+        for what in self.required_work {
+            assert!(work().any(|(name, count)| name == what && *count > 0), "no {what}");
+        }
+    }
+
+    /// Those of `mutants` that none of the first `seeds` seeds catches.
+    #[cfg(outrider_mutants)]
+    #[must_use]
+    pub fn missed(&self, mutants: &[Mutant], seeds: u64) -> Vec<Mutant> {
+        let is_missed = |mutant: &Mutant| {
+            activate(Some(*mutant));
+            let is_missed =
+                (0..seeds).all(|seed| self.run(&mut (self.world)(seed)).violation.is_none());
+            activate(None);
+            is_missed
+        };
+        mutants.iter().copied().filter(is_missed).collect()
     }
 
     /// Runs a world of this scenario: faults first, then none until it has settled.

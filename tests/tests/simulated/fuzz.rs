@@ -38,8 +38,8 @@ use outrider_core::format::wire::message::{
     ClientAnswer, ClientRequest, Emitter, HeldRecord, LockRecord, Payload, Refusal, ServerAnswer,
     ServerRequest, WaiterKey,
 };
-use outrider_core::format::wire::{ErrorCode, Frame, Kind};
-use outrider_core::format::{BLOCK_BYTES, Block, RunId, parity};
+use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
+use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, parts};
@@ -243,6 +243,26 @@ fn frames_and_greetings() {
         }
         let greeting = Hello::parse(bytes).is_ok() | Challenge::parse(bytes).is_ok();
         frame.is_ok() | greeting | Proof::parse(bytes).is_ok() | Welcome::parse(bytes).is_ok()
+    });
+}
+
+#[test]
+fn block_frames() {
+    let (mut block, mut packed) = (Block::ZERO, [0; 4200]);
+    block.0[..100].fill(7);
+    let len = blocks::pack(BlockNo(9), &block, &mut packed).unwrap();
+    let seeds =
+        [1, 3].map(|count| [blocks::HEADER.as_bytes(), &packed[..len].repeat(count)].concat());
+    fuzz_bytes("block_frames", 20_000, &seeds, |bytes| {
+        let Ok(Some(parsed)) = blocks::PackedBlocks::parse(bytes) else { return false };
+        let mut total = size_of_val(&blocks::HEADER);
+        for sent in parsed {
+            let (mut block, mut packed) = (Block::ZERO, [0; 4200]);
+            sent.unpack(&mut block);
+            total += blocks::pack(sent.blkno(), &block, &mut packed).unwrap();
+        }
+        assert!(total <= bytes.len(), "the blocks have more than was sent");
+        true
     });
 }
 

@@ -4,10 +4,11 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 9] = [
+const TARGETS: [&str; 10] = [
     "blocks",
     "calls",
     "frames_and_greetings",
+    "block_frames",
     "items",
     "locks",
     "messages",

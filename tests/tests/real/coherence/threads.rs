@@ -10,6 +10,7 @@ use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 
@@ -31,8 +32,27 @@ fn use_own_file(dir: &Path, round: usize) {
     }
 }
 
+/// Whether this process runs only the calling test. If not, runs that test in one that does.
+fn is_alone() -> bool {
+    const MARK: &str = "OUTRIDER_TEST_ALONE";
+    if std::env::var_os(MARK).is_some() {
+        return true;
+    }
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", "--nocapture", thread::current().name().unwrap()]).env(MARK, "1");
+    let output = test.output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    printed.lines().filter(|line| line.contains("skipped: ")).for_each(|line| println!("{line}"));
+    assert!(printed.contains("ok. 1 passed"), "{}", String::from_utf8_lossy(&output.stderr));
+    false
+}
+
 #[test]
 fn busy_threads_keep_their_order_and_see_the_other_mounts_changes() {
+    // A fork by another test would keep a locked file open after its close.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

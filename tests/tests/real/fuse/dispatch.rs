@@ -66,6 +66,9 @@ struct Cores {
     full: bool,
     refused: u64,
     state: MountState,
+    /// Every request takes the fast path, and gets its answer from the step that is then owed.
+    is_all_fast: bool,
+    is_step_owed: bool,
 }
 
 impl Cores {
@@ -273,10 +276,25 @@ impl CoreHandle for OneCore {
     ) -> R {
         self.with(|cores, now| {
             let result = act(cores, now);
+            cores.is_step_owed = false;
             cores.turn();
             see(cores);
             result
         })
+    }
+
+    fn work_fast<R>(
+        &self,
+        act: impl FnOnce(&mut Cores, Instant) -> R,
+        see: impl FnMut(&mut Cores),
+    ) -> (R, bool) {
+        let mut cores = self.shared.0.lock().unwrap();
+        if !cores.is_all_fast {
+            drop(cores);
+            return (self.work(act, see), false);
+        }
+        (cores.at, cores.is_step_owed) = (self.at, true);
+        (act(&mut cores, Instant(0)), true)
     }
 }
 
@@ -322,6 +340,8 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
         full: false,
         refused: 0,
         state: MountState::Mounted,
+        is_all_fast: false,
+        is_step_owed: false,
     };
     let mut rig = Rig {
         front_ends: Vec::new(),
@@ -612,6 +632,21 @@ fn start_waiting(rig: &Rig) -> std::process::Child {
         thread::sleep(Duration::from_millis(1));
     }
     child
+}
+
+#[test]
+fn reader_owes_no_step_when_it_sleeps() {
+    let Some(rig) = rig(1, 5) else { return };
+    fs::write(rig.path("f"), b"cached").unwrap();
+    let file = fs::File::open(rig.path("f")).unwrap();
+    rig.cores(|cores| cores.is_all_fast = true);
+    for _ in 0..40 {
+        // The owed step yields a transfer, which ends at once and takes the fast path again.
+        file.read_exact_at(&mut [0; 6], 0).unwrap();
+        // The reader learns that spinning is in vain.
+        thread::sleep(Duration::from_millis(2));
+        until("the step is made", || rig.cores(|cores| (!cores.is_step_owed).then_some(())));
+    }
 }
 
 #[test]

@@ -3,13 +3,17 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::process::{Process, until};
 use crate::volume::Volume;
+use nix::libc::SYS_copy_file_range;
 use rustix::fs::{OFlags, copy_file_range};
 use rustix::io::Errno;
+use rustix::process::Signal;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::process::Command;
 use std::time::SystemTime;
 
 const MIB: usize = 1 << 20;
@@ -78,4 +82,77 @@ fn copies_keep_data_and_holes_and_change_attributes_as_writes_do() {
         };
         assert_eq!(std::thread::scope(|it| it.spawn(unprivileged).join().unwrap()), (0o755, true));
     });
+}
+
+fn pattern(len: usize) -> Vec<u8> {
+    (0..len).map(|at| (at % 251) as u8 + 1).collect()
+}
+
+#[test]
+fn copy_that_fills_the_volume_counts_exactly_what_it_has_written() {
+    Volume::on_two_hosts(|here, there| {
+        let (bytes, source) = (pattern(72 * MIB), create(&here.join("source")));
+        source.write_all_at(&bytes, 0).unwrap();
+        let (target, mut done) = (create(&here.join("target")), 0);
+        let error = loop {
+            match copy((&source, done), (&target, done), bytes.len()) {
+                Ok(count @ 1..) => done += count,
+                end => break end,
+            }
+        };
+        assert_eq!(error, Err(Errno::NOSPC));
+        assert!(done > MIB && fs::read(there.join("target")).unwrap() == bytes[..done]);
+    });
+}
+
+/// Opens two files, says so by a third, and copies when that is gone. Only this process has the
+/// target open: closing it needs a lease, and every fork of the tests would close it.
+const COPIER: &str = "
+import os, sys, time
+source, target, length, ready = sys.argv[1:]
+source, target = os.open(source, os.O_RDONLY), os.open(target, os.O_WRONLY | os.O_CREAT)
+open(ready, 'w').close()
+while os.path.exists(ready):
+    time.sleep(0.01)
+assert os.copy_file_range(source, target, int(length)) == int(length)
+";
+
+#[test]
+fn copies_without_a_server_are_killable_or_end_when_it_returns() {
+    let Some(volume) = Volume::of_voters("64M", 1, 30_000) else { return };
+    let mut server = volume.serve();
+    let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
+    let (bytes, flags) = (pattern(3 * MIB), volume.at("flags"));
+    fs::write(there.join("source"), &bytes).unwrap();
+    let copies = [("killed", 4096), ("small", 4096), ("large", bytes.len())];
+    let mut copiers = copies.map(|(name, len)| {
+        let mut python = Command::new("python3");
+        python.args(["-c", COPIER, "source", name, &len.to_string()]).arg(flags.join(name));
+        let copier = Process::start(python.current_dir(&here));
+        until("the files are open", || flags.join(name).exists().then_some(()));
+        copier
+    });
+    // The other host takes the lock of the source, so each copy has to wait for the server.
+    fs::set_permissions(there.join("source"), Permissions::from_mode(0o600)).unwrap();
+    server.kill();
+    let is_copying = |copier: &Process| {
+        let call = fs::read_to_string(format!("/proc/{}/syscall", copier.id())).unwrap_or_default();
+        call.starts_with(&format!("{SYS_copy_file_range} "))
+    };
+    for ((name, _), copier) in copies.iter().zip(&copiers) {
+        fs::remove_file(flags.join(name)).unwrap();
+        until("it waits", || is_copying(copier).then_some(()));
+    }
+    copiers[0].signal(Signal::KILL);
+    let has_files = || fs::read_link(format!("/proc/{}/fd/0", copiers[0].id())).is_ok();
+    until("it exits", || (!has_files()).then_some(()));
+    server = volume.serve();
+    assert_eq!(copiers.each_mut().map(|copier| copier.wait().success()), [false, true, true]);
+    for (name, len) in [("killed", 0), copies[1], copies[2]] {
+        assert!(fs::read(there.join(name)).unwrap() == bytes[..len], "{name}");
+    }
+    one.stop();
+    two.stop();
+    server.stop();
+    volume.check();
 }

@@ -9,7 +9,6 @@ use outrider_core::format::item::{FileKind, Time};
 use outrider_core::lock::{LockName, Mode};
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User};
-use outrider_tests::scenario::Report;
 use outrider_tests::scenario::coherence::listings::SCENARIO;
 use outrider_tests::scenario::mount::{MountHandle, fault_free};
 use outrider_tests::sim::platform::Platform;
@@ -21,42 +20,24 @@ use std::time::Duration;
 
 mod late_drops;
 
-fn run(seed: u64) -> Report {
-    SCENARIO.run(&mut (SCENARIO.world)(seed))
-}
-
 #[test]
 fn cached_listings_are_never_stale() {
-    let reports: Vec<Report> = (0..trials(6)).map(run).collect();
-    for (seed, report) in reports.iter().enumerate() {
-        assert!(report.violation.is_none(), "seed {seed}: {:?}", report.violation);
-    }
-    let work = || reports.iter().flat_map(|report| &report.work);
-    for what in SCENARIO.required_work {
-        assert!(work().any(|(name, count)| name == what && *count > 0), "no {what}");
-    }
+    SCENARIO.assert_passes(trials(6));
 }
 
 /// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
 #[cfg(outrider_mutants)]
 #[test]
 fn listing_mutants_caught() {
-    use outrider_core::mutant::{Mutant, activate};
-    let mut missed = Vec::new();
-    for mutant in [
+    use outrider_core::mutant::Mutant;
+    let mutants = [
         Mutant::ListingNotInvalidated,
         Mutant::ListingOutlivesLock,
         Mutant::OpenListingKept,
         Mutant::AnyHandleCompletes,
         Mutant::CachedRewindIgnored,
-    ] {
-        activate(Some(mutant));
-        let found = (0..40).find_map(|seed| Some((seed, run(seed).violation?)));
-        activate(None);
-        println!("{mutant:?}: {found:?}");
-        missed.extend(found.is_none().then_some(mutant));
-    }
-    assert_eq!(missed, []);
+    ];
+    assert_eq!(SCENARIO.missed(&mutants, 40), []);
 }
 
 fn call(on: &MountHandle, op: &Op) -> OpOutput {
