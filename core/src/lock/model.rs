@@ -4,18 +4,22 @@
 //! in pages that are read without taking a lock (like a kernel's page cache), and on a disk that
 //! commits write to. A global reference (`truth`) holds the value that every reader must see. The
 //! next event is chosen at random: a message is delivered, a mount crashes, the server fails over,
-//! or time advances.
+//! or time advances. Some values are files, which move between their group's lock and their own.
 
 extern crate std;
 
-use super::client::{Acquired, Action, Class, LockClient, OpId, Refused, Reply};
+mod operations;
+
+use super::client::{Action, LockClient, Reply};
 use super::server::{self, LockServer};
-use super::{Held, LockName, Mode, Scope, ToClient, ToServer, client};
+use super::{Held, LockName, Mode, ToClient, ToServer, client};
 use crate::arena::{Arena, REGION_ALIGN};
-use crate::format::key::IndexKind;
-use crate::format::{ClientId, Ino, Seq, Term};
+use crate::format::wire::message::Exclusions;
+use crate::format::{ClientId, Seq, Term};
+use crate::mutant::{Mutant, activate};
 use core::mem::MaybeUninit;
 use core::time::Duration;
+use operations::{FILES, Object, Operation};
 use outrider_hal::Instant;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -81,15 +85,6 @@ const MOUNTS: usize = 4;
 const OPS: usize = 4;
 const LEASE: Duration = Duration::from_millis(60);
 
-#[derive(Debug, Clone)]
-struct Operation {
-    /// The locks to acquire, in order.
-    wants: Vec<(LockName, Mode)>,
-    /// The locks known to be held, each with its refresh number.
-    held: Vec<(LockName, Mode, u64)>,
-    parked: bool,
-}
-
 #[derive(Debug)]
 enum Up {
     Message(ToServer),
@@ -102,18 +97,28 @@ struct Mount {
     dead: bool,
     term: Term,
     up: VecDeque<Up>,
-    down: VecDeque<ToClient>,
+    down: VecDeque<(ToClient, Exclusions)>,
     ops: Vec<Option<Operation>>,
-    cache: BTreeMap<LockName, (u64, u64)>,
-    pages: BTreeMap<LockName, u64>,
-    /// The dirty locks, each with the transaction that dirtied it.
-    dirty: BTreeMap<LockName, u64>,
+    /// The refresh number and the value of each object that was read.
+    cache: BTreeMap<Object, (u64, u64)>,
+    /// The lock and the value of each page.
+    pages: BTreeMap<Object, (LockName, u64)>,
+    /// The dirty objects, each with its lock and the transaction that dirtied it.
+    dirty: BTreeMap<Object, (LockName, u64)>,
     open: u64,
     /// The transaction being committed, and the values that it writes.
-    commit: Option<(u64, Vec<(LockName, u64)>)>,
+    commit: Option<(u64, Vec<(Object, u64)>)>,
     want_commit: bool,
     /// The locks whose caches are being invalidated. The flag is true once the pages are dropped.
     dropping: Vec<(LockName, Mode, bool)>,
+}
+
+impl Mount {
+    /// The locks that its operations use, each in the mode that was acquired.
+    fn used_locks(&self) -> impl Iterator<Item = (LockName, Mode)> {
+        let holds = self.ops.iter().flatten().flat_map(|operation| &operation.holds);
+        holds.filter(|hold| hold.refresh.is_some()).map(|hold| (hold.name, hold.mode))
+    }
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -135,6 +140,8 @@ struct Counts {
     duplicates: u64,
     stale_terms: u64,
     suspensions: u64,
+    partial_grants: u64,
+    inode_lock_uses: u64,
 }
 
 struct World {
@@ -149,18 +156,11 @@ struct World {
     next_id: u64,
     /// For each lock, the requests in the order in which they reached the server.
     queues: BTreeMap<LockName, Vec<ClientId>>,
-    disk: BTreeMap<LockName, u64>,
-    truth: BTreeMap<LockName, u64>,
+    disk: BTreeMap<Object, u64>,
+    truth: BTreeMap<Object, u64>,
     last_revoke: Option<(usize, Term, ToClient)>,
     last_release: Option<(usize, Term, ToServer)>,
     counts: Counts,
-}
-
-fn names() -> Vec<LockName> {
-    let mut names = vec![LockName::RENAME];
-    names.extend((0..16).map(|group| LockName::inode(Ino(group << 10))));
-    names.extend((0..6).map(|region| LockName::index(IndexKind::MetaSeq, region << 10)));
-    names
 }
 
 impl World {
@@ -227,7 +227,7 @@ impl World {
         }
         self.recorded.insert(mount.id, false);
         // Undelivered messages of the old session arrive late and must be rejected.
-        for message in core::mem::take(&mut mount.down) {
+        for (message, _) in core::mem::take(&mut mount.down) {
             mount.locks.handle_greeting(term, recorded).unwrap();
             let refused = mount.locks.handle_message(self.now, mount.term, &message);
             assert_eq!(refused, Err(client::Violation::Term));
@@ -252,7 +252,11 @@ impl World {
         }
         if let Some(message) = self.server.poll_message(mount.id) {
             let read = message.emit().map(|record| ToClient::parse(&record).unwrap());
-            mount.down.push_back(read.unwrap_or(message));
+            let excluded = match message {
+                ToClient::Grant { name, .. } => self.server.exclusions(&name),
+                _ => Exclusions::NONE,
+            };
+            mount.down.push_back((read.unwrap_or(message), excluded));
         }
     }
 
@@ -263,8 +267,9 @@ impl World {
         }
         if let Some(message) = mount.locks.poll_message(self.now) {
             if let ToServer::Release { name, kept, .. } = message {
-                assert!(!mount.dirty.contains_key(&name), "released before the commit");
-                let cached = mount.pages.contains_key(&name) && kept == Mode::Null;
+                let is_under = |(lock, _): &(LockName, u64)| *lock == name;
+                assert!(!mount.dirty.values().any(is_under), "released before the commit");
+                let cached = mount.pages.values().any(is_under) && kept == Mode::Null;
                 assert!(!cached, "released before the pages were dropped");
                 self.last_release = Some((at, mount.term, message));
             }
@@ -277,11 +282,17 @@ impl World {
         if mount.dead {
             return;
         }
-        let Some(message) = mount.down.pop_front() else { return };
+        let Some((message, excluded)) = mount.down.pop_front() else { return };
         if matches!(message, ToClient::Revoke { .. }) {
             self.last_revoke = Some((at, mount.term, message));
         }
-        match mount.locks.handle_message(self.now, mount.term, &message).unwrap() {
+        let reply = if excluded == Exclusions::NONE {
+            mount.locks.handle_message(self.now, mount.term, &message)
+        } else {
+            self.counts.partial_grants += 1;
+            mount.locks.handle_partial_grant(self.now, mount.term, &message, &excluded)
+        };
+        match reply.unwrap() {
             Reply::Nothing => {}
             Reply::Batch(from) => {
                 let mut batch = [Held { name: LockName::RENAME, mode: Mode::Null }; 3];
@@ -307,7 +318,7 @@ impl World {
                     Err(violation) => panic!("{id} {message:?}: {violation:?}"),
                 };
                 match (message, reply) {
-                    (_, Some(reply)) => self.mounts[at].down.push_back(reply),
+                    (_, Some(reply)) => self.mounts[at].down.push_back((reply, Exclusions::NONE)),
                     (ToServer::Request { name, .. }, None) => {
                         self.queues.entry(name).or_default().push(id);
                     }
@@ -352,120 +363,6 @@ impl World {
         }
     }
 
-    fn start_operation(&mut self, at: usize, slot: usize, word: u32) {
-        let mount = &mut self.mounts[at];
-        if mount.dead || mount.ops[slot].is_some() {
-            return;
-        }
-        let names = names();
-        let mut wants = BTreeMap::new();
-        for index in 0..1 + (word & 3).min(2) {
-            let bits = word >> (4 + 8 * index);
-            // Most operations contend for the same few locks.
-            let name = names
-                [if bits & 1 == 0 { bits >> 2 & 31 } else { bits >> 2 & 3 } as usize % names.len()];
-            let mode = match bits >> 6 & 3 {
-                _ if matches!(name.scope(), Scope::Index(..)) && bits & 4 == 0 => Mode::WriteOnly,
-                0 | 1 => Mode::Read,
-                _ => Mode::Write,
-            };
-            wants.insert(name.rank(), (name, mode));
-        }
-        let wants = wants.into_values().collect();
-        mount.ops[slot] = Some(Operation { wants, held: Vec::new(), parked: false });
-        self.run(at, slot);
-    }
-
-    /// Runs an operation from the top until it has to wait.
-    fn run(&mut self, at: usize, slot: usize) {
-        let mount = &mut self.mounts[at];
-        if mount.dead {
-            return;
-        }
-        let Some(operation) = &mut mount.ops[slot] else { return };
-        let op = OpId(slot as u32);
-        for (name, mode) in operation.wants.clone() {
-            match mount.locks.acquire(self.now, op, name, mode, Class::Ordinary) {
-                Ok(Acquired::Held { refresh }) => {
-                    operation.parked = false;
-                    if operation.held.iter().any(|held| held.0 == name) {
-                        continue;
-                    }
-                    operation.held.push((name, mode, refresh));
-                    if mode.reads() {
-                        let value = match mount.cache.get(&name) {
-                            Some((number, value)) if *number == refresh => *value,
-                            _ => self.disk.get(&name).copied().unwrap_or(0),
-                        };
-                        let truth = self.truth.get(&name).copied().unwrap_or(0);
-                        assert_eq!(value, truth, "{} reads {name}", mount.id);
-                        mount.cache.insert(name, (refresh, value));
-                    }
-                }
-                Ok(Acquired::Waiting) => {
-                    operation.parked = true;
-                    return;
-                }
-                Err(Refused::Server(_) | Refused::Holds | Refused::Upgrade) => unreachable!(),
-            }
-        }
-    }
-
-    /// Performs and finishes an operation, if it holds all its locks.
-    fn finish(&mut self, at: usize, slot: usize) {
-        self.run(at, slot);
-        let mount = &mut self.mounts[at];
-        if mount.dead {
-            return;
-        }
-        let Some(operation) = &mount.ops[slot] else { return };
-        if operation.held.len() < operation.wants.len() || mount.locks.is_suspended(self.now) {
-            return;
-        }
-        for (name, mode, refresh) in operation.held.clone() {
-            if mode.writes() {
-                if mode.reads() {
-                    let truth = self.truth.entry(name).or_default();
-                    *truth += 1;
-                    mount.cache.insert(name, (refresh, *truth));
-                }
-                mount.dirty.insert(name, mount.open);
-                mount.locks.mark_dirty(&name, Seq(mount.open));
-            }
-            if mode.reads() {
-                mount.pages.insert(name, mount.cache[&name].1);
-            }
-        }
-        mount.ops[slot] = None;
-        mount.locks.release_all(self.now, OpId(slot as u32));
-        self.counts.operations += 1;
-    }
-
-    fn interrupt(&mut self, at: usize, slot: usize) {
-        let mount = &mut self.mounts[at];
-        if !mount.dead && mount.ops[slot].take().is_some() {
-            mount.locks.release_all(self.now, OpId(slot as u32));
-            self.counts.interrupted += 1;
-        }
-    }
-
-    fn drain_ready(&mut self, at: usize) {
-        if self.mounts[at].dead {
-            return;
-        }
-        while let Some((op, result)) = self.mounts[at].locks.poll_ready() {
-            let slot = op.0 as usize;
-            match result {
-                Ok(()) => self.run(at, slot),
-                Err(_) => {
-                    self.mounts[at].ops[slot] = None;
-                    self.mounts[at].locks.release_all(self.now, op);
-                    self.counts.refused += 1;
-                }
-            }
-        }
-    }
-
     /// Performs one step of an action that the lock client requested from its owner.
     fn act(&mut self, at: usize, word: u32) {
         let mount = &mut self.mounts[at];
@@ -488,7 +385,9 @@ impl World {
                 if let Some(dropping) = mount.dropping.iter_mut().find(|dropping| !dropping.2) {
                     dropping.2 = true;
                     if dropping.1 == Mode::Null {
-                        mount.pages.remove(&dropping.0);
+                        for span in mount.locks.spans(&dropping.0) {
+                            mount.pages.retain(|object, _| !span.contains(&object.start()));
+                        }
                     }
                 } else if let Some((name, _, _)) = mount.dropping.pop() {
                     mount.locks.items_dropped(self.now, &name);
@@ -506,7 +405,7 @@ impl World {
                 for (name, value) in values {
                     self.disk.insert(name, value);
                 }
-                mount.dirty.retain(|_, dirtied| *dirtied > seq);
+                mount.dirty.retain(|_, (_, dirtied)| *dirtied > seq);
                 mount.locks.on_durable(self.now, Seq(seq));
                 self.counts.commits += 1;
             }
@@ -536,8 +435,8 @@ impl World {
         }
         mount.dead = true;
         mount.pages.clear();
-        let held = mount.ops.iter().flatten().flat_map(|operation| operation.held.iter());
-        let writing = held.filter(|(_, mode, _)| *mode == Mode::Write).map(|held| held.0);
+        let held = mount.used_locks();
+        let writing = held.filter(|(_, mode)| *mode == Mode::Write).map(|(name, _)| name);
         let blocks = writing.filter(LockName::covers_file_blocks);
         self.zombies.insert(mount.id, blocks.collect());
         self.counts.deaths += 1;
@@ -555,11 +454,8 @@ impl World {
         self.server.evict(id);
         self.counts.unfenced += 1;
         // Its uncommitted changes are lost.
-        for (name, view) in old.locks.views().map(|view| (view.name, view)) {
-            if view.mode == Mode::Write {
-                let value = self.disk.get(&name).copied().unwrap_or(0);
-                self.truth.insert(name, value);
-            }
+        for object in old.dirty.keys() {
+            self.truth.insert(*object, self.disk.get(object).copied().unwrap_or(0));
         }
     }
 
@@ -634,14 +530,15 @@ impl World {
         for at in 0..MOUNTS {
             self.drain_ready(at);
         }
+        self.check_files();
         let mut held: BTreeMap<LockName, Vec<(ClientId, Mode)>> = BTreeMap::new();
         for mount in &self.mounts {
+            let used: Vec<_> = mount.used_locks().collect();
             for view in mount.locks.views() {
                 held.entry(view.name).or_default().push((mount.id, view.mode));
-                let used: Vec<_> = mount.ops.iter().flatten().flat_map(|op| &op.held).collect();
                 for mode in Mode::USED {
                     let users = view.users[mode.index()] as usize;
-                    let known = used.iter().filter(|held| (held.0, held.1) == (view.name, mode));
+                    let known = used.iter().filter(|held| **held == (view.name, mode));
                     assert!(users == known.count(), "{} {view:?}", mount.id);
                     assert!(
                         users == 0 || view.mode.covers(mode),
@@ -650,7 +547,7 @@ impl World {
                 }
             }
             if !mount.locks.is_suspended(self.now) {
-                for (name, value) in &mount.pages {
+                for (name, (_, value)) in &mount.pages {
                     assert_eq!(
                         self.truth.get(name).copied().unwrap_or(0),
                         *value,
@@ -686,6 +583,23 @@ impl World {
             !queue.is_empty()
         });
         assert!(waiting.is_empty(), "waiting requests that were never sent: {waiting:?}");
+    }
+
+    /// Checks that no other grant covers a file while a mount has the file's own lock.
+    fn check_files(&self) {
+        for ino in FILES {
+            let has = |mount: &&Mount, name| mount.locks.mode(&name) != Mode::Null;
+            let (group, own) = (LockName::inode(ino), LockName::single(ino));
+            let Some(holder) = self.mounts.iter().find(|mount| has(mount, own)) else { continue };
+            for other in self.mounts.iter().filter(|mount| has(mount, group)) {
+                assert!(
+                    other.locks.exclusions(&group).contains(ino),
+                    "two locks cover {own}: its own at {}, and its group's at {}",
+                    holder.id,
+                    other.id
+                );
+            }
+        }
     }
 
     /// Runs without faults, and checks that every wait ends.
@@ -750,18 +664,23 @@ proptest! {
     }
 }
 
+fn long_run(seed: u64) -> Counts {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let words = core::iter::repeat_with(|| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        (state >> 16) as u32
+    });
+    run_events(words.take(60_000))
+}
+
+const SEEDS: core::ops::RangeInclusive<u64> = 1..=24;
+
 #[test]
 fn long_runs_match_model() {
     let mut total = Counts::default();
-    for seed in 1..=24u64 {
-        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let words = core::iter::repeat_with(|| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 16) as u32
-        });
-        let counts = run_events(words.take(60_000));
+    for counts in SEEDS.map(long_run) {
         let Counts { operations, interrupted, refused, grants, revokes, reclaims, .. } = counts;
         total.operations += operations;
         total.interrupted += interrupted;
@@ -780,6 +699,8 @@ fn long_runs_match_model() {
         total.duplicates += counts.duplicates;
         total.stale_terms += counts.stale_terms;
         total.suspensions += counts.suspensions;
+        total.partial_grants += counts.partial_grants;
+        total.inode_lock_uses += counts.inode_lock_uses;
     }
     println!("{total:#?}");
     let Counts { operations, grants, revokes, reclaims, recovered, extra_passes, .. } = total;
@@ -791,4 +712,28 @@ fn long_runs_match_model() {
     for count in [refused, stale_releases, failovers, unfenced, duplicates, stale_terms] {
         assert!(count > 0, "the runs never produced one kind of event");
     }
+    assert!(total.partial_grants > 0 && total.inode_lock_uses > 0, "no file got its own lock");
+}
+
+fn run_mutant(mutant: Mutant) {
+    activate(Some(mutant));
+    SEEDS.map(long_run).for_each(drop);
+}
+
+#[test]
+#[should_panic = "two locks cover"]
+fn group_kept_at_narrowing_is_caught() {
+    run_mutant(Mutant::GroupKeptAtNarrowing);
+}
+
+#[test]
+#[should_panic = "two locks cover"]
+fn exclusions_ignored_is_caught() {
+    run_mutant(Mutant::ExclusionsIgnored);
+}
+
+#[test]
+#[should_panic = "two locks cover"]
+fn narrowed_in_recovery_is_caught() {
+    run_mutant(Mutant::NarrowedInRecovery);
 }
