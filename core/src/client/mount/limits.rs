@@ -179,6 +179,7 @@ impl MountLimits {
             journal_blocks: 4096,
             ino_groups: 16,
             ino_spare: 2,
+            // A larger cache also gives compactions frames for readahead and batched writes.
             compaction: CompactLimits { at_once: 2, frames: 56 + reader.frames / 32 },
             session: ClientSessionLimits { session, buffers },
         }
