@@ -32,13 +32,14 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     let mut tidy = cargo();
     tidy.args(["test", "--quiet", "--workspace", "--test", "tidy"]);
     let done = times.time("tidiness", || succeed("the tidy test", &mut tidy));
-    let done = done.and_then(|()| check(tools, &times));
+    let done = done.and_then(|()| check_sources(tools, &times));
+    let done = done.and_then(|()| check_programs(tools, &times));
     times.print();
     done
 }
 
-/// Runs all checks except the tidy test, and records their durations.
-pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
+/// Runs the checks that need no built program, except the tidy test, and records their durations.
+pub(crate) fn check_sources(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
     times.time("lints", lint)?;
     times.time("Python lints", || lint_python(tools))?;
@@ -49,6 +50,11 @@ pub(crate) fn check(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     for dir in ["hal", "core", "unikernel"] {
         check_no_std(&root().join(dir).join("src"))?;
     }
+    Ok(())
+}
+
+/// Runs the checks of built programs, and records their durations.
+pub(crate) fn check_programs(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("audit of the image", image::run)?;
     times.time("the package", || package::uncompressed(tools, true).map(drop))?;
     times.time("the archiver's package", package::check_archiver)?;

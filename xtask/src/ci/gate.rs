@@ -8,21 +8,28 @@
 use crate::ci::timetable::Timetable;
 use crate::ci::{checks, test};
 use crate::tools::{Failure, Tools};
-use std::sync::{Mutex, PoisonError};
+use std::panic::resume_unwind;
+use std::thread;
 
 /// Runs all tests and all checks.
 pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     let times = Timetable::default();
-    let checks = Mutex::new(Ok(()));
-    let tests = test::run_beside(tools, None, &times, || {
-        let done = checks::check(tools, &times);
-        *checks.lock().unwrap_or_else(PoisonError::into_inner) = done;
+    let mut programs = Ok(());
+    let (tests, sources) = thread::scope(|scope| {
+        // Much of a lint runs on one core, so this lane uses the time that the others leave.
+        let sources = scope.spawn(|| {
+            // Where that is not permitted, the other lanes only take longer.
+            let _ = rustix::process::nice(test::CPU_LANE_NICE);
+            checks::check_sources(tools, &times)
+        });
+        let tests = test::run_beside(tools, None, &times, || {
+            programs = checks::check_programs(tools, &times);
+        });
+        (tests, sources.join().unwrap_or_else(|panic| resume_unwind(panic)))
     });
     times.print();
-    let checks = checks.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let tests = tests.finish();
-    if let (Err(_), Err(Failure(checks))) = (&tests, &checks) {
-        eprintln!("xtask: {checks}");
-    }
-    tests.and(checks)
+    let mut failures = [tests.finish(), sources, programs].into_iter().filter_map(Result::err);
+    let first = failures.next();
+    failures.for_each(|Failure(what)| eprintln!("xtask: {what}"));
+    first.map_or(Ok(()), Err)
 }

@@ -29,7 +29,7 @@ const STATUS_FAILURE: i32 = 35;
 const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Nice value of the CPU-bound lane. The other lanes run real leases, and must not starve.
-const CPU_LANE_NICE: i32 = 10;
+pub(super) const CPU_LANE_NICE: i32 = 10;
 
 const ADDRESSES: &str = "ip=10.0.2.15/24 gw=10.0.2.2 ip=fec0::15/64 gw=fec0::2";
 /// The port that guests echo at.
