@@ -7,6 +7,7 @@ pub mod host;
 pub mod link;
 pub mod log;
 pub mod mountinfo;
+mod netlink;
 pub mod parcel;
 pub mod priority;
 pub mod procfs;
