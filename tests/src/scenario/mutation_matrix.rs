@@ -415,11 +415,11 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::BlocksNotForwarded
         | Mutant::AnswersSentAlone
         | Mutant::CompactionCommitsAlone
-        | Mutant::SmallRunReadInParts
         | Mutant::OwnRunNotKept
         | Mutant::CachedInputsReadAgain
         | Mutant::LingerInTurns
         | Mutant::WriteNotExpected => (None, Detector::Script(scripted::handovers::IN_TURN)),
+        Mutant::SmallRunReadInParts => (None, Detector::Script(scripted::handovers::LARGER_RUN)),
         Mutant::BriefTtlAmongThreads => (None, Detector::Core("brief_ttl_among_threads_is_caught")),
         Mutant::WriteExpectedForEver => (None, Detector::Script(scripted::handovers::WRITES_END)),
         Mutant::BusyLockNotKept | Mutant::GraceExtended => {

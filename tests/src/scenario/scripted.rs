@@ -86,6 +86,7 @@ pub const ALL: &[Script] = &[
     DEVICE_EXCHANGED,
     DEVICE_EXCHANGED_IN_COMMIT,
     handovers::IN_TURN,
+    handovers::LARGER_RUN,
     handovers::WRITES_END,
     handovers::ONE_LOG,
     handovers::ONE_DIRECTORY,

@@ -1,7 +1,7 @@
 //! Scripts of lock handovers: what one costs, and how a lock is shared among busy mounts.
 
 use super::Script;
-use super::calls::{begin_with, call};
+use super::calls::{begin_with, call, end};
 use super::costs::{Cluster, Cost, Latency, PAIR, Work, append, measure, name};
 use crate::check::Violation;
 use crate::check::image::first_corruption;
@@ -31,6 +31,28 @@ fn in_turn() -> Result<(), Violation> {
         checker: "script",
         what: format!("a handover costs {cost:?}, or {idle_ms} ms"),
     })
+}
+
+/// One mount changes more than the leader forwards, and the other looks at all of it.
+pub const LARGER_RUN: Script =
+    Script { name: "a mount reads a run that was not forwarded", run: larger_run };
+
+fn larger_run() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(2, Latency::DEVICE)?;
+    cluster.shared_file()?;
+    let links = || (0..48).map(|number| name(&format!("link-{number}")));
+    for name in links() {
+        let id =
+            begin_with(&mut cluster.world, PAIR[0], Op::Symlink { dir: ROOT, name }, b"target");
+        end(&mut cluster.world, PAIR[0], id)?;
+    }
+    let before = cluster.world.disk().requests().reads;
+    for name in links() {
+        call(&mut cluster.world, PAIR[1], Op::Lookup { dir: ROOT, name })?;
+    }
+    let reads = cluster.world.disk().requests().reads - before;
+    // The count includes the reads of the leader.
+    cluster.require(&format!("the run is read in one request: {reads} reads"), reads <= 6)
 }
 
 /// Two mounts stop writing in turn, and both go on reading.

@@ -53,13 +53,17 @@ fn mutation_matrix_names_existing_tests() {
 #[cfg(outrider_mutants)]
 #[test]
 fn mutants_of_scripts_are_caught() {
+    let mut missed = Vec::new();
     for mutant in Mutant::ALL {
         let Detector::Script(script) = detectors(*mutant).test else { continue };
         outrider_core::mutant::activate(Some(*mutant));
         let result = std::panic::catch_unwind(script.run);
         outrider_core::mutant::activate(None);
-        assert!(!matches!(result, Ok(Ok(()))), "{mutant:?}: {}", script.name);
+        if matches!(result, Ok(Ok(()))) {
+            missed.push((mutant, script.name));
+        }
     }
+    assert!(missed.is_empty(), "{missed:?}");
 }
 
 /// The random deaths leave writes in flight, and their checker sees another mount's write to the
