@@ -108,13 +108,20 @@ pub const FLUSH_FAILS: Script = Script { name: "a journal's flush fails", run: f
 fn flush_fails() -> Result<(), Violation> {
     let mut stage = Fixture::new(&[])?;
     stage.sync("first")?;
+    // A transaction that is still in flight would keep the next from beginning.
+    run(&mut stage.world, SECOND / 10)?;
     stage.partition(MINUTE);
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
+    let sent = writer(&stage.world).counters().transactions;
     for name in ["second", "third"] {
         let file = stage.put(name)?;
         let asked = begin(&mut stage.world, WRITER, fsync(file));
         stage.try_sync(name, asked, SECOND / 2)?;
     }
+    stage.require(
+        "the transaction is sent",
+        writer(&stage.world).counters().transactions == sent + 1,
+    )?;
     stage.crash_and_audit()
 }
 
