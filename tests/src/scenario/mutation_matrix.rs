@@ -181,8 +181,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::QuarantineEndsByTime => {
             (server(100), Detector::Script(scripted::LEADER_PAUSED_AT_BLOCK))
         }
+        // Only a few seeds in a hundred catch it.
         Mutant::StaleTermMemory => {
-            (server(100), Detector::Script(scripted::LEADER_PAUSED_COMPACTING))
+            (server(600), Detector::Script(scripted::LEADER_PAUSED_COMPACTING))
         }
         Mutant::GreetingWithoutNonce => (server(100), Detector::Script(scripted::WELCOMES_LOST)),
         Mutant::OrphansBeforeRecovery
