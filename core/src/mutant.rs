@@ -395,6 +395,12 @@ mutants! {
     ReadaheadOutlivesZeroing,
     /// A cached block is used although a failed flush may have lost its write.
     CacheOutlivesFailedFlush,
+    /// Blocks are committed as written although the platform has lost their allocating write.
+    LostAllocationCommitted,
+    /// Blocks are committed as written although a failed flush may have lost their data.
+    UnflushedAllocationCommitted,
+    /// A failed flush does not count against an allocating write that is still in flight.
+    AllocationInFlightIgnored,
     /// A block is written while a read of it is in flight.
     WriteIntoRead,
     /// A lock is released without waiting for the invalidation of cached ACLs.

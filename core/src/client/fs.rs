@@ -692,6 +692,11 @@ impl<'m> Fs<'m> {
         self.table.has_lost_lock(handle)
     }
 
+    /// Counts one more write error as reported, so that files that are opened later do not.
+    pub fn dismiss_write_error(&mut self) {
+        self.table.dismiss_write_error();
+    }
+
     /// Takes over which write errors of an earlier mount have been reported.
     pub fn inherit(&mut self, earlier: &Fs<'_>) {
         self.table.inherit(&earlier.table);

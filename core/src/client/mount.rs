@@ -7,7 +7,8 @@
 //!            no server, or the   v   |   greeted again, lease renewed
 //!            lease has expired  Suspended
 //!                                |
-//!                                |   the leader has evicted the client
+//!                                |   the leader has evicted the client, or the
+//!                                |   device has lost an allocating write
 //!                                +----------------------------------------> Evicted
 //!                                |   the leader keeps refusing its requests
 //!                                +----------------------------------------> Refused
@@ -42,8 +43,8 @@
 //! * An interrupted request ends within a second, with or without a server, unless it is in the
 //!   middle of a multi-step change or of a transfer.
 //! * A suspended mount keeps its state and waits. Changes that are not durable are lost only if it
-//!   is evicted, or if the server refuses its transactions permanently. Every request then fails
-//!   with [`OpError::Io`].
+//!   is evicted, if it withdraws after [a lost write](Refusal::LostWrite), or if the server refuses
+//!   its transactions permanently. Every request then fails with [`OpError::Io`].
 //! * The item cache and the reader learn a grant's root before the lock admits any operation.
 //! * A read-only mount changes no item, borrows nothing and writes nothing to the device. Its only
 //!   transactions are empty ones, which advance its sequence number.
@@ -79,6 +80,7 @@ use outrider_hal::{Instant, StreamId};
 use shutdown::Shutdown;
 use snapshot::LocalServer;
 use space::Space;
+use write_errors::AllocatingWrites;
 
 mod commit;
 mod config;
@@ -96,6 +98,7 @@ mod space;
 mod status;
 mod succession;
 mod trace;
+mod write_errors;
 
 pub use config::{MountConfig, MountTiming, StartError};
 pub use handover::Obstacle;
@@ -185,6 +188,7 @@ pub struct Mount<'m> {
     // The interface to the platform.
     actions: Deque<Action<'m>, ACTIONS>,
     flushes: Flushes,
+    allocating: AllocatingWrites,
     /// The platform has write-behind data in flight.
     has_write_behind: bool,
     trace: trace::MountTrace<'m>,
@@ -238,6 +242,7 @@ impl<'m> Mount<'m> {
             snapshot: None,
             actions: Deque::new(),
             flushes: Flushes::default(),
+            allocating: AllocatingWrites::default(),
             has_write_behind: false,
             trace: trace::MountTrace::default(),
         })
@@ -308,6 +313,10 @@ impl<'m> Mount<'m> {
         }
         let answer = match pending_answer {
             PendingAnswer::Transfer(transfer) => {
+                if transfer.is_allocating() {
+                    self.ops.slots.body(at).is_allocating = true;
+                    self.allocating.on_issued();
+                }
                 self.ops.slots.set_stage(at, Stage::Transferring);
                 Answer::Transfer(transfer)
             }
@@ -347,6 +356,9 @@ impl<'m> Mount<'m> {
         };
         match (self.ops.slots.stage(at), resume) {
             (Stage::Transferring, Resume::Transferred(result)) => {
+                if core::mem::take(&mut self.ops.slots.body(at).is_allocating) {
+                    self.allocating.on_completed(result.is_ok());
+                }
                 self.ops.slots.body(at).task.transferred(result.is_ok());
                 self.ops.slots.set_stage(at, Stage::Ready);
             }
@@ -369,8 +381,9 @@ impl<'m> Mount<'m> {
 
     /// Sets whether data reported as [transferred](Resume::Transferred) is still in flight to the
     /// device. The platform hides this from the local host: later reads and writes of these blocks
-    /// are ordered after it, and a device flush completes after all earlier transfers, or fails.
-    /// The mount hides it from other hosts by not returning blocks meanwhile.
+    /// are ordered after it, and a device flush starts when all earlier transfers have succeeded or
+    /// were [reported as lost](Self::handle_lost_write). The mount hides it from other hosts by not
+    /// returning blocks meanwhile.
     pub fn set_write_behind(&mut self, in_flight: bool) {
         self.has_write_behind = in_flight;
     }

@@ -45,11 +45,7 @@
 //!
 //! After a failed flush, any write since the last successful flush may be lost. The runs are still
 //! in memory, so all are rewritten and flushed. File data is not: those writes were acknowledged
-//! and their buffers released. That data may be lost even if the next flush succeeds, and the
-//! client cannot know which. So it counts the failure, and each open file reports
-//! [`Io`](super::op::OpError::Io) once, at its next sync. Metadata commits continue: stopping them
-//! would turn lost data in a few files into lost changes in all, and a client that can still commit
-//! can be moved off the device cleanly.
+//! and their buffers released. The mount handles that loss, in `mount::write_errors`.
 //!
 //! # Refusals
 //!

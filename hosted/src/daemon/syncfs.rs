@@ -8,7 +8,7 @@
 //! * A request succeeds only if every change that was acknowledged before it is durable.
 //! * A request fails with EIO after the timeout. It fails at once if it would have to wait and the
 //!   mount has already been without a lease for that long. The changes are kept either way.
-//! * After a device flush has failed, or an eviction or a crash has lost changes, the next request
+//! * After file data was lost, or an eviction or a crash has lost changes, the next request
 //!   to complete fails with EIO.
 
 use outrider_core::client::mount::Mount;

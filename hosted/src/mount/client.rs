@@ -102,7 +102,6 @@ impl Client {
             let is_ready = client.rejoin.is_ready(&client.mount) && pump.device_mut().is_idle();
             let NewCore { mount, memory, .. } = new.take_if(|_| is_ready)?;
             pump.close_connections();
-            pump.device_mut().clear_write_errors();
             let now = pump.clock_mut().now();
             let client = pump.node_mut();
             client.former_id = client.mount.client().or(client.former_id);

@@ -39,6 +39,9 @@ pub trait Core {
     /// Reports whether write-behind has pending writes.
     fn note_write_behind(&mut self, has_pending: bool);
 
+    /// Reports that write-behind has given up a write. See [`Mount::handle_lost_write`].
+    fn note_lost_write(&mut self, now: Instant, is_allocating: bool);
+
     /// Submits a file lock request. Returns false if there is no slot for it.
     fn request_file_lock(
         &mut self,
@@ -161,6 +164,10 @@ impl Core for Client {
 
     fn note_write_behind(&mut self, has_pending: bool) {
         Mount::set_write_behind(self, has_pending);
+    }
+
+    fn note_lost_write(&mut self, now: Instant, is_allocating: bool) {
+        Mount::handle_lost_write(self, now, is_allocating);
     }
 
     fn request_file_lock(

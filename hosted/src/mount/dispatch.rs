@@ -160,6 +160,9 @@ impl<H: CoreHandle> Dispatcher<H> {
                     |id, data, result| {
                         this.handle_answers(&mut this.end_transfer(id, Some(data), result));
                     },
+                    |is_allocating| {
+                        this.drive_core(|core, now| core.note_lost_write(now, is_allocating));
+                    },
                     || {
                         this.drive_core(|core, _| {
                             core.note_write_behind(this.workers.has_pending_writes());

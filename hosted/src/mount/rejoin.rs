@@ -27,7 +27,7 @@
 //! * A mount that was refused, or is unmounting, does not rejoin.
 
 use handles::{FileState, Handles, Usage, after_eviction};
-use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::mount::{Mount, MountState, Refusal};
 use outrider_core::client::op::{Answer, Handle, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
@@ -194,12 +194,12 @@ impl<'m> Rejoin<'m> {
         RejoinCounters { lost_files_open: self.handles.lost(), ..self.counters }
     }
 
-    /// Whether the core was evicted, and another will replace it.
+    /// Whether the core was evicted or has withdrawn, and another will replace it.
     #[must_use]
     pub fn is_pending(&self, mount: &Mount<'_>) -> bool {
         self.phase != Phase::Final
             && mount.state() == MountState::Evicted
-            && mount.refusal().is_none()
+            && matches!(mount.refusal(), None | Some(Refusal::LostWrite))
     }
 
     /// Whether the core can be [replaced](Self::replace) once it has no block request in flight.

@@ -158,11 +158,6 @@ impl FileDevice {
         self.outstanding == 0 && !self.write_behind.has_pending()
     }
 
-    /// Keeps the failed writes of an evicted client from failing the next client's first flush.
-    pub fn clear_write_errors(&self) {
-        self.write_behind.clear_failure();
-    }
-
     /// Starts the submitted requests on the disk threads.
     pub fn start(&mut self) {
         self.threads.start(&mut self.queued);

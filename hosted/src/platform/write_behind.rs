@@ -7,13 +7,15 @@
 //!
 //! * A transfer is ordered after every pending write to its blocks that was accepted earlier.
 //!   `is_before` tests for one, and `wait_for_block` waits for it.
-//! * A flush starts when every write accepted before it has finished, and fails if one of them
-//!   failed. A write that fails later fails the next flush.
+//! * A flush starts when every write accepted before it has finished.
+//! * A failed write stays pending and is retried, until [`RETRY_LIMIT`] has passed since the first
+//!   failure among the pending writes. It finishes only after the core has learnt of its loss.
 //! * At most `WRITES_MAX` writes and `BYTES_MAX` bytes are pending. After `BUSY_MAX` without a gap,
 //!   no write is accepted until all have finished, because some operations wait until none is
 //!   pending.
 
 use crate::sync::{locked, unpoisoned};
+use crate::sys::log;
 use outrider_core::client::op::{IoRange, Place};
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BlockNo, IoError};
@@ -28,6 +30,10 @@ const WRITES_MAX: usize = 256;
 const BYTES_MAX: usize = 16 << 20;
 /// How long new writes are accepted while the pending set is never empty.
 const BUSY_MAX: Duration = Duration::from_millis(500);
+/// How long failed writes are retried. Flushes, and so lock releases, wait meanwhile.
+pub const RETRY_LIMIT: Duration = Duration::from_secs(5);
+/// The pause before a failed write is retried.
+pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A write's position in the order of acceptance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,8 +58,10 @@ struct Writes {
     bytes: usize,
     /// The time at which `pending` was last empty.
     busy_since: Option<Instant>,
-    /// A write has failed since the last flush.
-    has_failed: bool,
+    /// The time of the first failure since then.
+    failing_since: Option<Instant>,
+    /// A write has been given up since then.
+    has_lost: bool,
     /// Threads that wait for a write.
     waiters: usize,
     /// The mount has shut down, so threads no longer wait.
@@ -125,16 +133,34 @@ impl WriteBehind {
         Some(seq)
     }
 
+    /// Records that a pending write has failed, and logs the first failure and the first loss.
+    /// Returns whether to retry it.
+    pub(crate) fn note_failure(&self) -> bool {
+        let mut writes = self.writes();
+        let is_first = writes.failing_since.is_none();
+        let since = *writes.failing_since.get_or_insert_with(Instant::now);
+        let retries = since.elapsed() < RETRY_LIMIT && !writes.is_abandoned;
+        let is_first_loss = !retries && !std::mem::replace(&mut writes.has_lost, true);
+        drop(writes);
+        if is_first {
+            let limit = RETRY_LIMIT.as_secs();
+            log::warn(&format!("cannot write file data; retrying for {limit} s"));
+        }
+        if is_first_loss {
+            log::error("file data was lost; check the device and its free space");
+        }
+        retries
+    }
+
     /// Records that a write has finished. Returns whether it was the last pending one.
-    pub(crate) fn end(&self, seq: WriteSeq, result: Result<(), IoError>) -> bool {
+    pub(crate) fn end(&self, seq: WriteSeq) -> bool {
         let mut writes = self.writes();
         if let Some(at) = writes.pending.iter().position(|write| write.seq == seq) {
             writes.bytes -= writes.pending.swap_remove(at).bytes;
         }
-        writes.has_failed |= result.is_err();
         let is_last = writes.pending.is_empty();
         if is_last {
-            writes.busy_since = None;
+            (writes.busy_since, writes.failing_since, writes.has_lost) = (None, None, false);
         }
         self.count.store(writes.pending.len(), Ordering::SeqCst);
         let is_awaited = writes.waiters > 0;
@@ -183,22 +209,16 @@ impl WriteBehind {
     ///
     /// # Errors
     ///
-    /// If a write has failed since the last flush, or the mount has shut down.
+    /// If the mount has shut down.
     pub(crate) fn drain(&self) -> Result<(), IoError> {
         self.drain_before(self.next_seq())
     }
 
     fn drain_before(&self, seq: WriteSeq) -> Result<(), IoError> {
-        let mut writes = self.wait(|write| write.seq < seq);
-        match std::mem::take(&mut writes.has_failed) || writes.is_abandoned {
+        match self.wait(|write| write.seq < seq).is_abandoned {
             true => Err(IoError::Device),
             false => Ok(()),
         }
-    }
-
-    /// Forgets that a write has failed, because that loss is reported otherwise.
-    pub(crate) fn clear_failure(&self) {
-        self.writes().has_failed = false;
     }
 
     /// Ends all current and future waits, because the mount has shut down.
@@ -212,7 +232,7 @@ impl WriteBehind {
 mod tests {
     use super::{BUSY_MAX, BYTES_MAX, WRITES_MAX, WriteBehind};
     use outrider_core::format::extent::Extent;
-    use outrider_hal::{BlockNo, IoError};
+    use outrider_hal::BlockNo;
     use std::sync::Arc;
     use std::sync::mpsc::{RecvTimeoutError, channel};
     use std::thread;
@@ -238,18 +258,17 @@ mod tests {
     }
 
     #[test]
-    fn flush_waits_for_earlier_writes_and_reports_their_failure() {
+    fn flush_waits_only_for_earlier_writes() {
         let write_behind = Arc::new(WriteBehind::default());
         let first = write_behind.begin(&[extent(4, 2)], 1).unwrap();
         let (flushes, seq) = (Arc::clone(&write_behind), write_behind.next_seq());
         let later = write_behind.begin(&[extent(8, 1)], 1).unwrap();
         assert_blocks(
-            move || assert_eq!(flushes.drain_before(seq), Err(IoError::Device)),
-            || assert!(!write_behind.end(first, Err(IoError::Device))),
+            move || assert_eq!(flushes.drain_before(seq), Ok(())),
+            || assert!(!write_behind.end(first)),
         );
         assert!(write_behind.has_pending());
-        assert!(write_behind.end(later, Ok(())));
-        assert_eq!(write_behind.drain(), Ok(()), "a failure is reported once");
+        assert!(write_behind.end(later));
     }
 
     #[test]
@@ -274,10 +293,7 @@ mod tests {
         }
         write_behind.wait_for_block(BlockNo(6));
         let reads = Arc::clone(&write_behind);
-        assert_blocks(
-            move || reads.wait_for_block(BlockNo(9)),
-            || assert!(write_behind.end(seq, Ok(()))),
-        );
+        assert_blocks(move || reads.wait_for_block(BlockNo(9)), || assert!(write_behind.end(seq)));
     }
 
     #[test]
@@ -285,13 +301,13 @@ mod tests {
         let write_behind = WriteBehind::default();
         let first = write_behind.begin(&[], BYTES_MAX).unwrap();
         assert_eq!(write_behind.begin(&[], 1), None);
-        write_behind.end(first, Ok(()));
+        write_behind.end(first);
         let seqs: Vec<_> = (0..WRITES_MAX).map(|_| write_behind.begin(&[], 1).unwrap()).collect();
         assert_eq!(write_behind.begin(&[], 1), None);
-        seqs[1..].iter().for_each(|seq| assert!(!write_behind.end(*seq, Ok(()))));
+        seqs[1..].iter().for_each(|seq| assert!(!write_behind.end(*seq)));
         thread::sleep(BUSY_MAX + SOON);
         assert_eq!(write_behind.begin(&[], 1), None);
-        assert!(write_behind.end(seqs[0], Ok(())));
+        assert!(write_behind.end(seqs[0]));
         assert!(write_behind.begin(&[], 1).is_some());
     }
 

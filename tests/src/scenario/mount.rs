@@ -166,12 +166,18 @@ fn populate_with(
     // No journal, one that is always full, or one of the usual size.
     limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
     let evicts_at_random = !strict && Rng::new(seed).fork("memory").below(2) == 0;
+    let retries_writes = Rng::new(seed).fork("write retries").below(2) == 0;
     let is_reserved = Mode::of(volume.settings()) == Mode::Enforce;
     let mounts = (0..MOUNTS).map(|number| {
         let host = is_reserved.then(|| host_id(number));
         world.add_host(
             "mount",
-            MountProgram { host, evicts_at_random, ..MountProgram::new(volume, limits) },
+            MountProgram {
+                host,
+                evicts_at_random,
+                retries_writes,
+                ..MountProgram::new(volume, limits)
+            },
         )
     });
     let mounts: Vec<HostId> = mounts.collect();
@@ -486,6 +492,8 @@ pub struct MountProgram {
     pub snapshot: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
     pub evicts_at_random: bool,
+    /// If false, a write-behind write is lost at its first failure.
+    pub retries_writes: bool,
     /// The interval at which it discards freed space, if it does.
     pub discard: Option<Duration>,
     /// How long after a crash its writes can land.
@@ -508,6 +516,7 @@ impl MountProgram {
             discard: None,
             io_lifetime: TIMING.io_lifetime,
             evicts_at_random,
+            retries_writes: true,
         }
     }
 }
@@ -546,6 +555,9 @@ impl Program for MountProgram {
                 platform.mount.mount_snapshot(boot.now, snapshot),
                 "it was read from the volume"
             );
+        }
+        if !self.retries_writes {
+            platform.retry_limit = Duration::ZERO;
         }
         if self.evicts_at_random {
             platform.mount.inject(Chaos::new(boot.entropy.number(), 4));

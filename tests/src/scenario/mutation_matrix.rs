@@ -42,6 +42,9 @@
 //! * [`Mutant::ReadaheadOutlivesLock`], [`Mutant::ReadaheadOutlivesZeroing`],
 //!   [`Mutant::CacheOutlivesFailedFlush`]: no seeds are assigned, although all hosts there cache
 //!   the blocks that they read and write.
+//! * [`Mutant::LostAllocationCommitted`], [`Mutant::UnflushedAllocationCommitted`],
+//!   [`Mutant::AllocationInFlightIgnored`]: a write of file data fails in few seeds, and a failed
+//!   flush loses nothing there.
 //! * The listing mutants: the model kernels there cache no listings.
 //! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
 //! * [`Mutant::ReleaseWhileKernelCached`], [`Mutant::TtlInRevoke`], [`Mutant::TtlPastLease`],
@@ -286,6 +289,15 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Script(scripted::READAHEAD_INVALIDATED))
         }
         Mutant::CacheOutlivesFailedFlush => (None, Detector::Script(scripted::WRITE_LOST)),
+        Mutant::LostAllocationCommitted => {
+            (None, Detector::Script(scripted::write_errors::ALLOCATION_LOST))
+        }
+        Mutant::UnflushedAllocationCommitted => {
+            (None, Detector::Script(scripted::write_errors::FLUSH_LOSES_ALLOCATION))
+        }
+        Mutant::AllocationInFlightIgnored => {
+            (None, Detector::Script(scripted::write_errors::FLUSH_FAILS_IN_ALLOCATION))
+        }
         Mutant::WriteIntoRead => (None, Detector::Script(scripted::WRITE_DURING_READ)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Detector::Script(scripted::STORED_AND_READ))

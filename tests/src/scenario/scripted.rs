@@ -30,6 +30,7 @@ pub mod sharing;
 pub mod tags;
 pub mod trims;
 pub mod waiters;
+pub mod write_errors;
 
 use crate::check::Violation;
 use crate::scenario::{leader, readers, register, server};
@@ -174,6 +175,11 @@ pub const ALL: &[Script] = &[
     trims::INTERRUPTED,
     trims::BACKGROUND,
     waiters::LISTED,
+    write_errors::TRANSIENT,
+    write_errors::ALLOCATION_LOST,
+    write_errors::OVERWRITE_LOST,
+    write_errors::FLUSH_LOSES_ALLOCATION,
+    write_errors::FLUSH_FAILS_IN_ALLOCATION,
     courtesy::RETURNS,
     courtesy::LOCK_NEEDED,
     courtesy::RECOVERY_NEEDED,

@@ -6,9 +6,7 @@
 //! * Requests are submitted to the mount in arrival order, as buffers become available.
 //! * A read-only mount never writes to the device; `poll_action` asserts this.
 //! * A partial block write is a read-modify-write. A newly allocated block is zero-filled instead.
-//! * Half of the writes use write-behind: they are acknowledged before they reach the disk, and are
-//!   then written in order. Later I/O of this machine to their blocks waits for them, as do
-//!   flushes.
+//! * Half of the writes use write-behind: they are acknowledged before they reach the disk.
 //! * Every block that was read or written is cached. The cached copy replaces the disk's for as
 //!   long as the mount's epochs allow, also in a read-modify-write.
 
@@ -33,13 +31,16 @@ use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
 };
 use outrider_hosted::mount::rejoin::{Rejoin, Task};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use outrider_hosted::platform::write_behind::RETRY_LIMIT;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
+use write_behind::WriteBehind;
 
 mod block_cache;
 mod rejoin;
 pub mod reload;
+mod write_behind;
 
 /// Size of a request buffer.
 pub const REQUEST_BUFFER_BYTES: usize = 1 << 17;
@@ -49,8 +50,6 @@ const REQUEST_BUFFERS: u32 = 4;
 const BUFFERS: u32 = 4;
 /// Tags of the platform's own block requests start here.
 const TAG_BASE: u64 = 1 << 40;
-/// The tag of write-behind requests.
-const TAG_WRITE_BEHIND: Tag = Tag(u64::MAX);
 
 /// Short timeouts, for quick evictions and frequent orphan scans.
 pub const TIMING: MountTiming = MountTiming {
@@ -84,6 +83,17 @@ pub enum Visibility {
     Mapped,
 }
 
+/// What happens to every write of file data on one host, in a script.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteFault {
+    /// It uses write-behind, and fails without an effect.
+    Fails,
+    /// It uses write-behind, and succeeds without an effect.
+    Dropped,
+    /// It is synchronous, and its completion is withheld from the core.
+    Unanswered,
+}
+
 /// I/O to all or part of one block.
 #[derive(Debug, Clone)]
 struct BlockIo {
@@ -108,12 +118,6 @@ struct Running {
     io_in_flight: bool,
 }
 
-/// A write to one block that was acknowledged but has not reached the disk.
-struct DeferredWrite {
-    block_io: BlockIo,
-    bytes: Vec<u8>,
-}
-
 /// The machine's node.
 pub struct Platform {
     /// The mount.
@@ -129,11 +133,13 @@ pub struct Platform {
     /// Pending kernel cache invalidations.
     pub invalidations: VecDeque<Invalidation>,
     actions: VecDeque<Action<'static>>,
-    /// The write-behind queue. Its head is in flight if `is_writing`.
-    write_behind: VecDeque<DeferredWrite>,
-    is_writing: bool,
-    /// A write-behind write was lost, so the next flush fails.
-    is_lost: bool,
+    write_behind: WriteBehind,
+    /// The scripted fault of file data writes.
+    pub write_fault: Option<WriteFault>,
+    /// How long failed write-behind writes are retried.
+    pub retry_limit: Duration,
+    /// An acknowledged overwrite was lost. The workload resets this.
+    pub has_lost_overwrite: bool,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
     block_cache: BlockCache,
@@ -187,9 +193,10 @@ impl Platform {
             reply_ttl: BTreeMap::new(),
             invalidations: VecDeque::new(),
             actions: VecDeque::new(),
-            write_behind: VecDeque::new(),
-            is_writing: false,
-            is_lost: false,
+            write_behind: WriteBehind::default(),
+            write_fault: None,
+            retry_limit: RETRY_LIMIT,
+            has_lost_overwrite: false,
             blocked: VecDeque::new(),
             block_cache: BlockCache::default(),
             loses_writes: false,
@@ -394,12 +401,16 @@ impl Platform {
                 Answer::Transfer(transfer) => {
                     running.block_ios = pieces(&transfer);
                     running.transfer_result = Some(Ok(()));
-                    if transfer.direction == Direction::Write && id.is_multiple_of(2) {
+                    let is_deferred = match self.write_fault {
+                        None => id.is_multiple_of(2),
+                        Some(fault) => fault != WriteFault::Unanswered,
+                    };
+                    if transfer.direction == Direction::Write && is_deferred {
                         for block_io in running.block_ios.drain(..) {
                             let end = running.moved + block_io.within.len();
                             let bytes = running.call.data[running.moved..end].to_vec();
                             running.moved = end;
-                            self.write_behind.push_back(DeferredWrite { block_io, bytes });
+                            self.write_behind.push(block_io, bytes);
                         }
                         self.mount.set_write_behind(true);
                     }
@@ -422,89 +433,9 @@ impl Platform {
         any
     }
 
-    /// Whether the write-behind queue has a write to this block.
-    fn has_deferred_write(&self, blkno: BlockNo) -> bool {
-        self.write_behind.iter().any(|deferred| deferred.block_io.blkno == Some(blkno))
-    }
-
-    /// Whether a block request of the mount must wait for the write-behind queue.
-    fn waits(&self, request: &BlockRequest<'_>) -> bool {
-        match request.op {
-            BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.has_deferred_write(blkno),
-            BlockOp::Flush => !self.write_behind.is_empty(),
-            BlockOp::Discard(..) => false,
-        }
-    }
-
-    /// Advances the write-behind queue while the mount's lease is valid, and releases requests that
-    /// waited for it. Discards the queue if the mount has terminated.
-    fn drive_write_behind(&mut self, now: Instant) {
-        let has_ended = matches!(
-            self.mount.state(),
-            MountState::Evicted | MountState::Refused | MountState::Left
-        );
-        if has_ended && !self.is_writing && !self.write_behind.is_empty() {
-            (self.is_lost, self.write_behind) = (true, VecDeque::new());
-            self.mount.set_write_behind(false);
-        }
-        if !self.is_writing
-            && self.mount.lease_end().is_some_and(|end| now < end)
-            && let Some(DeferredWrite { block_io, bytes }) = self.write_behind.front()
-            && let Some(buffer) = self.buffers.pop()
-        {
-            let blkno = block_io.blkno.expect("a write has a block");
-            let op = if block_io.fresh || block_io.within.len() == BLOCK_BYTES {
-                buffer.0.fill(0);
-                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
-                BlockOp::Write(blkno, buffer)
-            } else {
-                BlockOp::Read(blkno, buffer)
-            };
-            self.is_writing = true;
-            self.actions.push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
-        }
-        for request in std::mem::take(&mut self.blocked) {
-            match self.waits(&request) {
-                true => self.blocked.push_back(request),
-                false => self.actions.push_back(Action::Block(request)),
-            }
-        }
-    }
-
-    fn on_write_behind(&mut self, done: Completion<'static>) {
-        let DeferredWrite { block_io, bytes } =
-            self.write_behind.front().expect("a deferred write is in flight");
-        match done.op {
-            BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
-                let cache = &mut self.block_cache;
-                cache.modify(block_io, buffer, self.loses_writes, |block| {
-                    block.0[block_io.within.clone()].copy_from_slice(bytes);
-                });
-                let op = BlockOp::Write(blkno, buffer);
-                return self
-                    .actions
-                    .push_back(Action::Block(BlockRequest { tag: TAG_WRITE_BEHIND, op }));
-            }
-            BlockOp::Read(_, buffer) => self.buffers.push(buffer),
-            BlockOp::Write(_, buffer) => {
-                if !self.loses_writes {
-                    self.block_cache.on_written(block_io, done.result.is_ok().then_some(buffer));
-                }
-                self.buffers.push(buffer);
-            }
-            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
-        }
-        self.is_lost |= done.result.is_err();
-        self.is_writing = false;
-        self.write_behind.pop_front();
-        self.mount.set_write_behind(!self.write_behind.is_empty());
-    }
-
     /// Advances all transfers. Returns whether one completed.
     fn drive_transfers(&mut self, now: Instant) -> bool {
         let mut ended = false;
-        let deferred: BTreeSet<BlockNo> =
-            self.write_behind.iter().filter_map(|deferred| deferred.block_io.blkno).collect();
         for (id, running) in &mut self.running {
             let Some(result) = running.transfer_result else { continue };
             if running.io_in_flight {
@@ -518,6 +449,9 @@ impl Platform {
                 running.block_ios.pop_front();
             }
             let Some(block_io) = running.block_ios.front().filter(|_| result.is_ok()) else {
+                if self.write_fault == Some(WriteFault::Unanswered) {
+                    continue;
+                }
                 running.block_ios.clear();
                 running.transfer_result = None;
                 self.mount.resume(now, RequestId(*id), Resume::Transferred(result));
@@ -525,7 +459,7 @@ impl Platform {
                 continue;
             };
             let blkno = block_io.blkno.expect("holes were skipped");
-            if deferred.contains(&blkno) {
+            if self.write_behind.has_block(blkno) {
                 continue;
             }
             let Some(buffer) = self.buffers.pop() else { continue };
@@ -621,15 +555,14 @@ impl Node<'static> for Platform {
     fn handle(&mut self, now: Instant, event: Event<'static>) {
         self.block_requests -= u32::from(matches!(event, Event::Completed(_)));
         match event {
-            Event::Completed(done) if done.tag == TAG_WRITE_BEHIND => self.on_write_behind(done),
+            Event::Completed(done) if done.tag == write_behind::TAG => {
+                self.on_write_behind(now, done);
+            }
             Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(done),
             Event::Completed(done)
-                if matches!(done.op, BlockOp::Flush)
-                    && (self.flushes_to_fail > 0 || self.is_lost) =>
+                if matches!(done.op, BlockOp::Flush) && self.flushes_to_fail > 0 =>
             {
-                if !std::mem::take(&mut self.is_lost) {
-                    self.flushes_to_fail -= 1;
-                }
+                self.flushes_to_fail -= 1;
                 let done = Completion { result: Err(IoError::Device), ..done };
                 self.mount.handle(now, Event::Completed(done));
             }
@@ -652,9 +585,9 @@ impl Node<'static> for Platform {
 
     fn poll_action(&mut self) -> Option<Action<'static>> {
         let mut action = self.mount.poll_action();
-        while let Some(Action::Block(request)) =
-            action.take_if(|action| matches!(action, Action::Block(request) if self.waits(request)))
-        {
+        while let Some(Action::Block(request)) = action.take_if(
+            |action| matches!(action, Action::Block(request) if self.write_behind.delays(request)),
+        ) {
             self.blocked.push_back(request);
             action = self.mount.poll_action();
         }
@@ -669,7 +602,7 @@ impl Node<'static> for Platform {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let rejoin = self.rejoin.as_ref().and_then(Rejoin::poll_timeout);
-        [rejoin, self.mount.poll_timeout()].into_iter().flatten().min()
+        [rejoin, self.write_behind.retry_at, self.mount.poll_timeout()].into_iter().flatten().min()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {

@@ -16,3 +16,4 @@ pub(crate) mod reload;
 pub(crate) mod restart;
 mod retained;
 pub(crate) mod shutdown;
+mod write_errors;

@@ -6,7 +6,7 @@
 //!   transaction.
 //! * So does an fdatasync, except for the times and data version of files overwritten in place. The
 //!   change feeds still durably record that such a file has changed.
-//! * Each open file reports a failed flush once, because the lost data cannot be written again.
+//! * Each open file reports a lost write once, because the data cannot be written again.
 
 use super::map::Patch;
 use super::{Fs, OpAttempt, Stop, Wait};

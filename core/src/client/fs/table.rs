@@ -430,6 +430,11 @@ impl<'m> Table<'m> {
         self.opened(handle).is_some_and(|id| self.handles[id].has_lost_lock)
     }
 
+    /// Counts one more write error as reported. One that was unreported before stays so.
+    pub(super) fn dismiss_write_error(&mut self) {
+        self.errors_seen += 1;
+    }
+
     /// Takes over the write error counts of an earlier mount's table.
     pub(super) fn inherit(&mut self, earlier: &Table<'_>) {
         (self.errors, self.errors_seen) = (earlier.errors, earlier.errors_seen);

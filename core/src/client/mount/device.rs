@@ -12,7 +12,6 @@ use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
 use crate::format::wire::message::AT_ONCE_MAX;
-use crate::mutant::{Mutant, is_active};
 use crate::node::{Action, More};
 use crate::quorum::Watcher;
 use heapless::Vec;
@@ -77,6 +76,7 @@ impl<'m> Mount<'m> {
             }
             if let Action::Block(BlockRequest { op: BlockOp::Flush, .. }) = action {
                 self.flushes.in_flight += 1;
+                self.allocating.on_flush_submitted();
             }
             assert!(self.actions.push_back(action).is_ok(), "the queue is not full");
         }
@@ -93,18 +93,17 @@ impl<'m> Mount<'m> {
         if done.result.is_ok() {
             self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
-            self.counters.flushes_failed += 1;
-            if !is_active(Mutant::CacheOutlivesFailedFlush) {
-                self.locks.invalidate_copies();
-            }
+            self.on_flush_failed(now);
             self.transactions.handle_failed_flush();
             self.journal.handle_failed_flush();
             self.space.compactor.handle_failed_flush();
             self.dispatch_completion(now, done);
         }
-        while self.flushes.in_flight == 0
-            && let Some(tag) = self.flushes.done.pop()
-        {
+        if self.flushes.in_flight > 0 {
+            return;
+        }
+        self.allocating.on_flushes_completed();
+        while let Some(tag) = self.flushes.done.pop() {
             self.dispatch_completion(now, Completion { tag, op: BlockOp::Flush, result: Ok(()) });
         }
     }

@@ -61,6 +61,9 @@ pub enum Refusal {
     },
     /// The volume's settings have these features, which this program does not support.
     UnknownFeatures(u64),
+    /// The device may have lost an [allocating write](crate::client::op::Transfer::is_allocating),
+    /// so the client has withdrawn. Its state is `Evicted`, because a new client can replace it.
+    LostWrite,
 }
 
 /// Consecutive refusals of one kind of request after which the mount fails.

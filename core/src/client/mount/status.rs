@@ -26,7 +26,8 @@ pub enum MountState {
     Leaving,
     /// It has left the volume.
     Left,
-    /// The leader has evicted it. Changes that were not durable are lost, and every request fails.
+    /// The leader has evicted it, or it has [withdrawn](Refusal::LostWrite). Changes that were not
+    /// durable are lost, and every request fails.
     Evicted,
     /// It has failed for this [reason](Mount::refusal). Changes that were not durable are lost, and
     /// every request fails.
@@ -76,7 +77,7 @@ pub struct Counters {
     pub blocks_read: u64,
     /// Bad blocks met.
     pub bad_blocks: u64,
-    /// Flushes of the device that failed, each of which may have lost data of any file.
+    /// Failed flushes and lost write-behind writes. Each may have lost data of any file.
     pub flushes_failed: u64,
     /// Items that were dirty, and not all synced, when the mount was evicted or refused.
     pub items_lost: u64,
@@ -101,11 +102,12 @@ impl Mount<'_> {
             Lifecycle::Leaving => MountState::Leaving,
             Lifecycle::Left => MountState::Left,
             Lifecycle::Evicted => MountState::Evicted,
+            Lifecycle::Refused if self.refusal() == Some(Refusal::LostWrite) => MountState::Evicted,
             Lifecycle::Refused => MountState::Refused,
         }
     }
 
-    /// The reason for [`MountState::Refused`].
+    /// The reason for [`MountState::Refused`], or for a withdrawal.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         self.shutdown.refusal

@@ -18,6 +18,16 @@ pub struct Transfer {
     pub epochs: Option<Epochs>,
 }
 
+impl Transfer {
+    /// Whether it writes to [unwritten](Place::Unwritten) blocks, whose old contents must never be
+    /// read.
+    #[must_use]
+    pub fn is_allocating(&self) -> bool {
+        self.direction == Direction::Write
+            && self.ranges.iter().any(|range| matches!(range.place, Place::Unwritten(_)))
+    }
+}
+
 /// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {

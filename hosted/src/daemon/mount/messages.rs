@@ -19,13 +19,17 @@ pub(super) fn state(path: &Path, status: Status) -> String {
         MountState::Suspended => "no server can be reached; requests are blocked".into(),
         MountState::Leaving => "leaving the volume".into(),
         MountState::Left => "left the volume".into(),
-        MountState::Evicted => "this client was evicted; unsynced changes are lost".into(),
-        MountState::Refused => status.refusal.map_or_else(String::new, refusal),
+        MountState::Evicted if status.refusal != Some(Refusal::LostWrite) => {
+            "this client was evicted; unsynced changes are lost".into()
+        }
+        MountState::Evicted | MountState::Refused => {
+            status.refusal.map_or_else(String::new, refusal)
+        }
     };
     format!("{}: {what}", path.display())
 }
 
-/// The reason for [`MountState::Refused`], and the remedy.
+/// The reason for [`MountState::Refused`] or for a withdrawal, and the remedy.
 fn refusal(refusal: Refusal) -> String {
     match refusal {
         Refusal::Disagreement(error) => format!(
@@ -34,6 +38,9 @@ fn refusal(refusal: Refusal) -> String {
         ),
         Refusal::VolumeGone => "the device no longer holds this volume; writes have stopped, and \
                                 unsynced changes are lost"
+            .to_owned(),
+        Refusal::LostWrite => "the device failed to store file data, so this client withdraws; \
+                               unsynced changes are lost; check the device and its free space"
             .to_owned(),
         Refusal::OtherDevice(at) => format!(
             "the server at {} serves this volume on another device, and one of the two is a copy; \

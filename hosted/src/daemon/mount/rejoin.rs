@@ -5,7 +5,7 @@
 use super::status::Status;
 use super::{NodeHandle, setup};
 use crate::failure::Failure;
-use outrider_core::client::mount::{MountConfig, MountState};
+use outrider_core::client::mount::{MountConfig, MountState, Refusal};
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::rejoin::RejoinCounters;
 use outrider_hosted::mount::{Client, NewCore};
@@ -52,9 +52,10 @@ impl Rejoiner {
             return Progress::Waiting(None);
         }
         // The status may predate the last replacement.
-        let (counters, is_pending) =
-            node.with(|client, _| (client.rejoin().counters(), client.rejoin().is_pending(client)));
-        self.log_loss(dir, counters);
+        let (counters, is_pending, refusal) = node.with(|client, _| {
+            (client.rejoin().counters(), client.rejoin().is_pending(client), client.refusal())
+        });
+        self.log_loss(dir, counters, refusal);
         let now = BootClock.now();
         if !is_pending {
             return Progress::Waiting(None);
@@ -81,13 +82,17 @@ impl Rejoiner {
         Progress::Replaced
     }
 
-    fn log_loss(&mut self, dir: &Path, total: RejoinCounters) {
+    fn log_loss(&mut self, dir: &Path, total: RejoinCounters, refusal: Option<Refusal>) {
         if total.evictions == self.logged.evictions {
             return;
         }
         let before = std::mem::replace(&mut self.logged, total);
+        let cause = match refusal {
+            Some(Refusal::LostWrite) => "has withdrawn after a lost write",
+            _ => "was evicted",
+        };
         log::error(&format!(
-            "{}: this client was evicted, and rejoins. Inodes that may have lost unsynced changes: \
+            "{}: this client {cause}, and rejoins. Inodes that may have lost unsynced changes: \
              {}. Open files that fail with EIO until they are closed: {}, of which {} held locks",
             dir.display(),
             total.inodes_lost - before.inodes_lost,

@@ -15,7 +15,7 @@ use std::sync::{Mutex, OnceLock};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Status {
     pub(super) state: MountState,
-    /// The reason for [`MountState::Refused`].
+    /// The reason for [`MountState::Refused`], or for a withdrawal.
     pub(super) refusal: Option<Refusal>,
     /// The error with which a server last rejected the client's greeting.
     pub(super) rejection: Option<ErrorCode>,

@@ -7,6 +7,7 @@
 //! * A [write-behind](crate::platform::write_behind) write counts as complete once it is accepted,
 //!   and every later job on its blocks is ordered after it. Queued writes to adjacent blocks are
 //!   merged. Small ones are [delayed briefly](coalescing) for that, unless a thread waits for them.
+//!   One that fails returns to the queue.
 //! * While a job is runnable, some worker is about to check the queue. A worker that leaves jobs in
 //!   the queue wakes the next.
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
@@ -18,7 +19,7 @@ use super::transfer::{Bounce, DataDevice, area};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
-use crate::platform::write_behind::{WriteBehind, WriteSeq, extents, overlap};
+use crate::platform::write_behind::{RETRY_DELAY, WriteBehind, WriteSeq, extents, overlap};
 use crate::sync::locked;
 use coalescing::{CoalesceTimer, SmallWrite};
 use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, RequestId, Transfer};
@@ -80,6 +81,17 @@ enum Work {
     Small(SmallWrite),
     /// Chunks to read ahead.
     Readahead(Range<u64>, (Epochs, Area)),
+}
+
+impl Work {
+    /// Whether it is a write-behind write to unwritten blocks.
+    fn is_allocating(&self) -> bool {
+        match self {
+            Work::WriteBehind(transfer, _) => transfer.is_allocating(),
+            Work::Small(patch) => patch.is_allocating,
+            Work::Sync(_) | Work::Readahead(..) => false,
+        }
+    }
 }
 
 impl Queued {
@@ -324,7 +336,7 @@ impl IoPool {
         if let Some(range) = small.filter(|_| is_all && !data.is_pooled())
             && range.blocks() as usize * BLOCK_BYTES == len
         {
-            let patch = SmallWrite::of_blocks(extents[0].start(), transfer.epochs, data);
+            let patch = SmallWrite::of_blocks(extents[0].start(), transfer, data);
             if self.jobs().absorb(&patch, &extents) {
                 return Ok(Some(patch.into_blocks()));
             }
@@ -454,18 +466,21 @@ impl IoPool {
         self.ring.run(&self.device, |reads| on_done(reads.into_iter().map(finish).collect()));
     }
 
-    /// The main loop of a worker. Calls `on_done` for each job, and `on_drained` when the last
-    /// pending write-behind write has finished.
+    /// The main loop of a worker. Calls `on_done` for each job, `on_lost` before it gives up a
+    /// write-behind write (with true for an allocating one), and `on_drained` when the last pending
+    /// one has finished.
     pub(in crate::mount) fn run(
         &self,
         on_done: impl Fn(RequestId, Data, Result<(), IoError>),
+        on_lost: impl Fn(bool),
         on_drained: impl Fn(),
     ) {
         let mut bounce = Bounce::new();
         while let Some((taken, is_allowed)) = self.next() {
             let is_merged = is_allowed && taken.len() > 1 && self.write_merged(&taken);
-            for Queued { work, seq, .. } in taken {
-                let result = match work {
+            let mut failed = Vec::new();
+            for queued in taken {
+                let result = match queued.work {
                     Work::Sync(Job { id, transfer, base, mut data }) => {
                         let result = match &mut data {
                             _ if !is_allowed => Err(IoError::Device),
@@ -491,24 +506,37 @@ impl IoPool {
                     }
                     _ if is_merged => Ok(()),
                     _ if !is_allowed => Err(IoError::Device),
-                    Work::WriteBehind(Transfer { ranges, epochs, .. }, bytes) => {
-                        self.device.write(&ranges, epochs, ranges[0].at, &bytes, &mut bounce)
+                    Work::WriteBehind(Transfer { ref ranges, epochs, .. }, ref bytes) => {
+                        self.device.write(ranges, epochs, ranges[0].at, bytes, &mut bounce)
                     }
-                    Work::Small(patch) => {
+                    Work::Small(ref patch) => {
                         let (range, bytes) = patch.written();
                         self.device.write(&[range], patch.epochs, range.at, bytes, &mut bounce)
                     }
                 };
+                let Some(write_behind) = &self.device.write_behind else { continue };
+                if result.is_err() {
+                    if is_allowed && write_behind.note_failure() {
+                        failed.push(queued);
+                        continue;
+                    }
+                    on_lost(queued.work.is_allocating());
+                }
                 // This thread next finds any job that was waiting for the write.
-                if self
-                    .device
-                    .write_behind
-                    .as_ref()
-                    .is_some_and(|write_behind| write_behind.end(seq, result))
-                {
+                if write_behind.end(queued.seq) {
                     on_drained();
                 }
             }
+            self.retry(failed);
+        }
+    }
+
+    /// Returns failed writes to the queue after a pause, ahead of the jobs that wait for them.
+    fn retry(&self, failed: Vec<Queued>) {
+        if !failed.is_empty() {
+            std::thread::sleep(RETRY_DELAY);
+            let mut jobs = self.jobs();
+            failed.into_iter().rev().for_each(|queued| jobs.waiting.push_front(queued));
         }
     }
 
@@ -601,7 +629,8 @@ mod tests {
                 for _ in 0..3 {
                     let (sender, pool) = (sender.clone(), &pool);
                     scope.spawn(move || {
-                        pool.run(|_, data, result| sender.send((data, result)).unwrap(), || ());
+                        let on_done = |_, data, result| sender.send((data, result)).unwrap();
+                        pool.run(on_done, |_| panic!("no write fails"), || ());
                     });
                 }
                 for (number, (writes, at, len, whole)) in steps.into_iter().enumerate() {

@@ -242,14 +242,10 @@ fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> Result<BlockResult, H
             done => done,
         },
         BlockOp::Flush if gate.is_holding() => return Err(Held),
-        BlockOp::Flush => {
-            let settled = shared.write_behind.drain();
-            // The loss of a write is reported once, so this flush cannot be repeated.
-            if settled.is_err() {
-                return Ok(settled);
-            }
-            gate.try_pass(|| file.sync_data())?
-        }
+        BlockOp::Flush => match shared.write_behind.drain() {
+            Ok(()) => gate.try_pass(|| file.sync_data())?,
+            Err(error) => return Ok(Err(error)),
+        },
     };
     Ok(done.map_err(|error| transfer_error(&error)))
 }

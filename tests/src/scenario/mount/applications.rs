@@ -268,6 +268,12 @@ impl Applications {
             return;
         };
         let kernel = mounted.kernel.clone();
+        if world.guest(app_host.host).is_some_and(|at: &Platform| at.has_lost_overwrite) {
+            world.with(app_host.host, |at: &mut Platform, _| at.has_lost_overwrite = false);
+            // Like a crash, the loss undoes an acknowledged change.
+            let history = &self.seen.borrow().history;
+            history.borrow_mut().died(kernel.mount_id(), kernel.lease_valid_at());
+        }
         let clock = (world.now(), world.clock(app_host.host));
         if mounted.clock.replace(clock).is_some_and(|before| is_slow(before, clock)) {
             mounted.clock_frozen_until = Some(clock.1);

@@ -4,7 +4,7 @@ pub(super) mod agent;
 pub mod crashes;
 pub mod moves;
 
-use super::calls::{File, begin, begin_with, call, change, end, outcome, write};
+use super::calls::{File, begin, begin_with, call, change, end, fsync, outcome, write};
 use super::journals::stage::{Fixture, OTHER, WRITER, name};
 use super::{Script, run};
 use crate::check::Violation;
@@ -286,6 +286,9 @@ fn flush_fails() -> Result<(), Violation> {
     let sealed = stage.released(WRITER, "file", &data)?;
     run(&mut stage.world, SECOND * 2)?;
     let source = stage.source(WRITER, &data)?;
+    // The loss of an allocating write would end the mount.
+    call(&mut stage.world, WRITER, fsync(source))?;
+    write(&mut stage.world, source, 0, &data)?;
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
     (0..2).try_for_each(|_| stage.answers(WRITER, &sealed.stage(source, ALL), Err(OpError::Io)))?;
     let source = stage.source(WRITER, &data)?;

@@ -89,7 +89,6 @@ impl Platform {
         if can_rejoin {
             let new = self.next_mounts.pop().expect("the scenario limits the evictions");
             rejoin.replace(&mut self.mount, new, now);
-            self.is_lost = false;
             // Reads start again.
             self.running.values_mut().for_each(|running| running.read.clear());
         }

@@ -73,7 +73,7 @@ impl Platform {
     /// [replaced](crate::sim::world::World::replace_process) at once.
     pub fn hand_over(&mut self, limits: MountLimits) -> Option<Successor> {
         let mut records = Vec::new();
-        if self.is_lost || self.running.len() != self.mount.file_lock_calls() {
+        if self.running.len() != self.mount.file_lock_calls() {
             return None;
         }
         self.mount.export(&mut |tag, fields| records.push((tag, fields.to_vec()))).ok()?;

@@ -179,6 +179,10 @@ impl Core for Cores {
         assert!(!is_pending, "all of a transfer is on the device when it ends");
     }
 
+    fn note_lost_write(&mut self, _: Instant, _: bool) {
+        unreachable!("write-behind is off");
+    }
+
     fn resume(&mut self, _: Instant, id: RequestId, resume: Resume) {
         let Some(task) = self.task(id) else { return };
         match resume {

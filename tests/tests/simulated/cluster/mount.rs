@@ -310,7 +310,9 @@ fn request_blocked_on_server_is_killable() {
     let at = WriteAt::Offset(0);
     let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: false };
     let fsync = Op::Fsync { ino, handle, data_only: false };
-    mount.execute(&asked(&write)).unwrap();
+    for op in [&write, &fsync, &write] {
+        mount.execute(&asked(op)).unwrap();
+    }
     let server = HostId(0);
     mount.world.borrow_mut().crash(server);
     // One call waits for a durable commit, as the journal has failed; the others for a lease.

@@ -320,6 +320,8 @@ pub(in crate::client::mount) struct Body<'m> {
     pub(in crate::client::mount) deletes: Option<Ino>,
     /// The range to be zeroed on the device.
     pub(in crate::client::mount) zero: Option<IoRange>,
+    /// The platform is executing an allocating write for it.
+    pub(in crate::client::mount) is_allocating: bool,
     /// Number of read failures so far.
     pub(in crate::client::mount) failures: u8,
 }
@@ -337,6 +339,7 @@ impl Body<'_> {
             has_awaited_lock: false,
             deletes: None,
             zero: None,
+            is_allocating: false,
             failures: 0,
         }
     }

@@ -7,7 +7,7 @@
 //!   little and then syncs loses no time.
 
 use crate::fuse::Buffer;
-use outrider_core::client::op::{IoRange, Place};
+use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::ops::Range;
@@ -27,6 +27,8 @@ pub(super) struct SmallWrite {
     dirty: Range<usize>,
     /// Those of the first write that it holds.
     pub(super) epochs: Option<Epochs>,
+    /// One of the writes that it holds was to unwritten blocks.
+    pub(super) is_allocating: bool,
 }
 
 impl SmallWrite {
@@ -46,12 +48,14 @@ impl SmallWrite {
             Place::Blocks(first) => (first, start..start + data.len()),
             Place::Hole => return None,
         };
-        Some(SmallWrite { first, blocks, dirty, epochs })
+        let is_allocating = matches!(range.place, Place::Unwritten(_));
+        Some(SmallWrite { first, blocks, dirty, epochs, is_allocating })
     }
 
     /// A write of whole blocks that keeps their buffer.
-    pub(super) fn of_blocks(first: BlockNo, epochs: Option<Epochs>, blocks: Buffer) -> SmallWrite {
-        SmallWrite { first, dirty: 0..blocks.len(), blocks, epochs }
+    pub(super) fn of_blocks(first: BlockNo, transfer: &Transfer, blocks: Buffer) -> SmallWrite {
+        let (epochs, is_allocating) = (transfer.epochs, transfer.is_allocating());
+        SmallWrite { first, dirty: 0..blocks.len(), blocks, epochs, is_allocating }
     }
 
     /// Gives the buffer back.
@@ -72,6 +76,7 @@ impl SmallWrite {
         if fits {
             self.blocks[start..end].copy_from_slice(later.written().1);
             self.dirty = self.dirty.start.min(start)..self.dirty.end.max(end);
+            self.is_allocating |= later.is_allocating;
         }
         fits
     }

@@ -1,0 +1,155 @@
+//! A model of write-behind: writes that are acknowledged before they reach the disk.
+//!
+//! # Invariants
+//!
+//! * The writes are executed in order, and only under the lease. Later I/O of this machine to their
+//!   blocks waits for them, as do flushes.
+//! * A failed write is retried for as long as a real mount would. Then the core learns of its loss,
+//!   before anything that waits for it proceeds.
+
+use super::{BlockIo, Platform, WriteFault};
+use outrider_core::client::mount::MountState;
+use outrider_core::node::Action;
+use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
+use outrider_hosted::platform::write_behind::RETRY_DELAY;
+use std::collections::VecDeque;
+
+/// The tag of write-behind requests.
+pub(super) const TAG: Tag = Tag(u64::MAX);
+
+/// A write to one block that was acknowledged but has not reached the disk.
+struct DeferredWrite {
+    block_io: BlockIo,
+    bytes: Vec<u8>,
+}
+
+/// The pending writes.
+#[derive(Default)]
+pub(super) struct WriteBehind {
+    /// Its head is in flight if `is_writing`.
+    queue: VecDeque<DeferredWrite>,
+    is_writing: bool,
+    /// The first failure since the queue was last empty.
+    failing_since: Option<Instant>,
+    /// The end of the pause after a failure.
+    pub(super) retry_at: Option<Instant>,
+}
+
+impl WriteBehind {
+    pub(super) fn push(&mut self, block_io: BlockIo, bytes: Vec<u8>) {
+        self.queue.push_back(DeferredWrite { block_io, bytes });
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Whether a write is waiting only to be started.
+    fn is_due(&self) -> bool {
+        !self.is_empty() && !self.is_writing && self.retry_at.is_none()
+    }
+
+    /// Whether a write to this block is pending.
+    pub(super) fn has_block(&self, blkno: BlockNo) -> bool {
+        self.queue.iter().any(|deferred| deferred.block_io.blkno == Some(blkno))
+    }
+
+    /// Whether a block request of the mount must wait.
+    pub(super) fn delays(&self, request: &BlockRequest<'_>) -> bool {
+        match request.op {
+            BlockOp::Read(blkno, _) | BlockOp::Write(blkno, _) => self.has_block(blkno),
+            BlockOp::Flush => !self.is_empty(),
+            BlockOp::Discard(..) => false,
+        }
+    }
+}
+
+impl Platform {
+    /// Starts the next write while the mount's lease is valid, and releases the requests that
+    /// waited. Discards the queue if the mount has terminated.
+    pub(super) fn drive_write_behind(&mut self, now: Instant) {
+        let has_ended = matches!(
+            self.mount.state(),
+            MountState::Evicted | MountState::Refused | MountState::Left
+        );
+        while has_ended && !self.write_behind.is_writing && !self.write_behind.is_empty() {
+            self.end_deferred_write(now, true);
+        }
+        self.write_behind.retry_at.take_if(|at| *at <= now);
+        while self.write_behind.is_due()
+            && let Some(fault) = self.write_fault
+        {
+            self.on_attempt_ended(now, fault == WriteFault::Fails);
+        }
+        if self.write_behind.is_due()
+            && self.mount.lease_end().is_some_and(|end| now < end)
+            && let Some(DeferredWrite { block_io, bytes }) = self.write_behind.queue.front()
+            && let Some(buffer) = self.buffers.pop()
+        {
+            let blkno = block_io.blkno.expect("a write has a block");
+            let op = if block_io.fresh || block_io.within.len() == BLOCK_BYTES {
+                buffer.0.fill(0);
+                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
+                BlockOp::Write(blkno, buffer)
+            } else {
+                BlockOp::Read(blkno, buffer)
+            };
+            self.write_behind.is_writing = true;
+            self.actions.push_back(Action::Block(BlockRequest { tag: TAG, op }));
+        }
+        for request in std::mem::take(&mut self.blocked) {
+            match self.write_behind.delays(&request) {
+                true => self.blocked.push_back(request),
+                false => self.actions.push_back(Action::Block(request)),
+            }
+        }
+    }
+
+    pub(super) fn on_write_behind(&mut self, now: Instant, done: Completion<'static>) {
+        let DeferredWrite { block_io, bytes } =
+            self.write_behind.queue.front().expect("a deferred write is in flight");
+        match done.op {
+            BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
+                let cache = &mut self.block_cache;
+                cache.modify(block_io, buffer, self.loses_writes, |block| {
+                    block.0[block_io.within.clone()].copy_from_slice(bytes);
+                });
+                let op = BlockOp::Write(blkno, buffer);
+                return self.actions.push_back(Action::Block(BlockRequest { tag: TAG, op }));
+            }
+            BlockOp::Read(_, buffer) => self.buffers.push(buffer),
+            BlockOp::Write(_, buffer) => {
+                if !self.loses_writes {
+                    self.block_cache.on_written(block_io, done.result.is_ok().then_some(buffer));
+                }
+                self.buffers.push(buffer);
+            }
+            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
+        }
+        self.write_behind.is_writing = false;
+        self.on_attempt_ended(now, done.result.is_err());
+    }
+
+    fn on_attempt_ended(&mut self, now: Instant, has_failed: bool) {
+        if has_failed
+            && now.since(*self.write_behind.failing_since.get_or_insert(now)) < self.retry_limit
+        {
+            self.write_behind.retry_at = Some(now.plus(RETRY_DELAY));
+            return;
+        }
+        self.end_deferred_write(now, has_failed);
+    }
+
+    /// Removes the head of the queue.
+    fn end_deferred_write(&mut self, now: Instant, is_lost: bool) {
+        let write = self.write_behind.queue.pop_front().expect("a write is pending");
+        if is_lost {
+            self.has_lost_overwrite |= !write.block_io.fresh;
+            self.mount.handle_lost_write(now, write.block_io.fresh);
+        }
+        if self.write_behind.is_empty() {
+            self.write_behind = WriteBehind::default();
+        }
+        self.mount.set_write_behind(!self.write_behind.is_empty());
+    }
+}

@@ -1,0 +1,97 @@
+//! The device fails the writes of one mount. A file size limit on its process produces the errors.
+//!
+//! Needs root and /dev/fuse.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::process::{Process, program};
+use crate::volume::{Mount, Volume};
+use rustix::io::Errno;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+
+const BYTES: usize = 3 * 4096;
+
+/// A mount that gets EFBIG instead of SIGXFSZ for a write beyond its limit.
+fn mount(volume: &Volume) -> Mount {
+    let at = volume.at("failing");
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(program());
+    command.args(["mount", "-f"]).arg(volume.device()).arg(&at);
+    let mut mount = Mount { process: Process::start(&mut command), at };
+    mount.process.expect_line("is mounted at");
+    mount
+}
+
+fn fail_writes(mount: &Mount, is_failing: bool) {
+    let limit = Rlimit { current: is_failing.then_some(0), maximum: None };
+    prlimit(Pid::from_raw(mount.process.id() as i32), Resource::Fsize, limit).unwrap();
+}
+
+fn synced_file(mount: &Mount, name: &str, data: &[u8]) -> File {
+    let mut file = File::create(mount.at.join(name)).unwrap();
+    file.write_all(data).and_then(|()| file.sync_all()).unwrap();
+    file
+}
+
+fn is_eio(result: io::Result<()>) -> bool {
+    result.is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
+}
+
+/// Runs `work` on a mount, and then passes `check` the contents of `file` on another.
+fn on_failing_mount(work: impl FnOnce(&mut Mount), check: impl FnOnce(&[u8])) {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut failing, (other, there)) = (mount(&volume), volume.mount("other"));
+    work(&mut failing);
+    check(&fs::read(there.join("file")).unwrap());
+    failing.stop();
+    other.stop();
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn transient_write_error_loses_nothing() {
+    let work = |mount: &mut Mount| {
+        let mut file = synced_file(mount, "file", &[]);
+        fail_writes(mount, true);
+        file.write_all(&[1; BYTES]).unwrap();
+        mount.process.expect_line("cannot write file data");
+        fail_writes(mount, false);
+        file.sync_all().unwrap();
+    };
+    on_failing_mount(work, |data| assert!(data == [1; BYTES]));
+}
+
+#[test]
+fn lost_allocating_write_is_not_committed() {
+    let work = |mount: &mut Mount| {
+        let mut file = synced_file(mount, "file", &[1; BYTES]);
+        fail_writes(mount, true);
+        file.write_all(&[2; BYTES]).unwrap();
+        mount.process.expect_line("has withdrawn after a lost write, and rejoins");
+        fail_writes(mount, false);
+        mount.process.expect_line("rejoined the volume");
+        assert!(is_eio(file.sync_all()));
+        assert!(fs::read(mount.at.join("file")).unwrap() == [1; BYTES]);
+        synced_file(mount, "later", &[3; BYTES]);
+    };
+    on_failing_mount(work, |data| assert!(data == [1; BYTES], "{} bytes", data.len()));
+}
+
+#[test]
+fn lost_overwrite_fails_one_fsync() {
+    let work = |mount: &mut Mount| {
+        let file = synced_file(mount, "file", &[1; BYTES]);
+        fail_writes(mount, true);
+        file.write_all_at(&[2; 4096], 0).unwrap();
+        mount.process.expect_line("file data was lost");
+        fail_writes(mount, false);
+        assert!(is_eio(file.sync_all()));
+        file.write_all_at(&[3; 4096], 4096).and_then(|()| file.sync_all()).unwrap();
+    };
+    on_failing_mount(work, |data| assert!(data == [[1; 4096], [3; 4096], [1; 4096]].concat()));
+}
