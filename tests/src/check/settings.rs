@@ -29,6 +29,11 @@ pub struct SettingsChecker {
     proposed: Vec<u64>,
     /// The sizes that were confirmed, including the first.
     confirmed: BTreeSet<u64>,
+    /// The servers that were running after their last step.
+    running: BTreeSet<HostId>,
+    /// The largest size that was durable when a server crashed within a step. The server may have
+    /// confirmed it in that step.
+    durable_at_crash: u64,
 }
 
 impl SettingsChecker {
@@ -36,7 +41,13 @@ impl SettingsChecker {
     #[must_use]
     pub fn new(volume: Super, proposed: impl IntoIterator<Item = u64>) -> SettingsChecker {
         let confirmed = BTreeSet::from([volume.blocks()]);
-        SettingsChecker { volume, proposed: proposed.into_iter().collect(), confirmed }
+        SettingsChecker {
+            volume,
+            proposed: proposed.into_iter().collect(),
+            confirmed,
+            running: BTreeSet::new(),
+            durable_at_crash: 0,
+        }
     }
 }
 
@@ -46,10 +57,18 @@ impl Checker for SettingsChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let Some(server) = world.guest::<Server<'static>>(host) else { return Ok(()) };
+        let Some(server) = world.guest::<Server<'static>>(host) else {
+            if self.running.remove(&host) {
+                let root = newest_root(world.disk().durable(), &self.volume);
+                let blocks = root.and_then(|root| root.settings()).map_or(0, |it| it.blocks);
+                self.durable_at_crash = self.durable_at_crash.max(blocks);
+            }
+            return Ok(());
+        };
+        self.running.insert(host);
         let (disk, voter) = (world.disk(), server.voter());
         self.confirmed.extend(voter.settings().map(|settings| settings.blocks));
-        let largest = self.confirmed.last().copied().unwrap_or(0);
+        let largest = self.confirmed.last().copied().unwrap_or(0).max(self.durable_at_crash);
         let has_spare = |blocks| Unverified::new(disk.content(spare_blkno(blocks))).has_signature();
         if let Some(blocks) = self.proposed.iter().find(|it| **it > largest && has_spare(**it)) {
             return Err(format!("the spare of {blocks} blocks precedes their commit"));
