@@ -401,6 +401,8 @@ mutants! {
     UnflushedAllocationCommitted,
     /// A failed flush does not count against an allocating write that is still in flight.
     AllocationInFlightIgnored,
+    /// Each step of an unmount closes the loans again, and so reports more work.
+    UnmountNeverSleeps,
     /// A block is written while a read of it is in flight.
     WriteIntoRead,
     /// A lock is released without waiting for the invalidation of cached ACLs.

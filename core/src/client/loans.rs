@@ -70,6 +70,7 @@ use crate::format::wire::message::{
 };
 use crate::format::{BlockNo, Ino};
 use crate::lock::GROUP_KEYS;
+use crate::mutant::{Mutant, is_active};
 use crate::store::loans::EXTENTS_MAX;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
@@ -688,11 +689,12 @@ impl<'m> Loans<'m> {
     /// Closes the pools after an unmount or eviction, which voids the loans, or for a read-only
     /// mount. Nothing more is allocated or requested.
     pub fn close(&mut self) {
+        // An unmount calls this in every step. Waking tasks each time would be a busy loop.
+        self.wake |= !self.closed || is_active(Mutant::UnmountNeverSleeps);
         self.closed = true;
         self.pending = None;
         self.blocks.close();
         self.inos.close();
-        self.wake = true;
     }
 
     /// Changes the size against which extents are checked.

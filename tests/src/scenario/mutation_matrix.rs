@@ -46,7 +46,7 @@
 //!   [`Mutant::AllocationInFlightIgnored`]: a write of file data fails in few seeds, and a failed
 //!   flush loses nothing there.
 //! * The listing mutants: the model kernels there cache no listings.
-//! * [`Mutant::WriteIntoRead`]: no seeds are assigned.
+//! * [`Mutant::WriteIntoRead`], [`Mutant::UnmountNeverSleeps`]: no seeds are assigned.
 //! * [`Mutant::ReleaseWhileKernelCached`], [`Mutant::TtlInRevoke`], [`Mutant::TtlPastLease`],
 //!   [`Mutant::ExitReportedBeforeTtl`], [`Mutant::MovedNameKept`]: no seeds are assigned, although
 //!   half of the kernels there cache entries and attributes.
@@ -298,6 +298,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::AllocationInFlightIgnored => {
             (None, Detector::Script(scripted::write_errors::FLUSH_FAILS_IN_ALLOCATION))
         }
+        Mutant::UnmountNeverSleeps => (None, Detector::Script(scripted::waits::UNMOUNT)),
         Mutant::WriteIntoRead => (None, Detector::Script(scripted::WRITE_DURING_READ)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Detector::Script(scripted::STORED_AND_READ))

@@ -30,6 +30,7 @@ pub mod sharing;
 pub mod tags;
 pub mod trims;
 pub mod waiters;
+pub mod waits;
 pub mod write_errors;
 
 use crate::check::Violation;
@@ -175,6 +176,7 @@ pub const ALL: &[Script] = &[
     trims::INTERRUPTED,
     trims::BACKGROUND,
     waiters::LISTED,
+    waits::UNMOUNT,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,

@@ -148,6 +148,8 @@ pub struct NodeIncarnation {
     /// The node resumed after its lease expired, and has not yet executed the actions from before
     /// the pause.
     pub resumed_late: bool,
+    /// Consecutive steps after which it asked for another at once.
+    pub sleepless_steps: u32,
     /// Time and sequence number of the next scheduled step. Wake-ups with another number are
     /// ignored.
     pub wake: Option<(Time, u64)>,
@@ -214,6 +216,7 @@ impl Machine {
             paused_at: now,
             at_write: None,
             resumed_late: false,
+            sleepless_steps: 0,
             wake: None,
             lease,
         });

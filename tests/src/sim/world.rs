@@ -14,6 +14,7 @@
 //!   An action emitted before the pause is executed after it, before the node can react.
 //! * Once [`settle`](World::settle) has begun, no fault is injected and every machine runs.
 
+mod busy_loop;
 pub mod checker;
 mod process;
 
@@ -705,7 +706,7 @@ impl World {
         }
         self.execute_actions(host, false)?;
         let moved = self.move_bytes(host)?;
-        self.plan_next(host, moved || more == More::Yes);
+        self.plan_next(host, more, moved);
         if self.disk.is_writing(host) && self.injector.may_impair(host) {
             if self.injector.draw(Fault::NodeCrashAtWrite) {
                 return Err(Interruption::Crash(Fault::NodeCrashAtWrite));
@@ -852,14 +853,17 @@ impl World {
         Ok(moved)
     }
 
-    fn plan_next(&mut self, host: HostId, busy: bool) {
+    fn plan_next(&mut self, host: HostId, more: More, has_moved_bytes: bool) {
+        let busy = has_moved_bytes || more == More::Yes;
         let machine = &mut self.machines[usize::from(host.0)];
         let Some(incarnation) = &mut machine.incarnation else { return };
         let timeout = incarnation.node.value().poll_timeout();
         let note = Note::Step(machine.clock.now(self.now), busy, timeout);
         self.trace.note(self.now, Some(host), &note);
-        if let Some(deadline) = timeout {
-            let mut at = machine.clock.when(deadline).max(self.now.plus(MICRO));
+        let wake_at = timeout.map(|deadline| machine.clock.when(deadline));
+        self.detect_busy_loop(host, more, timeout);
+        if let Some(at) = wake_at {
+            let mut at = at.max(self.now.plus(MICRO));
             if self.injector.inject(Fault::NodeLateTimer) {
                 at = at.plus(self.rng.span(MILLI, 2 * SECOND));
             }

@@ -63,6 +63,7 @@ impl Server<'_> {
     /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
         self.step_courtesy(now);
+        self.leader.clients.expire_fence_timers(now);
         for at in 0..self.leader.clients.members.all().len() {
             let member = self.leader.clients.members.all()[at];
             if member.retain_locks_until.is_some_and(|until| until <= now) {

@@ -63,6 +63,12 @@ impl Clients<'_> {
         let waiting = self.members.all().iter().filter(|_| is_idle).filter(waits);
         waiting.map(|member| member.fence_at).min()
     }
+
+    /// Stops the timers of retries that are due, however late the platform asks for them.
+    pub(in crate::server) fn expire_fence_timers(&mut self, now: Instant) {
+        let due = self.members.all_mut().iter_mut().filter(|member| member.fence_at <= now);
+        due.for_each(|member| member.fence_at = Instant(0));
+    }
 }
 
 impl Server<'_> {

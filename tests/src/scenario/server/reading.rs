@@ -384,7 +384,7 @@ impl Node<'static> for Reader {
             Phase::Pinning | Phase::Choosing | Phase::Confirming => up.then_some(self.next_at),
             Phase::Reading => {
                 let read = self.buffer.is_some().then_some(self.next_at);
-                read.into_iter().chain(up.then_some(self.renew_at)).min()
+                read.into_iter().chain(up.then_some(self.renew_at.max(self.next_at))).min()
             }
             Phase::Ring(_) | Phase::Rechecking(_) => self.buffer.is_some().then_some(Instant(0)),
         };

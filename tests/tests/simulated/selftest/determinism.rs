@@ -236,10 +236,14 @@ fn a_node_that_hangs_is_found() {
 }
 
 #[test]
-fn busy_node_does_not_stop_time() {
-    for how in [Misbehaviour::Spins, Misbehaviour::WakesInThePast] {
+fn busy_loop_is_detected_and_does_not_stop_time() {
+    for (how, what) in [
+        (Misbehaviour::Spins, "h0 never sleeps: it always has more work"),
+        (Misbehaviour::WakesInThePast, "h0 never sleeps: its deadline has passed"),
+    ] {
         let mut world = faulty_world(how);
-        assert_eq!(world.settle(10 * SECOND), Ok(()), "{how:?}");
+        assert_eq!(world.run_until(SECOND, |_| false).unwrap_err().what, what);
+        assert!(world.guest::<FaultyNode>(HostId(0)).unwrap().ticks > 1, "{how:?}");
     }
 }
 
@@ -258,7 +262,7 @@ impl Checker for Waiting {
 
 #[test]
 fn livelock_of_node_is_detected() {
-    let mut world = faulty_world(Misbehaviour::Spins);
+    let mut world = faulty_world(Misbehaviour::Well);
     world.add_checker(Waiting);
     world.limit_turns(100_000);
     let violation = world.settle(10_000 * SECOND).unwrap_err();
