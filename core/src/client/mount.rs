@@ -513,8 +513,8 @@ impl<'m> Node<'m> for Mount<'m> {
     fn poll_timeout(&self) -> Option<Instant> {
         let up = self.link.is_up() && !self.shutdown.quiescing && self.link.can_send(Kind::Root);
         let root = up.then(|| self.link.lease.renewal_due()).flatten();
-        let statfs = up.then(|| self.statfs_due()).flatten();
-        let orphans = up.then(|| self.space.orphans.poll_timeout()).flatten();
+        let statfs = self.statfs_due().filter(|_| up && self.can_send_statfs());
+        let orphans = up.then(|| self.orphan_query_timeout()).flatten();
         let works = self.may_submit();
         let due = [
             self.link.leader.poll_timeout(),

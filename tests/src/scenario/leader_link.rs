@@ -134,7 +134,7 @@ impl LeaderConnection {
         if self.is_dialing() || self.dial_at > now {
             return;
         }
-        self.dial_at = now.plus(100 * MILLI);
+        self.postpone_dial(now);
         if let Some(leader) = self.watcher.leader().filter(|_| self.session.is_idle()) {
             self.attempts_ever += 1;
             self.tried = leader.term;
@@ -143,6 +143,11 @@ impl LeaderConnection {
             let (attempt, to) = (self.attempts_ever, leader.endpoint);
             actions.push_back(Action::Connect { attempt, to });
         }
+    }
+
+    /// Starts the pause before the next attempt to connect.
+    pub(super) fn postpone_dial(&mut self, now: Instant) {
+        self.dial_at = now.plus(100 * MILLI);
     }
 
     /// Queues the reads of the quorum blocks.

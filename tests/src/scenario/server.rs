@@ -958,8 +958,9 @@ impl Mount {
         {
             self.start_over();
         }
-        if !self.evicted {
-            self.caller.dial(now, &mut self.actions);
+        match self.evicted {
+            true => self.caller.postpone_dial(now),
+            false => self.caller.dial(now, &mut self.actions),
         }
     }
 }

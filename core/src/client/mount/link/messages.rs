@@ -363,6 +363,11 @@ impl<'m> Mount<'m> {
         self.link.send(&ClientRequest::Statfs)
     }
 
+    /// Whether the session has room for that request.
+    pub(in crate::client::mount) fn can_send_statfs(&self) -> bool {
+        self.link.can_send(Kind::Statfs)
+    }
+
     fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
         self.emit(now, TraceEvent::ServerRefused { kind, error });
         let later = now.plus(self.config.timing.retry);

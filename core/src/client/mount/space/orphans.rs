@@ -21,6 +21,7 @@ use crate::client::mount::{Lifecycle, Mount};
 use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
+use crate::format::wire::Kind;
 use crate::format::wire::message::{ClientRequest, Inos};
 use core::time::Duration;
 use heapless::Vec;
@@ -223,6 +224,11 @@ impl Mount<'_> {
                 self.space.scan.at = now.plus(self.config.timing.orphan_scan);
             }
         }
+    }
+
+    /// The time of the next query. One for which the session has no room waits for an answer.
+    pub(in crate::client::mount) fn orphan_query_timeout(&self) -> Option<Instant> {
+        self.space.orphans.poll_timeout().filter(|_| self.link.can_send(Kind::Orphans))
     }
 
     /// Sends the orphan query, if one is due.
