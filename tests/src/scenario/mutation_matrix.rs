@@ -298,7 +298,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::AllocationInFlightIgnored => {
             (None, Detector::Script(scripted::write_errors::FLUSH_FAILS_IN_ALLOCATION))
         }
-        Mutant::UnmountNeverSleeps => (None, Detector::Script(scripted::waits::UNMOUNT)),
+        Mutant::UnmountNeverSleeps => (None, Detector::Script(scripted::busy_loops::UNMOUNT)),
         Mutant::WriteIntoRead => (None, Detector::Script(scripted::WRITE_DURING_READ)),
         Mutant::StoresUnderRead | Mutant::PagesWaitInFile | Mutant::NoSlotForPages => {
             (None, Detector::Script(scripted::STORED_AND_READ))

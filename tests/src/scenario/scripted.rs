@@ -9,6 +9,7 @@
 //!   fault.
 
 pub mod bad_blocks;
+pub mod busy_loops;
 mod calls;
 mod copies;
 pub mod costs;
@@ -30,7 +31,6 @@ pub mod sharing;
 pub mod tags;
 pub mod trims;
 pub mod waiters;
-pub mod waits;
 pub mod write_errors;
 
 use crate::check::Violation;
@@ -176,7 +176,7 @@ pub const ALL: &[Script] = &[
     trims::INTERRUPTED,
     trims::BACKGROUND,
     waiters::LISTED,
-    waits::UNMOUNT,
+    busy_loops::UNMOUNT,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,
