@@ -606,6 +606,20 @@ mutants! {
     RepairAdoptsDeadRun,
     /// Without a client's record, repair replays journal entries that are already committed.
     RepairReplaysCommittedEntry,
+    /// An offline tool gives up a block although no other block can be read either.
+    OutageCountsAsBadBlocks,
+    /// Repair lets unreadable blocks cost files without the operator's consent.
+    UnreadableCostsFiles,
+    /// The undo file takes a block for unreadable that the plan has read.
+    UndoOmitsReadableBlock,
+    /// A revert does not compare the device with the undo file.
+    RevertWithoutProof,
+    /// Repair leaves a volume open although whole runs are missing.
+    MissingRunsLeaveVolumeOpen,
+    /// Repair publishes its root before the mark of a closed volume.
+    ClosedAfterRoot,
+    /// Redundancy is enabled although the free space falls below the floor for deletes.
+    RedundancyIgnoresFloor,
     /// A voter claims although the confirmed set lacks its slot.
     ClaimBeforeConfirmed,
     /// A commit is confirmed by a scan that has read only the commit's own set of voters.

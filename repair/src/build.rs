@@ -88,7 +88,9 @@ impl Build<'_> {
         plan.released.iter().for_each(|extent| blocked.insert(*extent));
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
         let voters = folded_voters(&cx.volume, &self.fixed.slots.map(|slot| slot.ok().flatten()));
-        let volume = cx.volume.changed(&Changes { voters, ..Changes::default() }, self.cluster_key);
+        let is_closed = state.has_reused_blocks.then_some(true);
+        let changes = Changes { voters, is_closed, ..Changes::default() };
+        let volume = cx.volume.changed(&changes, self.cluster_key);
         let mut volume = volume.map_err(|_| Error::NoNumbers)?;
         let mut runs_converted = 0;
         match self.goal {

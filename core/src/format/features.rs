@@ -29,6 +29,11 @@ pub const INCOMPAT_ARCHIVE: u64 = 1 << 9;
 /// exclude it. It takes effect only with [`INCOMPAT_DECLARATIONS`].
 pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 
+/// Not a feature, but a mark in the same field of the super block: after a repair, any file may
+/// show the data of another. Mounts serve only the administrator, and older programs refuse the
+/// volume. It is set and cleared offline, and is never in the [settings](super::settings).
+pub const INCOMPAT_CLOSED: u64 = 1 << 12;
+
 /// An incompatible feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {

@@ -17,7 +17,8 @@
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::features::{
-    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
+    INCOMPAT_SETTINGS,
 };
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
@@ -281,7 +282,7 @@ impl<'a> Unverified<'a> {
         let promise = ExpectedHeader { magic: Magic::Super, blkno, seq: None };
         block::open(self.0, &volume, &promise).map_err(SuperError::Corrupt)?;
         // Features first: with unknown ones the other fields may mean something else.
-        let unknown = fields.incompat.get() & !INCOMPAT_KNOWN;
+        let unknown = fields.incompat.get() & !(INCOMPAT_KNOWN | INCOMPAT_CLOSED);
         if unknown != 0 {
             return Err(SuperError::UnknownFeatures(unknown));
         }
@@ -348,6 +349,8 @@ pub struct Changes {
     pub switches: Option<u32>,
     /// The features to enable. Redundancy needs more than a new super block.
     pub features: u64,
+    /// Whether the volume is [closed](Super::is_closed).
+    pub is_closed: Option<bool>,
 }
 
 /// Whether the block read from the super block's address belongs to volume `fsid`, even if it is
@@ -368,7 +371,7 @@ impl Super {
             sequence: 0,
             generation: fields.header.seq.get(),
             blocks: fields.blocks.get(),
-            features: fields.incompat.get(),
+            features: fields.incompat.get() & !INCOMPAT_CLOSED,
             switches: fields.switches.get(),
             voters: fields.voters.iter().enumerate().map(bit).sum(),
         };
@@ -418,7 +421,8 @@ impl Super {
         fields.label = changes.label.unwrap_or(fields.label);
         fields.blocks = self.blocks().into();
         fields.switches = changes.switches.unwrap_or(self.1.switches).into();
-        fields.incompat = (self.1.features | changes.features).into();
+        let mark = if changes.is_closed.unwrap_or(self.is_closed()) { INCOMPAT_CLOSED } else { 0 };
+        fields.incompat = (self.1.features | changes.features | mark).into();
         let limits = &mut fields.limits;
         let set = |field: &mut U32, value: Option<u32>| *field = value.map_or(*field, U32::new);
         set(&mut limits.lease_ms, changes.lease_ms);
@@ -563,6 +567,12 @@ impl Super {
     #[must_use]
     pub fn is_redundant(&self) -> bool {
         self.0.incompat.get() & INCOMPAT_REDUNDANCY != 0
+    }
+
+    /// Whether the volume has the mark [`INCOMPAT_CLOSED`].
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.0.incompat.get() & INCOMPAT_CLOSED != 0
     }
 
     /// The blocks of the mirror ring, if the volume has redundancy.

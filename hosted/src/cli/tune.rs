@@ -143,8 +143,15 @@ fn changes(
     let Options { lease_ms, recovery_ms, io_lifetime_ms, .. } = *options;
     let label = options.label.map(|label| label.0);
     let features = options.features() & !INCOMPAT_REDUNDANCY;
-    let changes =
-        Changes { voters, label, lease_ms, recovery_ms, io_lifetime_ms, features, switches: None };
+    let changes = Changes {
+        voters,
+        label,
+        lease_ms,
+        recovery_ms,
+        io_lifetime_ms,
+        features,
+        ..Changes::default()
+    };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits && !options.adds_redundancy() {
         return wrong("no change was requested; see outrider tune --help");

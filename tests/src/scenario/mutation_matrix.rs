@@ -63,7 +63,10 @@
 //! * [`Mutant::DoubtfulTakenAsSure`], [`Mutant::DoubtfulNotCovered`],
 //!   [`Mutant::PermissionsOutliveAcl`]: no volume is repaired there.
 //! * [`Mutant::RepairRootBeforeFlush`], [`Mutant::RepairAdoptsDeadRun`],
-//!   [`Mutant::RepairReplaysCommittedEntry`]: no repair runs there.
+//!   [`Mutant::RepairReplaysCommittedEntry`], [`Mutant::OutageCountsAsBadBlocks`],
+//!   [`Mutant::UnreadableCostsFiles`], [`Mutant::UndoOmitsReadableBlock`],
+//!   [`Mutant::RevertWithoutProof`], [`Mutant::MissingRunsLeaveVolumeOpen`],
+//!   [`Mutant::ClosedAfterRoot`], [`Mutant::RedundancyIgnoresFloor`]: no repair runs there.
 //! * [`Mutant::FieldsBeforeBit`], [`Mutant::UnknownRootIsTorn`], [`Mutant::GrowBeforeAllSee`],
 //!   [`Mutant::BoundRaisedLate`], [`Mutant::SpareBeforeCommit`], [`Mutant::OldSpareFreed`],
 //!   [`Mutant::SmallVoterLeads`]: each takes a change of the settings.
@@ -402,6 +405,13 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::DoubtfulTakenAsSure
         | Mutant::DoubtfulNotCovered
         | Mutant::PermissionsOutliveAcl => (None, Detector::Test("item_repair_mutants_are_caught")),
+        Mutant::OutageCountsAsBadBlocks
+        | Mutant::UnreadableCostsFiles
+        | Mutant::UndoOmitsReadableBlock
+        | Mutant::RevertWithoutProof
+        | Mutant::MissingRunsLeaveVolumeOpen
+        | Mutant::ClosedAfterRoot
+        | Mutant::RedundancyIgnoresFloor => (None, Detector::Test("rescue_mutants_are_caught")),
         Mutant::RepairRootBeforeFlush => {
             (None, Detector::Test("repair_root_before_flush_is_caught"))
         }
