@@ -6,6 +6,7 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 /// The largest request that repair issues, in blocks.
 pub const REQUEST_BLOCKS: u64 = 256;
@@ -24,6 +25,33 @@ pub trait Device {
 
     /// Makes all completed writes durable.
     fn flush(&mut self) -> Result<(), IoError>;
+
+    /// Lets time pass before a failed request is repeated.
+    fn pause(&mut self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+}
+
+impl<D: Device + ?Sized> Device for &mut D {
+    fn blocks(&self) -> u64 {
+        (**self).blocks()
+    }
+
+    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
+        (**self).read(start, blocks)
+    }
+
+    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
+        (**self).write(start, blocks)
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        (**self).flush()
+    }
+
+    fn pause(&mut self, duration: Duration) {
+        (**self).pause(duration);
+    }
 }
 
 /// Reads one block. A second attempt keeps a transient error from costing data.
