@@ -17,7 +17,7 @@ use crate::options::Phase;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
 use crate::run::{Item, Run};
-use crate::space::{RESERVE_PIECES, Space};
+use crate::space::{RESERVE_PIECES, Space, shortfall};
 use crate::state::State;
 use crate::tree::{Builder, Shape, Tree};
 use crate::writer::Writer;
@@ -25,11 +25,14 @@ use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::RING_BLOCKS;
 use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
 use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS};
+use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::super_block::{Changes, Super};
-use outrider_core::format::wire::message::RUNS_MAX;
+use outrider_core::format::wire::message::{LoanPurpose, RUNS_MAX};
 use outrider_core::format::{Block, BlockNo, CommitNo};
+use outrider_core::mutant::{Mutant, is_active};
 use outrider_core::quorum::folded_voters;
+use outrider_core::store::reserves::Floors;
 use std::collections::BTreeSet;
 use zerocopy::IntoBytes;
 
@@ -40,6 +43,9 @@ const NUMBER_MAX: u64 = 1 << 60;
 const COMMITS_SKIPPED: u64 = 3;
 /// The most blocks of runs that get parity under one root.
 const BATCH_BLOCKS: u64 = 1 << 18;
+
+/// What parity adds to a run: its block, and a share of the runs that take the displaced items.
+const PARITY_COST_BLOCKS: u64 = 2;
 
 /// What a plan is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +70,8 @@ pub(crate) struct Built {
     pub(crate) volume: Super,
     /// The number of runs that were rewritten only to add parity.
     pub(crate) runs_converted: u64,
+    /// The number of free blocks that will be missing for deletes once the goal is reached.
+    pub(crate) missing_blocks: u64,
 }
 
 type Record = (ManifestKey, ManifestEntry);
@@ -128,17 +136,28 @@ impl Build<'_> {
         // The server derives the order of a new run from this number.
         root.next_seq = plan.next_seq.max(records.len().div_ceil(RUNS_MAX) as u64).into();
         records.iter().for_each(|(key, _)| root.level_runs[usize::from(key.level)] += 1);
-        let bad = state.bad.iter().chain(self.unwritable).map(|blkno| Extent::new(*blkno, 1));
-        write_trees(
-            overlay,
-            space,
-            (&volume, commit),
-            records,
-            &bad.collect::<Vec<_>>(),
-            &mut root,
-        )?;
-        self.fixed.write(overlay, &volume, (&root, commit))?;
-        Ok(Built { volume, runs_converted })
+        let bad = state.bad.iter().chain(self.unwritable).chain(cx.device.unreadable());
+        let bad: Vec<Extent> = bad.map(|blkno| Extent::new(*blkno, 1)).collect();
+        let floor = self.floor(&volume, &records);
+        let free = write_trees(overlay, space, (&volume, commit), records, &bad, &mut root)?;
+        self.fixed.write(overlay, &volume, (&root, commit), state.has_reused_blocks)?;
+        Ok(Built { volume, runs_converted, missing_blocks: shortfall(&free, floor) })
+    }
+
+    /// The number of blocks that must be free under the new root, so that files can be deleted once
+    /// the goal is reached.
+    fn floor(&self, volume: &Super, records: &[Record]) -> u64 {
+        let floors = Floors::of(volume);
+        match self.goal {
+            // A volume in use may be near this floor, with garbage that a compaction removes.
+            Goal::Repair => floors.runs(LoanPurpose::Delete) + SEGMENT_BLOCKS,
+            Goal::Redundancy if is_active(Mutant::RedundancyIgnoresFloor) => 0,
+            // Mirrors and parity are live metadata, which never go below this floor.
+            Goal::Redundancy => {
+                let plain = records.iter().filter(|(_, run)| run.stripe().is_none()).count();
+                floors.runs(LoanPurpose::Convert) + plain as u64 * PARITY_COST_BLOCKS
+            }
+        }
     }
 }
 
@@ -168,7 +187,8 @@ fn copy_data(
             let mut blocks = vec![Block::ZERO; request.len() as usize];
             for index in read_each(cx.device, request.start(), &mut blocks) {
                 let text = "file data that two files shared are unreadable; the copy has zeroes";
-                cx.note(NoteKind::Space, Some(request.start().plus(index as u64)), text);
+                cx.note_loss(NoteKind::Space, Some(request.start().plus(index as u64)), text);
+                blocks[index] = Block::ZERO;
             }
             overlay.write(Stage::Data, to.plus(request.start().0 - from.start().0), &blocks)?;
         }
@@ -217,7 +237,8 @@ fn write_runs(
     Ok(records)
 }
 
-/// Writes the manifest and the free trees, and enters them and the reserves in `root`.
+/// Writes the manifest and the free trees, and enters them and the reserves in `root`. Returns the
+/// free extents.
 fn write_trees(
     overlay: &mut Overlay<'_>,
     mut space: Space,
@@ -225,7 +246,7 @@ fn write_trees(
     records: Vec<Record>,
     bad: &[Extent],
     root: &mut RootBlock,
-) -> Result<(), Error> {
+) -> Result<Vec<Extent>, Error> {
     let volume = volume.volume();
     let manifest = Shape::of::<ManifestKey, ManifestEntry>(records.len());
     // Each node and each reserve may split a free extent, and so enlarge the free trees.
@@ -251,5 +272,5 @@ fn write_trees(
     free.sort_by_key(Extent::len);
     let records = free.iter().map(|extent| (LengthKey::of(extent), ()));
     root.free_by_length = builder.build(Tree::FreeByLength, &by_length, records)?;
-    Ok(())
+    Ok(free)
 }

@@ -3,13 +3,18 @@
 use crate::error::Error;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::slice::from_mut;
 use std::time::Duration;
 
 /// The largest request that repair issues, in blocks.
 pub const REQUEST_BLOCKS: u64 = 256;
+
+/// What stands for the contents of an unreadable block. No verification accepts it, and it is not
+/// blank, because a blank block of a ring is known to hold no root.
+pub(crate) const UNREADABLE: Block = Block([0xee; BLOCK_BYTES]);
 
 /// A block device, or the file that holds an [`Overlay`](crate::Overlay). A file grows when it is
 /// written past its end.
@@ -54,21 +59,15 @@ impl<D: Device + ?Sized> Device for &mut D {
     }
 }
 
-/// Reads one block. A second attempt keeps a transient error from costing data.
-fn read_into(device: &mut dyn Device, blkno: BlockNo, block: &mut Block) -> Result<(), IoError> {
-    let blocks = std::slice::from_mut(block);
-    device.read(blkno, blocks).or_else(|_| device.read(blkno, blocks))
-}
-
 /// Reads one block.
 pub(crate) fn read_one(device: &mut dyn Device, blkno: BlockNo) -> Result<Box<Block>, IoError> {
     let mut block = Box::new(Block::ZERO);
-    read_into(device, blkno, &mut block)?;
+    device.read(blkno, from_mut(&mut block))?;
     Ok(block)
 }
 
 /// Reads consecutive blocks in one request or, if that fails, one by one. Returns the indexes of
-/// the unreadable blocks, and fills those with zeroes, which no verification accepts.
+/// the unreadable blocks, and fills those with [`UNREADABLE`].
 pub(crate) fn read_each(
     device: &mut dyn Device,
     start: BlockNo,
@@ -79,8 +78,8 @@ pub(crate) fn read_each(
         return unreadable;
     }
     for (index, block) in blocks.iter_mut().enumerate() {
-        if read_into(device, start.plus(index as u64), block).is_err() {
-            block.0.fill(0);
+        if device.read(start.plus(index as u64), from_mut(block)).is_err() {
+            block.0 = UNREADABLE.0;
             unreadable.push(index);
         }
     }
@@ -109,33 +108,6 @@ pub(crate) fn write_each(
 pub(crate) fn requests(extent: Extent) -> impl Iterator<Item = Extent> {
     let starts = (extent.start().0..extent.end().0).step_by(REQUEST_BLOCKS as usize);
     starts.map(move |start| Extent::between(BlockNo(start), extent.end()).split(REQUEST_BLOCKS).0)
-}
-
-/// A device on which some blocks count as unreadable, because their reads are unreliable.
-pub(crate) struct Masked<'a> {
-    pub(crate) device: &'a mut dyn Device,
-    pub(crate) bad: BTreeSet<BlockNo>,
-}
-
-impl Device for Masked<'_> {
-    fn blocks(&self) -> u64 {
-        self.device.blocks()
-    }
-
-    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
-        match self.bad.range(start..start.plus(blocks.len() as u64)).next() {
-            Some(_) => Err(IoError::Device),
-            None => self.device.read(start, blocks),
-        }
-    }
-
-    fn write(&mut self, _: BlockNo, _: &[Block]) -> Result<(), IoError> {
-        Err(IoError::Unsupported)
-    }
-
-    fn flush(&mut self) -> Result<(), IoError> {
-        Ok(())
-    }
 }
 
 fn offset(blkno: BlockNo) -> Result<u64, IoError> {

@@ -1,8 +1,9 @@
 //! The reasons why a repair, or its reversal, stops.
 
+use crate::retry::OUTAGE_MAX;
 use outrider_core::check::Finding;
 use outrider_core::format::super_block::SuperError;
-use outrider_hal::{BlockNo, IoError};
+use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use std::fmt;
 
 /// The reason why an operation stopped. The device is unchanged unless
@@ -31,6 +32,20 @@ pub enum Error {
     },
     /// The volume has too little unused space for the new metadata.
     NoSpace,
+    /// The result would have too little free space to delete a file.
+    TooFull {
+        /// The number of blocks that are missing.
+        missing: u64,
+    },
+    /// The device has failed all requests for [`OUTAGE_MAX`].
+    Outage,
+    /// Unreadable blocks would cost data, or hide what the operation needs to know.
+    Unreadable {
+        /// The lowest of them.
+        first: BlockNo,
+        /// Their number.
+        blocks: usize,
+    },
     /// A counter of the volume is so high that no number is left.
     NoNumbers,
     /// A block that verified earlier no longer does.
@@ -43,10 +58,14 @@ pub enum Error {
     Overlay(IoError),
     /// The file is not a complete undo file, or is corrupt.
     BadUndoFile,
+    /// The old contents in the undo file include no valid super block.
+    UndoLacksSuper,
     /// The undo file belongs to another volume.
     OtherVolume,
-    /// The volume has changed since the repair that wrote the undo file.
-    Changed,
+    /// This block shows that the volume has changed since the repair that wrote the undo file.
+    Changed(BlockNo),
+    /// A revert cannot compare this block with the undo file, because it is unreadable.
+    Unproven(BlockNo),
     /// A block of the device cannot be written.
     Write {
         /// The block.
@@ -107,9 +126,29 @@ impl fmt::Display for Error {
                 write!(f, "more than {limit} inodes or entries are affected")
             }
             Error::NoSpace => f.write_str("the volume has too little space for the new metadata"),
+            Error::TooFull { missing } => write!(
+                f,
+                "afterwards no file could be deleted, because the volume would lack {} MiB of free \
+                 space",
+                missing.div_ceil((1 << 20) / BLOCK_BYTES as u64)
+            ),
+            Error::Outage => {
+                write!(f, "the device has failed all reads for {} s", OUTAGE_MAX.as_secs())
+            }
+            Error::Unreadable { first, blocks: 1 } => {
+                write!(f, "block {first} is unreadable, and data would be lost without it")
+            }
+            Error::Unreadable { first, blocks } => write!(
+                f,
+                "{blocks} blocks are unreadable, the first is {first}, and data would be lost \
+                 without them"
+            ),
             Error::NoNumbers => f.write_str("a counter of the volume has no numbers left"),
             Error::Unstable(blkno) => {
-                write!(f, "block {blkno} changes between reads: the device is failing or in use")
+                write!(
+                    f,
+                    "block {blkno} has become unreadable or has changed: the device is failing"
+                )
             }
             Error::NotClean(findings) => {
                 f.write_str("the repaired volume would still have errors:")?;
@@ -122,7 +161,16 @@ impl fmt::Display for Error {
             }
             Error::BadUndoFile => f.write_str("the file is not a complete, intact undo file"),
             Error::OtherVolume => f.write_str("the undo file belongs to another volume"),
-            Error::Changed => f.write_str("the volume has changed since that repair"),
+            Error::UndoLacksSuper => {
+                f.write_str("the undo file has no valid super block, so a revert would erase it")
+            }
+            Error::Changed(blkno) => {
+                write!(f, "the volume has changed since that repair, as block {blkno} shows")
+            }
+            Error::Unproven(blkno) => write!(
+                f,
+                "block {blkno} is unreadable, so the volume may have changed since that repair"
+            ),
             Error::Write { blkno, error } => {
                 write!(f, "block {blkno} cannot be written: {}", describe(*error))
             }

@@ -28,6 +28,7 @@ use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
+use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeSet;
 use std::slice::from_mut;
 
@@ -77,6 +78,7 @@ pub(crate) struct Fixed {
     round_max: u64,
     /// The positions in the first ring that may have had a root, and have no valid copy of it.
     lost_roots: Vec<BlockNo>,
+    /// The super block is bad, or an interrupted repair may have replaced a bad one.
     is_super_lost: bool,
     is_spare_lost: bool,
     /// The blocks that must be blank on a volume without roots, and are not.
@@ -108,8 +110,8 @@ impl Fixed {
             commit_max: 0,
             round_max: 0,
             lost_roots: Vec::new(),
-            is_super_lost: false,
-            is_spare_lost: false,
+            is_super_lost: cx.volume.is_closed(),
+            is_spare_lost: cx.volume.is_closed(),
             to_erase: Vec::new(),
         };
         fixed.check_supers(cx);
@@ -121,7 +123,8 @@ impl Fixed {
                     fixed.round_max = fixed.round_max.max(record.highest_round);
                 }
                 Err(_) => {
-                    let text = format!("the quorum block of slot {slot} is bad; written again");
+                    let fault = cx.fault(slot.blkno(QUORUM_BLKNO));
+                    let text = format!("the quorum block of slot {slot} is {fault}; written again");
                     cx.note(NoteKind::Quorum, Some(slot.blkno(QUORUM_BLKNO)), text);
                 }
             }
@@ -132,21 +135,19 @@ impl Fixed {
                 cx.note(NoteKind::SuperBlock, Some(blkno), format!("the label of {label}; erased"));
             }
         }
-        let is_bad = |blkno: BlockNo| unreadable.contains(&(blkno.0 as usize));
         // The copy has the same bytes. Clients need both blocks, so they are erased together.
         let epochs = [EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO];
         let epoch = ExpectedHeader { magic: Magic::EvictionEpoch, blkno: epochs[0], seq: None };
         let are_epochs_valid = epochs.into_iter().all(|blkno| {
             let block = &blocks[blkno.0 as usize];
-            !is_bad(blkno)
-                && (block.0 == Block::ZERO.0 || block::open(block, &volume, &epoch).is_ok())
+            block.0 == Block::ZERO.0 || block::open(block, &volume, &epoch).is_ok()
         });
         for (blkno, block) in (0..).map(BlockNo).zip(&blocks) {
             let is_read = HEAD_BLKNOS.contains(&blkno) || epochs.contains(&blkno);
             let is_expected = block.0 == Block::ZERO.0
                 || blkno == MARKER_BLKNO && block.0 == marker_block().0
                 || epochs.contains(&blkno) && are_epochs_valid;
-            if is_bad(blkno) && is_read || !is_expected {
+            if !is_expected && (is_read || !unreadable.contains(&(blkno.0 as usize))) {
                 fixed.to_erase.push(blkno);
             }
         }
@@ -158,10 +159,12 @@ impl Fixed {
         for (blkno, name) in [(SUPER_BLKNO, "super block"), (spare, "spare super block")] {
             let mut expected = Block::ZERO;
             cx.volume.seal(&mut expected, blkno);
-            if !read_one(cx.device, blkno).is_ok_and(|block| block.0 == expected.0) {
+            let found = read_one(cx.device, blkno);
+            if !found.as_ref().is_ok_and(|block| block.0 == expected.0) {
                 self.is_super_lost |= blkno == SUPER_BLKNO;
                 self.is_spare_lost |= blkno == spare;
-                let text = format!("the {name} is bad or outdated; restored from the other copy");
+                let fault = if found.is_ok() { "corrupt or outdated" } else { "unreadable" };
+                let text = format!("the {name} is {fault}; restored from the other copy");
                 cx.note(NoteKind::SuperBlock, Some(blkno), text);
             }
         }
@@ -176,10 +179,10 @@ impl Fixed {
         let mirror = mirror.map(|start| (start, self.is_spare_lost));
         for (start, is_suspect) in [(ROOT_BLKNO, self.is_super_lost)].into_iter().chain(mirror) {
             let mut blocks = vec![Block::ZERO; RING_BLOCKS as usize];
-            let unreadable = read_each(cx.device, start, &mut blocks);
+            read_each(cx.device, start, &mut blocks);
             for (at, block) in blocks.iter().enumerate() {
                 let blkno = start.plus(at as u64);
-                if block.0 == Block::ZERO.0 && !unreadable.contains(&at) {
+                if block.0 == Block::ZERO.0 {
                     positions[at].0 |= !is_suspect;
                     continue;
                 }
@@ -199,13 +202,14 @@ impl Fixed {
         }
         let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, true));
         self.lost_roots = lost.map(|(at, _)| ROOT_BLKNO.plus(at)).collect();
-        match bad[..] {
-            [] => {}
-            [blkno] => cx.note(NoteKind::Root, Some(blkno), "a block of the root ring is bad"),
-            [first, ..] => {
-                let text = format!("{} blocks of the root ring are bad", bad.len());
-                cx.note(NoteKind::Root, Some(first), text);
-            }
+        for fault in ["corrupt", "unreadable"] {
+            let such: Vec<_> = bad.iter().filter(|blkno| cx.fault(**blkno) == fault).collect();
+            let text = match such.len() {
+                0 => continue,
+                1 => format!("a block of the root ring is {fault}"),
+                count => format!("{count} blocks of the root ring are {fault}"),
+            };
+            cx.note(NoteKind::Root, Some(*such[0]), text);
         }
     }
 
@@ -255,12 +259,14 @@ impl Fixed {
         terms.find(|term| !unwritable.contains(&root_blkno(*term, commit))).ok_or(Error::NoSpace)
     }
 
-    /// Writes all fixed blocks of `volume`, with this root as the only one.
+    /// Writes all fixed blocks of `volume`, with this root as the only one. If the repair
+    /// `is_closing` the volume, the super blocks come before the root.
     pub(crate) fn write(
         &self,
         overlay: &mut Overlay<'_>,
         volume: &Super,
         (root, commit): (&RootBlock, CommitNo),
+        is_closing: bool,
     ) -> Result<(), Error> {
         let mut write =
             |stage, blkno, block: &Block| overlay.write(stage, blkno, std::slice::from_ref(block));
@@ -285,9 +291,11 @@ impl Fixed {
             }
             write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
         }
-        for (stage, blkno) in
-            [(Stage::Spare, spare_blkno(volume.blocks())), (Stage::Super, SUPER_BLKNO)]
-        {
+        let stages = match is_closing && !is_active(Mutant::ClosedAfterRoot) {
+            true => [Stage::ClosingSpare, Stage::ClosingSuper],
+            false => [Stage::Spare, Stage::Super],
+        };
+        for (stage, blkno) in stages.into_iter().zip([spare_blkno(volume.blocks()), SUPER_BLKNO]) {
             volume.seal(&mut block, blkno);
             write(stage, blkno, &block)?;
         }

@@ -42,6 +42,8 @@ pub(crate) struct Holdings {
     pub(crate) journals: BTreeMap<ClientId, Extent>,
     pub(crate) has_all_clients: bool,
     pub(crate) has_all_loans: bool,
+    /// Whether `unused` is complete.
+    pub(crate) has_all_unused: bool,
     pub(crate) next: Counters,
 }
 
@@ -81,6 +83,7 @@ impl Holdings {
             journals: BTreeMap::new(),
             has_all_clients: true,
             has_all_loans: true,
+            has_all_unused: true,
             next: Counters { client: 1, ino: 2, seq: 1, run: 1, job: 1 },
         };
         if let Some(root) = root {
@@ -97,6 +100,7 @@ impl Holdings {
         holdings.has_all_clients = walked.is_whole();
         holdings.nodes.extend(walked.nodes);
         holdings.clients.keys().for_each(|client| raise(&mut holdings.next.client, client.0));
+        let mut broken = Vec::new();
         for tree in [
             Tree::FreeByBlock,
             Tree::FreeByLength,
@@ -108,9 +112,14 @@ impl Holdings {
             let take = |key: &[u8], value: &[u8]| holdings.take(tree, key, value, blocks);
             let walked = tree::walk(cx, tree, &root_of(tree), take);
             walked.note(cx, tree);
-            holdings.has_all_loans &= tree != Tree::Loans || walked.is_whole();
+            broken.extend((!walked.is_whole()).then_some(tree));
             holdings.nodes.extend(walked.nodes);
         }
+        let is_whole = |tree| !broken.contains(&tree);
+        holdings.has_all_loans = is_whole(Tree::Loans);
+        holdings.has_all_unused =
+            [Tree::Loans, Tree::Freed, Tree::Quarantine].into_iter().all(is_whole)
+                && [Tree::FreeByBlock, Tree::FreeByLength].into_iter().any(is_whole);
         holdings
     }
 

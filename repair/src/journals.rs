@@ -99,7 +99,12 @@ impl Journals<'_> {
             Some(entries) if !self.is_current => entries.to_vec(),
             _ if !has_all_loans && (is_unlocated || !has_all_clients) => {
                 let unclaimed: Vec<Extent> = self.claimed.clear_extents(cx.area()).collect();
-                scan(cx, &unclaimed).entries
+                let found = scan(cx, &unclaimed);
+                if found.unreadable.is_some() {
+                    let text = "the search for journals met an unreadable block; syncs may be lost";
+                    cx.note_loss(NoteKind::Journal, found.unreadable, text);
+                }
+                found.entries
             }
             _ => Vec::new(),
         };

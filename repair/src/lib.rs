@@ -14,8 +14,9 @@
 //!
 //! # Invariants
 //!
-//! * Until the new root is durable, no block of the old state is written. An interrupted repair
-//!   can be run again.
+//! * Until the new root is durable, no block of the old state is written, except for the mark of a
+//!   closed volume. An interrupted repair can be run again.
+//! * A read error never costs data without the caller's consent.
 //! * After a repair the checker finds nothing, and a second repair writes nothing.
 //! * A file that no bad block describes keeps its path, number, attributes and contents.
 //! * No number is assigned twice.
@@ -41,6 +42,7 @@ mod publish;
 mod reader;
 pub mod report;
 mod retry;
+mod revert;
 mod run;
 mod scan;
 mod space;
@@ -53,5 +55,6 @@ pub use error::Error;
 pub use operations::{Enabled, Survey, enable_redundancy, plan, repair, survey};
 pub use options::{Options, Phase, Progress};
 pub use overlay::{Overlay, View};
-pub use publish::{Undo, apply, revert};
+pub use publish::Undo;
 pub use retry::{OUTAGE_MAX, Retrying};
+pub use revert::revert;

@@ -9,6 +9,9 @@
 //!   on a level that lacks runs, and no file has its blocks.
 //! * If more runs remain than the root counts, some are dead. Repair then refuses, because
 //!   adopting them would bring deleted files back.
+//! * A run that is not found leaves no hole, so the items below it look sure. Any file may then be
+//!   a deleted one whose blocks others have written since. The count of runs excludes that only if
+//!   the trees that list the dead ones are intact.
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
@@ -30,15 +33,24 @@ use outrider_core::mutant::{Mutant, is_active};
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::IntoBytes;
 
-/// Adds the lost runs to `runs`, and returns the manifest leaves that helped. `claimed` has all
-/// blocks with a known owner.
+/// The result of a search for runs.
+#[derive(Default)]
+pub(crate) struct Recovered {
+    /// The manifest leaves that helped.
+    pub(crate) leaves: Vec<BlockNo>,
+    /// Whether a live run may still be missing.
+    pub(crate) is_incomplete: bool,
+}
+
+/// Adds the lost runs to `runs`. `claimed` has all blocks with a known owner, and all unused
+/// ones if `has_all_unused`.
 pub(crate) fn recover(
     cx: &mut Context<'_, '_>,
     root: &Root,
     lost: &[(BlockNo, Bounds)],
-    claimed: &BlockMap,
+    (claimed, has_all_unused): (&BlockMap, bool),
     runs: &mut Vec<Run>,
-) -> Result<Vec<BlockNo>, Error> {
+) -> Result<Recovered, Error> {
     let mut missing = root.fields().level_runs.map(|count| count.get());
     for run in runs.iter() {
         missing[usize::from(run.level)] = missing[usize::from(run.level)].saturating_sub(1);
@@ -65,26 +77,29 @@ pub(crate) fn recover(
         }
         let run = match listed.get(&(entry.run(), items.start())) {
             Some((key, entry)) => Some(Run::read(cx, key.level, key.order.get(), entry)),
-            None => place(Run::read(cx, 0, 0, &entry), lost, &missing),
+            // Without any item, its hole would cover every key of the volume.
+            None => Some(Run::read(cx, 0, 0, &entry))
+                .filter(|run| !run.blocks.is_empty())
+                .and_then(|run| place(run, lost, &missing)),
         };
         candidates.extend(run.filter(|run| !run.is_empty()));
     }
-    if !adopts_all {
-        drop_dead(cx, runs, &mut candidates, wanted)?;
-    }
+    let is_guess = !adopts_all && drop_dead(cx, runs, &mut candidates, wanted)?;
     let guessed = candidates.iter().filter(|run| run.order.is_none()).count();
     let mut text = format!("{} runs of the manifest were found by a scan", candidates.len());
     if guessed > 0 {
         text += &format!("; the place of {guessed} of them was inferred from their items");
     }
     cx.note(NoteKind::Manifest, None, text);
-    if let Some(short @ 1..) = wanted.checked_sub(candidates.len() as u64) {
-        let text =
-            format!("{short} runs were not found: files may be missing, outdated or undeleted");
-        cx.note_loss(NoteKind::Manifest, None, text);
-    }
+    let doubt = match wanted.saturating_sub(candidates.len() as u64) {
+        0 if has_all_unused && !is_guess => None,
+        0 => Some("a dead run may have taken the place of a lost one".to_owned()),
+        short => Some(format!("{short} runs were not found")),
+    };
+    doubt.iter().for_each(|doubt| cx.note_doubt(NoteKind::Manifest, doubt));
     runs.append(&mut candidates);
-    Ok(leaves)
+    let is_incomplete = doubt.is_some() && !is_active(Mutant::MissingRunsLeaveVolumeOpen);
+    Ok(Recovered { leaves, is_incomplete })
 }
 
 /// The records of runs, by ID and address.
@@ -129,13 +144,14 @@ fn place(run: Run, lost: &[(BlockNo, Bounds)], missing: &[u64; LEVELS]) -> Optio
     Some(Run { level, level_max, order: None, ..run })
 }
 
-/// Removes the dead runs from `candidates`, so that at most `wanted` remain.
+/// Removes the dead runs from `candidates`, so that at most `wanted` remain. Returns whether that
+/// took a guess: that a run with lost items is dead and partly overwritten.
 fn drop_dead(
     cx: &mut Context<'_, '_>,
     known: &[Run],
     candidates: &mut Vec<Run>,
     wanted: u64,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     let is_excess = |candidates: &[Run]| candidates.len() as u64 > wanted;
     drop_in_files(cx, known, candidates, known)?;
     // A dead run has outdated extents, so the candidates' own count only if needed.
@@ -143,12 +159,13 @@ fn drop_dead(
         let sources = candidates.clone();
         drop_in_files(cx, known, candidates, &sources)?;
     }
-    if is_excess(candidates) {
+    let is_guess = is_excess(candidates);
+    if is_guess {
         candidates.retain(|run| run.order.is_some() || !run.has_holes());
     }
     match is_excess(candidates) {
         true => Err(Error::DeadRuns { found: candidates.len() as u64, expected: wanted }),
-        false => Ok(()),
+        false => Ok(is_guess),
     }
 }
 

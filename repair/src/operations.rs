@@ -1,21 +1,30 @@
 //! The operations that start from a device: survey, plan, repair, and enabling redundancy.
+//!
+//! # Invariants
+//!
+//! * A plan that loses data while blocks are unreadable is written only with
+//!   [`Options::accepts_unreadable`], because those blocks may still hold the data.
+//! * A plan after which no file can be deleted is written only with [`Options::accepts_full`].
 
 use crate::build::Goal;
-use crate::context::Context;
+use crate::context::{Context, Disk};
 use crate::device::Device;
 use crate::error::Error;
 use crate::fixed::{Fixed, LostRoots, find_super};
 use crate::holdings::read_clients;
 use crate::options::{Meter, Options, Progress};
 use crate::overlay::{Overlay, Stage};
-use crate::plan::{Planned, Request};
-use crate::publish::{Applied, Undo, restore, try_apply};
+use crate::plan::{Planned, Request, unreadable};
+use crate::publish::{Applied, Undo, apply, restore};
 use crate::report::Report;
+use crate::retry::Retrying;
 use outrider_core::error::Corruption;
 use outrider_core::format::ClientId;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::records::ClientRecord;
+use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
+use outrider_core::mutant::{Mutant, is_active};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of unwritable blocks at which a device counts as failed.
@@ -36,17 +45,33 @@ pub struct Survey {
 
 /// Reads the fixed blocks and the tree of clients.
 pub fn survey(device: &mut dyn Device) -> Result<Survey, Error> {
-    let (volume, mut ignore) = (find_super(device)?, |_| ());
-    let mut cx = Context { device, meter: &mut Meter::new(&mut ignore), volume, notes: Vec::new() };
-    let (fixed, mut clients) = (Fixed::read(&mut cx), BTreeMap::new());
-    let walked = fixed.root.map(|root| read_clients(&mut cx, &root.fields().clients, &mut clients));
-    let has_all_clients =
-        walked.is_some_and(|it| it.is_whole()) && fixed.lost_roots(&volume) == LostRoots::None;
-    Ok(Survey {
-        volume,
-        slots: fixed.slots,
-        clients: clients.into_iter().collect(),
-        has_all_clients,
+    with_retries(device, &mut |_| (), |device, meter| {
+        let volume = find_super(device).map_err(|error| unreadable(device).unwrap_or(error))?;
+        let mut cx = Context { device, meter, volume, notes: Vec::new() };
+        let (fixed, mut clients) = (Fixed::read(&mut cx), BTreeMap::new());
+        let walk = |root: Root| read_clients(&mut cx, &root.fields().clients, &mut clients);
+        let has_all_clients = fixed.root.map(walk).is_some_and(|walked| walked.is_whole())
+            && fixed.lost_roots(&volume) == LostRoots::None;
+        let clients = clients.into_iter().collect();
+        match device.is_down() {
+            true => Err(Error::Outage),
+            false => Ok(Survey { volume, slots: fixed.slots, clients, has_all_clients }),
+        }
+    })
+}
+
+/// Runs an operation on a device whose failed requests are repeated. If it fails after the device
+/// has gone down, that is the error.
+pub(crate) fn with_retries<'m, T>(
+    device: &'m mut dyn Device,
+    progress: &'m mut dyn FnMut(Progress),
+    operation: impl FnOnce(&mut Disk<'m>, &mut Meter<'m>) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut device = Retrying::new(device);
+    operation(&mut device, &mut Meter::new(progress)).map_err(|error| match device.is_down() {
+        true if error.is_device_written() => Error::Outage.after_writes(),
+        true => Error::Outage,
+        false => error,
     })
 }
 
@@ -59,64 +84,79 @@ pub fn plan(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Report, Error> {
     let request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
-    Ok(request.plan(device, overlay, &mut Meter::new(progress))?.report)
+    with_retries(device, progress, |device, meter| Ok(request.plan(device, overlay, meter)?.report))
 }
 
 /// Plans and applies a repair, and plans again around blocks that cannot be written.
 ///
 /// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before
-/// the first write, and again if a later plan has other losses. If it returns false, the result is
-/// [`Error::Cancelled`].
+/// the first write, and again if a later plan has other losses. It decides whether the old contents
+/// are saved. If it returns `None`, the result is [`Error::Cancelled`].
 pub fn repair(
     device: &mut dyn Device,
     overlay: &mut Overlay<'_>,
     options: &Options,
-    undo: Undo,
-    confirm: &mut dyn FnMut(&Report, u64) -> bool,
+    confirm: &mut dyn FnMut(&Report, u64) -> Option<Undo>,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Report, Error> {
     let mut request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
-    let mut confirm =
-        |report: &Report, blocks| confirm(report, blocks).then_some(()).ok_or(Error::Cancelled);
-    let meter = &mut Meter::new(progress);
-    Ok(plan_and_apply(device, overlay, &mut request, undo, &mut confirm, meter)?.report)
+    let mut confirm = |report: &Report, blocks| confirm(report, blocks).ok_or(Error::Cancelled);
+    with_retries(device, progress, |device, meter| {
+        Ok(plan_and_apply(device, overlay, &mut request, &mut confirm, meter)?.report)
+    })
 }
 
-fn plan_and_apply(
-    device: &mut dyn Device,
+/// Plans, and refuses a result that needs a consent which the options lack.
+fn plan_to_write<'m>(
+    device: &mut Disk<'m>,
+    overlay: &mut Overlay<'_>,
+    request: &Request<'_>,
+    meter: &mut Meter<'m>,
+) -> Result<Planned, Error> {
+    let planned = request.plan(device, overlay, meter)?;
+    let Options { accepts_unreadable, accepts_full, .. } = *request.options;
+    let needs_consent = planned.report.has_loss() && !is_active(Mutant::UnreadableCostsFiles);
+    if let Some(error) = unreadable(device).filter(|_| needs_consent && !accepts_unreadable) {
+        return Err(error);
+    }
+    match planned.report.missing_blocks {
+        missing @ 1.. if !accepts_full => Err(Error::TooFull { missing }),
+        _ => Ok(planned),
+    }
+}
+
+fn plan_and_apply<'m>(
+    device: &mut Disk<'m>,
     overlay: &mut Overlay<'_>,
     request: &mut Request<'_>,
-    undo: Undo,
-    confirm: &mut dyn FnMut(&Report, u64) -> Result<(), Error>,
-    meter: &mut Meter<'_>,
+    confirm: &mut dyn FnMut(&Report, u64) -> Result<Undo, Error>,
+    meter: &mut Meter<'m>,
 ) -> Result<Planned, Error> {
-    let mut planned = request.plan(device, overlay, meter)?;
-    if !overlay.is_empty() {
-        confirm(&planned.report, overlay.len())?;
+    let mut planned = plan_to_write(device, overlay, request, meter)?;
+    if overlay.is_empty() {
+        return Ok(planned);
     }
-    let mut applied = try_apply(device, overlay, undo, meter)?;
+    let mut undo = confirm(&planned.report, overlay.len())?;
+    let mut applied = apply(device, overlay, undo, meter)?;
     loop {
-        match applied {
+        let (blkno, error) = match applied {
             Applied::Published(result) => return result.map(|()| planned),
-            Applied::Blocked(blkno, error) => {
-                if request.unwritable.len() == UNWRITABLE_MAX || !request.unwritable.insert(blkno) {
-                    return Err(error);
-                }
-                // The next undo file will not have these blocks.
-                if undo == Undo::Save {
-                    restore(device, overlay, &[Stage::Data, Stage::Nodes], true, meter)?;
-                }
-                let again = request.plan(device, overlay, meter).map_err(Error::after_writes)?;
-                let (old, new) = (&planned.report, &again.report);
-                if (&old.files, &old.gaps, old.has_loss())
-                    != (&new.files, &new.gaps, new.has_loss())
-                {
-                    confirm(new, overlay.len()).map_err(Error::after_writes)?;
-                }
-                planned = again;
-                applied = try_apply(device, overlay, undo, meter).map_err(Error::after_writes)?;
-            }
+            Applied::Blocked(blkno, error) => (blkno, error),
+        };
+        if request.unwritable.len() == UNWRITABLE_MAX || !request.unwritable.insert(blkno) {
+            return Err(error);
         }
+        // The next undo file will not have these blocks.
+        if undo == Undo::Save {
+            restore(device, overlay, &Stage::UNPUBLISHED, true, meter)?;
+        }
+        let again = plan_to_write(device, overlay, request, meter).map_err(Error::after_writes)?;
+        let (old, new) = (&planned.report, &again.report);
+        if (&old.files, &old.gaps, old.has_loss()) != (&new.files, &new.gaps, new.has_loss()) {
+            undo = confirm(new, overlay.len()).map_err(Error::after_writes)?;
+        }
+        planned = again;
+        applied = apply(device, overlay, undo, meter).map_err(Error::after_writes)?;
     }
 }
 
@@ -134,29 +174,30 @@ pub struct Enabled {
 ///
 /// Each step is a repair with one new root, so the volume opens wherever it is interrupted, and
 /// another call completes it. Defects that cost nothing are repaired on the way. With any other,
-/// the result is [`Error::NeedsRepair`].
+/// the result is [`Error::NeedsRepair`]. Each step proves that files can be deleted after the last.
 pub fn enable_redundancy(
     device: &mut dyn Device,
     scratch: &mut Overlay<'_>,
     options: &Options,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Enabled, Error> {
-    let mut enabled = Enabled { was_off: !find_super(device)?.is_redundant(), runs_rewritten: 0 };
     let mut request = Request { options, goal: Goal::Redundancy, unwritable: BTreeSet::new() };
     let mut confirm = |report: &Report, _| match report.has_loss() || !report.files.is_empty() {
         true => Err(Error::NeedsRepair),
-        false => Ok(()),
+        false => Ok(Undo::Skip),
     };
-    let meter = &mut Meter::new(progress);
-    for step in 0.. {
-        let planned =
-            plan_and_apply(device, scratch, &mut request, Undo::Skip, &mut confirm, meter);
-        let planned =
-            planned.map_err(|error| if step > 0 { error.after_writes() } else { error })?;
-        enabled.runs_rewritten += planned.runs_converted;
-        if scratch.is_empty() || step > 0 && planned.runs_converted == 0 {
-            break;
+    with_retries(device, progress, |device, meter| {
+        let volume = find_super(device).map_err(|error| unreadable(device).unwrap_or(error))?;
+        let mut enabled = Enabled { was_off: !volume.is_redundant(), runs_rewritten: 0 };
+        for step in 0.. {
+            let planned = plan_and_apply(device, scratch, &mut request, &mut confirm, meter);
+            let planned =
+                planned.map_err(|error| if step > 0 { error.after_writes() } else { error })?;
+            enabled.runs_rewritten += planned.runs_converted;
+            if scratch.is_empty() || step > 0 && planned.runs_converted == 0 {
+                break;
+            }
         }
-    }
-    Ok(enabled)
+        Ok(enabled)
+    })
 }

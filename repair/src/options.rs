@@ -9,6 +9,10 @@ pub struct Options {
     pub cluster_key: [u8; 32],
     /// The time for the inodes that repair creates or changes.
     pub now: Time,
+    /// Whether a repair may be written although it loses data and blocks are unreadable.
+    pub accepts_unreadable: bool,
+    /// Whether a repair may be written although no file can be deleted afterwards.
+    pub accepts_full: bool,
 }
 
 /// A part of the work. Phases may be skipped or repeated.
@@ -26,6 +30,8 @@ pub enum Phase {
     Check,
     /// Saving the old contents of blocks in the undo file.
     Save,
+    /// Comparing the device with the undo file.
+    Compare,
     /// Writing the device.
     Write,
 }
@@ -41,6 +47,7 @@ impl Phase {
             Phase::Build => "building metadata",
             Phase::Check => "checking the volume",
             Phase::Save => "saving old blocks",
+            Phase::Compare => "comparing with the undo file",
             Phase::Write => "writing",
         }
     }

@@ -14,6 +14,8 @@
 //! * Afterwards the runs are sorted by age, and runs of equal age are disjoint.
 //! * If the order of two runs stays unknown, each key in which they differ becomes a hole of the
 //!   one that is put first. The other's value is then doubtful.
+//! * They may also differ in a key that one has, and that lies in a hole of the other. The run with
+//!   the hole is put first if possible, which makes the value doubtful without losing it.
 
 use crate::context::Context;
 use crate::error::Error;
@@ -32,6 +34,16 @@ struct Comparison {
     /// `Less` if the first run is newer.
     order: Option<Ordering>,
     differing: Vec<Key>,
+    /// For each of the two runs, its keys that lie in holes of the other.
+    in_holes: [Vec<Key>; 2],
+}
+
+impl Comparison {
+    /// Whether the order is unknown, and matters.
+    fn is_open(&self) -> bool {
+        let [mine, theirs] = &self.in_holes;
+        self.order.is_none() && [&self.differing, mine, theirs].iter().any(|keys| !keys.is_empty())
+    }
 }
 
 /// Gives each run a level and an order, and sorts the runs, newest first. `counts` are the runs
@@ -66,24 +78,26 @@ pub(crate) fn settle(
             Some(Ordering::Equal) | None => {}
         }
     }
-    let open = compared.iter().filter(|(.., it)| it.order.is_none() && !it.differing.is_empty());
+    let open = compared.iter().filter(|(.., it)| it.is_open());
     let open: Vec<_> = open.map(|(a, b, _)| (*a, *b)).collect();
     for (a, b) in counts.into_iter().flat_map(|it| levels::decide(runs, &overlaps, &open, it)) {
         older[a].push(b);
     }
-    let ranks = ranks(runs, &older);
-    for (a, b, comparison) in compared {
+    let ranks = ranks(runs, &with_holes_first(&older, &compared));
+    for (a, b, Comparison { mut differing, mut in_holes, .. }) in compared {
         let (first, second) = if ranks[a] < ranks[b] { (a, b) } else { (b, a) };
-        if comparison.differing.is_empty() || leads_to(&older, &ranks, first, second) {
+        differing.append(&mut in_holes[usize::from(first == b)]);
+        if differing.is_empty() || leads_to(&older, &ranks, first, second) {
             continue;
         }
         let (one, other) = (runs[a].entry.run(), runs[b].entry.run());
-        let count = comparison.differing.len();
-        let text =
-            format!("runs {one} and {other} differ in {count} items, and their order is unknown");
+        let count = differing.len();
+        let text = format!(
+            "runs {one} and {other} may differ in {count} items, and their order is unknown"
+        );
         cx.note(NoteKind::Manifest, None, text);
         let run = &mut runs[first];
-        run.holes.extend(comparison.differing.iter().filter_map(|key| KeyRange::new(*key, *key)));
+        run.holes.extend(differing.iter().filter_map(|key| KeyRange::new(*key, *key)));
         run.holes.sort_by_key(KeyRange::first);
         run.holes.dedup();
         run.needs_rewrite = true;
@@ -91,6 +105,23 @@ pub(crate) fn settle(
     assign_levels(runs, &pairs, &ranks);
     sort(runs);
     Ok(())
+}
+
+/// Extends the known order so that a run with a hole precedes the runs that have keys in it, unless
+/// that contradicts the rest.
+fn with_holes_first(
+    older: &[Vec<usize>],
+    compared: &[(usize, usize, Comparison)],
+) -> Vec<Vec<usize>> {
+    let mut older = older.to_vec();
+    for (a, b, comparison) in compared.iter().filter(|(.., it)| it.order.is_none()) {
+        for ((first, second), keys) in [(*b, *a), (*a, *b)].into_iter().zip(&comparison.in_holes) {
+            if !keys.is_empty() && !has_chain(&older, second, first, |_| true) {
+                older[first].push(second);
+            }
+        }
+    }
+    older
 }
 
 fn sort(runs: &mut [Run]) {
@@ -124,7 +155,10 @@ fn by_place(a: &Run, b: &Run) -> Option<Ordering> {
 }
 
 fn by_items(cx: &mut Context<'_, '_>, a: &Run, b: &Run) -> Result<Comparison, Error> {
-    let (a, b) = (a.items(cx)?, b.items(cx)?);
+    let (runs, a, b) = ([a, b], a.items(cx)?, b.items(cx)?);
+    let in_holes = [(&a, runs[1]), (&b, runs[0])].map(|(items, other)| {
+        items.iter().map(|(key, _)| *key).filter(|key| other.is_in_hole(key)).collect()
+    });
     let (mut certain, mut likely) = (BTreeSet::new(), BTreeSet::new());
     let mut differing = Vec::new();
     for (key, mine) in &a {
@@ -160,7 +194,8 @@ fn by_items(cx: &mut Context<'_, '_>, a: &Run, b: &Run) -> Result<Comparison, Er
     certain.remove(&Ordering::Equal);
     likely.remove(&Ordering::Equal);
     let votes = if certain.is_empty() { likely } else { certain };
-    Ok(Comparison { order: votes.first().copied().filter(|_| votes.len() == 1), differing })
+    let order = votes.first().copied().filter(|_| votes.len() == 1);
+    Ok(Comparison { order, differing, in_holes })
 }
 
 /// A topological order, newest first: the position of each run. It breaks a cycle at the run that
@@ -188,14 +223,22 @@ fn ranks(runs: &[Run], older: &[Vec<usize>]) -> Vec<usize> {
 
 /// Whether a chain of evidence that agrees with `ranks` shows `from` to be newer than `to`.
 fn leads_to(older: &[Vec<usize>], ranks: &[usize], from: usize, to: usize) -> bool {
+    has_chain(older, from, to, |(at, next)| (ranks[at]..ranks[to]).contains(&ranks[next]))
+}
+
+/// Whether `older` leads from one run to another. `may_step` judges each step but the last.
+fn has_chain(
+    older: &[Vec<usize>],
+    from: usize,
+    to: usize,
+    may_step: impl Fn((usize, usize)) -> bool,
+) -> bool {
     let (mut pending, mut seen) = (vec![from], BTreeSet::new());
     while let Some(at) = pending.pop() {
         if older[at].contains(&to) {
             return true;
         }
-        let between =
-            older[at].iter().filter(|next| (ranks[at]..ranks[to]).contains(&ranks[**next]));
-        pending.extend(between.filter(|next| seen.insert(**next)));
+        pending.extend(older[at].iter().filter(|to| may_step((at, **to)) && seen.insert(**to)));
     }
     false
 }

@@ -14,11 +14,13 @@
 //!   checksum of every other block. A file that was torn or altered is therefore never used.
 //! * A block of the device appears at most once.
 
+use crate::context::Disk;
 use crate::device::{Device, REQUEST_BLOCKS, read_each, read_one};
 use crate::error::Error;
 use crate::options::{Meter, Phase};
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo, Term};
+use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::IoError;
 use std::collections::BTreeMap;
 use zerocopy::little_endian::{U32, U64};
@@ -27,24 +29,41 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 const SIGNATURE: [u8; 16] = *b"Outrider undo 1\n";
 const ENTRIES_PER_BLOCK: usize = BLOCK_BYTES / size_of::<Entry>();
 
-/// The groups in which blocks are written to the device, with a flush after each.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The groups in which blocks are written to the device, with a flush after each. Their numbers are
+/// stored in the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// Runs and copies of file data.
-    Data,
+    Data = 0,
     /// Tree nodes. A scan that finds a new manifest can therefore rely on all that it refers to.
-    Nodes,
+    Nodes = 1,
+    /// The super blocks of a repair that closes the volume. Its root is never in effect without
+    /// that mark.
+    ClosingSpare = 6,
+    ClosingSuper = 7,
     /// The new root, in each ring.
-    Root,
+    Root = 2,
     /// The other blocks of the rings, the quorum blocks and the marker.
-    Fixed,
-    Spare,
-    Super,
+    Fixed = 3,
+    Spare = 4,
+    Super = 5,
 }
 
 impl Stage {
-    pub(crate) const ALL: [Stage; 6] =
-        [Stage::Data, Stage::Nodes, Stage::Root, Stage::Fixed, Stage::Spare, Stage::Super];
+    /// The stages before the root, in their order.
+    pub(crate) const UNPUBLISHED: [Stage; 4] =
+        [Stage::Data, Stage::Nodes, Stage::ClosingSpare, Stage::ClosingSuper];
+    /// All stages, in their order.
+    pub(crate) const ALL: [Stage; 8] = {
+        let [data, nodes, closing_spare, closing_super] = Stage::UNPUBLISHED;
+        let (root, fixed) = (Stage::Root, Stage::Fixed);
+        [data, nodes, closing_spare, closing_super, root, fixed, Stage::Spare, Stage::Super]
+    };
+
+    /// Whether a repair goes past this stage only if all its blocks are written.
+    pub(crate) fn is_required(self) -> bool {
+        matches!(self, Stage::Data | Stage::Nodes | Stage::ClosingSuper)
+    }
 }
 
 /// The new or the old contents of a block.
@@ -54,7 +73,7 @@ pub(crate) enum Version {
     Old,
 }
 
-/// The state of the volume that an overlay was planned for.
+/// The state of the volume that an overlay was planned for. A revert by version 0.2 goes by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Origin {
     pub(crate) fsid: u64,
@@ -195,10 +214,6 @@ impl<'s> Overlay<'s> {
         View { overlay: self, device }
     }
 
-    pub(crate) fn origin(&self) -> Origin {
-        self.origin
-    }
-
     pub(crate) fn has_old(&self) -> bool {
         self.has_old
     }
@@ -254,17 +269,34 @@ impl<'s> Overlay<'s> {
         requests
     }
 
-    /// Makes the file an undo file, durably. An unreadable block is saved as zeroes.
+    /// Forgets a block.
+    pub(crate) fn remove(&mut self, blkno: BlockNo) {
+        self.entries.remove(&blkno);
+    }
+
+    /// Makes the file an undo file, durably. An unreadable block is saved as [`UNREADABLE`], but
+    /// only if it was unused, or the plan could not read it either.
+    ///
+    /// [`UNREADABLE`]: crate::device::UNREADABLE
     pub(crate) fn save_old(
         &mut self,
-        device: &mut dyn Device,
+        device: &mut Disk<'_>,
         meter: &mut Meter<'_>,
     ) -> Result<(), Error> {
+        let known = device.unreadable().clone();
         meter.begin(Phase::Save, self.len());
         for stage in Stage::ALL {
             for (start, count) in self.requests(stage) {
                 let mut blocks = vec![Block::ZERO; count];
-                read_each(device, start, &mut blocks);
+                let unreadable = read_each(device, start, &mut blocks).into_iter();
+                let mut unreadable = unreadable.map(|index| start.plus(index as u64));
+                let is_unused = matches!(stage, Stage::Data | Stage::Nodes) && !device.is_down();
+                if let Some(blkno) = unreadable.find(|blkno| !known.contains(blkno))
+                    && !is_unused
+                    && !is_active(Mutant::UndoOmitsReadableBlock)
+                {
+                    return Err(Error::Unstable(blkno));
+                }
                 let at = self.append(&blocks)?;
                 for (index, (_, entry)) in self.entries.range_mut(start..).take(count).enumerate() {
                     entry.at[Version::Old as usize] = at.plus(index as u64).0.into();

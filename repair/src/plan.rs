@@ -3,28 +3,37 @@
 //! # Invariants
 //!
 //! * The device is only read.
+//! * A plan is returned only if the device has worked throughout, and the blocks that it lacks are
+//!   still unreadable after it.
 //! * The overlay is left empty unless the checker finds the result clean.
 
 use crate::build::{Build, Goal};
 use crate::checker::check;
-use crate::context::Context;
-use crate::device::{Device, Masked};
+use crate::context::{Context, Disk};
 use crate::error::Error;
 use crate::fixed::{Fixed, find_super};
-use crate::items::{self, Input, Plan};
+use crate::items::{self, Input, Plan, Source};
 use crate::options::{Meter, Options, Phase};
 use crate::overlay::{Origin, Overlay};
 use crate::reader::{self, Reader};
-use crate::report::{Change, Note, NoteKind, Report};
+use crate::report::{Change, Note, NoteKind, Outcome, Report};
 use crate::run::Run;
+use crate::space::reserve_blocks;
 use crate::state::{Search, State};
 use outrider_core::check::{Finding, Id, Problem};
 use outrider_core::format::BlockNo;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::features::INCOMPAT_QUOTAS;
+use outrider_core::format::super_block::SuperError;
+use outrider_core::store::reserves::Floors;
 use std::collections::BTreeSet;
 
-/// The number of times that a plan starts again because another block has become unreadable.
+/// The number of times that a plan starts again because the set of unreadable blocks has changed.
 const RESTARTS_MAX: usize = 32;
+
+/// A loss is excessive if it exceeds this many files for each lost item, and one in this many of
+/// all files.
+const EXCESS: u64 = 10;
 
 /// What to plan.
 pub(crate) struct Request<'a> {
@@ -42,27 +51,55 @@ pub(crate) struct Planned {
 }
 
 impl Request<'_> {
-    pub(crate) fn plan(
+    pub(crate) fn plan<'m>(
         &self,
-        device: &mut dyn Device,
+        device: &mut Disk<'m>,
         overlay: &mut Overlay<'_>,
-        meter: &mut Meter<'_>,
+        meter: &mut Meter<'m>,
     ) -> Result<Planned, Error> {
-        let mut device = Masked { device, bad: BTreeSet::new() };
+        let mut restarts = 0;
         loop {
             overlay.clear();
-            let volume = find_super(&mut device)?;
-            let mut cx = Context { device: &mut device, meter, volume, notes: Vec::new() };
-            match self.attempt(&mut cx, overlay) {
-                Ok(planned) => return Ok(planned),
-                Err(Error::Unstable(at))
-                    if device.bad.len() < RESTARTS_MAX && device.bad.insert(at) => {}
+            let known = device.unreadable().len();
+            let result = find_super(device).and_then(|volume| {
+                self.attempt(&mut Context { device, meter, volume, notes: Vec::new() }, overlay)
+            });
+            let is_outdated = match result {
+                Err(Error::Unstable(blkno)) => {
+                    device.distrust(blkno);
+                    device.unreadable().len() > known
+                }
+                Ok(_) | Err(_) => restarts < RESTARTS_MAX && device.recover(),
+            };
+            match result {
+                _ if device.is_down() => {
+                    overlay.clear();
+                    return Err(Error::Outage);
+                }
+                _ if is_outdated && restarts < RESTARTS_MAX => restarts += 1,
+                Ok(mut planned) => {
+                    planned.report.unreadable = device.unreadable().iter().copied().collect();
+                    planned.report.io_errors = device.errors();
+                    return Ok(planned);
+                }
                 Err(error) => {
                     overlay.clear();
-                    return Err(error);
+                    return Err(self.blame(device, error));
                 }
             }
         }
+    }
+
+    /// Replaces an error that calls the volume lost, if unreadable blocks may be its cause.
+    fn blame(&self, device: &Disk<'_>, error: Error) -> Error {
+        let is_lost = matches!(
+            error,
+            Error::Super(SuperError::NoVolume | SuperError::Corrupt(_))
+                | Error::NoManifest
+                | Error::DeadRuns { .. }
+                | Error::TooCorrupt { .. }
+        );
+        unreadable(device).filter(|_| is_lost && !self.options.accepts_unreadable).unwrap_or(error)
     }
 
     fn attempt(
@@ -83,17 +120,12 @@ impl Request<'_> {
             let may_be_done = self.may_be_done(cx, &state);
             let checked = may_be_done.then(|| check(cx.device, &cx.volume, cx.meter, run_blocks));
             if let Some(Ok(inodes)) = checked {
-                let report = Report { inodes, ..Report::default() };
+                let report =
+                    Report { inodes, is_closed: cx.volume.is_closed(), ..Report::default() };
                 return Ok(Planned { report, runs_converted: 0 });
             }
             self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
-            let mut plan = self.correct(cx, &state, run_blocks)?;
-            let has_holes = state.runs.iter().any(Run::has_holes);
-            let mut changes = plan.files.iter().flat_map(|file| &file.changes);
-            let has_loss = changes.any(|it| !it.is_lossless() && *it != Change::Closed);
-            if state.is_scanned && has_loss && (!has_holes || state.has_sibling) {
-                continue;
-            }
+            let Some(mut plan) = self.correct(cx, &mut state, run_blocks)? else { continue };
             cx.notes.append(&mut plan.notes);
             if let Some(Err(findings)) = &checked
                 && cx.notes.is_empty()
@@ -117,7 +149,15 @@ impl Request<'_> {
             checked.map_err(|findings| rejection(findings, overlay))?;
             let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();
             overlay.seal(Origin { fsid: cx.volume.fsid(), rank })?;
-            let report = Report { notes: std::mem::take(&mut cx.notes), files, gaps, inodes };
+            let report = Report {
+                notes: std::mem::take(&mut cx.notes),
+                files,
+                gaps,
+                inodes,
+                is_closed: built.volume.is_closed(),
+                missing_blocks: built.missing_blocks,
+                ..Report::default()
+            };
             return Ok(Planned { report, runs_converted: built.runs_converted });
         }
         Err(Error::NoManifest)
@@ -135,21 +175,56 @@ impl Request<'_> {
         is_reached && cx.notes.iter().all(is_harmless) && !state.is_scanned
     }
 
+    /// Decides on the corrections. Returns `None` if the manifest turns out to be a subtree.
     fn correct(
         &self,
         cx: &mut Context<'_, '_>,
+        state: &mut State,
+        run_blocks: u64,
+    ) -> Result<Option<Plan>, Error> {
+        let mut sources: Vec<_> = state.runs.iter().map(reader::source).collect();
+        let plan = self.decide(cx, state, &sources, run_blocks);
+        let mut changes = plan.iter().flat_map(|plan| &plan.files).flat_map(|file| &file.changes);
+        let may_be_subtree =
+            state.is_scanned && changes.any(|it| !it.is_lossless() && *it != Change::Closed);
+        if may_be_subtree && (state.has_sibling || !state.runs.iter().any(Run::has_holes)) {
+            return Ok(None);
+        }
+        let lost: u64 = state.runs.iter().map(|run| run.unfiltered_items).sum();
+        let (kind, doubt) = if lost > 0 && is_excessive(&plan, lost) {
+            // A hole of one key hides an item that is readable, but must not be used.
+            let pairs = sources.iter_mut().zip(&state.runs);
+            for (source, _) in pairs.filter(|(_, run)| run.unfiltered_items > 0) {
+                source.holes.retain(|hole| hole.first() == hole.last());
+            }
+            (NoteKind::Run, format!("{lost} items are lost with their filter; older ones are kept"))
+        } else if may_be_subtree && state.is_low {
+            (NoteKind::Manifest, "the scan may have found only a part of the manifest".to_owned())
+        } else {
+            return plan.map(Some);
+        };
+        state.has_reused_blocks = true;
+        cx.note_doubt(kind, &doubt);
+        self.decide(cx, state, &sources, run_blocks).map(Some)
+    }
+
+    fn decide(
+        &self,
+        cx: &mut Context<'_, '_>,
         state: &State,
+        sources: &[Source],
         run_blocks: u64,
     ) -> Result<Plan, Error> {
         cx.meter.begin(Phase::Items, run_blocks);
-        let sources: Vec<_> = state.runs.iter().map(reader::source).collect();
         let input = Input {
-            sources: &sources,
+            sources,
             name_key: cx.volume.fields().name_key,
             volume_blocks: cx.volume.blocks(),
             metadata: &state.metadata,
             not_data: state.not_data.as_ref(),
             in_use: &state.in_use,
+            blocks_kept_free: Floors::of(&cx.volume).data() + reserve_blocks(&cx.volume.volume()),
+            has_quotas: cx.volume.has_feature(INCOMPAT_QUOTAS),
             has_reused_blocks: state.has_reused_blocks,
             next_ino: state.next.ino,
             next_seq: state.next.seq,
@@ -157,6 +232,24 @@ impl Request<'_> {
         };
         items::plan(&mut Reader::new(cx, &state.runs), &input)
     }
+}
+
+/// Whether `lost` items cost far more files than they can concern, because nothing tells which ones
+/// those are. A closed volume with the older versions in place is then the smaller loss.
+fn is_excessive(plan: &Result<Plan, Error>, lost: u64) -> bool {
+    match plan {
+        Ok(plan) => {
+            let files = plan.files.iter().filter(|file| file.outcome != Outcome::Corrected);
+            files.count() as u64 > (plan.inodes / EXCESS).max(lost * EXCESS)
+        }
+        Err(error) => matches!(error, Error::TooCorrupt { .. }),
+    }
+}
+
+/// The error that names the unreadable blocks, if there are any.
+pub(crate) fn unreadable(device: &Disk<'_>) -> Option<Error> {
+    let all = device.unreadable();
+    all.first().map(|first| Error::Unreadable { first: *first, blocks: all.len() })
 }
 
 /// The error for a new state that the checker rejects.

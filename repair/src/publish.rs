@@ -1,25 +1,24 @@
-//! Writes an overlay to the device, or takes it back.
+//! Writes an overlay to the device.
 //!
 //! ```text
-//!   apply:   save old contents | data | nodes | root | other fixed blocks | spare | super block
-//!   revert:  the same stages in reverse                                     (each | is a flush)
+//!   usually:  old contents | data | nodes | root | other fixed blocks | spare | super block
+//!   closing:  old contents | data | nodes | spare | super block | root | other fixed blocks
 //! ```
+//!
+//! Each `|` is a flush. The old contents go to the undo file.
 //!
 //! # Invariants
 //!
-//! * Until the root is durable, only blocks that the old state does not use are written. Once it
-//!   is, the volume is consistent, and a later stage that fails does not stop the others.
+//! * Until the root is durable, only blocks that the old state does not use are written, and the
+//!   super blocks if they close the volume. Once it is, the volume is consistent, and a later stage
+//!   that fails does not stop the others.
 //! * The undo file is durable before the first write to the device.
-//! * A revert restores the blocks that the new root refers to only after that root is gone.
 
+use crate::context::Disk;
 use crate::device::{Device, read_one, write_each};
 use crate::error::Error;
-use crate::fixed::find_super;
-use crate::options::{Meter, Phase, Progress};
+use crate::options::{Meter, Phase};
 use crate::overlay::{Overlay, Stage, Version};
-use outrider_core::format::layout::SUPER_BLKNO;
-use outrider_core::format::root::Root;
-use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::{Block, BlockNo};
 use outrider_core::mutant::{Mutant, is_active};
 
@@ -41,28 +40,13 @@ pub(crate) enum Applied {
 }
 
 /// Writes a planned overlay to the device. The volume must not have changed since the plan.
-pub fn apply(
-    device: &mut dyn Device,
-    overlay: &mut Overlay<'_>,
-    undo: Undo,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), Error> {
-    match try_apply(device, overlay, undo, &mut Meter::new(progress))? {
-        Applied::Published(result) => result,
-        Applied::Blocked(_, error) => Err(error),
-    }
-}
-
-pub(crate) fn try_apply(
-    device: &mut dyn Device,
+pub(crate) fn apply(
+    device: &mut Disk<'_>,
     overlay: &mut Overlay<'_>,
     undo: Undo,
     meter: &mut Meter<'_>,
 ) -> Result<Applied, Error> {
-    if overlay.is_empty() {
-        return Ok(Applied::Published(Ok(())));
-    }
-    if undo == Undo::Save && !overlay.has_old() {
+    if undo == Undo::Save {
         overlay.save_old(device, meter)?;
     }
     meter.begin(Phase::Write, overlay.len());
@@ -71,19 +55,22 @@ pub(crate) fn try_apply(
         for request in overlay.requests(stage) {
             match copy(device, overlay, Version::New, request, meter) {
                 Ok(()) => is_published |= stage == Stage::Root,
+                Err(error) if device.is_down() => return Err(error.after_writes()),
                 Err(Error::Write { blkno, .. })
                     if stage == Stage::Root && has_landed(device, overlay, blkno)? =>
                 {
                     is_published = true;
                 }
-                Err(error @ Error::Write { blkno, .. }) if !is_published => {
+                Err(error @ Error::Write { blkno, .. })
+                    if !is_published && stage != Stage::ClosingSpare =>
+                {
                     return Ok(Applied::Blocked(blkno, error));
                 }
                 Err(error @ Error::Write { .. }) => result = result.and(Err(error)),
                 Err(error) => return Err(error.after_writes()),
             }
         }
-        if stage >= Stage::Root || !is_active(Mutant::RepairRootBeforeFlush) {
+        if !Stage::UNPUBLISHED.contains(&stage) || !is_active(Mutant::RepairRootBeforeFlush) {
             device.flush().map_err(Error::Flush)?;
         }
     }
@@ -138,36 +125,4 @@ pub(crate) fn restore(
         device.flush().map_err(Error::Flush)?;
     }
     Ok(())
-}
-
-/// Puts back the old contents from an undo file. The repair, or an earlier revert, may have been
-/// interrupted. A block that was unreadable becomes zeroes.
-pub fn revert(
-    device: &mut dyn Device,
-    undo: &mut Overlay<'_>,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), Error> {
-    let mut block = Block::ZERO;
-    if !undo.has_old() || !undo.read(SUPER_BLKNO, &mut block)? {
-        return Err(Error::BadUndoFile);
-    }
-    let current = find_super(device)?;
-    if current.fsid() != undo.origin().fsid {
-        return Err(Error::OtherVolume);
-    }
-    let repaired = Unverified::new(&block).verify(SUPER_BLKNO, device.blocks());
-    let repaired = repaired.map_err(|_| Error::OtherVolume)?;
-    let key = |volume: &Super| volume.fields().cluster_key;
-    if current.generation() >= repaired.generation() && key(&current) != key(&repaired) {
-        return Err(Error::Changed);
-    }
-    for blkno in repaired.root_blknos() {
-        let Ok(found) = read_one(device, blkno) else { continue };
-        let root = Root::open_copy(&found, &repaired, blkno);
-        let is_later = root.is_ok_and(|root| root.rank() > undo.origin().rank);
-        if is_later && !(undo.read(blkno, &mut block)? && block.0 == found.0) {
-            return Err(Error::Changed);
-        }
-    }
-    restore(device, undo, &Stage::ALL, false, &mut Meter::new(progress))
 }

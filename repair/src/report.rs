@@ -23,10 +23,19 @@ pub struct Report {
     pub gaps: Vec<Gap>,
     /// The number of inodes after the repair.
     pub inodes: u64,
+    /// Whether the volume is [closed](outrider_core::format::super_block::Super::is_closed) after
+    /// the repair.
+    pub is_closed: bool,
+    /// The number of free blocks that the repaired volume lacks for deleting files.
+    pub missing_blocks: u64,
+    /// The blocks that could not be read, in ascending order.
+    pub unreadable: Vec<BlockNo>,
+    /// The number of requests that failed during the plan, whether or not a repetition worked.
+    pub io_errors: u64,
 }
 
 impl Report {
-    /// Whether there is nothing to report.
+    /// Whether the volume needs no repair.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.notes.is_empty() && self.files.is_empty() && self.gaps.is_empty()
@@ -127,6 +136,8 @@ pub struct AffectedFile {
     pub kind: Option<FileKind>,
     /// The paths that it had, as far as any item tells them. Several for a file with hard links.
     pub old_paths: Vec<Vec<u8>>,
+    /// Those of them that lead to another inode now. A restore would overwrite that one.
+    pub reused_paths: Vec<Vec<u8>>,
     /// A path that it has now. `None` if it has no name.
     pub new_path: Option<Vec<u8>>,
     /// The summary of `changes`.
@@ -187,7 +198,7 @@ macro_rules! changes {
 }
 
 changes! {
-    InodeLost "inode_lost" "its inode was lost, with owner, mode and times",
+    InodeLost "inode_lost" "its inode was lost, with owner, mode, times, project and flags",
     MaybeDeleted "maybe_deleted" "it may have been deleted before",
     DataLost "data_lost" "some or all of its data may be missing",
     DataDoubtful "data_doubtful" "its data may be outdated, or those of another file",

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! * A block counts as unreadable only if it has failed [`ATTEMPTS`] times, and the device has read
+//! * A block counts as unreadable only if it has failed several times, and the device has read
 //!   another block after each failure. It then fails at once, until it is written or
 //!   [recovers](Retrying::recover).
 //! * After an outage of [`OUTAGE_MAX`], every request fails at once. The errors then say nothing
@@ -25,9 +25,9 @@ pub const OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes during an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(100);
 /// The number of attempts for one block.
-const ATTEMPTS: u32 = 4;
-/// The same for a device on which errors have come and gone.
-const FLAKY_ATTEMPTS: u32 = 16;
+const ATTEMPTS: u32 = 16;
+/// The same for a device that has unreadable blocks, and on which no error has gone away.
+const STEADY_ATTEMPTS: u32 = 4;
 /// The pause between two attempts.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(10);
 /// The pause before the unreadable blocks are read again.
@@ -41,6 +41,8 @@ pub struct Retrying<D> {
     unreadable: BTreeSet<BlockNo>,
     /// The blocks that have recovered once.
     recovered: BTreeSet<BlockNo>,
+    errors: u64,
+    /// Some error has gone away by itself.
     is_flaky: bool,
     is_down: bool,
 }
@@ -49,7 +51,8 @@ impl<D: Device> Retrying<D> {
     /// Wraps a device. It should use direct I/O, or a cache answers for it during an outage.
     pub fn new(device: D) -> Retrying<D> {
         let (unreadable, recovered) = Default::default();
-        Retrying { device, last_good: None, unreadable, recovered, is_flaky: false, is_down: false }
+        let (is_flaky, is_down) = (false, false);
+        Retrying { device, last_good: None, unreadable, recovered, errors: 0, is_flaky, is_down }
     }
 
     /// Whether an outage has lasted for [`OUTAGE_MAX`].
@@ -58,10 +61,10 @@ impl<D: Device> Retrying<D> {
         self.is_down
     }
 
-    /// Whether any error has gone away by itself.
+    /// The number of requests that have failed, with each repetition.
     #[must_use]
-    pub fn is_flaky(&self) -> bool {
-        self.is_flaky
+    pub fn errors(&self) -> u64 {
+        self.errors
     }
 
     /// The blocks that failed while the device worked.
@@ -70,10 +73,9 @@ impl<D: Device> Retrying<D> {
         &self.unreadable
     }
 
-    /// Counts a block as unreadable because its contents differ from one read to the next. Returns
-    /// false if it counted as such already.
-    pub(crate) fn distrust(&mut self, blkno: BlockNo) -> bool {
-        self.unreadable.insert(blkno)
+    /// Counts a block as unreadable because its contents differ from one read to the next.
+    pub(crate) fn distrust(&mut self, blkno: BlockNo) {
+        self.unreadable.insert(blkno);
     }
 
     /// Reads the unreadable blocks again after a pause, and returns whether any of them works. A
@@ -103,7 +105,7 @@ impl<D: Device> Retrying<D> {
         let (mut failures, mut waited) = (0, Duration::ZERO);
         while !self.is_down {
             match request(&mut self.device) {
-                Err(IoError::Device) => failures += 1,
+                Err(IoError::Device) => (failures, self.errors) = (failures + 1, self.errors + 1),
                 result => {
                     self.is_flaky |= failures > 0;
                     return result;
@@ -114,7 +116,8 @@ impl<D: Device> Retrying<D> {
                 waited += OUTAGE_PAUSE;
                 self.is_down = waited >= OUTAGE_MAX;
             }
-            if failures >= if self.is_flaky { FLAKY_ATTEMPTS } else { ATTEMPTS } {
+            let is_steady = !self.is_flaky && !self.unreadable.is_empty();
+            if failures >= if is_steady { STEADY_ATTEMPTS } else { ATTEMPTS } {
                 break;
             }
             self.device.pause(ATTEMPT_PAUSE);
@@ -149,7 +152,7 @@ impl<D: Device> Device for Retrying<D> {
         }
         let result = match blocks {
             [_] => self.persist(|device| device.read(start, blocks)),
-            _ => self.device.read(start, blocks),
+            _ => self.device.read(start, blocks).inspect_err(|_| self.errors += 1),
         };
         match result {
             Ok(()) => self.last_good = Some(start),
@@ -165,7 +168,7 @@ impl<D: Device> Device for Retrying<D> {
         match blocks {
             _ if self.is_down => Err(IoError::Device),
             [_] => self.persist(|device| device.write(start, blocks)),
-            _ => self.device.write(start, blocks),
+            _ => self.device.write(start, blocks).inspect_err(|_| self.errors += 1),
         }?;
         (0..blocks.len() as u64).for_each(|index| _ = self.unreadable.remove(&start.plus(index)));
         Ok(())

@@ -9,7 +9,7 @@
 //!   entry is then derived from the items.
 
 use crate::context::Context;
-use crate::device::{read_each, read_one};
+use crate::device::{UNREADABLE, read_each, read_one};
 use crate::error::Error;
 use crate::report::NoteKind;
 use outrider_core::format::block::Volume;
@@ -72,6 +72,9 @@ pub(crate) struct Run {
     pub(crate) holes: Vec<KeyRange>,
     /// The filter blocks that can be trusted. Empty unless there are holes.
     pub(crate) filter: Vec<Option<Box<Block>>>,
+    /// The number of lost items, if a filter block is lost too. They may then concern any file in
+    /// the holes.
+    pub(crate) unfiltered_items: u64,
     /// The blocks that are corrupt, unreadable or inconsistent.
     pub(crate) bad: Vec<BlockNo>,
     pub(crate) needs_rewrite: bool,
@@ -102,6 +105,7 @@ impl Run {
             recovered: None,
             holes: Vec::new(),
             filter: Vec::new(),
+            unfiltered_items: 0,
             bad: Vec::new(),
             needs_rewrite: false,
             ino_max: 0,
@@ -112,6 +116,9 @@ impl Run {
         let firsts = run.verify_index(&blocks, &volume, &ranges);
         run.find_holes(&ranges, &firsts);
         run.verify_items(&blocks, cx);
+        if run.filter.is_empty() || run.filter.iter().any(Option::is_none) {
+            run.unfiltered_items = entry.items.get().saturating_sub(run.entry.items.get()).into();
+        }
         run.bad.sort_unstable();
         run.bad.dedup();
         run.needs_rewrite = !run.bad.is_empty()
@@ -305,7 +312,8 @@ impl Run {
                 }
                 _ => ("the parity", "rebuilt"),
             };
-            let text = format!("{what} block of run {} is bad; {result}", self.entry.run());
+            let (run, fault) = (self.entry.run(), cx.fault(*blkno));
+            let text = format!("{what} block of run {run} is {fault}; {result}");
             cx.note(NoteKind::Run, Some(*blkno), text);
         }
     }
@@ -324,7 +332,8 @@ impl Run {
         }
     }
 
-    fn is_in_hole(&self, key: &Key) -> bool {
+    /// Whether the run may have had an item with this key that cannot be read.
+    pub(crate) fn is_in_hole(&self, key: &Key) -> bool {
         self.holes.iter().any(|hole| hole.contains(key))
     }
 
@@ -349,7 +358,7 @@ impl Run {
     fn find(&self, cx: &mut Context<'_, '_>, key: Key) -> Result<Option<Item>, Error> {
         let (mut blocks, bytes) = (&self.blocks[..], KeyBytes::from(key));
         while let Some(at) = blocks.get(blocks.len() / 2) {
-            let block = read_one(cx.device, self.at(*at).blkno).unwrap_or(Box::new(Block::ZERO));
+            let block = read_one(cx.device, self.at(*at).blkno).unwrap_or(Box::new(UNREADABLE));
             let items = self.reopen(&block, &cx.volume.volume(), *at)?;
             blocks = match items.position(&bytes) {
                 nth if nth == items.count() => &blocks[blocks.len() / 2 + 1..],

@@ -50,6 +50,8 @@ pub(crate) struct Found {
     pub(crate) entries: Vec<BlockNo>,
     /// The two highest sequence numbers in the change index of any run, be it live or not.
     pub(crate) highest_seqs: BTreeSet<u64>,
+    /// The first block that could not be read, and so may have been any of these.
+    pub(crate) unreadable: Option<BlockNo>,
     /// The address, version and body checksum of the last node, to recognize its mirror.
     last_node: Option<(BlockNo, u64, u32)>,
 }
@@ -61,7 +63,11 @@ pub(crate) fn scan(cx: &mut Context<'_, '_>, extents: &[Extent]) -> Found {
     let mut buffer = vec![Block::ZERO; REQUEST_BLOCKS as usize];
     for request in extents.iter().flat_map(|extent| requests(*extent)) {
         let blocks = &mut buffer[..request.len() as usize];
-        read_each(cx.device, request.start(), blocks);
+        let first = read_each(cx.device, request.start(), blocks).first().copied();
+        if cx.device.is_down() {
+            break;
+        }
+        found.unreadable = found.unreadable.or(first.map(|at| request.start().plus(at as u64)));
         for (index, block) in (0..).zip(&*blocks) {
             found.take(block, &volume, request.start().plus(index));
         }
@@ -145,6 +151,11 @@ impl Found {
         self.nodes.iter().map(|node| node.at.seq()).max()
     }
 
+    /// The address of a node, if any was found.
+    pub(crate) fn first_node(&self) -> Option<BlockNo> {
+        self.nodes.first().map(|node| node.at.blkno())
+    }
+
     /// The nodes of a tree.
     pub(crate) fn nodes(&self, tree: Tree) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(move |node| node.kind == tree as u8)
@@ -163,10 +174,11 @@ impl Found {
         tops
     }
 
-    /// A manifest entry for each run of which an item block was found. It has the location and the
-    /// block counts, but no item counts and no key ranges.
+    /// A manifest entry for each run of which an item block or the parity block was found. It has
+    /// the location and the block counts, but no item counts and no key ranges.
     pub(crate) fn runs(&self) -> impl Iterator<Item = ManifestEntry> {
-        self.runs.iter().filter(|(_, run)| run.items_end > 0).map(|((start, id), run)| {
+        let runs = self.runs.iter().filter(|(_, run)| run.items_end > 0 || run.parity.is_some());
+        runs.map(|((start, id), run)| {
             let indexes_for = |items: u16| items.div_ceil(INDEX_KEYS as u16);
             // Blocks in front of the first one of another kind are lost item or index blocks.
             let before_filter = run.filter.map(|(first, _)| first - indexes_for(first));

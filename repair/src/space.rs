@@ -10,12 +10,27 @@ use crate::block_map::BlockMap;
 use crate::error::Error;
 use outrider_core::format::block::Volume;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::root::{RootBlock, takeover_blocks};
+use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS, takeover_blocks};
 use outrider_core::store::finalize::{RESERVE_TARGET, with_mirrors};
+use outrider_core::store::reserves::{LONG_BLOCKS, long_floor};
 use std::cmp::Reverse;
 
 /// The most extents in a new commit reserve. Finalization needs room for more.
 pub(crate) const RESERVE_PIECES: usize = 32;
+
+/// The number of blocks in the reserves of a new root.
+pub(crate) fn reserve_blocks(volume: &Volume) -> u64 {
+    with_mirrors(RESERVE_TARGET, volume.node_blocks())
+        + TAKEOVER_ROUNDS as u64 * takeover_blocks(volume)
+}
+
+/// The number of blocks by which these free extents fall short of a floor. As for the server, most
+/// of a floor must be in long extents.
+pub(crate) fn shortfall(free: &[Extent], floor: u64) -> u64 {
+    let lengths = free.iter().map(Extent::len);
+    let (all, long) = (lengths.clone().sum(), lengths.filter(|len| *len >= LONG_BLOCKS).sum());
+    floor.saturating_sub(all).max(long_floor(floor).saturating_sub(long))
+}
 
 /// The owned blocks of the new state, and the blocks that may be written.
 pub(crate) struct Space {

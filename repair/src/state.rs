@@ -10,7 +10,8 @@
 //! * A manifest whose blocks later commits may have reused is used only if all its items verify.
 //! * A subtree whose parent is lost looks like a manifest. It is recognized because an older and
 //!   higher tree has newer items, or because its files are inconsistent. If bad blocks could
-//!   explain that, it takes a sibling too.
+//!   explain that, it takes a sibling too, or a higher manifest in the commit before. If only some
+//!   older manifest was higher, the doubt remains, and closes the volume.
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
@@ -18,12 +19,13 @@ use crate::error::Error;
 use crate::fixed::{Fixed, LostRoots};
 use crate::holdings::{self, Counters, Holdings, raise};
 use crate::journals::Journals;
+use crate::lost_runs::{self, Recovered};
 use crate::options::Phase;
+use crate::order;
 use crate::report::NoteKind;
 use crate::run::{self, Run, seq_max};
 use crate::scan::{Found, scan};
 use crate::tree::{self, Tree, Walked};
-use crate::{lost_runs, order};
 use outrider_core::format::BlockNo;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
@@ -34,6 +36,10 @@ use zerocopy::IntoBytes;
 
 /// The distance that counters skip if the numbers that were last lent are unknown.
 const UNKNOWN_NUMBERS: u64 = 1 << 32;
+
+/// The end of a note about lost commits that may have reused blocks.
+const REUSE_RISK: &str =
+    ", and files that were changed or deleted since may show the data of others";
 
 /// The places in which the newest manifest may be.
 pub(crate) struct Search {
@@ -64,12 +70,14 @@ pub(crate) struct State {
     pub(crate) next: Counters,
     /// The highest commit number that was seen.
     pub(crate) commit_max: u64,
-    /// Whether lost commits may have given blocks of this state's files to other files.
+    /// Whether lost commits or runs may have given blocks of this state's files to other files.
     pub(crate) has_reused_blocks: bool,
     /// Whether a scan found the manifest.
     pub(crate) is_scanned: bool,
-    /// Whether it also found a tree that could be the rest of that manifest.
+    /// Whether another tree could be the rest of that manifest.
     pub(crate) has_sibling: bool,
+    /// Whether it is lower than an older manifest.
+    pub(crate) is_low: bool,
     /// The number of journal entries that were replayed.
     pub(crate) entries: u64,
 }
@@ -149,7 +157,8 @@ impl Search {
         whole.is_some_and(|(records, _)| seq_max(&read_runs(cx, &records)) > seq_max(runs))
     }
 
-    /// Whether all keys of another tree of the same height lie before or after `records`.
+    /// Whether all keys of another tree of the same height lie before or after `records`. A scan of
+    /// one commit does not find the siblings that it left alone, but the root's manifest has them.
     fn has_sibling(
         &self,
         cx: &mut Context<'_, '_>,
@@ -162,7 +171,9 @@ impl Search {
         let peers =
             self.manifests.iter().filter(|other| other.height == self.manifests[nth].height);
         let mut others = peers.map(|other| read_manifest(cx, other).0);
-        others.any(|other| precedes(&other, records) || precedes(records, &other))
+        let is_higher = |root: Root| root.fields().manifest.height > self.manifests[nth].height;
+        self.is_root_intact() && self.root.is_some_and(is_higher)
+            || others.any(|other| precedes(&other, records) || precedes(records, &other))
     }
 
     /// Reads the state with the manifest `nth`, unless that is not the one to use.
@@ -194,9 +205,10 @@ impl Search {
         runs.iter().for_each(|run| in_use.insert(run.entry.extent()));
         let mut claimed = holdings.unused.clone();
         claimed.union_with(&in_use);
-        let mut leaves = Vec::new();
+        let mut recovered = Recovered::default();
         if let Some(root) = self.root.as_ref().filter(|_| !walked.is_whole()) {
-            leaves = lost_runs::recover(cx, root, &walked.lost, &claimed, &mut runs)?;
+            let known = (&claimed, holdings.has_all_unused);
+            recovered = lost_runs::recover(cx, root, &walked.lost, known, &mut runs)?;
         }
         runs.iter().for_each(|run| run.note(cx));
         let mut bad: Vec<BlockNo> = walked.lost.iter().map(|(blkno, _)| *blkno).collect();
@@ -213,14 +225,16 @@ impl Search {
             claimed: &claimed,
         };
         let replayed = journals.replay(cx, &mut runs)?;
-        leaves.iter().for_each(|leaf| in_use.insert(Extent::new(*leaf, node_blocks)));
+        recovered.leaves.iter().for_each(|leaf| in_use.insert(Extent::new(*leaf, node_blocks)));
         replayed.evidence.iter().chain(&replayed.freed).for_each(|extent| in_use.insert(*extent));
         replayed.used.iter().for_each(|extent| claimed.remove(*extent));
         replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
         let mut next = holdings.next;
         raise(&mut next.client, replayed.client_max);
         let next = self.counters(next, &runs);
-        let has_reused_blocks = self.note_root(cx, manifest, is_scanned, &runs, next.seq);
+        let has_reused_blocks = self.note_root(cx, manifest, is_scanned, &runs, next.seq)
+            | self.note_unreadable(cx)
+            | recovered.is_incomplete;
         Ok(Some(State {
             metadata: keep_in_place(cx, &mut runs),
             not_data: (!self.is_outdated).then_some(claimed),
@@ -231,6 +245,7 @@ impl Search {
             has_reused_blocks,
             is_scanned,
             has_sibling: is_scanned && self.has_sibling(cx, nth, &records),
+            is_low: self.manifests[nth..].iter().any(|older| older.height > manifest.height),
             entries: replayed.entries,
             runs,
         }))
@@ -249,6 +264,18 @@ impl Search {
             }
         }
         next
+    }
+
+    /// Notes that the scan may have missed later commits. Returns whether those may have reused
+    /// files' blocks, which takes more than one commit.
+    fn note_unreadable(&self, cx: &mut Context<'_, '_>) -> bool {
+        let Some(blkno) = self.found.unreadable else { return false };
+        let is_any = self.lost_roots == LostRoots::Any;
+        let risk = if is_any { REUSE_RISK } else { "" };
+        let text = "the search for the newest manifest met an unreadable block";
+        let text = format!("{text}: later changes may be lost{risk}");
+        cx.note_loss(NoteKind::Root, Some(blkno), text);
+        is_any
     }
 
     /// Notes the loss of roots. Returns whether files' blocks may have been reused since.
@@ -279,10 +306,7 @@ impl Search {
         }
         let has_reused_blocks = has_later_runs
             || !self.is_root_intact() && (self.may_be_reused(manifest) || !is_confirmed_seen);
-        let risk = match has_reused_blocks {
-            true => ", and files that were changed or deleted since may show the data of others",
-            false => "",
-        };
+        let risk = if has_reused_blocks { REUSE_RISK } else { "" };
         cx.note_loss(NoteKind::Root, None, format!("{text}: later changes may be lost{risk}"));
         has_reused_blocks
     }

@@ -106,10 +106,12 @@ impl Walked {
         let kind = if tree == Tree::Manifest { NoteKind::Manifest } else { NoteKind::Tree };
         let name = tree.name();
         for blkno in &self.bad_copies {
-            cx.note(kind, Some(*blkno), format!("a node of {name} is bad; its copy is used"));
+            let text = format!("a node of {name} is {}; its copy is used", cx.fault(*blkno));
+            cx.note(kind, Some(*blkno), text);
         }
         for (blkno, _) in &self.lost {
-            cx.note(kind, Some(*blkno), format!("a node of {name} is bad; the tree is rebuilt"));
+            let text = format!("a node of {name} is {}; the tree is rebuilt", cx.fault(*blkno));
+            cx.note(kind, Some(*blkno), text);
         }
     }
 }

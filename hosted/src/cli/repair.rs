@@ -5,6 +5,7 @@
 //! * The report and the restore list are written, and synced if they are files, before the device
 //!   is. If that fails, the device is unchanged. A repaired volume no longer shows what was lost.
 //!   A later plan that would lose more is declined.
+//! * A repair that loses anything keeps an undo file, or its report says that it has none.
 //! * No signal is handled: a repair may be killed anywhere, and run again.
 //! * The exit code is that of fsck(8).
 
@@ -24,10 +25,10 @@ use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use outrider_repair::report::Report;
 use outrider_repair::{Error, Overlay, Undo};
-use report::Plan;
+use report::{Plan, UndoFile};
 use rustix::io::Errno;
 use std::cell::RefCell;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -42,7 +43,11 @@ const ERRORS_LEFT: u8 = 4;
 /// affected path, and is printed before anything is written. The command may be interrupted at any
 /// time, and run again. File data has no checksums, and is neither checked nor repaired.
 ///
-/// New metadata is first built in a temporary file in TMPDIR, by default /var/tmp.
+/// New metadata is first built in a temporary file in TMPDIR, by default /var/tmp. If anything is
+/// lost, that file is kept as an undo file.
+///
+/// Failed reads are repeated. The repair stops without writing if the device stays down, or if
+/// unreadable blocks would cost data.
 ///
 /// Exit codes follow fsck(8): 0 clean, 1 repaired, 4 errors left, 8 the command failed, 16 usage
 /// error.
@@ -55,9 +60,13 @@ pub(crate) struct Options {
     /// keys and metadata, and has mode 0600.
     #[arg(long, value_name = "FILE")]
     undo: Option<PathBuf>,
+    /// Keep no undo file, even if the repair loses data.
+    #[arg(long, conflicts_with = "undo")]
+    no_undo: bool,
     /// Revert the repair that wrote this undo file. Refused once a server has used the volume.
     #[arg(long, value_name = "FILE")]
     #[arg(conflicts_with_all = ["dry_run", "undo", "restore_list", "json", "force"])]
+    #[arg(conflicts_with_all = ["no_undo", "accept_unreadable", "accept_full"])]
     revert: Option<PathBuf>,
     /// Write the paths to restore from a backup to this new file, each terminated by NUL: for
     /// rsync --from0 --files-from, or tar --no-recursion --null -T.
@@ -69,6 +78,15 @@ pub(crate) struct Options {
     /// Repair a volume over which another format was written, and destroy that format.
     #[arg(long)]
     force: bool,
+    /// Give up the blocks that cannot be read, although data is lost with them.
+    ///
+    /// They may become readable again, or ddrescue may copy them. After the repair that is too
+    /// late.
+    #[arg(long)]
+    accept_unreadable: bool,
+    /// Repair although the volume will be too full to delete a file. It must then be enlarged.
+    #[arg(long)]
+    accept_full: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
     /// Required for a server on another host that was not shut down cleanly; the error message
@@ -94,25 +112,39 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 
 /// The files that the command creates.
 struct Outputs {
+    /// The overlay's file, if it may become an undo file.
     undo: Option<NewFile>,
+    /// The name of the undo file, once it has one.
+    kept_undo: Option<PathBuf>,
     restore_list: Option<NewFile>,
 }
 
+impl Outputs {
+    fn create(options: &Options) -> Result<Outputs, Failure> {
+        let undo = match &options.undo {
+            Some(path) => Some(NewFile::create(path)?),
+            None if options.dry_run || options.no_undo => None,
+            None => Some(NewFile::create_undo()?),
+        };
+        let restore_list = options.restore_list.as_deref().map(NewFile::create).transpose()?;
+        Ok(Outputs { undo, kept_undo: None, restore_list })
+    }
+}
+
 fn repair(options: &Options) -> Result<u8, Failure> {
-    let path = &options.device;
-    let create = |path: &Option<PathBuf>| path.as_deref().map(NewFile::create).transpose();
-    let mut outputs =
-        Outputs { undo: create(&options.undo)?, restore_list: create(&options.restore_list)? };
+    let (path, mut outputs) = (&options.device, Outputs::create(options)?);
     check_label(options)?;
     let mut target = match options.dry_run {
         true => Target::open_for_reading(path)?,
         false => Target::open_for_writing(path, &options.fenced)?,
     };
-    let (mut store, undo) = match &outputs.undo {
-        Some(file) => (file.open()?, Undo::Save),
-        None => (scratch_file()?, Undo::Skip),
+    let mut store = outputs.undo.as_ref().map_or_else(scratch_file, NewFile::open)?;
+    let mut overlay = Overlay::new(&mut store);
+    let inputs = outrider_repair::Options {
+        accepts_unreadable: options.accept_unreadable,
+        accepts_full: options.accept_full,
+        ..repair::options()?
     };
-    let (mut overlay, inputs) = (Overlay::new(&mut store), repair::options()?);
     let (bar, mut published) = (RefCell::new(Progress::new()), Ok(()));
     let mut progress = |step| bar.borrow_mut().show_bar(step);
     let mut is_reported = false;
@@ -126,23 +158,25 @@ fn repair(options: &Options) -> Result<u8, Failure> {
                 path.display()
             ))),
         };
-        published.is_ok()
+        let undo = if outputs.kept_undo.is_some() { Undo::Save } else { Undo::Skip };
+        published.is_ok().then_some(undo)
     };
     let device = &mut target.device;
     let done = match options.dry_run {
         true => outrider_repair::plan(device, &mut overlay, &inputs, &mut progress),
-        false => outrider_repair::repair(
-            device,
-            &mut overlay,
-            &inputs,
-            undo,
-            &mut confirm,
-            &mut progress,
-        ),
+        false => {
+            outrider_repair::repair(device, &mut overlay, &inputs, &mut confirm, &mut progress)
+        }
     };
     drop(bar);
     target.device.interruption(path).map_or(published, Err)?;
-    let report = done.map_err(|error| failure(path, &error))?;
+    let report = done.map_err(|error| {
+        // The file is incomplete, and there is nothing to revert. If it stays, it is refused.
+        if let Some(undo) = outputs.kept_undo.as_ref().filter(|_| !error.is_device_written()) {
+            let _ = fs::remove_file(undo);
+        }
+        failure(path, &error)
+    })?;
     if overlay.is_empty() || options.dry_run {
         publish(options, &mut outputs, &report, overlay.len())?;
         return Ok(if overlay.is_empty() { CLEAN } else { ERRORS_LEFT });
@@ -181,11 +215,17 @@ fn failure(path: &Path, error: &Error) -> Failure {
             | Error::DeadRuns { .. }
             | Error::TooCorrupt { .. }
             | Error::NoSpace
+            | Error::TooFull { .. }
             | Error::NoNumbers
             | Error::NotClean(_)
     );
     let status = if is_beyond_repair { ERRORS_LEFT } else { FSCK_OPERATIONAL_ERROR };
-    Failure { status, ..explain(path, error) }
+    let option = match error {
+        Error::TooFull { .. } => "; if it cannot be mounted, add --accept-full",
+        Error::Overlay(_) => "; --no-undo needs less room",
+        _ => "",
+    };
+    Failure { status, what: explain(path, error).what + option }
 }
 
 /// Prints the report of a plan that writes `blocks` blocks, and gives the output files their names.
@@ -195,7 +235,11 @@ fn publish(
     report: &Report,
     blocks: u64,
 ) -> Result<(), Failure> {
-    let plan = Plan { device: &options.device, report, blocks, is_dry_run: options.dry_run };
+    let is_wanted = blocks > 0 && (options.undo.is_some() || report.has_loss());
+    let file = outputs.undo.take().filter(|_| is_wanted);
+    let undo =
+        file.as_ref().map(|it| UndoFile { path: it.path(), is_in_memory: it.is_in_memory() });
+    let plan = Plan { device: &options.device, report, blocks, is_dry_run: options.dry_run, undo };
     let text = plan.render(options.json);
     if blocks == 0 || options.dry_run {
         output::put(text.as_bytes())?;
@@ -206,9 +250,14 @@ fn publish(
         })?;
     }
     if let Some(list) = outputs.restore_list.take() {
-        list.keep(&report::restore_list(report))?;
+        let (paths, name) = (report::restore_list(report), plain(list.path().display()));
+        list.keep(&paths)?;
+        if paths.is_empty() && blocks > 0 {
+            log::warn(&format!("{name} is empty; with an empty list, tar extracts all files"));
+        }
     }
-    outputs.undo.take().filter(|_| blocks > 0).map_or(Ok(()), |undo| undo.keep(&[]))
+    outputs.kept_undo = file.as_ref().map(|file| file.path().to_owned());
+    file.map_or(Ok(()), |file| file.keep(&[]))
 }
 
 /// Writes to standard output, and syncs it if it is a file. Even a closed pipe is an error.
@@ -232,6 +281,14 @@ fn revert(options: &Options, file: &Path) -> Result<(), Failure> {
     let mut target = Target::open_for_writing(path, &options.fenced)?;
     let device = &mut target.device;
     let done = Progress::during(|progress| outrider_repair::revert(device, &mut undo, progress));
-    device.interruption(path).map_or(done.map_err(|error| explain(path, &error)), Err)?;
-    output::put(format!("{} is as it was before the repair\n", plain(path.display())).as_bytes())
+    let done = done.map_err(|error| explain(path, &error));
+    let except = match &device.interruption(path).map_or(done, Err)?[..] {
+        [] => String::new(),
+        blknos => format!(
+            ", except that the blocks which were unreadable are now corrupt: {}",
+            report::ranges(blknos)
+        ),
+    };
+    let name = plain(path.display());
+    output::put(format!("{name} is as it was before the repair{except}\n").as_bytes())
 }

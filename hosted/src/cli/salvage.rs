@@ -92,7 +92,7 @@ fn plan(options: &Options, target: &mut Target) -> Result<Overlay, Failure> {
         outrider_repair::plan(&mut target.device, &mut planned, &inputs, progress)
     });
     let (report, blocks) = (&report.map_err(failed)?, planned.len());
-    let plan = Plan { device: &options.device, report, blocks, is_dry_run: true };
+    let plan = Plan { device: &options.device, report, blocks, is_dry_run: true, undo: None };
     output::put(plan.render(options.json).as_bytes())?;
 
     let is_quorum = |blkno| Slot::ALL.iter().any(|slot| slot.blkno(QUORUM_BLKNO) == blkno);

@@ -20,6 +20,7 @@ use outrider_hosted::platform::clock::SystemEntropy;
 use outrider_hosted::platform::disk::Access;
 use outrider_repair::{Error, Options, survey};
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -66,15 +67,18 @@ impl Target {
 
 /// Creates a scratch file that only this process can open.
 pub(crate) fn scratch_file() -> Result<File, Failure> {
+    in_scratch_dir(|dir| tempfile::tempfile_in(dir))
+}
+
+/// Creates a file in the first directory for scratch files in which that succeeds.
+pub(crate) fn in_scratch_dir<T>(create: impl Fn(&Path) -> io::Result<T>) -> Result<T, Failure> {
     let dirs = match std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()) {
         Some(dir) => vec![PathBuf::from(dir)],
         None => SCRATCH_DIRS.map(PathBuf::from).to_vec(),
     };
-    let first = tempfile::tempfile_in(&dirs[0]);
-    let file = dirs[1..].iter().fold(first, |file, dir| {
-        file.or_else(|error| tempfile::tempfile_in(dir).map_err(|_| error))
-    });
-    file.map_err(|error| {
+    let next =
+        |file: io::Result<T>, dir: &PathBuf| file.or_else(|error| create(dir).or(Err(error)));
+    dirs[1..].iter().fold(create(&dirs[0]), next).map_err(|error| {
         Failure::new(format!(
             "cannot create a temporary file in {}: {error}; set TMPDIR to a writable directory",
             dirs[0].display()
@@ -91,11 +95,11 @@ pub(crate) fn cluster_key() -> Result<[u8; 32], Failure> {
     Ok(key)
 }
 
-/// The inputs of a repair that starts now.
+/// The inputs of a repair that starts now, and has no consent to a risk.
 pub(crate) fn options() -> Result<Options, Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = Time { sec: since.as_secs().cast_signed(), nsec: since.subsec_nanos() };
-    Ok(Options { cluster_key: cluster_key()?, now })
+    Ok(Options { cluster_key: cluster_key()?, now, accepts_unreadable: false, accepts_full: false })
 }
 
 /// The message for an error on the device at `path`: its cause, the device's state, and the remedy.
@@ -117,14 +121,27 @@ fn remedy(error: &Error) -> &'static str {
         | Error::NoNumbers => "Restore a backup",
         Error::ReadOnly => "Use a newer outrider",
         Error::NoSpace => "Delete files if the volume can be mounted, or restore a backup",
-        Error::Unstable(_) | Error::Write { .. } | Error::Flush(_) => {
+        Error::TooFull { .. } => {
+            "Mount it and delete that much first, or enlarge it with outrider resize"
+        }
+        Error::Outage => "See the system log, and run the command again when the device works",
+        Error::Unreadable { .. } => {
+            "See the system log. If the device is failing, copy it with ddrescue and use the copy. \
+             To give those blocks up, run outrider repair --accept-unreadable; with -n it shows \
+             what that costs"
+        }
+        Error::Unstable(_) | Error::Unproven(_) | Error::Write { .. } | Error::Flush(_) => {
             "See the system log; if the device is failing, copy it with ddrescue and use the copy"
         }
         Error::NotClean(_) => "This is a bug: keep an image of the device, and report it",
         Error::NeedsRepair | Error::Cancelled => "Run outrider repair",
         Error::Overlay(_) => "Make room for the undo file, or in TMPDIR (by default /var/tmp)",
         Error::BadUndoFile | Error::OtherVolume => "Specify the file that --undo wrote for it",
-        Error::Changed => "A repair can be reverted only until a server starts",
+        Error::UndoLacksSuper => "That repair cannot be reverted",
+        Error::Changed(_) => {
+            "A repair can be reverted only until a server starts; if the volume is corrupt again, \
+             run outrider repair"
+        }
         Error::Interrupted(error) => remedy(error),
     }
 }

@@ -10,7 +10,7 @@
 //! * Copies go to blocks that nothing in the old state refers to.
 
 use super::holes::of_kind;
-use super::input::check_limit;
+use super::input::{Input, check_limit};
 use super::work::{Case, Work};
 use crate::block_map::BlockMap;
 use crate::error::Error;
@@ -62,6 +62,13 @@ pub(super) fn device_blocks(extent: &FileExtent) -> Option<Extent> {
     }
 }
 
+/// Whether an extent shows blocks that the trees list as unused, so that others may have written
+/// them.
+pub(super) fn has_foreign_data(extent: &FileExtent, not_data: Option<&BlockMap>) -> bool {
+    let Mapping::Data(at) = extent.mapping else { return false };
+    not_data.is_some_and(|map| map.overlaps(Extent::new(at, extent.len)))
+}
+
 /// The `len` blocks of an extent that follow its first `skip`.
 fn slice(extent: &FileExtent, skip: u64, len: u64) -> FileExtent {
     let mapping = match extent.mapping {
@@ -102,7 +109,7 @@ struct File {
     to_copy: Vec<FileExtent>,
     /// It keeps blocks that may hold old data, or another file's.
     has_doubtful_data: bool,
-    /// Its sure extents contradict each other, the metadata or the size.
+    /// Its sure extents contradict each other, the metadata, the free space or the size.
     is_inconsistent: bool,
     is_shared: bool,
     has_lost_data: bool,
@@ -147,12 +154,12 @@ impl File {
         }
     }
 
-    fn keep_sure(&mut self, metadata: &BlockMap, shared: Option<&BlockMap>, data: &mut BlockMap) {
+    fn keep_sure(&mut self, input: &Input<'_>, shared: Option<&BlockMap>, data: &mut BlockMap) {
         for extent in self.sure.clone() {
             let blocks = device_blocks(&extent);
             self.is_shared |= shared.zip(blocks).is_some_and(|(map, blocks)| map.overlaps(blocks));
-            let (usable, on_metadata) = split(self.unmapped(&extent, u64::MAX), metadata);
-            self.is_inconsistent |= usable != [extent];
+            let (usable, on_metadata) = split(self.unmapped(&extent, u64::MAX), input.metadata);
+            self.is_inconsistent |= usable != [extent] || has_foreign_data(&extent, input.not_data);
             on_metadata.into_iter().for_each(|part| self.keep_without_blocks(part));
             let (own, taken) = split(usable, data);
             self.keep(own, data);
@@ -221,7 +228,7 @@ pub(super) fn decide(
             others.push(file);
         }
     }
-    files.iter_mut().for_each(|file| file.keep_sure(input.metadata, shared, &mut data));
+    files.iter_mut().for_each(|file| file.keep_sure(input, shared, &mut data));
     for file in &mut files {
         let case = work.case(file.ino)?;
         if !case.has_size || file.is_short(case) {
@@ -263,15 +270,16 @@ fn read(work: &mut Work<'_>, ino: Ino) -> Result<File, Error> {
     Ok(file)
 }
 
-/// Gives the later owners of shared blocks a copy. Copies take at most half of the unused space,
-/// because the new metadata need room too.
+/// Gives the later owners of shared blocks a copy. Copies take at most half of the space that may be
+/// used, because the new metadata need room too.
 fn copy_shared(work: &Work<'_>, files: &mut [File], space: &mut Space) {
     let mut busy = space.data.clone();
     busy.union_with(work.input.in_use);
     busy.union_with(work.input.metadata);
     space.released.iter().for_each(|blocks| busy.insert(*blocks));
     let all = Extent::between(FIRST_BLKNO, spare_blkno(work.input.volume_blocks));
-    let mut budget = busy.clear_extents(all).map(|unused| unused.len()).sum::<u64>() / 2;
+    let unused: u64 = busy.clear_extents(all).map(|unused| unused.len()).sum();
+    let mut budget = unused.saturating_sub(work.input.blocks_kept_free) / 2;
     let (mut unused, mut room) = (busy.clear_extents(all), Extent::NONE);
     for file in files {
         for extent in std::mem::take(&mut file.to_copy) {

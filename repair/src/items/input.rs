@@ -59,10 +59,15 @@ pub(crate) struct Input<'a> {
     pub(crate) volume_blocks: u64,
     /// The blocks that no extent may keep.
     pub(crate) metadata: &'a BlockMap,
-    /// The blocks that intact trees prove to hold no file data. Only doubtful extents lose them.
+    /// The blocks that intact trees prove to hold no file data. A doubtful extent loses them, and
+    /// a sure one that has them makes its file private.
     pub(crate) not_data: Option<&'a BlockMap>,
     /// The blocks that must not be written before the new root is durable.
     pub(crate) in_use: &'a BlockMap,
+    /// The number of unused blocks that copies of file data must leave.
+    pub(crate) blocks_kept_free: u64,
+    /// Whether the volume can have quota limits.
+    pub(crate) has_quotas: bool,
     /// The runs are an older state, and files may have blocks that others have written since.
     pub(crate) has_reused_blocks: bool,
     /// A lower bound on the inode numbers that were never lent.

@@ -89,6 +89,16 @@ fn names_of(work: &mut Work<'_>, ino: Ino, when: When) -> Result<Vec<Entry>, Err
     Ok(names)
 }
 
+/// The inode to which a path leads after the repair.
+fn follow(work: &mut Work<'_>, path: &[u8]) -> Result<Option<Ino>, Error> {
+    let mut at = path.starts_with(b"/").then_some(ROOT);
+    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        let Some(dir) = at else { break };
+        at = work.lookup(dir, name)?.map(|entry| entry.ino);
+    }
+    Ok(at)
+}
+
 /// The affected files and the gaps. `dirs` is the result of [`gaps`].
 pub(super) fn report(
     work: &mut Work<'_>,
@@ -127,7 +137,13 @@ pub(super) fn report(
         let (kind, changes) = (case.kind, case.changes.iter().copied().collect());
         let old_paths = paths.of(work, ino, When::Before)?;
         let new_path = paths.of(work, ino, When::After)?.into_iter().next();
-        files.push(AffectedFile { ino, kind, old_paths, new_path, outcome, changes });
+        let mut reused_paths = Vec::new();
+        for path in &old_paths {
+            if follow(work, path)?.is_some_and(|found| found != ino) {
+                reused_paths.push(path.clone());
+            }
+        }
+        files.push(AffectedFile { ino, kind, old_paths, reused_paths, new_path, outcome, changes });
     }
     Ok((files, gaps))
 }

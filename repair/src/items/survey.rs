@@ -10,7 +10,7 @@
 //! * A doubtful item that a sure counterpart confirms takes no memory.
 
 use super::differences::{Differences, Element, Side, mix};
-use super::extents::{Sums, device_blocks};
+use super::extents::{Sums, device_blocks, has_foreign_data};
 use super::input::{CAPACITIES, Input, LIMIT, ROOT, check_limit, is_usable};
 use super::tags::Balance;
 use super::usage::Charges;
@@ -357,7 +357,8 @@ impl<'a> Pass<'a> {
             current.is_suspect = true;
             return;
         }
-        current.is_suspect |= self.input.metadata.overlaps(blocks);
+        current.is_suspect |=
+            self.input.metadata.overlaps(blocks) || has_foreign_data(extent, self.input.not_data);
         for taken in self.survey.data.set_extents(blocks) {
             self.survey.shared.get_or_insert_with(|| BlockMap::new(volume_blocks)).insert(taken);
         }

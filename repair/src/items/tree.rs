@@ -151,11 +151,6 @@ fn fit_names(work: &mut Work<'_>, ino: Ino, parents: &Parents) -> Result<Option<
     Ok(names.first().filter(|_| is_directory).map(|name| name.dir))
 }
 
-fn lookup(work: &mut Work<'_>, dir: Ino, name: &[u8]) -> Result<Option<Entry>, Error> {
-    let entries = work.entries(of_hash(dir, FsKind::Dirent, name_hash(&work.secret, name)))?;
-    Ok(entries.into_iter().find(|entry| entry.name == name))
-}
-
 /// `name`, then the same with `.1`, `.2` and so on, each shortened to fit.
 fn variants(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (0u64..).map(move |number| {
@@ -167,7 +162,7 @@ fn variants(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 /// Finds or creates the directory for moved inodes.
 fn lost_and_found(work: &mut Work<'_>, next_ino: &mut u64) -> Result<Ino, Error> {
     for name in variants(LOST_AND_FOUND) {
-        let Some(entry) = lookup(work, ROOT, &name)? else {
+        let Some(entry) = work.lookup(ROOT, &name)? else {
             let ino = Ino(*next_ino);
             *next_ino = next_ino.checked_add(1).ok_or(Error::NoNumbers)?;
             let inode = Inode::empty(FileKind::Directory, work.input.now);
@@ -201,7 +196,7 @@ fn move_into(work: &mut Work<'_>, ino: Ino, dir: Ino) -> Result<(), Error> {
         None => ino.to_string().into_bytes(),
     };
     for name in variants(&wanted) {
-        if lookup(work, dir, &name)?.is_none() {
+        if work.lookup(dir, &name)?.is_none() {
             return add_entry(work, dir, name, ino, inode.kind);
         }
     }

@@ -83,18 +83,18 @@ pub(super) fn settle(work: &mut Work<'_>, mut charges: Charges) -> Result<Vec<No
     }
 
     let mut notes = Vec::new();
-    let mut note = |text: String| {
-        notes.push(Note { kind: NoteKind::Quota, blkno: None, text, may_lose_data: false });
+    let mut note = |text: String, may_lose_data| {
+        notes.push(Note { kind: NoteKind::Quota, blkno: None, text, may_lose_data });
     };
     if rebuilt > 0 {
-        note(format!("accounts whose usage was derived again from the inodes: {rebuilt}"));
+        note(format!("accounts whose usage was derived again from the inodes: {rebuilt}"), false);
     }
     if charges.is_complete && charges.uncounted > 0 {
         work.view.set(Key::quota(QuotaKey::Complete), None)?;
-        note("some inodes are not counted for quotas; run `outrider quota scan`".to_owned());
+        note("some inodes are not counted for quotas; run `outrider quota scan`".to_owned(), false);
     }
-    if !known.is_empty() && work.view.holes.may_hold(all) {
-        note("changes of quota limits may be lost; review `outrider quota list`".to_owned());
+    if work.input.has_quotas && work.view.holes.may_hold(all) {
+        note("quota limits may be lost or outdated; review `outrider quota list`".to_owned(), true);
     }
     Ok(notes)
 }

@@ -1,13 +1,13 @@
 //! The inodes that repair examines, and the operations on directory entries that all steps share.
 
-use super::holes::of_kind;
+use super::holes::{of_hash, of_kind};
 use super::input::{Input, check_limit};
 use super::view::{Item, View};
 use crate::error::Error;
 use crate::report::Change;
 use outrider_core::format::Ino;
 use outrider_core::format::item::{Dirent, FileKind, Inode, Name, VALUE_BYTES_MAX};
-use outrider_core::format::key::{FsKind, ItemKey, Key, KeyRange, NameSecret};
+use outrider_core::format::key::{FsKind, ItemKey, Key, KeyRange, NameSecret, name_hash};
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 
 /// A directory entry.
@@ -167,6 +167,12 @@ impl<'a> Work<'a> {
     /// The entries that refer to an inode.
     pub(super) fn names(&mut self, ino: Ino) -> Result<Vec<Entry>, Error> {
         self.entries(of_kind(ino, FsKind::Backref))
+    }
+
+    /// The entry of a directory that has this name.
+    pub(super) fn lookup(&mut self, dir: Ino, name: &[u8]) -> Result<Option<Entry>, Error> {
+        let entries = self.entries(of_hash(dir, FsKind::Dirent, name_hash(&self.secret, name)))?;
+        Ok(entries.into_iter().find(|entry| entry.name == name))
     }
 
     /// Writes the items of a new or changed entry.

@@ -198,15 +198,14 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets only root enter the volume. The note tells how to open it again.
+/// Lets only root enter the root directory. The note tells what it was like.
 pub(super) fn close_root(work: &mut Work<'_>) -> Result<Note, Error> {
     let acl = of_hash(ROOT, FsKind::Xattr, name_hash(&work.secret, ACCESS_ACL));
     let and_acl = if work.delete(acl)? { ", and an ACL" } else { "" };
     let case = work.case(ROOT)?;
     let root = case.inode.as_mut().expect("the root directory is always kept");
     let text = format!(
-        "the root directory is closed to all but root: restore all files from a backup, then open \
-         it again. It had owner {}:{} and mode {:04o}{and_acl}",
+        "the root directory is closed to all but root. It had owner {}:{} and mode {:04o}{and_acl}",
         root.uid, root.gid, root.permissions
     );
     (root.uid, root.gid, root.permissions) = (0, 0, 0o700);

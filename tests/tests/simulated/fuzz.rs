@@ -13,7 +13,7 @@
 
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
-use crate::storage::repair::disk::{Disk, spoiled};
+use crate::storage::repair::disk::{Disk, differences, spoiled};
 use outrider_api::call::{Call, Token};
 use outrider_api::{ByteRange, Ino, Restored, Time, XattrMode};
 use outrider_core::client::op::XattrNameBuf;
@@ -41,6 +41,7 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
+use outrider_repair::{Device, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::tree;
@@ -511,6 +512,46 @@ fn repair() {
             }
         }
         true
+    });
+}
+
+/// Reverts a repair with an altered undo file, whose checksums may be right again. Unless they are,
+/// the device is restored exactly or not written.
+#[test]
+fn undo_file() {
+    let old = spoiled(&Draft::consistent().lay_out().image(), [SUPER_BLKNO.0]);
+    let (mut repaired, mut file) = (Disk::new(&old), Memory::default());
+    repaired.repair_with(&mut file).unwrap();
+    let mut blocks = vec![Block::ZERO; file.blocks() as usize];
+    file.read(BlockNo(0), &mut blocks).unwrap();
+    // The header and the table are the only blocks that a revert interprets before it verifies.
+    let (table_at, table_bytes) = (blocks.len() - 1, 64 * (blocks.len() - 3) / 2);
+    let make = |rng: &mut Rng| -> (usize, Vec<u8>, bool) {
+        let any = rng.below(blocks.len() as u64) as usize;
+        let (at, len) = *rng.pick(&[(0, 72), (table_at, table_bytes), (any, 4096)]).unwrap();
+        (at, mutate(rng, &[blocks[at].0[..len].to_vec()]), rng.below(2) == 0)
+    };
+    let show =
+        |(at, bytes, is_forged): &(_, Vec<u8>, _)| format!("{at} {is_forged} {}", hex(bytes));
+    fuzz("undo_file", 300, make, show, |(at, bytes, is_forged)| {
+        let (mut blocks, mut file) = (blocks.clone(), Memory::default());
+        blocks[*at].0.iter_mut().zip(bytes).for_each(|(byte, new)| *byte = *new);
+        if *is_forged {
+            let table_crc = crc32c::crc32c(&blocks[table_at].0[..table_bytes]);
+            blocks[0].0[4..8].copy_from_slice(&table_crc.to_le_bytes());
+            let crc = crc32c::crc32c(&blocks[0].0[4..]);
+            blocks[0].0[..4].copy_from_slice(&crc.to_le_bytes());
+        } else if bytes.len() % 7 == 0 {
+            blocks.truncate(*at);
+        }
+        file.write(BlockNo(0), &blocks).unwrap();
+        let mut disk = Disk::new(&repaired.image);
+        let result = disk.revert(&file);
+        match &result {
+            Ok(_) => assert!(*is_forged || differences(&disk.image, &old).is_empty()),
+            Err(error) => assert!(!disk.is_written(), "{error}"),
+        }
+        result.is_ok()
     });
 }
 

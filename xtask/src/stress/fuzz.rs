@@ -4,7 +4,7 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 10] = [
+const TARGETS: [&str; 11] = [
     "blocks",
     "calls",
     "frames_and_greetings",
@@ -14,6 +14,7 @@ const TARGETS: [&str; 10] = [
     "messages",
     "records",
     "repair",
+    "undo_file",
     "volumes",
 ];
 
@@ -21,7 +22,7 @@ const TARGETS: [&str; 10] = [
 #[derive(Args)]
 pub(crate) struct Options {
     /// Only this target: blocks, calls, `frames_and_greetings`, items, locks, messages, records,
-    /// repair, volumes.
+    /// repair, `undo_file`, volumes.
     target: Option<String>,
     /// Duration of each target.
     #[arg(long, default_value_t = 60)]

@@ -9,12 +9,16 @@
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use rustix::fs::{AtFlags, CWD, OFlags, linkat};
+use crate::volume::repair::{cluster_key, in_scratch_dir};
+use rustix::fs::{AtFlags, CWD, FsWord, OFlags, fstatfs, linkat};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+/// The `f_type` of a tmpfs in statfs(2).
+const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 pub(super) struct NewFile {
     file: File,
@@ -36,15 +40,34 @@ impl NewFile {
             let name = path.display();
             return Err(Failure::new(format!("{name} exists already; specify a new file")));
         }
+        NewFile::try_create(path).map_err(|error| system_error(path, "create", &error))
+    }
+
+    /// A file with a random name in the directory for scratch files.
+    pub(super) fn create_undo() -> Result<NewFile, Failure> {
+        let number = u32::from_le_bytes(*cluster_key()?.first_chunk().expect("a key is longer"));
+        in_scratch_dir(|dir| NewFile::try_create(&dir.join(format!("outrider-{number:08x}.undo"))))
+    }
+
+    fn try_create(path: &Path) -> io::Result<NewFile> {
         let mut options = File::options();
         options.read(true).write(true).mode(0o600);
         let flags = OFlags::TMPFILE.bits().cast_signed();
-        let created = match options.clone().custom_flags(flags).open(directory(path)) {
-            Ok(file) => Ok((file, State::Unnamed)),
-            Err(_) => options.create_new(true).open(path).map(|file| (file, State::Provisional)),
+        let (file, state) = match options.clone().custom_flags(flags).open(directory(path)) {
+            Ok(file) => (file, State::Unnamed),
+            Err(_) => (options.create_new(true).open(path)?, State::Provisional),
         };
-        let (file, state) = created.map_err(|error| system_error(path, "create", &error))?;
         Ok(NewFile { file, path: path.to_owned(), state })
+    }
+
+    /// The name that the file has once it is kept.
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether the file is on a tmpfs, and so does not survive a reboot.
+    pub(super) fn is_in_memory(&self) -> bool {
+        fstatfs(&self.file).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
     }
 
     /// Another descriptor of the file.

@@ -5,8 +5,10 @@
 //! * In text, each note, file and gap has one line, whatever bytes its names have.
 //! * JSON and the list have the exact bytes of every path.
 
+use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
 use outrider_hosted::sys::escape::{plain, plain_lines};
+use outrider_repair::Error;
 use outrider_repair::report::{AffectedFile, Gap, Note, Outcome, Report};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -23,6 +25,14 @@ pub(in crate::cli) struct Plan<'a> {
     pub(in crate::cli) blocks: u64,
     /// The plan will not be applied.
     pub(in crate::cli) is_dry_run: bool,
+    pub(in crate::cli) undo: Option<UndoFile<'a>>,
+}
+
+/// The undo file that a repair keeps.
+#[derive(Clone, Copy)]
+pub(in crate::cli) struct UndoFile<'a> {
+    pub(in crate::cli) path: &'a Path,
+    pub(in crate::cli) is_in_memory: bool,
 }
 
 impl Plan<'_> {
@@ -36,9 +46,27 @@ impl Plan<'_> {
         let mut lines: Vec<String> = report.notes.iter().map(plain).collect();
         lines.extend(report.files.iter().map(file_line));
         lines.extend(report.gaps.iter().map(gap_line));
+        if !report.unreadable.is_empty() {
+            lines.push(format!("unreadable blocks: {}", ranges(&report.unreadable)));
+        }
+        if report.io_errors > 0 {
+            let errors = report.io_errors;
+            lines.push(format!("I/O errors: {errors}; see the system log, {name} may be failing"));
+        }
+        if report.is_closed {
+            lines.push(format!(
+                "the volume is closed to all but root, because files may show the data of others: \
+                 restore all files from a backup (with rsync, use --ignore-times), then run \
+                 outrider tune --reopen {name}"
+            ));
+        }
         if self.blocks == 0 {
             lines.push(format!("{name} is clean: {} inodes", report.inodes));
             return lines.join("\n") + "\n";
+        }
+        if report.missing_blocks > 0 {
+            let missing = report.missing_blocks;
+            lines.push(format!("{}; enlarge it", Error::TooFull { missing }));
         }
         let counts = OUTCOMES.map(|it| format!("{} {}", report.count(it), it.name())).join(", ");
         lines.push(format!("{} inodes remain; {counts}", report.inodes));
@@ -50,10 +78,35 @@ impl Plan<'_> {
             (files, false) => format!("files to restore from a backup: {files}"),
             (files, true) => format!("files to restore from a backup: {files}, and perhaps more"),
         });
-        if self.is_dry_run {
-            lines.push(format!("{name} has errors, and is unchanged; outrider repair repairs it"));
-        }
+        lines.extend(restore_warnings(report));
+        lines.extend(self.next_step());
         lines.join("\n") + "\n"
+    }
+
+    /// How to apply a dry run, or to take a repair back.
+    fn next_step(&self) -> Option<String> {
+        let (name, report) = (plain(self.device.display()), self.report);
+        Some(match self.undo {
+            _ if self.is_dry_run => {
+                let is_risky = report.has_loss() && !report.unreadable.is_empty();
+                let unreadable = if is_risky { " --accept-unreadable" } else { "" };
+                let full = if report.missing_blocks > 0 { " --accept-full" } else { "" };
+                let first =
+                    if is_risky { "copy it with ddrescue if it is failing, or " } else { "" };
+                format!(
+                    "{name} has errors, and is unchanged; {first}outrider repair{unreadable}{full} \
+                     repairs it"
+                )
+            }
+            Some(UndoFile { path, is_in_memory }) => format!(
+                "until a server starts{}, outrider repair --revert {} {name} takes this repair \
+                 back. That file holds the volume's keys: delete it when you are done",
+                if is_in_memory { " or this host reboots" } else { "" },
+                plain(path.display())
+            ),
+            None if report.has_loss() => "no undo file is kept: this cannot be reverted".to_owned(),
+            None => return None,
+        })
     }
 
     fn value(&self) -> Value {
@@ -65,6 +118,11 @@ impl Plan<'_> {
             "may_lose_data": report.has_loss(),
             "inodes": report.inodes,
             "blocks": self.blocks,
+            "closed": report.is_closed,
+            "missing_blocks": report.missing_blocks,
+            "unreadable": report.unreadable.iter().map(|blkno| blkno.0).collect::<Vec<_>>(),
+            "io_errors": report.io_errors,
+            "undo_file": self.undo.map(|undo| undo.path.display().to_string()),
             "notes": report.notes.iter().map(note_value).collect::<Vec<_>>(),
             "files": report.files.iter().map(file_value).collect::<Vec<_>>(),
             "gaps": report.gaps.iter().map(gap_value).collect::<Vec<_>>(),
@@ -72,12 +130,38 @@ impl Plan<'_> {
     }
 }
 
+/// What a restore of the listed paths does not bring back.
+fn restore_warnings(report: &Report) -> impl Iterator<Item = String> {
+    let is_moved_directory =
+        |it: &&AffectedFile| (it.kind, it.outcome) == (Some(FileKind::Directory), Outcome::Moved);
+    let directories = report.to_restore().filter(is_moved_directory).count();
+    let unlisted = report.to_restore().filter(|it| paths_to_restore(it).next().is_none()).count();
+    let warnings = [
+        ("directories to move back from lost+found first, with the files in them", directories),
+        ("files that no restore list has, because their path is unknown or reused", unlisted),
+    ];
+    warnings.into_iter().filter(|it| it.1 > 0).map(|(what, count)| format!("{what}: {count}"))
+}
+
 /// The known paths of the files to restore, sorted, each as `./PATH` and a NUL. That is how `tar -C
 /// DIR .` names its members.
 pub(super) fn restore_list(report: &Report) -> Vec<u8> {
-    let paths = report.to_restore().flat_map(|file| &file.old_paths);
-    let paths: BTreeSet<_> = paths.filter(|path| path.starts_with(b"/")).collect();
+    let paths: BTreeSet<_> = report.to_restore().flat_map(paths_to_restore).collect();
     paths.into_iter().flat_map(|path| [b".", &path[..], b"\0"].concat()).collect()
+}
+
+/// The old paths of a file that are complete, and that no other file has now.
+fn paths_to_restore(file: &AffectedFile) -> impl Iterator<Item = &Vec<u8>> {
+    file.old_paths.iter().filter(|path| path.starts_with(b"/") && !file.reused_paths.contains(path))
+}
+
+/// Ascending block numbers, with neighbours as ranges: `3, 7-9`.
+pub(super) fn ranges(blknos: &[BlockNo]) -> String {
+    let range = |run: &[BlockNo]| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    };
+    blknos.chunk_by(|a, b| a.plus(1) == *b).map(range).collect::<Vec<_>>().join(", ")
 }
 
 /// A path on one line, with `\xNN` for each byte that is not UTF-8.
@@ -97,8 +181,10 @@ fn file_line(file: &AffectedFile) -> String {
         paths += &format!(" -> {}", escaped(new));
     }
     let changes = file.changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-    let kind = file.kind.map_or("inode", kind_name);
-    format!("{:9} {paths} ({kind} {}): {changes}", file.outcome.name(), file.ino)
+    let reused =
+        file.reused_paths.iter().map(|path| format!("; {} is another file", escaped(path)));
+    let (kind, reused) = (file.kind.map_or("inode", kind_name), reused.collect::<String>());
+    format!("{:9} {paths} ({kind} {}): {changes}{reused}", file.outcome.name(), file.ino)
 }
 
 fn gap_line(gap: &Gap) -> String {
@@ -142,6 +228,7 @@ fn file_value(file: &AffectedFile) -> Value {
         "changes": file.changes.iter().map(|change| change.name()).collect::<Vec<_>>(),
         "paths": old.iter().map(|path| String::from_utf8_lossy(path)).collect::<Vec<_>>(),
         "path_bytes": old.iter().any(|path| !is_text(path)).then_some(old),
+        "reused_paths": file.reused_paths.iter().map(|it| String::from_utf8_lossy(it)).collect::<Vec<_>>(),
         "new_path": new.map(String::from_utf8_lossy),
         "new_path_bytes": new.filter(|path| !is_text(path)),
     })
@@ -178,6 +265,7 @@ mod tests {
             ino: Ino(ino),
             kind: Some(FileKind::Regular),
             old_paths: paths.iter().map(|path| path.to_vec()).collect(),
+            reused_paths: paths.iter().filter(|it| **it == b"/new").map(|it| it.to_vec()).collect(),
             new_path: (outcome == Outcome::Moved).then(|| b"/lost+found/2-a".to_vec()),
             outcome,
             changes: vec![Change::NameLost],
@@ -185,17 +273,17 @@ mod tests {
         let files = vec![
             file(2, Outcome::Moved, &[ODD, b"/-b"]),
             file(3, Outcome::Corrected, &[b"/intact"]),
-            file(4, Outcome::Removed, &[b"<9>/below"]),
+            file(4, Outcome::Removed, &[b"<9>/below", b"/new"]),
         ];
         let gaps = vec![
             Gap::Entries { dir: Ino(5), path: ODD.to_vec() },
             Gap::Inodes { first: Ino(6), last: Ino(7) },
         ];
-        Report { notes: Vec::new(), files, gaps, inodes: 8 }
+        Report { notes: Vec::new(), files, gaps, inodes: 8, ..Report::default() }
     }
 
     fn rendered(json: bool) -> String {
-        Plan { device: Path::new("v"), report: &report(), blocks: 1, is_dry_run: false }
+        Plan { device: Path::new("v"), report: &report(), blocks: 1, is_dry_run: false, undo: None }
             .render(json)
     }
 
@@ -204,7 +292,8 @@ mod tests {
         let text = rendered(false);
         let first = "moved     /a\\u000a\\u001b\\\\\\xff\u{e9}, /-b -> /lost+found/2-a (file 2): ";
         assert!(text.starts_with(first), "{text}");
-        assert_eq!(text.lines().count(), 3 + 2 + 2, "{text}");
+        assert_eq!(text.lines().count(), 3 + 2 + 4, "{text}");
+        assert!(text.contains("/new is another file") && text.contains("or reused: 1"), "{text}");
         let value: Value = serde_json::from_str(&rendered(true)).unwrap();
         assert_eq!(value["files"][0]["path_bytes"], json!([ODD, b"/-b"]));
         assert_eq!(value["files"][1]["path_bytes"], Value::Null);

@@ -11,8 +11,11 @@ use crate::report::Change::{
 use crate::report::Gap;
 use crate::report::Outcome::{Changed, Corrected, Moved, Removed};
 use outrider_core::format::Ino;
+use outrider_core::format::account::{Account, QuotaKey};
 use outrider_core::format::item::{FileKind, Mapping};
 use outrider_core::format::key::{FsKind, IndexKind, Key, KeyRange};
+use outrider_core::format::quota::Limits;
+use zerocopy::IntoBytes;
 
 #[test]
 fn consistent_items_get_no_correction() {
@@ -363,4 +366,27 @@ fn many_differences_take_a_larger_table() {
     }
     let repaired = volume.repair();
     assert_eq!((repaired.volume.items.len(), repaired.plan.next_ino), (2, 7010));
+}
+
+#[test]
+fn path_that_a_newer_file_has_is_reported_as_reused() {
+    let (mut volume, dir, old) = sample();
+    volume.delete("/d/f");
+    let run = volume.commit();
+    volume.lose(run, KeyRange::ALL);
+    let new = volume.file(dir, "f", 1020);
+    let repaired = volume.repair();
+    assert_eq!(repaired.volume.find("/d/f"), Some(new));
+    assert_eq!(repaired.file(old).reused_paths, [b"/d/f"]);
+}
+
+#[test]
+fn lost_quota_limit_is_a_loss_although_no_inode_is_counted() {
+    let (mut volume, ..) = sample();
+    let key = Key::quota(QuotaKey::Limits(Account::user(USER)));
+    volume.items.insert(key, Limits { blocks: 1, inodes: 1, top: Ino(0) }.emit().as_bytes().into());
+    let run = volume.commit();
+    volume.lose_keys(run, [key]);
+    volume.has_quotas = true;
+    assert!(volume.repair().plan.notes.iter().any(|note| note.may_lose_data));
 }

@@ -259,3 +259,21 @@ fn random_changes_and_holes_are_repaired_in_one_go() {
         volume.repair();
     }
 }
+
+#[test]
+fn file_with_free_blocks_becomes_private() {
+    let (mut volume, _, file) = sample();
+    volume.free.push(blocks(1000, 1));
+    let repaired = volume.repair();
+    repaired.assert(file, Moved, &["/d/f"], &[DataDoubtful, AccessRestricted]);
+    assert_eq!(repaired.volume.access(file), (0, 0o600));
+}
+
+#[test]
+fn copies_of_shared_blocks_leave_the_reserves_alone() {
+    let (mut volume, dir, _) = sample();
+    let second = volume.file(dir, "h", 1000);
+    volume.blocks_kept_free = BLOCKS;
+    let repaired = volume.repair();
+    assert!(repaired.plan.copies.is_empty() && repaired.file(second).changes.contains(&DataLost));
+}

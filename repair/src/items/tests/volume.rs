@@ -47,6 +47,8 @@ pub(super) struct Volume {
     /// Oldest first.
     pub(super) runs: Vec<Run>,
     pub(super) free: Vec<Extent>,
+    pub(super) blocks_kept_free: u64,
+    pub(super) has_quotas: bool,
     pub(super) has_reused_blocks: bool,
     pub(super) next_ino: u64,
     pub(super) seq: u64,
@@ -267,6 +269,8 @@ impl Volume {
             metadata: &metadata,
             not_data: Some(&free),
             in_use: &metadata,
+            blocks_kept_free: self.blocks_kept_free,
+            has_quotas: self.has_quotas,
             has_reused_blocks: self.has_reused_blocks,
             next_ino: self.next_ino,
             next_seq: self.seq,

@@ -6,25 +6,19 @@
 
 pub(crate) mod files;
 pub(crate) mod history;
-mod verdict;
+pub(crate) mod verdict;
 
+use super::repair::disk::Disk;
 use history::Sample;
+use outrider_core::format::Block;
 use outrider_core::format::block::{header, seal};
-use outrider_core::format::item::Time;
-use outrider_core::format::{Block, BlockNo};
-use outrider_hal::IoError;
-use outrider_repair::report::Report;
-use outrider_repair::{Device, Memory, Options, Overlay, Undo, plan, repair};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place};
 use outrider_tests::scenario::mount::volume;
-use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-
-const OPTIONS: Options = Options { cluster_key: [4; 32], now: Time { sec: 3_000_000, nsec: 0 } };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -38,91 +32,37 @@ enum Fault {
 
 const FAULTS: [Fault; 4] = [Fault::Noise, Fault::Zeros, Fault::Older, Fault::ReadError];
 
-/// An image as a device.
-pub(super) struct Disk {
-    image: DiskImage,
-    unreadable: Option<u64>,
-}
-
-impl Disk {
-    pub(super) fn new(image: DiskImage) -> Disk {
-        Disk { image, unreadable: None }
-    }
-
-    fn with_fault(sample: &Sample, place: &Place, fault: Fault) -> Disk {
-        let (blkno, mut block) = (place.blkno.0, Block::ZERO);
-        let now = sample.image.block(blkno);
-        match fault {
-            Fault::Noise | Fault::ReadError => Rng::new(blkno).fill(&mut block.0),
-            Fault::Zeros => {}
-            Fault::Older => {
-                let mut before = sample.earlier.iter().rev().map(|image| image.block(blkno));
-                match before.find(|old| old.0 != now.0 && old.0 != Block::ZERO.0) {
-                    Some(old) => block.0 = old.0,
-                    None if place.part.has_version() => {
-                        block.0 = now.0;
-                        let (seq, part) = (header(now).seq.get().wrapping_sub(1), place.part);
-                        seal(&mut block, &sample.volume.volume(), part.magic(), place.blkno, seq);
-                    }
-                    None => {}
+fn with_fault(sample: &Sample, place: &Place, fault: Fault) -> Disk {
+    let (blkno, mut block) = (place.blkno.0, Block::ZERO);
+    let now = sample.image.block(blkno);
+    match fault {
+        Fault::Noise | Fault::ReadError => Rng::new(blkno).fill(&mut block.0),
+        Fault::Zeros => {}
+        Fault::Older => {
+            let mut before = sample.earlier.iter().rev().map(|image| image.block(blkno));
+            match before.find(|old| old.0 != now.0 && old.0 != Block::ZERO.0) {
+                Some(old) => block.0 = old.0,
+                None if place.part.has_version() => {
+                    block.0 = now.0;
+                    let (seq, part) = (header(now).seq.get().wrapping_sub(1), place.part);
+                    seal(&mut block, &sample.volume.volume(), part.magic(), place.blkno, seq);
                 }
+                None => {}
             }
         }
-        let mut image = sample.image.clone();
-        image.write(blkno, Rc::new(block));
-        Disk { image, unreadable: (fault == Fault::ReadError).then_some(blkno) }
     }
-}
-
-impl Device for Disk {
-    fn blocks(&self) -> u64 {
-        self.image.blocks()
-    }
-
-    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
-        for (blkno, block) in (start.0..).zip(blocks) {
-            if self.unreadable == Some(blkno) {
-                return Err(IoError::Device);
-            }
-            block.0 = self.image.block(blkno).0;
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        for (blkno, block) in (start.0..).zip(blocks) {
-            self.unreadable.take_if(|unreadable| *unreadable == blkno);
-            self.image.write(blkno, Rc::new(block.clone()));
-        }
-        Ok(())
-    }
-
-    fn flush(&mut self) -> Result<(), IoError> {
-        Ok(())
-    }
-}
-
-/// Repairs a disk, and verifies that it is clean and that a second repair would write nothing.
-pub(super) fn repair_cleanly(disk: &mut Disk) -> Result<Report, String> {
-    let mut store = Memory::new(1 << 20);
-    let overlay = &mut Overlay::new(&mut store);
-    let report = repair(disk, overlay, &OPTIONS, Undo::Skip, &mut |_, _| true, &mut |_| {});
-    let report = report.map_err(|error| format!("repair fails: {error}"))?;
-    let findings = check(&disk.image, &volume(&disk.image).ok_or("no super block")?);
-    if !findings.is_empty() {
-        return Err(format!("check finds {findings:?}"));
-    }
-    let mut overlay = Overlay::new(&mut store);
-    match plan(disk, &mut overlay, &OPTIONS, &mut |_| {}) {
-        Ok(again) if again.is_empty() && overlay.is_empty() => Ok(report),
-        again => Err(format!("a second repair gives {again:?}")),
+    let mut image = sample.image.clone();
+    image.write(blkno, Rc::new(block));
+    match fault {
+        Fault::ReadError => Disk::with_unreadable(&image, &[blkno]),
+        Fault::Noise | Fault::Zeros | Fault::Older => Disk::new(&image),
     }
 }
 
 /// Runs one case, and returns the number of files to restore.
 fn trial(sample: &Sample, place: &Place, fault: Fault) -> Result<usize, String> {
-    let mut disk = Disk::with_fault(sample, place, fault);
-    let report = repair_cleanly(&mut disk)?;
+    let mut disk = with_fault(sample, place, fault);
+    let report = disk.repair_cleanly()?;
     let volume = volume(&disk.image).ok_or("no super block")?;
     let mut cluster = history::mount(disk.image, volume, 9)?;
     let found = files::read(&mut cluster).map_err(|error| format!("reading fails: {error:?}"))?;

@@ -1,7 +1,7 @@
 //! Random inconsistencies among items with valid checksums: repair leaves none that `check` finds.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
-use super::every_block::{Disk, repair_cleanly};
+use super::repair::disk::Disk;
 use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_tests::fixtures::volumes::{Draft, VOLUME_BLOCKS};
@@ -48,7 +48,7 @@ fn randomly_changed_items_are_repaired() {
         for _ in 0..=seed % 8 {
             change_item(&mut draft, &mut rng);
         }
-        let report = repair_cleanly(&mut Disk::new(draft.lay_out().image()));
+        let report = Disk::new(&draft.lay_out().image()).repair_cleanly();
         let report = report.unwrap_or_else(|what| panic!("seed {seed}: {what}"));
         with_files += u64::from(!report.files.is_empty());
     }

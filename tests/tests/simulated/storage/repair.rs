@@ -2,6 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 pub(crate) mod disk;
+mod full;
+mod io_errors;
 mod journals;
+#[cfg(outrider_mutants)]
+mod mutants;
 mod power_cuts;
+mod several_blocks;
+mod stale_undo;
 mod structures;

@@ -153,7 +153,7 @@ fn is_private(attr: &Attr) -> bool {
 }
 
 /// Whether some user other than root can do or read what it could not before.
-fn grants_more(old: Option<&File>, new: &File) -> bool {
+pub(crate) fn grants_more(old: Option<&File>, new: &File) -> bool {
     if is_private(&new.attr) || new.attr.kind == FileKind::Symlink && new.attr.uid == 0 {
         return false;
     }

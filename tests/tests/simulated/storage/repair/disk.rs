@@ -3,13 +3,16 @@
 use outrider_core::format::btree::{BlockRef, Node};
 use outrider_core::format::item::{FileExtent, Mapping, Time};
 use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::root::Root;
 use outrider_core::format::run::{Items, Value};
 use outrider_core::format::{Block, BlockNo};
 use outrider_hal::IoError;
 use outrider_repair::report::Report;
-use outrider_repair::{Device, Error, Memory, Options, Overlay, Undo, plan, repair};
+use outrider_repair::{
+    Device, Enabled, Error, Memory, Options, Overlay, Undo, enable_redundancy, plan, repair, revert,
+};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Recording;
 use outrider_tests::scenario::mount::volume;
@@ -18,45 +21,135 @@ use outrider_tests::sim::rng::Rng;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 use zerocopy::FromBytes;
 
-pub(crate) const OPTIONS: Options =
-    Options { cluster_key: [9; 32], now: Time { sec: 3_000_000, nsec: 0 } };
+pub(crate) const OPTIONS: Options = Options {
+    cluster_key: [9; 32],
+    now: Time { sec: 3_000_000, nsec: 0 },
+    accepts_unreadable: false,
+    accepts_full: false,
+};
+
+/// A kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Request {
+    Read,
+    Write,
+    Flush,
+}
+
+/// What follows the request that fails first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// This many requests of any kind fail in a row.
+    Burst(u64),
+    /// The same, but the writes among them take effect.
+    Timeouts(u64),
+    /// Such requests fail for its first block.
+    BadSector,
+    /// One in three requests fails, at random.
+    Flaky,
+}
 
 pub(crate) struct Disk {
     pub(crate) image: DiskImage,
     pub(crate) recording: Recording,
+    pub(crate) options: Options,
     /// The number of reads that each of these blocks survives. A write makes it good again.
     pub(crate) reads_left: BTreeMap<u64, u32>,
     pub(crate) unwritable: BTreeSet<u64>,
     /// Writes of this block take effect, but report an error.
     pub(crate) times_out: Option<u64>,
+    /// The fault that begins with the request of this kind and number.
+    pub(crate) planned: Option<(Request, u64, Fault)>,
+    active: Option<Fault>,
+    /// The block that the fault has made unreadable.
+    pub(crate) bad_sector: Option<u64>,
+    rng: Rng,
+    /// The number of requests so far, by kind.
+    pub(crate) requests: [u64; 3],
+    /// The reports that repairs have shown before they wrote.
+    pub(crate) shown: Vec<Report>,
 }
 
 impl Disk {
     pub(crate) fn new(image: &DiskImage) -> Disk {
-        let (reads_left, unwritable) = Default::default();
+        let (reads_left, unwritable, requests, shown) = Default::default();
         let recording = Recording::new(image.clone());
         Disk {
             image: recording.start().clone(),
             recording,
+            options: OPTIONS,
             reads_left,
             unwritable,
             times_out: None,
+            planned: None,
+            active: None,
+            bad_sector: None,
+            rng: Rng::new(0),
+            requests,
+            shown,
         }
+    }
+
+    /// A disk with these bad sectors, whose loss the operator accepts.
+    pub(crate) fn with_unreadable(image: &DiskImage, blknos: &[u64]) -> Disk {
+        let reads_left = blknos.iter().map(|blkno| (*blkno, 0)).collect();
+        let options = Options { accepts_unreadable: true, ..OPTIONS };
+        Disk { reads_left, options, ..Disk::new(image) }
     }
 
     pub(crate) fn is_written(&self) -> bool {
         !self.recording.steps().is_empty()
     }
 
+    /// Counts a request, and returns whether a fault of the whole device fails it.
+    fn fails(&mut self, request: Request, start: BlockNo) -> bool {
+        let number = self.requests[request as usize];
+        self.requests[request as usize] += 1;
+        match self.planned.take_if(|(kind, nth, _)| (*kind, *nth) == (request, number)) {
+            Some((Request::Read, _, Fault::BadSector)) => {
+                self.bad_sector = Some(start.0);
+                self.reads_left.insert(start.0, 0);
+            }
+            Some((_, _, Fault::BadSector)) => _ = self.unwritable.insert(start.0),
+            Some((_, _, fault)) => (self.active, self.rng) = (Some(fault), Rng::new(number)),
+            None => {}
+        }
+        match &mut self.active {
+            Some(Fault::Burst(left @ 1..) | Fault::Timeouts(left @ 1..)) => {
+                *left -= 1;
+                true
+            }
+            Some(Fault::Flaky) => request != Request::Flush && self.rng.below(3) == 0,
+            Some(_) | None => false,
+        }
+    }
+
     /// Repairs the disk, and leaves the undo file in `store`.
     pub(crate) fn repair_with(&mut self, store: &mut dyn Device) -> Result<Report, Error> {
-        repair(self, &mut Overlay::new(store), &OPTIONS, Undo::Save, &mut |_, _| true, &mut |_| {})
+        let (options, mut shown) = (self.options.clone(), Vec::new());
+        let mut confirm = |report: &Report, _| {
+            shown.push(report.clone());
+            Some(Undo::Save)
+        };
+        let result = repair(self, &mut Overlay::new(store), &options, &mut confirm, &mut |_| {});
+        self.shown.append(&mut shown);
+        result
     }
 
     pub(crate) fn repair(&mut self) -> Result<Report, Error> {
         self.repair_with(&mut Memory::default())
+    }
+
+    pub(crate) fn revert(&mut self, file: &Memory) -> Result<Vec<BlockNo>, Error> {
+        revert(self, &mut Overlay::open(&mut file.clone())?, &mut |_| {})
+    }
+
+    pub(crate) fn enable_redundancy(&mut self) -> Result<Enabled, Error> {
+        let options = self.options.clone();
+        enable_redundancy(self, &mut Overlay::new(&mut Memory::default()), &options, &mut |_| {})
     }
 
     /// Repairs the disk, and verifies that it is clean and that a second repair would not write.
@@ -80,6 +173,9 @@ impl Device for Disk {
     }
 
     fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
+        if self.fails(Request::Read, start) {
+            return Err(IoError::Device);
+        }
         for (blkno, block) in (start.0..).zip(blocks) {
             if blkno >= self.image.blocks() {
                 return Err(IoError::OutOfRange);
@@ -93,7 +189,10 @@ impl Device for Disk {
     }
 
     fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        if self.unwritable.range(start.0..start.0 + blocks.len() as u64).next().is_some() {
+        let fails = self.fails(Request::Write, start);
+        if fails && !matches!(self.active, Some(Fault::Timeouts(_)))
+            || self.unwritable.range(start.0..start.0 + blocks.len() as u64).next().is_some()
+        {
             return Err(IoError::Device);
         }
         for (blkno, block) in (start.0..).zip(blocks) {
@@ -101,13 +200,18 @@ impl Device for Disk {
             self.recording.write(blkno, block.clone());
             self.image.write(blkno, Rc::new(block.clone()));
         }
-        if self.times_out == Some(start.0) { Err(IoError::Device) } else { Ok(()) }
+        if fails || self.times_out == Some(start.0) { Err(IoError::Device) } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
+        if self.fails(Request::Flush, BlockNo(0)) {
+            return Err(IoError::Device);
+        }
         self.recording.flush();
         Ok(())
     }
+
+    fn pause(&mut self, _: Duration) {}
 }
 
 /// The image with noise in these blocks.
@@ -117,6 +221,19 @@ pub(crate) fn spoiled(image: &DiskImage, blknos: impl IntoIterator<Item = u64>) 
     let noise = Rc::new(noise);
     blknos.into_iter().for_each(|blkno| image.write(blkno, Rc::clone(&noise)));
     image
+}
+
+/// The image with zeroes in the first MiB.
+pub(crate) fn wiped(image: &DiskImage) -> DiskImage {
+    let mut image = image.clone();
+    (0..FIRST_BLKNO.0).for_each(|blkno| image.write(blkno, Rc::new(Block::ZERO)));
+    image
+}
+
+/// The blocks in which two images differ.
+pub(crate) fn differences(one: &DiskImage, other: &DiskImage) -> BTreeSet<u64> {
+    let written = one.written(0..one.blocks()).chain(other.written(0..other.blocks()));
+    written.filter(|blkno| one.block(*blkno).0 != other.block(*blkno).0).collect()
 }
 
 /// The newest root of a volume with a valid super block.

@@ -4,13 +4,13 @@
 //! flush. One in 16 of the other subsets and torn writes runs by default, and all of them with
 //! `OUTRIDER_TRIALS=16`.
 
-use super::disk::{Disk, OPTIONS, contents, runs, spoiled};
+use super::disk::{Disk, contents, runs, spoiled};
 use outrider_core::check::Id;
 use outrider_core::format::item::Mapping;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
 use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::{Block, BlockNo};
-use outrider_repair::{Device, Enabled, Error, Memory, Overlay, enable_redundancy, revert};
+use outrider_repair::{Device, Enabled, Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::recovery::{record, tree};
 use outrider_tests::crash::workload::BaseVolume;
@@ -23,7 +23,7 @@ use std::rc::Rc;
 
 const BOUNDS: Bounds = Bounds { exhaustive_max: 3, few: 1, torn_max: 2, tears: &[0x01, 0xfe] };
 
-fn cut_each_write(
+pub(super) fn cut_each_write(
     recording: &Recording,
     mut recover: impl FnMut(&Cut, DiskImage) -> Result<(), String>,
 ) -> Result<(), String> {
@@ -37,7 +37,7 @@ fn cut_each_write(
 }
 
 /// A volume with a lost item block, and these other blocks.
-fn corrupt(others: &[u64]) -> DiskImage {
+pub(super) fn corrupt(others: &[u64]) -> DiskImage {
     let image = Draft::consistent().lay_out().image();
     spoiled(&image, others.iter().copied().chain([runs(&image)[1].1.blkno.get()]))
 }
@@ -80,23 +80,19 @@ fn repair_root_before_flush_is_caught() {
     assert!(result.unwrap_err().starts_with("power cut"));
 }
 
-fn undo(disk: &mut Disk, file: &Memory) -> Result<(), Error> {
-    revert(disk, &mut Overlay::open(&mut file.clone())?, &mut |_| {})
-}
-
 #[test]
 fn revert_gives_the_old_bytes_after_any_power_cut() {
     let old = corrupt(&[SUPER_BLKNO.0, 0]);
     let (mut repaired, mut file) = (Disk::new(&old), Memory::default());
     repaired.repair_with(&mut file).unwrap();
     let mut reverted = Disk::new(&repaired.image);
-    undo(&mut reverted, &file).unwrap();
+    reverted.revert(&file).unwrap();
     let steps = 0..repaired.recording.steps().len();
     let written: Vec<u64> = steps.filter_map(|step| repaired.recording.blkno(step)).collect();
     for recording in [&repaired.recording, &reverted.recording] {
         cut_each_write(recording, |_, image| {
             let mut disk = Disk::new(&image);
-            undo(&mut disk, &file).map_err(|error| error.to_string())?;
+            disk.revert(&file).map_err(|error| error.to_string())?;
             let differs = |at: &&u64| disk.image.block(**at).0 != old.block(**at).0;
             written.iter().find(differs).map_or(Ok(()), |at| Err(format!("block {at} differs")))
         })
@@ -134,7 +130,7 @@ fn revert_refuses_what_does_not_fit() {
     disk.repair_with(&mut file).unwrap();
     let refusal = |image: &DiskImage, file: &Memory| {
         let mut disk = Disk::new(image);
-        undo(&mut disk, file).err().filter(|_| !disk.is_written())
+        disk.revert(file).err().filter(|_| !disk.is_written())
     };
     assert_eq!(refusal(&corrupt(&[]), &file), Some(Error::OtherVolume));
     assert_eq!(refusal(&disk.image, &Memory::default()), Some(Error::BadUndoFile));
@@ -152,12 +148,8 @@ fn revert_refuses_what_does_not_fit() {
             served.write(*blkno, Rc::clone(data));
         }
     }
-    assert_eq!(refusal(&served, &file), Some(Error::Changed));
+    assert!(matches!(refusal(&served, &file), Some(Error::Changed(_))));
     assert_eq!(refusal(&disk.image, &file), None);
-}
-
-fn enable(disk: &mut Disk) -> Result<Enabled, Error> {
-    enable_redundancy(disk, &mut Overlay::new(&mut Memory::default()), &OPTIONS, &mut |_| {})
 }
 
 #[test]
@@ -166,7 +158,7 @@ fn interrupted_enabling_of_redundancy_opens_and_completes() {
     let (expected, files) = (contents(base.image()), tree(base.image().clone(), base.volume(), 2));
     let mut whole = Disk::new(base.image());
     let converted = runs(base.image()).len() as u64;
-    assert_eq!(enable(&mut whole), Ok(Enabled { was_off: true, runs_rewritten: converted }));
+    assert_eq!(whole.enable_redundancy(), Ok(Enabled { was_off: true, runs_rewritten: converted }));
     assert_eq!(tree(whole.image.clone(), &volume(&whole.image).unwrap(), 2), files);
     cut_each_write(&whole.recording, |cut, image| {
         let last = cut.steps.checked_sub(1).and_then(|step| whole.recording.blkno(step));
@@ -184,7 +176,7 @@ fn interrupted_enabling_of_redundancy_opens_and_completes() {
             return Err("a server shows other files".to_owned());
         }
         let mut disk = Disk::new(&image);
-        enable(&mut disk).map_err(|error| error.to_string())?;
+        disk.enable_redundancy().map_err(|error| error.to_string())?;
         let after = volume(&disk.image).ok_or("no super block")?;
         let is_complete = after.is_redundant()
             && runs(&disk.image).iter().all(|(_, run)| run.stripe().is_some())
@@ -204,7 +196,9 @@ fn long_runs_get_parity_in_batches_on_a_nearly_full_volume() {
     }
     let image = draft.lay_out().image();
     let mut disk = Disk::new(&image);
-    assert_eq!(enable(&mut disk).unwrap().runs_rewritten, runs(&image).len() as u64);
+    assert!(matches!(disk.enable_redundancy(), Err(Error::TooFull { .. })) && !disk.is_written());
+    disk.options.accepts_full = true;
+    assert_eq!(disk.enable_redundancy().unwrap().runs_rewritten, runs(&image).len() as u64);
     let (after, new_runs) = (volume(&disk.image).unwrap(), runs(&disk.image));
     assert!(after.generation() > draft.volume.generation() + 2, "there were several batches");
     assert!(new_runs.iter().all(|(_, run)| run.stripe().is_some()));
@@ -215,9 +209,9 @@ fn long_runs_get_parity_in_batches_on_a_nearly_full_volume() {
 #[test]
 fn enabling_redundancy_writes_nothing_if_done_or_corrupt() {
     let mut disk = Disk::new(&formatted(1).0);
-    assert!(enable(&mut disk) == Ok(Enabled::default()) && !disk.is_written());
+    assert!(disk.enable_redundancy() == Ok(Enabled::default()) && !disk.is_written());
     let image = Draft::consistent().lay_out().image();
     let all_items = runs(&image).into_iter().skip(1).map(|(_, run)| run.blkno.get());
     let mut disk = Disk::new(&spoiled(&image, all_items));
-    assert!(enable(&mut disk) == Err(Error::NeedsRepair) && !disk.is_written());
+    assert!(disk.enable_redundancy() == Err(Error::NeedsRepair) && !disk.is_written());
 }

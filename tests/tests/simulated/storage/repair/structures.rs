@@ -1,6 +1,6 @@
 //! Lost roots and tree nodes, inconsistent volumes, full volumes and failing devices.
 
-use super::disk::{Disk, contents, restores, root, runs, spoiled};
+use super::disk::{Disk, contents, restores, root, runs, spoiled, wiped};
 use crate::storage::check_findings::{count, planted};
 use crate::storage::every_block::history::{Sample, mount, write_and_compact};
 use outrider_core::format::account::{Account, QuotaKey};
@@ -11,8 +11,8 @@ use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::super_block::Changes;
-use outrider_core::format::{Block, BlockNo, Ino};
-use outrider_repair::{Error, Memory, Overlay, revert};
+use outrider_core::format::{BlockNo, Ino};
+use outrider_repair::{Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Step;
 use outrider_tests::crash::parts::{Part, Place, parts};
@@ -110,6 +110,7 @@ fn return_to_an_older_manifest_is_reported() {
     // Its files may have blocks that others have written since, so users are kept out.
     let top = Inode::parse(&contents(&disk.image)[&Key::inode(Ino(1))]).unwrap();
     assert_eq!((top.uid, top.permissions), (0, 0o700));
+    assert!(report.is_closed && volume(&disk.image).unwrap().is_closed());
     assert!(report.to_restore().map(|file| file.ino).eq([Ino(1)]), "{report:?}");
     assert!(report.notes.iter().any(|note| note.text.ends_with("owner 0:0 and mode 0755")));
 
@@ -129,8 +130,7 @@ fn return_to_an_older_manifest_is_reported() {
 #[test]
 fn first_mebibyte_needs_no_scan_with_redundancy() {
     let sample = Sample::new(true);
-    let mut image = sample.image.clone();
-    (0..FIRST_BLKNO.0).for_each(|blkno| image.write(blkno, Rc::new(Block::ZERO)));
+    let image = wiped(&sample.image);
     let (logged, reads) = image.with_read_log();
     let repaired = restores(&logged, &sample.image).unwrap();
     assert!((reads.borrow().order().len() as u64) < image.blocks() / 8);
@@ -263,7 +263,10 @@ fn full(spare: u64) -> (DiskImage, DiskImage) {
 fn full_volume_is_repaired_in_its_reserves_or_refused() {
     let (bad, good) = full(60);
     assert_eq!(root(&good).fields().free_blocks.get(), 0);
-    restores(&bad, &good).unwrap();
+    let mut disk = Disk::new(&bad);
+    assert!(matches!(disk.repair(), Err(Error::TooFull { .. })) && !disk.is_written());
+    disk.options.accepts_full = true;
+    assert!(!disk.repair_cleanly().unwrap().has_loss() && contents(&disk.image) == contents(&good));
     let mut disk = Disk::new(&full(1).0);
     assert!(disk.repair() == Err(Error::NoSpace) && !disk.is_written());
 }
@@ -286,7 +289,7 @@ fn failing_blocks_are_avoided() {
     assert!(!disk.repair_with(&mut undo).unwrap().has_loss());
     assert_eq!(check(&disk.image, &volume(&disk.image).unwrap()), []);
     assert!(contents(&disk.image) == contents(&good));
-    revert(&mut disk, &mut Overlay::open(&mut undo).unwrap(), &mut |_| {}).unwrap();
+    disk.revert(&undo).unwrap();
     for step in disk.recording.steps() {
         if let Step::Write { blkno, .. } = step {
             assert!(disk.image.block(*blkno).0 == bad.block(*blkno).0, "{blkno}");
@@ -301,6 +304,7 @@ fn failing_blocks_are_avoided() {
     for (blkno, reads) in [(run.blkno.get(), 1), (index + 1, 1)] {
         let mut disk = Disk::new(&spoiled(&good, [SUPER_BLKNO.0]));
         disk.reads_left.insert(blkno, reads);
+        disk.options.accepts_unreadable = true;
         let report = disk.repair_cleanly().unwrap();
         assert!(report.notes.iter().any(|note| note.blkno == Some(BlockNo(blkno))), "{report:?}");
     }
