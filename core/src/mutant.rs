@@ -246,6 +246,8 @@ mutants! {
     FreezeIgnoresPages,
     /// A thaw succeeds without the confirmation of the mounts.
     ThawIgnoresMounts,
+    /// A thaw without a token succeeds although an earlier one has ended the freeze.
+    LateThawSucceeds,
     /// A filter block that cannot be read excludes every key.
     BadFilterExcludes,
     /// A run's parity block omits one of its item blocks.

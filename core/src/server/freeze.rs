@@ -20,6 +20,8 @@
 //! * A thaw reports success only on evidence from after its arrival: this leader was still frozen,
 //!   each client has answered that it was too, and a claim check shows no later leader. The
 //!   argument needs no clock.
+//! * Only a thaw with the token can be repeated. Without it, a thaw that finds the freeze ended
+//!   never succeeds: the earlier thaw may have come before the end of the snapshot.
 
 use super::Server;
 use super::clients::members::{Member, MemberState, Quiescence};
@@ -106,6 +108,16 @@ impl Freeze {
         let remaining = u32::try_from(self.until.since(now).as_millis()).unwrap_or(u32::MAX);
         if self.is_active() { remaining.max(1) } else { 0 }
     }
+
+    /// The answer to a thaw without a token, once the freeze has ended. It is `Interrupted` only if
+    /// the freeze has held until an earlier thaw.
+    fn report_without_token(&self) -> FreezeReport {
+        match self.report.result {
+            FreezeResult::Done => FreezeResult::Interrupted.into(),
+            FreezeResult::Interrupted => FreezeResult::NotFrozen.into(),
+            _ => self.report,
+        }
+    }
 }
 
 impl Server<'_> {
@@ -141,6 +153,9 @@ impl Server<'_> {
         let report = match freeze.phase {
             _ if token != 0 && token != freeze.token => FreezeResult::NotFrozen.into(),
             _ if token != 0 && freeze.is_taken_over => FreezeResult::Interrupted.into(),
+            Phase::Idle if token == 0 && !is_active(Mutant::LateThawSucceeds) => {
+                freeze.report_without_token()
+            }
             Phase::Idle => freeze.report,
             Phase::Draining | Phase::Settling => {
                 self.end_freeze(FreezeResult::Interrupted.into());

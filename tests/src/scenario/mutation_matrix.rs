@@ -76,7 +76,8 @@
 //!   [`Mutant::LinkDownMountsCount`], [`Mutant::LinkDownSuccessor`]: they only change the time of
 //!   an eviction or an election.
 //! * [`Mutant::FreezeBeforeCommit`], [`Mutant::FrozenMountWrites`], [`Mutant::FrozenLeaderWrites`],
-//!   [`Mutant::FreezeIgnoresPages`], [`Mutant::ThawIgnoresMounts`]: no seeds are assigned.
+//!   [`Mutant::FreezeIgnoresPages`], [`Mutant::ThawIgnoresMounts`], [`Mutant::LateThawSucceeds`]:
+//!   no seeds are assigned.
 //! * [`Mutant::LostRootIgnored`], [`Mutant::MirrorRingNotRead`]: no root is corrupted there.
 //! * [`Mutant::MirrorNotWritten`], [`Mutant::MirrorNotFreed`], [`Mutant::MirrorRootNotWritten`],
 //!   [`Mutant::OddReserve`]: no seeds are assigned, although the checkers there verify both copies
@@ -550,7 +551,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
             (None, Detector::Script(scripted::freezes::HOLDS))
         }
         Mutant::FreezeIgnoresPages => (None, Detector::Script(scripted::freezes::DIRTY_PAGES)),
-        Mutant::ThawIgnoresMounts => (None, Detector::Script(scripted::freezes::BROKEN)),
+        Mutant::ThawIgnoresMounts | Mutant::LateThawSucceeds => {
+            (None, Detector::Script(scripted::freezes::BROKEN))
+        }
         Mutant::WriteBeforeUnseal | Mutant::SealNotSynced | Mutant::MoveInTwoChanges => {
             (None, Detector::Script(scripted::offline::crashes::POWER_CUTS))
         }

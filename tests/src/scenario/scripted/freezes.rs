@@ -59,6 +59,11 @@ fn thaw(stage: &mut Fixture, result: FreezeResult, clients: &[ClientId]) -> Resu
     expect(stage, operator, result, clients)
 }
 
+fn thaw_without_token(stage: &mut Fixture, result: FreezeResult) -> Result<(), Violation> {
+    let operator = ask(stage, ClientRequest::Thaw(0));
+    expect(stage, operator, result, &[])
+}
+
 fn begin_write(stage: &mut Fixture, file: File, at: WriteAt, data: &[u8]) -> u64 {
     let File { host, ino, handle } = file;
     let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
@@ -168,12 +173,22 @@ fn broken() -> Result<(), Violation> {
     run(&mut stage.world, SECOND * 2 + MILLI * 500)?;
     stage.require("a mount thaws by its own clock", !writer(&stage.world).is_freezing())?;
     thaw(&mut stage, FreezeResult::Expired, &[])?;
+    thaw_without_token(&mut stage, FreezeResult::Expired)?;
     run(&mut stage.world, SECOND * 3)?;
 
     freeze(&mut stage, MINUTE)?;
-    let other = ask(&mut stage, ClientRequest::Thaw(0));
-    expect(&mut stage, other, FreezeResult::Done, &[])?;
+    thaw_without_token(&mut stage, FreezeResult::Done)?;
+    thaw_without_token(&mut stage, FreezeResult::Interrupted)?;
     thaw(&mut stage, FreezeResult::Interrupted, &[])?;
+
+    // A freeze that was never reached must not look like one that held until an earlier thaw.
+    stage.partition(SECOND);
+    let draining = ask_freeze(&mut stage, MINUTE);
+    run(&mut stage.world, MILLI * 300)?;
+    thaw_without_token(&mut stage, FreezeResult::NotFrozen)?;
+    expect(&mut stage, draining, FreezeResult::Interrupted, &[])?;
+    thaw_without_token(&mut stage, FreezeResult::NotFrozen)?;
+    run(&mut stage.world, SECOND * 3)?;
 
     freeze(&mut stage, MINUTE)?;
     let written = begin_write(&mut stage, file, WriteAt::End, b"more");
@@ -193,5 +208,7 @@ fn broken() -> Result<(), Violation> {
     expect(&mut stage, refused, FreezeResult::Evicted, &[client])?;
     stage.fence_manually(client)?;
     freeze(&mut stage, MINUTE)?;
+    thaw(&mut stage, FreezeResult::Done, &[])?;
+    thaw_without_token(&mut stage, FreezeResult::Interrupted)?;
     thaw(&mut stage, FreezeResult::Done, &[])
 }
