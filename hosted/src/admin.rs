@@ -11,6 +11,7 @@ pub(crate) mod pin;
 pub(crate) mod quotas;
 pub(crate) mod reachability;
 pub(crate) mod remount;
+pub(crate) mod retries;
 pub(crate) mod settings;
 mod throttle;
 pub(crate) mod unmount;

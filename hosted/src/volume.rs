@@ -8,6 +8,7 @@ pub(crate) mod exclusive;
 pub(crate) mod features;
 pub(crate) mod journals;
 pub(crate) mod mkfs;
+pub(crate) mod page_cache;
 pub(crate) mod reader;
 pub(crate) mod repair;
 pub(crate) mod reservation;

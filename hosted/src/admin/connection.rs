@@ -260,6 +260,17 @@ impl<'m> AdminConnection<'m> {
         request: &ClientRequest<'_>,
         take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
     ) -> Result<Result<T, ErrorCode>, String> {
+        self.request_while(|| Ok(()), timeout, request, take)
+    }
+
+    /// The same, but stops waiting as soon as `check` fails.
+    pub(crate) fn request_while<T>(
+        &mut self,
+        mut check: impl FnMut() -> Result<(), String>,
+        timeout: Duration,
+        request: &ClientRequest<'_>,
+        take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
+    ) -> Result<Result<T, ErrorCode>, String> {
         let until = BootClock.now().plus(timeout);
         let mut asked = false;
         loop {
@@ -267,6 +278,7 @@ impl<'m> AdminConnection<'m> {
             if now >= until {
                 return Err("request timed out".to_owned());
             }
+            check()?;
             self.step(now)?;
             if self.session.is_up() && !asked {
                 asked = self.session.request(request).is_ok();

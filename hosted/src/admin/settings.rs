@@ -9,6 +9,7 @@
 
 use super::connection::{self, AdminConnection, Target};
 use super::leader_status::client_infos;
+use super::retries::{Retries, Setback};
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::{DeviceReader, RESCAN};
@@ -29,17 +30,10 @@ use outrider_core::quorum::Leader;
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Timeout for the leader's answer. It waits up to 10 s for the other nodes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The least time for which a change is repeated once a leader was reached.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Leases for which a first leader is awaited: enough for a failover.
-const LEADER_LEASES: u32 = 5;
-/// Pause before a repetition.
-const PAUSE: Duration = Duration::from_millis(50);
 
 /// The result of a change.
 #[derive(Debug, Clone, Copy)]
@@ -53,19 +47,6 @@ pub(crate) struct Changed {
 /// Computes the wanted settings from the current ones, or refuses.
 type Edit<'a> = dyn FnMut(&Settings) -> Result<Settings, Failure> + 'a;
 
-/// The reason why an attempt has ended without the change.
-enum Setback {
-    /// Another attempt may succeed.
-    Retry(String),
-    Final(Failure),
-}
-
-impl From<Failure> for Setback {
-    fn from(failure: Failure) -> Setback {
-        Setback::Final(failure)
-    }
-}
-
 /// Changes the settings of a served volume to what `edit` makes of them. `edit` may be called
 /// again, also on its own result.
 pub(crate) fn change(
@@ -75,26 +56,22 @@ pub(crate) fn change(
     target.check_served()?;
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
-    let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
     let path = plain(target.mounted.as_ref().unwrap_or(&target.device).display());
     let mut change = Change { reader: &reader, volume: &volume, path, before: None };
-    let began = Instant::now();
+    let retries = Retries::begin(&volume);
     loop {
         let why = match change.attempt(&mut edit) {
             Ok(changed) => return Ok(changed),
             Err(Setback::Final(failure)) => return Err(failure),
             Err(Setback::Retry(why)) => why,
         };
-        let timeout =
-            change.before.map_or(Duration::ZERO, |_| RETRY_TIMEOUT) + lease * LEADER_LEASES;
-        if began.elapsed() >= timeout {
+        if !retries.pause(change.before.is_some()) {
             let name = reader.name();
             return Err(Failure::new(format!(
                 "the leader of {name} did not confirm the change: {why}; see outrider status, then \
                  repeat the command"
             )));
         }
-        sleep(PAUSE);
     }
 }
 

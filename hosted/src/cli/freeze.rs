@@ -4,13 +4,23 @@
 //!
 //! * `thaw`, and `freeze` with a command, succeed only if the leader confirms that the freeze has
 //!   held until then. Without an answer they fail.
-//! * `freeze` with a command thaws the volume however the command ends, and on a signal.
+//! * `thaw` without a token succeeds only if it has seen the volume still frozen. The snapshot was
+//!   complete by then, so it does not matter which thaw has ended the freeze, or whose answer was
+//!   lost.
+//! * `freeze` leaves the volume frozen only if it succeeds without a command. Otherwise it repeats
+//!   a thaw until the leader answers, or says that the volume may still be frozen.
+//! * Once the volume is frozen, this host's cached pages of the device are dropped, or a warning
+//!   says that they were not.
 
+use super::output;
 use super::status::names::client_by_id;
 use crate::admin::connection::{self, AdminConnection, Target, VerifiedLeader};
 use crate::admin::leader_status::LeaderStatus;
+use crate::admin::retries::{Retries, Setback};
+use crate::admin::settings::unstopped;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use crate::volume::page_cache;
 use clap::Args;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::FEATURE_FREEZE;
@@ -21,14 +31,15 @@ use outrider_hal::{Clock, Entropy};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::platform::wait::Waker;
-use outrider_hosted::sys::signals::Signals;
+use outrider_hosted::sys::log;
+use outrider_hosted::sys::signals::{Request, Signals};
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The longest timeout of a freeze, in seconds.
 const TIMEOUT_MAX: u32 = 24 * 3600;
@@ -43,7 +54,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// device shows one instant, even if the copy is not atomic. Reads continue, and writers block.
 ///
 /// With COMMAND, the volume is thawed when that exits. The exit code is the command's, or 1 if the
-/// freeze did not hold until then. Without COMMAND, run outrider thaw and check its exit code.
+/// freeze did not hold until then. Without COMMAND, a token is printed: pass it to outrider thaw
+/// --token, and check the exit code of that.
 #[derive(Debug, Args)]
 pub(crate) struct FreezeOptions {
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
@@ -64,6 +76,15 @@ pub(crate) struct FreezeOptions {
 pub(crate) struct ThawOptions {
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     pub(super) path: PathBuf,
+    /// End only the freeze for which outrider freeze printed this token. The command can then be
+    /// repeated; without a token, it fails if the volume is already thawed.
+    #[arg(long, value_parser = parse_token)]
+    token: Option<u64>,
+}
+
+fn parse_token(text: &str) -> Result<u64, String> {
+    let token = u64::from_str_radix(text, 16).ok().filter(|token| *token != 0 && text.len() == 16);
+    token.ok_or_else(|| "give the 16 hexadecimal digits that outrider freeze printed".to_owned())
 }
 
 /// Parses a timeout into seconds.
@@ -78,45 +99,69 @@ fn parse_timeout(text: &str) -> Result<u32, String> {
 
 /// A volume and its leader.
 struct Served {
-    name: String,
+    device: PathBuf,
+    reader: DeviceReader,
     volume: Super,
-    leader: VerifiedLeader,
+    /// The last leader that was found.
+    leader: Option<VerifiedLeader>,
+    /// The time by which the freeze ends by itself, if this command has asked for it.
+    until: Option<Instant>,
+}
+
+/// The leader's word on a freeze: nothing if it has held, or why it has not.
+type Verdict = Result<(), String>;
+
+fn take_report(answer: &ServerAnswer<'_>) -> Option<FreezeReport> {
+    match answer {
+        ServerAnswer::Freeze(report) | ServerAnswer::Thaw(report) => Some(*report),
+        _ => None,
+    }
 }
 
 impl Served {
-    /// Finds the leader. `remedy` ends the message if there is none.
-    fn find(path: &Path, remedy: &str) -> Result<Served, Failure> {
+    fn open(path: &Path) -> Result<Served, Failure> {
         let target = Target::find(path)?;
         target.check_served()?;
         let reader = DeviceReader::open(&target.device)?;
-        let (volume, name) = (reader.volume()?, reader.name().to_string());
-        let leader = connection::leader(&reader, &volume)?
-            .ok_or_else(|| Failure::new(format!("no server is running for {name}; {remedy}")))?;
-        let leader = connection::verify_leader(&reader, &volume, &leader)
-            .map_err(|why| Failure::new(format!("{name} has no leader ({why}); {remedy}")))?;
-        Ok(Served { name, volume, leader })
+        let volume = reader.volume()?;
+        Ok(Served { device: target.device, reader, volume, leader: None, until: None })
     }
 
-    /// Sends a freeze or a thaw, for which the leader may wait for `timeout`.
-    fn ask(&self, request: &ClientRequest<'_>, timeout: Duration) -> Result<FreezeReport, String> {
-        let mut memory = ScratchRegion::default();
-        let mut connection = AdminConnection::connect(&mut memory, &self.volume, &self.leader)?;
-        // The leader's features are known after the first answer.
-        connection.space()?;
-        if !connection.has(FEATURE_FREEZE) {
-            return Err("its version cannot freeze a volume, and needs an upgrade".to_owned());
-        }
-        let take = |answer: &ServerAnswer<'_>| match answer {
-            ServerAnswer::Freeze(report) | ServerAnswer::Thaw(report) => Some(*report),
-            _ => None,
+    /// Finds the current leader. `remedy` ends the message if no server is running.
+    fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
+        let (reader, volume, name) = (&self.reader, &self.volume, self.reader.name());
+        let found = connection::leader(reader, volume).map_err(|it| Setback::Retry(it.what))?;
+        let leader = match found {
+            Some(leader) => connection::verify_leader(reader, volume, &leader),
+            None if unstopped(reader, volume).is_empty() => {
+                let what = format!("no server is running for {name}; {remedy}");
+                return Err(Failure::new(what).into());
+            }
+            None => Err("no server leads".to_owned()),
         };
-        let answer = connection.request_with_timeout(timeout + ANSWER_MARGIN, request, take)?;
-        answer.map_err(|error| error.to_string())
+        Ok(*self.leader.insert(leader.map_err(Setback::Retry)?))
+    }
+
+    fn connect<'m>(
+        &self,
+        memory: &'m mut ScratchRegion,
+        leader: &VerifiedLeader,
+    ) -> Result<AdminConnection<'m>, Setback> {
+        let connected = AdminConnection::connect(memory, &self.volume, leader);
+        let mut connection = connected.map_err(Setback::Retry)?;
+        // The leader's features are known after the first answer.
+        connection.space().map_err(Setback::Retry)?;
+        if !connection.has(FEATURE_FREEZE) {
+            let name = self.reader.name();
+            let what = format!("the leader of {name} cannot freeze a volume, and needs an upgrade");
+            return Err(Failure::new(what).into());
+        }
+        Ok(connection)
     }
 
     /// The clients that a report names, with their hosts and mount points.
     fn clients(&self, report: &FreezeReport) -> String {
-        let status = LeaderStatus::query(&self.volume, &self.leader).ok();
+        let status = self.leader.and_then(|at| LeaderStatus::query(&self.volume, &at).ok());
         let mut names: Vec<_> =
             report.clients().map(|client| client_by_id(status.as_ref(), client)).collect();
         let more = (report.count as usize).saturating_sub(names.len());
@@ -124,12 +169,43 @@ impl Served {
         names.join(", ")
     }
 
-    fn freeze(&self, token: u64, seconds: u32) -> Result<(), Failure> {
-        let name = &self.name;
-        let request = ClientRequest::Freeze(FreezeRequest { token, timeout_ms: seconds * 1000 });
-        let report = self.ask(&request, Duration::from_secs(seconds.into())).map_err(|why| {
-            Failure::new(format!("the leader did not freeze {name}: {why}; see outrider status"))
-        })?;
+    /// Asks for a freeze. The inner error means that the leader may have frozen the volume.
+    fn ask_freeze(
+        &mut self,
+        request: FreezeRequest,
+        signals: &mut Signals,
+    ) -> Result<Result<FreezeReport, String>, Setback> {
+        let leader = self.find_leader("a volume without servers needs no freeze")?;
+        let mut memory = ScratchRegion::default();
+        let mut connection = self.connect(&mut memory, &leader)?;
+        let check = || match await_signal(signals, Duration::ZERO) {
+            Ok(None) => Ok(()),
+            Ok(Some(_)) => Err(INTERRUPTED.to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        let timeout = Duration::from_millis(request.timeout_ms.into());
+        let request = ClientRequest::Freeze(request);
+        let answer =
+            connection.request_while(check, timeout + ANSWER_MARGIN, &request, take_report);
+        self.until = Some(Instant::now() + timeout);
+        Ok(answer.and_then(|answer| answer.map_err(|error| error.to_string())))
+    }
+
+    fn freeze(&mut self, token: u64, seconds: u32, signals: &mut Signals) -> Result<(), Failure> {
+        let name = self.reader.name().to_owned();
+        let failure = |why| Failure::new(format!("cannot freeze {name}: {why}"));
+        let request = FreezeRequest { token, timeout_ms: seconds * 1000 };
+        let report = match self.ask_freeze(request, signals) {
+            Ok(Ok(report)) => report,
+            Ok(Err(why)) => {
+                return Err(failure(match self.thaw(token, Some(signals)) {
+                    Ok(_) => format!("{why}; it is not left frozen, so retry"),
+                    Err(unanswered) => format!("{why}; {}", unanswered.what),
+                }));
+            }
+            Err(Setback::Retry(why)) => return Err(failure(format!("{why}; see outrider status"))),
+            Err(Setback::Final(failure)) => return Err(failure),
+        };
         let clients = || self.clients(&report);
         let why = match report.result {
             FreezeResult::Done => return Ok(()),
@@ -161,75 +237,166 @@ impl Served {
                 "another command has thawed it; retry".to_owned()
             }
         };
-        Err(Failure::new(format!("cannot freeze {name}: {why}")))
+        Err(failure(why))
     }
 
-    /// Ends the freeze with this token, or any if it is 0. Fails unless it has held.
-    fn thaw(&self, token: u64) -> Result<(), Failure> {
-        let why = match self.ask(&ClientRequest::Thaw(token), Duration::ZERO) {
-            Err(why) => format!("the leader did not confirm it ({why})"),
-            Ok(report) => match report.result {
-                FreezeResult::Done => return Ok(()),
-                FreezeResult::Expired => "its timeout has expired".to_owned(),
-                FreezeResult::Evicted => format!("{} was evicted", self.clients(&report)),
-                FreezeResult::Interrupted => "another command has ended it".to_owned(),
-                FreezeResult::Unconfirmed if report.count > 0 => {
-                    format!("{} did not confirm it", self.clients(&report))
-                }
-                FreezeResult::Unconfirmed => "the leader could not confirm its term".to_owned(),
-                FreezeResult::NotFrozen
-                | FreezeResult::AlreadyFrozen
-                | FreezeResult::Unsupported
-                | FreezeResult::Silent => {
-                    "the volume was not frozen, or its leader has changed".to_owned()
-                }
+    /// Ends the freeze with this token, or any if it is 0. Fails if no leader answers. A repeated
+    /// signal ends the attempts.
+    fn thaw(&mut self, token: u64, mut signals: Option<&mut Signals>) -> Result<Verdict, Failure> {
+        let (retries, mut was_frozen) = (Retries::begin(&self.volume), false);
+        let mut known = self.leader;
+        loop {
+            let why = match self.ask_thaw(known.take(), token, &mut was_frozen) {
+                Ok(report) => return Ok(self.judge(token, was_frozen, &report)),
+                Err(Setback::Final(failure)) => return Err(failure),
+                Err(Setback::Retry(why)) => why,
+            };
+            let signal = signals.as_deref_mut().map(|it| await_signal(it, Duration::ZERO));
+            if matches!(signal, Some(Ok(Some(Request::Again)))) || !retries.pause(true) {
+                return Err(self.unanswered(token, &why));
+            }
+        }
+    }
+
+    /// Sends one thaw to the `known` leader, or else to the current one. Without a token, it first
+    /// sets `was_frozen` if the volume is still frozen.
+    fn ask_thaw(
+        &mut self,
+        known: Option<VerifiedLeader>,
+        token: u64,
+        was_frozen: &mut bool,
+    ) -> Result<FreezeReport, Setback> {
+        let leader = known.map_or_else(|| self.find_leader(DISCARD), Ok)?;
+        let mut memory = ScratchRegion::default();
+        let mut connection = self.connect(&mut memory, &leader)?;
+        if token == 0 && !*was_frozen {
+            let is_frozen = connection.request(&ClientRequest::Health, |answer| match answer {
+                ServerAnswer::Health(health) => Some(health.frozen_ms > 0),
+                _ => None,
+            });
+            *was_frozen = is_frozen.map_err(Setback::Retry)?;
+        }
+        let request = ClientRequest::Thaw(token);
+        let answer = connection.request_with_timeout(ANSWER_MARGIN, &request, take_report);
+        answer.and_then(|answer| answer.map_err(|error| error.to_string())).map_err(Setback::Retry)
+    }
+
+    fn judge(&self, token: u64, was_frozen: bool, report: &FreezeReport) -> Verdict {
+        Err(match report.result {
+            // Both mean that it has held until some thaw. A leader of version 0.2 says `Done` to
+            // every later one too.
+            FreezeResult::Done | FreezeResult::Interrupted if token == 0 => match was_frozen {
+                true => return Ok(()),
+                false => "the volume was already thawed".to_owned(),
             },
+            FreezeResult::Done => return Ok(()),
+            FreezeResult::Expired => "its timeout has expired".to_owned(),
+            FreezeResult::Evicted => format!("{} was evicted", self.clients(report)),
+            FreezeResult::Interrupted => "another command has ended it".to_owned(),
+            FreezeResult::Unconfirmed if report.count > 0 => {
+                format!("{} did not confirm it", self.clients(report))
+            }
+            FreezeResult::Unconfirmed => "the leader could not confirm its term".to_owned(),
+            FreezeResult::NotFrozen if token != 0 => {
+                "the leader has changed, or its last freeze has another token".to_owned()
+            }
+            FreezeResult::NotFrozen
+            | FreezeResult::AlreadyFrozen
+            | FreezeResult::Unsupported
+            | FreezeResult::Silent => {
+                "the volume was not frozen, or its leader has changed".to_owned()
+            }
+        })
+    }
+
+    /// The failure for a thaw that no leader has answered.
+    fn unanswered(&self, token: u64, why: &str) -> Failure {
+        let name = self.reader.name();
+        let left = self.until.map(|until| until.saturating_duration_since(Instant::now()));
+        let how_long = match left {
+            Some(left) => format!("for up to {} s", left.as_millis().div_ceil(1000)),
+            None => "until the timeout of the freeze".to_owned(),
         };
-        Err(Failure::new(format!("the freeze of {} did not hold: {why}; {DISCARD}", self.name)))
+        let option = if token == 0 { String::new() } else { format!("--token {token:016x} ") };
+        Failure::new(format!(
+            "no leader has answered the thaw ({why}), so {name} may stay frozen {how_long}; run \
+             outrider thaw {option}{name}, and use a snapshot only if that succeeds"
+        ))
+    }
+
+    /// Fails unless the freeze has held.
+    fn require(&self, verdict: Verdict) -> Result<(), Failure> {
+        let name = self.reader.name();
+        verdict.map_err(|why| {
+            Failure::new(format!("the freeze of {name} did not hold: {why}; {DISCARD}"))
+        })
     }
 }
 
 /// The remedy for a freeze that did not hold.
 const DISCARD: &str = "discard any snapshot taken since outrider freeze, and retry";
+const INTERRUPTED: &str = "interrupted by a signal";
 
 /// Freezes the volume, and returns the exit code.
 pub(crate) fn freeze(options: &FreezeOptions) -> Result<u8, Failure> {
-    let served = Served::find(&options.path, "a volume without servers needs no freeze")?;
+    let mut served = Served::open(&options.path)?;
     let mut token = [0; 8];
     SystemEntropy::open()
         .map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?
         .fill(&mut token);
     let token = u64::from_le_bytes(token).max(1);
-    served.freeze(token, options.timeout)?;
-    let Some((program, arguments)) = options.command.split_first() else { return Ok(0) };
-    let code = run(Command::new(program).args(arguments));
-    let held = served.thaw(token);
-    let code = code.map_err(|error| {
-        let program = Path::new(program).display();
-        Failure::new(format!("cannot run {program} to its end: {error}; {DISCARD}"))
-    })?;
-    held.map(|()| code)
+    let mut signals =
+        Signals::catch().map_err(|error| Failure::new(format!("cannot catch signals: {error}")))?;
+    served.freeze(token, options.timeout, &mut signals)?;
+    for kept in page_cache::drop_all(&served.device) {
+        log::warn(&format!("{}; a copy of it is current only with dd iflag=direct", kept.what));
+    }
+    let Some((program, arguments)) = options.command.split_first() else {
+        // The volume is frozen, and can be thawed without the token.
+        let printed = output::put(format!("{token:016x}\n").as_bytes());
+        printed.unwrap_or_else(|failure| log::warn(&failure.what));
+        return Ok(0);
+    };
+    let code = run(Command::new(program).args(arguments), &mut signals);
+    let thawed = served.thaw(token, Some(&mut signals));
+    let program = Path::new(program).display();
+    let what = match (code, thawed) {
+        (Ok(code), Ok(verdict)) => return served.require(verdict).map(|()| code),
+        (Ok(0), Err(unanswered)) => return Err(unanswered),
+        (Ok(code), Err(unanswered)) => format!("{program} exited with {code}; {}", unanswered.what),
+        (Err(error), thawed) => {
+            let remedy = thawed.map_or_else(|unanswered| unanswered.what, |_| DISCARD.to_owned());
+            format!("cannot run {program} to its end: {error}; {remedy}")
+        }
+    };
+    Err(Failure::new(what))
 }
 
 /// Runs the command, and returns its exit code as a shell would. A signal ends the wait.
-fn run(command: &mut Command) -> io::Result<u8> {
-    let (mut signals, waker) = (Signals::catch()?, Waker::new()?);
+fn run(command: &mut Command, signals: &mut Signals) -> io::Result<u8> {
     let mut child = command.spawn()?;
     loop {
         if let Some(status) = child.try_wait()? {
             let code = status.code().or(status.signal().map(|signal| 128 + signal));
             return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1));
         }
-        if signals.wait(&waker, Some(BootClock.now().plus(POLL_INTERVAL)))?.is_some() {
+        if await_signal(signals, POLL_INTERVAL)?.is_some() {
             kill_process(Pid::from_child(&child), Signal::TERM)?;
-            return Err(io::Error::other("interrupted by a signal"));
+            return Err(io::Error::other(INTERRUPTED));
         }
     }
 }
 
+/// Waits for a signal for at most `timeout`.
+fn await_signal(signals: &mut Signals, timeout: Duration) -> io::Result<Option<Request>> {
+    signals.wait(&Waker::new()?, Some(BootClock.now().plus(timeout)))
+}
+
 /// Thaws the volume.
 pub(crate) fn thaw(options: &ThawOptions) -> Result<(), Failure> {
-    Served::find(&options.path, DISCARD)?.thaw(0)
+    let mut served = Served::open(&options.path)?;
+    let verdict = served.thaw(options.token.unwrap_or(0), None)?;
+    served.require(verdict)
 }
 
 #[cfg(test)]

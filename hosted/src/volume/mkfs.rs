@@ -73,6 +73,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let present = reader.blocks() * BLOCK_BYTES as u64;
     let bytes = config.size.unwrap_or(present);
     check_size(bytes, &name.to_string())?;
+    super::page_cache::drop_pages(path)?;
     let held =
         signature::find(&file, present).map_err(|error| system_error(path, "read", &error))?;
     // Reopen for direct I/O: the page cache may be stale.

@@ -83,6 +83,21 @@ impl System {
         maps.find_map(|map| Some(Path::new("/dev/mapper").join(self.dm(&map, "name")?)))
     }
 
+    /// What the device is stacked on: the disk of a partition, the members of a map or an array, or
+    /// the file of a loop device.
+    pub(crate) fn below(&self, device: u64) -> Vec<PathBuf> {
+        let dir = self.block(device);
+        let members = fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten();
+        let disk = dir.join("partition").exists().then(|| dir.join(".."));
+        let node = |dir: PathBuf| {
+            let uevent = text(&dir.join("uevent"))?;
+            let name = uevent.lines().find_map(|line| line.strip_prefix("DEVNAME="))?;
+            Some(Path::new("/dev").join(name))
+        };
+        let file = text(&dir.join("loop/backing_file")).map(PathBuf::from);
+        members.map(|member| member.path()).chain(disk).filter_map(node).chain(file).collect()
+    }
+
     /// Whether the device is read-only.
     pub(crate) fn is_read_only(&self, device: u64) -> bool {
         text(&self.block(device).join("ro")).is_some_and(|ro| ro != "0")
@@ -237,6 +252,26 @@ mod tests {
             assert_eq!(system.multipath(device(minor)), None);
         }
         assert!(system.of_device(device(64)).is_empty());
+    }
+
+    #[test]
+    fn layers_below_a_device_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = system(
+            dir.path(),
+            &[
+                ("sys/block/sdb/uevent", "MAJOR=300\nDEVNAME=sdb\n"),
+                ("sys/block/sdb/sdb1/partition", "1\n"),
+                ("sys/dev/block/300:2/slaves/sdc/uevent", "DEVNAME=sdc\n"),
+                ("sys/dev/block/300:3/loop/backing_file", "/images/volume\n"),
+            ],
+        );
+        symlink("../../block/sdb/sdb1", system.sys.join("dev/block/300:1")).unwrap();
+        let below = |minor| system.below(rustix::fs::makedev(300, minor));
+        for (minor, name) in [(1, "/dev/sdb"), (2, "/dev/sdc"), (3, "/images/volume")] {
+            assert_eq!(below(minor), [Path::new(name)]);
+        }
+        assert!(below(4).is_empty());
     }
 
     #[test]
