@@ -4,7 +4,8 @@
 //!
 //! * The device is only opened read-only. What a repair would write is in a scratch file.
 //! * The quorum blocks are read from the device, so that a server that starts is detected as by any
-//!   snapshot mount.
+//!   snapshot mount. Once the mount watches them, they are compared with those from before the
+//!   plan.
 //! * The process that mounts also plans, so the plan ends with the mount.
 
 use super::log_options::LogOptions;
@@ -75,12 +76,13 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         return background::spawn(&daemon_arguments(options));
     }
     let mut target = Target::open_for_reading(device)?;
-    // No repair may change the device between the plan and the mount.
+    // No repair on this host may change the device between the plan and the mount.
     let _held = hold(device, &target.volume)?;
     let overlay = Arc::new(plan(options, &mut target)?);
     let (volume, overlay, background) = (&target.volume, Some(&overlay), options.background);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
-    mount::run(&config, mount::lineage::Lineage::first(false)?, MountLock::default()).map(|()| 0)
+    let (lineage, lock) = (mount::lineage::Lineage::first(false)?, MountLock::default());
+    mount::run_checked(&config, lineage, lock, || target.device.check_unused(device)).map(|()| 0)
 }
 
 /// Plans the repair, prints its report, and returns the blocks that it would write.

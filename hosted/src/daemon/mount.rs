@@ -111,10 +111,16 @@ pub(crate) fn source(device: &Path) -> String {
 
 /// Mounts the volume, and serves it until it is unmounted and the client has left. Releases
 /// `lock` once the file system is mounted.
-pub(crate) fn run(
+pub(crate) fn run(config: &Config<'_>, lineage: Lineage, lock: MountLock) -> Result<(), Failure> {
+    run_checked(config, lineage, lock, || Ok(()))
+}
+
+/// Like [`run`], but mounts only if `check` succeeds once the client has joined.
+pub(crate) fn run_checked(
     config: &Config<'_>,
     mut lineage: Lineage,
     lock: MountLock,
+    check: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let Config { device, options, .. } = *config;
     let failed = |error| system_error(device, "mount", &error);
@@ -189,7 +195,7 @@ pub(crate) fn run(
 
     let serve = || {
         if !lineage.is_successor() {
-            phases::join(config, &shared, &mut signals)?;
+            phases::join(config, &shared, &mut signals).and_then(|()| check())?;
         }
         if lineage.purpose == Purpose::Restart {
             // `mount -f` looks for this as soon as a request of its own is answered.

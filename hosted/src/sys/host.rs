@@ -77,9 +77,19 @@ pub fn identity(
 pub fn machine(volume: &Super) -> io::Result<Machine> {
     let boot = super::procfs::boot_id()?;
     let boot = parse_id(&boot).ok_or(ErrorKind::InvalidData)?;
-    let hardware = fs::read_to_string(HARDWARE_ID).ok().and_then(|id| parse_id(&id));
-    let host = name(volume, machine_id().unwrap_or(boot), hardware);
+    let host = name(volume, machine_id().unwrap_or(boot), hardware_id());
     Ok(Machine { host, boot: BootId(boot) })
+}
+
+/// Whether this host's name includes a hardware id. If not, a clone may have the same name, and
+/// cannot be told from an earlier boot.
+#[must_use]
+pub fn has_hardware_id() -> bool {
+    hardware_id().is_some()
+}
+
+fn hardware_id() -> Option<[u8; 16]> {
+    parse_id(&fs::read_to_string(HARDWARE_ID).ok()?)
 }
 
 /// This host's wall clock: milliseconds since 1970, in UTC.

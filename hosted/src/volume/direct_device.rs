@@ -3,31 +3,64 @@
 //! # Invariants
 //!
 //! * Only the part of the device that holds the volume is accessible.
-//! * A server writes its quorum block before anything else. Those blocks are read again before each
-//!   write, and once one has changed, all I/O fails. So a plan is not applied to a volume that was
-//!   used since the device was opened, as when a fenced host reboots during a long scan.
+//! * A server writes its quorum block before anything else, and an offline command changes the
+//!   super block. Those blocks are read again before each write, and once one has changed, all I/O
+//!   fails with [`IoError::Unsupported`], which is not retried. So a plan is not applied to a
+//!   volume that was used since the device was opened, as when a fenced host reboots during a scan.
+//! * A write fails with [`IoError::Device`] while one of them, which was readable, cannot be read.
+//! * One that was unreadable and becomes readable counts as changed, unless it was written here.
 
 use super::device::system_error;
 use crate::failure::Failure;
-use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{SLOTS, Slot};
+use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use outrider_hosted::platform::disk::{Access, open_file, transfer_error};
-use outrider_repair::Device;
+use outrider_repair::{Device, Retrying};
 use rustix::io::{preadv, pwritev};
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::slice::from_mut;
+
+/// The unit in which a failed write may have taken effect.
+const SECTOR_BYTES: usize = 512;
 
 pub(crate) struct DirectDevice {
     file: File,
     blocks: u64,
-    /// The last known contents of the quorum blocks; `None` for one that is unreadable.
-    quorum: [Option<Box<Block>>; SLOTS],
-    /// The slot whose block another process has written.
-    started: Option<Slot>,
+    watched: Vec<Watched>,
+    /// The index of a watched block that another process has written, or may have.
+    changed: Option<usize>,
+}
+
+/// A block that shows the use of the volume.
+struct Watched {
+    /// The slot of a quorum block; `None` for the super block.
+    slot: Option<Slot>,
+    /// Its last known contents, and those of the failed writes since.
+    versions: Vec<Box<Block>>,
+    /// It has been read, and no write of it has failed since.
+    was_readable: bool,
+}
+
+impl Watched {
+    fn blkno(&self) -> BlockNo {
+        self.slot.map_or(SUPER_BLKNO, |slot| slot.blkno(QUORUM_BLKNO))
+    }
+
+    /// Whether each sector is that of a known version.
+    fn expects(&self, block: &Block) -> bool {
+        let mut sectors = (0..BLOCK_BYTES).step_by(SECTOR_BYTES).map(|at| at..at + SECTOR_BYTES);
+        sectors.all(|at| self.versions.iter().any(|it| it.0[at.clone()] == block.0[at.clone()]))
+    }
+
+    fn name(&self) -> String {
+        let quorum_block = |slot| format!("the quorum block of slot {slot}");
+        self.slot.map_or_else(|| "the super block".to_owned(), quorum_block)
+    }
 }
 
 impl DirectDevice {
@@ -38,41 +71,83 @@ impl DirectDevice {
     }
 
     fn new(file: File, blocks: u64) -> DirectDevice {
-        let quorum = Slot::ALL.map(|slot| read_quorum_block(&file, slot));
-        DirectDevice { file, blocks, quorum, started: None }
+        let slots = Slot::ALL.map(Some).into_iter().chain([None]);
+        let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: false });
+        let mut device = DirectDevice { file, blocks, watched: watched.collect(), changed: None };
+        let found = device.read_watched(true);
+        for (watched, block) in device.watched.iter_mut().zip(found) {
+            watched.was_readable = block.is_some();
+            watched.versions.extend(block);
+        }
+        device
     }
 
-    /// The failure to report in place of an I/O error, if a server that has started caused it.
+    /// The failure to report in place of an I/O error, if another user of the volume caused it.
     pub(crate) fn interruption(&self, path: &Path) -> Option<Failure> {
-        let (slot, name) = (self.started?, path.display());
+        let (watched, name) = (&self.watched[self.changed?], path.display());
+        let what = match watched.slot {
+            _ if !watched.was_readable => format!(
+                "{} of {name} was unreadable for a time, in which a server may have started",
+                watched.name()
+            ),
+            Some(slot) => format!("a server has started in slot {slot} of {name}"),
+            None => format!("another command has changed {name}"),
+        };
         Some(Failure::new(format!(
-            "a server has started in slot {slot} of {name}, so nothing more was written; stop and \
-             disable the servers on all hosts, then run the command again"
+            "{what}, so nothing more was written; stop and disable the servers on all hosts, then \
+             run the command again"
         )))
     }
 
-    fn watch_quorum(&mut self) {
-        for (slot, known) in Slot::ALL.into_iter().zip(&mut self.quorum) {
-            let Some(block) = read_quorum_block(&self.file, slot) else { continue };
-            if known.get_or_insert_with(|| block.clone()).0 != block.0 {
-                self.started = Some(slot);
+    /// Fails if the volume may have been used since the device was opened. This is for a command
+    /// that goes on through another descriptor.
+    pub(crate) fn check_unused(&mut self, path: &Path) -> Result<(), Failure> {
+        let unreadable = self.watch(true);
+        self.interruption(path).map_or(Ok(()), Err)?;
+        let Some(index) = unreadable else { return Ok(()) };
+        Err(Failure::new(format!(
+            "{} of {} has become unreadable, so the volume may be in use; see the system log, then \
+             run the command again",
+            self.watched[index].name(),
+            path.display()
+        )))
+    }
+
+    /// Reads the watched blocks; `None` for one that is unreadable.
+    fn read_watched(&mut self, retries: bool) -> Vec<Option<Box<Block>>> {
+        let blknos: Vec<BlockNo> = self.watched.iter().map(Watched::blkno).collect();
+        let device: &mut dyn Device = if retries { &mut Retrying::new(self) } else { self };
+        let read = |blkno| {
+            let mut block = Box::new(Block::ZERO);
+            device.read(blkno, from_mut(&mut block)).ok().map(|()| block)
+        };
+        blknos.into_iter().map(read).collect()
+    }
+
+    /// Looks for a change. Returns the index of a block that is no longer readable, if any.
+    fn watch(&mut self, retries: bool) -> Option<usize> {
+        let (found, mut unreadable) = (self.read_watched(retries), None);
+        for (index, (watched, block)) in self.watched.iter_mut().zip(found).enumerate() {
+            match block {
+                Some(block) if watched.expects(&block) => {
+                    (watched.versions, watched.was_readable) = (vec![block], true);
+                }
+                Some(_) => self.changed = self.changed.or(Some(index)),
+                None if watched.was_readable => unreadable = Some(index),
+                None => {}
             }
         }
+        unreadable
     }
 
     /// The byte offset of `start`, if `count` blocks from there may be accessed.
     fn offset(&self, start: BlockNo, count: usize) -> Result<u64, IoError> {
         match start.0.checked_add(count as u64) {
-            _ if self.started.is_some() => Err(IoError::Device),
+            _ if self.changed.is_some() => Err(IoError::Unsupported),
             Some(end) if end <= self.blocks => Ok(start.0 * BLOCK_BYTES as u64),
             Some(_) | None => Err(IoError::OutOfRange),
         }
     }
-}
-
-fn read_quorum_block(file: &File, slot: Slot) -> Option<Box<Block>> {
-    let (mut block, at) = (Box::new(Block::ZERO), slot.blkno(QUORUM_BLKNO).0 * BLOCK_BYTES as u64);
-    file.read_exact_at(&mut block.0, at).ok().map(|()| block)
 }
 
 /// The offsets of consecutive blocks.
@@ -96,17 +171,24 @@ impl Device for DirectDevice {
     }
 
     fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        self.watch_quorum();
+        let unreadable = self.watch(false);
         let at = self.offset(start, blocks.len())?;
+        if unreadable.is_some() {
+            return Err(IoError::Device);
+        }
         let parts: Vec<_> = blocks.iter().map(|block| IoSlice::new(&block.0)).collect();
         let written = pwritev(&self.file, &parts, at).map_err(io::Error::from).and_then(|bytes| {
             let mut rest = blocks.iter().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
             rest.try_for_each(|(block, at)| self.file.write_all_at(&block.0, at))
         });
-        for (slot, known) in Slot::ALL.into_iter().zip(&mut self.quorum) {
-            let index = slot.blkno(QUORUM_BLKNO).0.checked_sub(start.0);
+        for watched in &mut self.watched {
+            let index = watched.blkno().0.checked_sub(start.0);
             if let Some(block) = index.and_then(|index| blocks.get(index as usize)) {
-                *known = written.is_ok().then(|| Box::new(block.clone()));
+                match written {
+                    Ok(()) => watched.versions.clear(),
+                    Err(_) => watched.was_readable = false,
+                }
+                watched.versions.push(Box::new(block.clone()));
             }
         }
         written.map_err(|error| transfer_error(&error))
@@ -119,7 +201,9 @@ impl Device for DirectDevice {
 
 #[cfg(test)]
 mod tests {
-    use super::{BLOCK_BYTES, Block, BlockNo, Device, DirectDevice, QUORUM_BLKNO};
+    use super::{BLOCK_BYTES, Block, BlockNo, Device, DirectDevice, IoError};
+    use super::{QUORUM_BLKNO, SUPER_BLKNO};
+    use std::fs::File;
     use std::os::unix::fs::FileExt;
     use std::path::Path;
 
@@ -134,10 +218,59 @@ mod tests {
         assert!(device.interruption(Path::new("v")).is_none());
 
         file.write_all_at(&[2], (QUORUM_BLKNO.0 + 1) * block).unwrap();
-        assert!(device.write(BlockNo(280), &ones).is_err());
+        assert_eq!(device.write(BlockNo(280), &ones), Err(IoError::Unsupported));
         assert!(device.interruption(Path::new("v")).unwrap().what.contains("slot 1 of v"));
         let mut byte = [9];
         file.read_exact_at(&mut byte, 280 * block).unwrap();
         assert_eq!(byte, [0]);
+    }
+
+    /// Makes the file end before this block, so that the blocks from there on are unreadable.
+    fn end_at(file: &File, blkno: u64) {
+        file.set_len(blkno * BLOCK_BYTES as u64).unwrap();
+    }
+
+    fn device_of(blocks: u64) -> (tempfile::NamedTempFile, DirectDevice) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        end_at(file.as_file(), blocks);
+        let device = DirectDevice::new(file.reopen().unwrap(), 300);
+        (file, device)
+    }
+
+    #[test]
+    fn write_waits_for_a_quorum_block_that_was_readable() {
+        let (file, mut device) = device_of(300);
+        end_at(file.as_file(), QUORUM_BLKNO.0 + 6);
+        assert_eq!(device.write(BlockNo(0), &[Block::ZERO]), Err(IoError::Device));
+        assert!(device.check_unused(Path::new("v")).unwrap_err().what.contains("unreadable"));
+        end_at(file.as_file(), 300);
+        assert_eq!(device.write(BlockNo(0), &[Block::ZERO]), Ok(()));
+    }
+
+    #[test]
+    fn quorum_block_that_becomes_readable_hides_no_server() {
+        let (file, mut device) = device_of(QUORUM_BLKNO.0 + 6);
+        assert_eq!(device.write(BlockNo(0), &[Block::ZERO]), Ok(()));
+        end_at(file.as_file(), 300);
+        assert_eq!(device.write(BlockNo(0), &[Block::ZERO]), Err(IoError::Unsupported));
+        assert!(device.interruption(Path::new("v")).unwrap().what.contains("was unreadable"));
+    }
+
+    #[test]
+    fn torn_write_of_a_quorum_block_is_no_server() {
+        let (file, mut device) = device_of(300);
+        let ones = [Block([1; BLOCK_BYTES])];
+        let writable = std::mem::replace(&mut device.file, File::open(file.path()).unwrap());
+        assert!(device.write(QUORUM_BLKNO, &ones).is_err());
+        writable.write_all_at(&[1; 512], QUORUM_BLKNO.0 * BLOCK_BYTES as u64).unwrap();
+        device.file = writable;
+        assert_eq!(device.write(QUORUM_BLKNO, &ones), Ok(()));
+    }
+
+    #[test]
+    fn changed_super_block_is_noticed() {
+        let (file, mut device) = device_of(300);
+        file.as_file().write_all_at(&[1], SUPER_BLKNO.0 * BLOCK_BYTES as u64).unwrap();
+        assert!(device.check_unused(Path::new("v")).unwrap_err().what.contains("has changed v"));
     }
 }

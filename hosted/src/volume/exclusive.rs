@@ -5,3 +5,4 @@ pub(crate) mod holders;
 pub(crate) mod in_use;
 pub(crate) mod offline;
 pub(crate) mod open;
+mod original;

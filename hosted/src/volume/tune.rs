@@ -82,7 +82,7 @@ impl<'a> Unused<'a> {
     /// Applies `changes`, and returns the new configuration generation. `addresses` has the host
     /// names of new voters.
     pub(crate) fn change(
-        self,
+        mut self,
         changes: &Changes,
         addresses: Option<&[Option<Address>; SLOTS]>,
     ) -> Result<u64, Failure> {
@@ -94,6 +94,7 @@ impl<'a> Unused<'a> {
         let found = &self.volume.super_block;
         let current = || folded_voters(found, &self.slots.map(|slot| slot.last));
         let changes = Changes { voters: changes.voters.or_else(current), ..*changes };
+        self.device.check_unused(self.path)?;
         let generation = apply(self.path, found, &changes, records)?;
         addresses.map_or(Ok(()), |addresses| record_names(self.path, addresses))?;
         Ok(generation)

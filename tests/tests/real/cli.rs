@@ -26,3 +26,4 @@ pub(crate) mod subdir;
 pub(crate) mod tags;
 pub(crate) mod trim;
 pub(crate) mod tune;
+pub(crate) mod unused;

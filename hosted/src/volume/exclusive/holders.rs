@@ -8,6 +8,7 @@
 use outrider_hosted::sys::mountinfo::mounts;
 use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -57,6 +58,14 @@ pub(crate) fn paused_mounts(path: &Path) -> Vec<u32> {
     let (system, mount) = (System::default(), format!("{OURS}mount"));
     let users = system.users(path).into_iter();
     users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
+}
+
+/// The names of the files that this host's servers have open, which include their devices.
+pub(super) fn files_of_servers() -> BTreeSet<PathBuf> {
+    let all = Process::all(&System::default().proc).map(|(_, process)| process).collect::<Vec<_>>();
+    let servers = all.iter().filter(|it| it.arguments().get(1).is_some_and(|it| it == "server"));
+    let names = servers.flat_map(Process::open_files).filter_map(|link| fs::read_link(link).ok());
+    names.filter(|name| name.is_absolute()).collect()
 }
 
 /// Describes the users of `path`, as in "A, B and 2 more".

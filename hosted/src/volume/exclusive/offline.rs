@@ -3,16 +3,20 @@
 //! # Invariants
 //!
 //! * While an [`Offline`] exists, no process on this host uses the device or runs a server of the
-//!   volume.
+//!   volume, except in a slot whose server was seen to serve [other storage](super::original).
 //! * A server or client counts as gone only if it left cleanly, if it ran on this host, or if the
 //!   operator confirms that it is fenced. Silence alone proves nothing.
-//! * What a corrupt block hides counts as running, unless the volume is a local file: the locks on
-//!   that exclude every process that can use it.
+//! * A node of another boot ran on this host only if the host id includes a hardware id. Otherwise
+//!   it may be running on a clone.
+//! * What a corrupt or unreadable block or a clone hides counts as running, unless the volume is a
+//!   local file: the locks on that exclude every process that can use it.
+//! * A server that is seen to write is running, whatever else says that it is gone.
 //! * Nothing is written.
 
 use super::acquire::open_exclusive;
 use super::holders::has_mount;
-use super::in_use::QuorumBlocks;
+use super::in_use::{QuorumBlocks, unreadable};
+use super::original::serves_other_storage;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, corruption_name, system_error};
 use outrider_core::format::layout::QUORUM_BLKNO;
@@ -23,11 +27,16 @@ use outrider_core::format::wire::greeting::Machine;
 use outrider_core::quorum::ManualFence;
 use outrider_core::tune::{Obstacle, stopped_record};
 use outrider_hosted::sys::escape::plain;
-use outrider_hosted::sys::host::{FileLock, SlotLock, lock_in_file, machine, show_id};
+use outrider_hosted::sys::host::{
+    FileLock, SlotLock, has_hardware_id, lock_in_file, machine, show_id,
+};
 use outrider_hosted::sys::mountinfo::mounts;
 use outrider_repair::Survey;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+
+/// Ends the description of a node that has this host's id, but another boot id.
+const CLONE: &str = " (it ran here before a reboot, or runs on a clone of this host)";
 
 /// The locks that keep this host's servers and mounts out, and prove that earlier ones have exited.
 pub(crate) struct Offline {
@@ -52,19 +61,25 @@ impl Offline {
     pub(crate) fn take(path: &Path, volume: &Super) -> Result<Offline, Failure> {
         let device = open_exclusive(path, false)?;
         let failed = |error| system_error(path, "change", &error);
+        let here = machine(volume).map_err(failed)?;
         let (mut slots, mut files) = (Vec::new(), Vec::new());
         for slot in Slot::ALL {
             let in_use = || {
                 let name = path.display();
                 Failure::new(format!("slot {slot} of {name} is in use on this host; stop it first"))
             };
-            slots.push(SlotLock::take(path, volume, slot).map_err(failed)?.ok_or_else(in_use)?);
+            // Two commands on two paths to one copy must compete for at least one lock.
+            let needs_lock = slots.is_empty() && slot.index() == SLOTS - 1;
+            match SlotLock::take(path, volume, slot).map_err(failed)? {
+                Some(lock) => slots.push(lock),
+                None if !needs_lock && serves_other_storage(path, volume, slot, here) => {}
+                None => return Err(in_use()),
+            }
             match lock_in_file(path, slot).map_err(failed)? {
                 FileLock::InUse => return Err(in_use()),
                 lock @ (FileLock::Held(_) | FileLock::Unproven) => files.push(lock),
             }
         }
-        let here = machine(volume).map_err(failed)?;
         Ok(Offline { _device: device, _slots: slots, files, here, path: path.to_owned() })
     }
 
@@ -80,28 +95,35 @@ impl Offline {
         volume: &Super,
         fenced: &[ManualFence],
     ) -> Result<[StoppedSlot; SLOTS], Failure> {
-        let blocks = QuorumBlocks::read_or_zero(reader);
-        let (mut slots, mut lease_ms) = ([StoppedSlot::default(); SLOTS], 0);
+        let watched = QuorumBlocks::read_or_zero(reader).watch(reader, volume);
+        let blocks = watched.map_err(|slot| server_is_running(reader, slot))?;
+        let mut fenced = fenced.to_vec();
+        fenced.extend(self.excludes_all().then_some(ManualFence::All));
+        if let Some(slot) = blocks.unreadable().find(|_| !fenced.contains(&ManualFence::All)) {
+            return Err(Failure::new(format!(
+                "{}; see the system log and, if no server of that slot is running, confirm with \
+                 --fenced any",
+                unreadable(reader, slot)
+            )));
+        }
+        let mut slots = [StoppedSlot::default(); SLOTS];
         for (slot, block) in blocks.iter() {
             let parsed = parse(block, &volume.volume(), QUORUM_BLKNO, slot);
-            let mut fenced = fenced.to_vec();
-            fenced.extend(blocks.exited_here(volume, slot));
-            fenced.extend(self.excludes_all().then_some(ManualFence::All));
-            let new = stopped_record(slot, parsed, self.here.host, &fenced).map_err(explain)?;
-            let unproven_ms = match new {
-                _ if self.excludes_all() => 0,
-                _ if parsed.is_err() => volume.fields().limits.lease_ms.get(),
-                Some(record) if record.host != self.here.host => record.lease_ms,
-                Some(_) | None => 0,
-            };
-            lease_ms = lease_ms.max(unproven_ms);
-            slots[slot.index()] = StoppedSlot { last: parsed.ok().flatten(), new };
+            let last = parsed.ok().flatten();
+            let is_this_boot = last.is_some_and(|last| last.boot == self.here.boot);
+            fenced.extend(blocks.exited_here(volume, slot).filter(|_| is_this_boot));
+            let new = stopped_record(slot, parsed, self.here.host, &fenced);
+            let new = new.map_err(|obstacle| explain(obstacle, ""))?;
+            if let Some(SlotRecord { incarnation, state, .. }) = new.and(last)
+                && !(is_this_boot || has_hardware_id())
+                && !fenced.contains(&ManualFence::All)
+                && !fenced.contains(&ManualFence::Incarnation(incarnation))
+            {
+                return Err(explain(Obstacle::Unfenced { slot, incarnation, state }, CLONE));
+            }
+            slots[slot.index()] = StoppedSlot { last, new };
         }
-        // A server that was wrongly declared fenced rewrites its block within a lease.
-        match blocks.writer(reader, lease_ms) {
-            None => Ok(slots),
-            Some(slot) => Err(server_is_running(reader, slot)),
-        }
+        Ok(slots)
     }
 
     /// Proves that every client is gone. A client without a server still writes file data and its
@@ -123,7 +145,8 @@ impl Offline {
         };
         // The boot id outlasts a change of the cluster key, on which the host id depends.
         let ran_here = |record: &ClientRecord| {
-            record.host_id == self.here.host.0 || record.boot_id == self.here.boot.0
+            record.boot_id == self.here.boot.0
+                || record.host_id == self.here.host.0 && (has_hardware_id() || self.excludes_all())
         };
         if let Some((client, record)) = survey.clients.iter().find(|(_, it)| !ran_here(it)) {
             let host = String::from_utf8_lossy(&record.name);
@@ -131,7 +154,8 @@ impl Offline {
                 "" => "another host".to_owned(),
                 host => plain(host),
             };
-            return refuse(format!("client {client} on {host} has not left the volume"));
+            let clone = if record.host_id == self.here.host.0 { CLONE } else { "" };
+            return refuse(format!("client {client} on {host} has not left the volume{clone}"));
         }
         if !survey.has_all_clients && !self.excludes_all() && !is_vacated(survey) {
             return refuse("the list of the volume's clients is lost".to_owned());
@@ -171,11 +195,11 @@ pub(crate) fn server_is_running(reader: &DeviceReader, slot: Slot) -> Failure {
     Failure::new(format!("the server of slot {slot} of {name} is running; stop it first"))
 }
 
-fn explain(obstacle: Obstacle) -> Failure {
+fn explain(obstacle: Obstacle, note: &str) -> Failure {
     Failure::new(match obstacle {
         Obstacle::Unfenced { slot, state, incarnation } => format!(
-            "the server of slot {slot} was not shut down cleanly{}; start and stop it or, if it is \
-             fenced, confirm with --fenced {}",
+            "the server of slot {slot} was not shut down cleanly{note}{}; start and stop it or, if \
+             it is fenced, confirm with --fenced {}",
             if state.is_active() { ", and claims to be the leader" } else { "" },
             show_id(incarnation.0)
         ),
@@ -185,4 +209,32 @@ fn explain(obstacle: Obstacle) -> Failure {
             corruption_name(what)
         ),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DeviceReader, FileLock, ManualFence, Offline, QUORUM_BLKNO};
+    use crate::volume::mkfs::{Config, create};
+    use outrider_core::format::super_block::ClusterLimits;
+    use outrider_hal::{BLOCK_BYTES, Endpoint};
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    #[test]
+    fn unreadable_quorum_block_needs_a_confirmation() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut voters = [None; 7];
+        voters[0] = Some(Endpoint::from(SocketAddr::from((Ipv4Addr::LOCALHOST, 1))));
+        let (limits, label, size) = (ClusterLimits::standard(), [0; 64], Some(64 << 20));
+        let config = Config { voters, limits, label, uuid: None, size, force: 0, features: 0 };
+        create(file.path(), &config).unwrap();
+        let reader = DeviceReader::open(file.path()).unwrap();
+        let volume = reader.volume().unwrap();
+        // As on a block device, whose last quorum block fails.
+        let files = vec![FileLock::Unproven];
+        let offline = Offline { files, ..Offline::take(file.path(), &volume).unwrap() };
+        file.as_file().set_len((QUORUM_BLKNO.0 + 6) * BLOCK_BYTES as u64).unwrap();
+        let refusal = offline.check_servers(&reader, &volume, &[]).err().unwrap().what;
+        assert!(refusal.contains("slot 6") && refusal.contains("is unreadable"), "{refusal}");
+        assert!(offline.check_servers(&reader, &volume, &[ManualFence::All]).is_ok());
+    }
 }
