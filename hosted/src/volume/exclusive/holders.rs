@@ -8,6 +8,7 @@
 use outrider_hosted::sys::mountinfo::mounts;
 use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -59,6 +60,14 @@ pub(crate) fn paused_mounts(path: &Path) -> Vec<u32> {
     users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
 }
 
+/// The names of the files that this host's servers have open, which include their devices.
+pub(super) fn files_of_servers() -> BTreeSet<PathBuf> {
+    let all = Process::all(&System::default().proc).map(|(_, process)| process).collect::<Vec<_>>();
+    let servers = all.iter().filter(|it| it.arguments().get(1).is_some_and(|it| it == "server"));
+    let names = servers.flat_map(Process::open_files).filter_map(|link| fs::read_link(link).ok());
+    names.filter(|name| name.is_absolute()).collect()
+}
+
 /// Describes the users of `path`, as in "A, B and 2 more".
 pub(crate) fn users(path: &Path) -> Option<String> {
     let mut users = all(path);
@@ -81,6 +90,21 @@ impl System {
         let mut maps =
             maps.filter(|map| self.dm(map, "uuid").is_some_and(|id| id.starts_with("mpath-")));
         maps.find_map(|map| Some(Path::new("/dev/mapper").join(self.dm(&map, "name")?)))
+    }
+
+    /// What the device is stacked on: the disk of a partition, the members of a map or an array, or
+    /// the file of a loop device.
+    pub(crate) fn below(&self, device: u64) -> Vec<PathBuf> {
+        let dir = self.block(device);
+        let members = fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten();
+        let disk = dir.join("partition").exists().then(|| dir.join(".."));
+        let node = |dir: PathBuf| {
+            let uevent = text(&dir.join("uevent"))?;
+            let name = uevent.lines().find_map(|line| line.strip_prefix("DEVNAME="))?;
+            Some(Path::new("/dev").join(name))
+        };
+        let file = text(&dir.join("loop/backing_file")).map(PathBuf::from);
+        members.map(|member| member.path()).chain(disk).filter_map(node).chain(file).collect()
     }
 
     /// Whether the device is read-only.
@@ -237,6 +261,26 @@ mod tests {
             assert_eq!(system.multipath(device(minor)), None);
         }
         assert!(system.of_device(device(64)).is_empty());
+    }
+
+    #[test]
+    fn layers_below_a_device_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = system(
+            dir.path(),
+            &[
+                ("sys/block/sdb/uevent", "MAJOR=300\nDEVNAME=sdb\n"),
+                ("sys/block/sdb/sdb1/partition", "1\n"),
+                ("sys/dev/block/300:2/slaves/sdc/uevent", "DEVNAME=sdc\n"),
+                ("sys/dev/block/300:3/loop/backing_file", "/images/volume\n"),
+            ],
+        );
+        symlink("../../block/sdb/sdb1", system.sys.join("dev/block/300:1")).unwrap();
+        let below = |minor| system.below(rustix::fs::makedev(300, minor));
+        for (minor, name) in [(1, "/dev/sdb"), (2, "/dev/sdc"), (3, "/images/volume")] {
+            assert_eq!(below(minor), [Path::new(name)]);
+        }
+        assert!(below(4).is_empty());
     }
 
     #[test]
