@@ -12,7 +12,7 @@ use crate::daemon::server::setup::lock_slot;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
-use crate::volume::reservation::while_registered;
+use crate::volume::reservation::register;
 use crate::volume::servers::{ServerSlot, SlotState, watch_slots};
 use crate::volume::slot_writer;
 use clap::{Args, Subcommand};
@@ -181,8 +181,8 @@ impl Servers {
             SlotState::Down | SlotState::Corrupt => {
                 let locks = lock_slot(device, &self.volume, slot, false)?;
                 let identity = locks.identity(device, &self.volume, fenced)?;
-                let release = || slot_writer::release(device, &self.volume, slot, identity);
-                while_registered(device, 1, release)?.map_err(refused)?;
+                register(device)?;
+                slot_writer::release(device, &self.volume, slot, identity)?.map_err(refused)?;
             }
         }
         self.report(slot, &self.change(without)?, ["removed slot", "has no server in slot"])

@@ -10,6 +10,7 @@ use crate::size;
 use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
 use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
+use crate::volume::reservation::refused_write;
 use crate::volume::signature;
 use outrider_core::error::Error;
 use outrider_core::format::features::INCOMPAT_REDUNDANCY;
@@ -180,10 +181,13 @@ fn format(path: &Path, identity: Identity, features: u64) -> Result<(), Failure>
     let name = plain(path.display());
     match outcome {
         Some(Ok(())) => Ok(()),
-        Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
+        Some(Err(Error::Io { blkno, .. })) => Err(refused_write(
+            path,
+            format!(
+                "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
              then run mkfs again"
-        ))),
+            ),
+        )),
         Some(Err(_)) | None => Err(Failure::new(format!("cannot create a volume on {name}"))),
     }
 }

@@ -4,8 +4,8 @@
 //!
 //! * A host registers only if the volume's settings say so. Otherwise a reservation belongs to
 //!   another program, whose fences must hold.
-//! * Keys derive from the cluster key. A command that changes it removes the old keys, because a
-//!   path with an old key would survive its host's preempt.
+//! * Keys derive from the cluster key. A command that may have changed it removes the old keys,
+//!   because a path with an old key would survive its host's preempt.
 
 use super::device::{DeviceReader, system_error};
 use crate::failure::Failure;
@@ -17,6 +17,7 @@ use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::platform::write_gate::WriteGate;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::machine;
+use outrider_hosted::sys::log::warn;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -73,14 +74,26 @@ fn is_reserved(path: &Path) -> bool {
     state.is_ok_and(|state| state.reservation() != Reservation::None)
 }
 
-/// Adds the remedy to a failure, if this host's writes may have been refused.
-fn with_remedy(path: &Path, failure: Failure) -> Failure {
+/// The volume whose hosts have reserved the device, if any.
+fn reserving_volume(path: &Path) -> Result<Option<Super>, Failure> {
     if !is_reserved(path) {
-        return failure;
+        return Ok(None);
     }
-    let (what, name) = (&failure.what, path.display());
-    let remedy = format!("if that refuses the writes, run outrider reserve off --force {name}");
-    Failure { what: format!("{what} (the device is reserved: {remedy})"), ..failure }
+    let volume = DeviceReader::open(path)?.find()?.ok().map(|found| found.volume);
+    Ok(volume.filter(|volume| Mode::of(volume.settings()) != Mode::Off))
+}
+
+/// The failure for a write that the device has failed. It has a further remedy if the device is
+/// reserved, but not for the volume's hosts.
+pub(crate) fn refused_write(path: &Path, what: String) -> Failure {
+    if !is_reserved(path) || !matches!(reserving_volume(path), Ok(None)) {
+        return Failure::new(what);
+    }
+    Failure::new(format!(
+        "{what} (the device is reserved: if that refuses the writes, and no other program relies \
+         on it, run outrider reserve off --force {})",
+        path.display()
+    ))
 }
 
 /// Runs `mkfs`, unless the old volume's reservation would outlive it.
@@ -88,37 +101,54 @@ pub(crate) fn before_mkfs<T>(
     path: &Path,
     mkfs: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    if is_reserved(path) && find_volume(path).is_some_and(|(_, mode)| mode != Mode::Off) {
+    if reserving_volume(path)?.is_some() {
         return Err(Failure::new(format!(
             "{0} is reserved for the hosts of its volume; stop them, then run outrider reserve off \
              --force {0}",
             path.display()
         )));
     }
-    mkfs().map_err(|failure| with_remedy(path, failure))
+    mkfs()
 }
 
-/// Runs an offline command that writes to the volume, with this host registered if it has to be.
-/// The reservation stays, and with it the fence of any host that was preempted. `status` is
+/// Registers this host, if the device is reserved for the volume's hosts. Returns the volume then.
+pub(crate) fn register(path: &Path) -> Result<Option<Super>, Failure> {
+    let Some(volume) = reserving_volume(path)? else { return Ok(None) };
+    let registered = open_host(path, &volume).and_then(|mut host| host.register_once());
+    registered.map_err(|error| device_error(path, "register with", &error))?;
+    Ok(Some(volume))
+}
+
+/// Runs a command that succeeds only on an unused volume, with this host registered if it has to
+/// be. The reservation stays, and with it the fence of any host that was preempted. `status` is
 /// the command's exit code for a failure.
 pub(crate) fn while_registered<T>(
     path: &Path,
     status: u8,
     command: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let found = is_reserved(path).then(|| find_volume(path)).flatten();
-    let Some((old, _)) = found.filter(|(_, mode)| *mode != Mode::Off) else {
-        return command().map_err(|failure| with_remedy(path, failure));
-    };
-    let registered = open_host(path, &old).and_then(|mut host| host.register_once());
-    let failed = |doing, error| Failure { status, ..device_error(path, doing, &error) };
-    registered.map_err(|error| failed("register with", error))?;
+    let registered = register(path).map_err(|failure| Failure { status, ..failure })?;
     let result = command();
-    let key = |volume: &Super| volume.fields().cluster_key;
-    if let Some((new, _)) = find_volume(path).filter(|(new, _)| key(new) != key(&old)) {
-        remove_other_keys(path, &new).map_err(|error| failed("remove the old keys from", error))?;
+    if let Some(old) = registered
+        && let Err(Failure { what, .. }) = remove_old_keys(path, &old, result.is_ok())
+    {
+        let name = path.display();
+        warn(&format!(
+            "{what}; old keys may remain, which defeat fencing: run outrider repair {name} before \
+             you start a server"
+        ));
     }
     result
+}
+
+/// Removes all other hosts' keys, if the command has succeeded or changed the cluster key. Either
+/// proves that no host uses them. An interrupted command may have left keys of any age.
+fn remove_old_keys(path: &Path, old: &Super, has_succeeded: bool) -> Result<(), Failure> {
+    let new = DeviceReader::open(path)?.volume_or_spare()?;
+    if !has_succeeded && new.fields().cluster_key == old.fields().cluster_key {
+        return Ok(());
+    }
+    remove_other_keys(path, &new).map_err(|error| device_error(path, "remove keys from", &error))
 }
 
 fn remove_other_keys(path: &Path, volume: &Super) -> Result<(), Error> {

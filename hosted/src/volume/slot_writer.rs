@@ -8,6 +8,7 @@
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, carved, drive, system_error};
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::reservation::refused_write;
 use outrider_core::format::address::Address;
 use outrider_core::format::layout::{QUORUM_BLKNO, spare_blkno};
 use outrider_core::format::quorum::{Published, SLOTS, Slot, SlotRecord, seq_after};
@@ -128,11 +129,14 @@ pub(crate) fn release(
             Some(Notice::Refused(refusal)) => return Ok(Err(refusal)),
             None if BootClock.now() < deadline => std::thread::sleep(POLL_INTERVAL),
             Some(_) | None => {
-                return Err(Failure::new(format!(
-                    "cannot write the quorum block of slot {slot} of {}; see the system log, then \
+                return Err(refused_write(
+                    path,
+                    format!(
+                        "cannot write the quorum block of slot {slot} of {}; see the system log, then \
                      repeat the command",
-                    reader.name()
-                )));
+                        reader.name()
+                    ),
+                ));
             }
         }
     }
