@@ -44,7 +44,7 @@ outrider_core::record! {
         uuid: [u8; 16],
         /// Its file system ID.
         fsid: U64,
-        /// Its incompatible features.
+        /// Its incompatible features, and the mark of a closed volume.
         features: U64,
         /// A hash of its cluster key.
         key_hash: [u8; 32],

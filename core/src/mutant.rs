@@ -618,6 +618,8 @@ mutants! {
     MissingRunsLeaveVolumeOpen,
     /// Repair publishes its root before the mark of a closed volume.
     ClosedAfterRoot,
+    /// Commits are forgotten before the mark of a closed volume is durable.
+    ForgetBeforeClosed,
     /// Redundancy is enabled although the free space falls below the floor for deletes.
     RedundancyIgnoresFloor,
     /// A voter claims although the confirmed set lacks its slot.

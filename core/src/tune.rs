@@ -1,16 +1,18 @@
 //! Offline reconfiguration of a volume.
 //!
 //! ```text
-//!   Records ------------> Spare ------------> Publish -----------> Done
-//!   mark fenced voters    the spare super     the super
-//!   as Stopped            block               block
-//!   flush                 flush               flush
+//!   Records ------------> Spare ------------> Publish ------> Forget -----------> Done
+//!   mark fenced voters    the spare super     the super       clear confirmed
+//!   as Stopped            block               block           commits, if asked
+//!   flush                 flush               flush           flush
 //! ```
 //!
 //! # Invariants
 //!
-//! * The super block is written last, and only its first sector differs between versions. An
-//!   interruption at any point therefore leaves entirely the old or the new configuration.
+//! * The super block is written after its spare, and only its first sector differs between
+//!   versions. An interruption therefore leaves entirely the old or the new configuration.
+//! * Commits are forgotten only once the super block is durable, because it may
+//!   [close the volume](may_be_reused).
 //! * The spare is never older than the super block, so repairing the super block from the spare
 //!   never restores a configuration that nodes have already left.
 //! * The block of each fenced voter is set to [`State::Stopped`] before the configuration changes.
@@ -28,6 +30,7 @@ use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::quorum::{HostId, Incarnation, SLOTS, Slot, SlotRecord, State, seq_after};
 use crate::format::super_block::{Changes, Super};
 use crate::format::{Block, BlockNo, CommitNo, Term};
+use crate::mutant::{Mutant, is_active};
 use crate::node::{More, OnDevice};
 use crate::quorum::ManualFence;
 use heapless::Vec;
@@ -87,11 +90,20 @@ pub fn forget_commits(stopped: SlotRecord) -> SlotRecord {
     SlotRecord { seq, confirmed: (Term::NONE, CommitNo(0)), vacant: false, ..stopped }
 }
 
+/// Whether blocks of the root with this rank may have been reused on the way to the `confirmed`
+/// commit. A commit reuses no block that the previous root refers to.
+#[must_use]
+pub fn may_be_reused(root: (Term, CommitNo), confirmed: (Term, CommitNo)) -> bool {
+    root < confirmed && confirmed.1.0.checked_sub(root.1.0) != Some(1)
+}
+
 /// The state machine that changes a volume's configuration.
 pub struct Tune<'m> {
     new: Super,
-    /// The records to write to quorum blocks.
+    /// The records to write to quorum blocks before the super block.
     records: Vec<SlotRecord, SLOTS>,
+    /// The records to write after it.
+    forgetting: Vec<SlotRecord, SLOTS>,
     /// The index of the next request.
     next: usize,
     buffer: Option<&'m mut Block>,
@@ -102,7 +114,7 @@ pub struct Tune<'m> {
 /// The I/O requests of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    Record(usize),
+    Record(SlotRecord),
     Spare,
     Publish,
     Flush,
@@ -121,9 +133,18 @@ impl<'m> Tune<'m> {
     ) -> Result<Result<Tune<'m>, Corruption>, ArenaFull> {
         let buffer = arena.slice(1, |_| Block::ZERO)?.first_mut();
         let (next, in_flight, outcome) = (0, false, None);
-        let records = records.into_iter().flatten().collect();
+        let (records, forgetting) = (records.into_iter().flatten().collect(), Vec::new());
         let new = volume.changed(changes, key);
-        Ok(new.map(|new| Tune { new, records, next, buffer, in_flight, outcome }))
+        Ok(new.map(|new| Tune { new, records, forgetting, next, buffer, in_flight, outcome }))
+    }
+
+    /// Also [forgets](forget_commits) the commits of these records, which are those of the slots
+    /// once all are stopped. Call it before the first request.
+    pub fn forget(&mut self, stopped: [Option<SlotRecord>; SLOTS]) {
+        self.forgetting = stopped.into_iter().flatten().map(forget_commits).collect();
+        if is_active(Mutant::ForgetBeforeClosed) {
+            self.records = core::mem::take(&mut self.forgetting);
+        }
     }
 
     /// Returns the result once, after the operation has ended.
@@ -139,11 +160,15 @@ impl<'m> Tune<'m> {
 
     fn step_at(&self, index: usize) -> Step {
         match index.checked_sub(self.records.len()) {
-            None => Step::Record(index),
+            None => Step::Record(self.records[index]),
             Some(0 | 2 | 4) => Step::Flush,
             Some(1) => Step::Spare,
             Some(3) => Step::Publish,
-            Some(_) => Step::Done,
+            Some(later) => match self.forgetting.get(later - 5) {
+                Some(record) => Step::Record(*record),
+                None if later > 5 && later - 5 == self.forgetting.len() => Step::Flush,
+                None => Step::Done,
+            },
         }
     }
 
@@ -165,8 +190,7 @@ impl<'m> OnDevice<'m> for Tune<'m> {
         }
         let volume = self.new.volume();
         let op = match self.step_at(self.next) {
-            Step::Record(at) => {
-                let record = self.records[at];
+            Step::Record(record) => {
                 let blkno = record.slot.blkno(QUORUM_BLKNO);
                 self.write(blkno, |_, block| record.emit(block, &volume, QUORUM_BLKNO))
             }

@@ -88,6 +88,7 @@ mod buffer;
 mod caller;
 mod calls;
 mod chattr;
+mod closed;
 mod copy;
 mod credentials;
 mod decode;

@@ -3,7 +3,7 @@
 use super::run::parse_interval;
 use crate::catalog;
 use crate::error::{Error, Result};
-use crate::mounted::Mounted;
+use crate::mounted::{Call, Mounted};
 use crate::objects::{self, Owner};
 use crate::report::{Report, log};
 use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
@@ -93,6 +93,12 @@ pub(super) fn wait(options: &Options) -> Result<()> {
 }
 
 pub(super) fn adopt(volume: &Mounted, store: &dyn Store) -> Result<()> {
+    // Closing changes a volume's identity, so until it adopts the archive, it only stages.
+    if volume.api.identity().call("identify the volume")?.is_closed {
+        let text = "the volume is closed, and its files must not replace their copies; restore \
+                    them, and run outrider tune --reopen first";
+        return Err(Error::Refused(text.into()));
+    }
     let archive = match Owner::read(store) {
         Ok(Some(owner)) => owner.archive,
         Ok(None) | Err(Error::Object { .. }) => {

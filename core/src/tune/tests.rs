@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::{Obstacle, Tune, forget_commits, stopped_record};
+use super::{Obstacle, Tune, forget_commits, may_be_reused, stopped_record};
 use crate::btree::rig::carve;
 use crate::error::{Corruption, Error};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
@@ -12,6 +12,7 @@ use crate::format::quorum::{
 use crate::format::super_block::tests::{BLOCKS, identity};
 use crate::format::super_block::{Changes, Super, Unverified};
 use crate::format::{Block, CommitNo, Term};
+use crate::mutant::{Mutant, activate};
 use crate::node::{Action, Event, Node};
 use crate::quorum::ManualFence;
 use core::net::Ipv6Addr;
@@ -92,7 +93,11 @@ fn tune(volume: &Super, disk: &BTreeMap<u64, Block>) -> Tune<'static> {
 
 /// Records the change's writes (`Some`) and flushes (`None`).
 fn record(volume: &Super, disk: &BTreeMap<u64, Block>) -> Vec<Option<(u64, Block)>> {
-    let (mut tune, mut all) = (tune(volume, disk), Vec::new());
+    requests(tune(volume, disk))
+}
+
+fn requests(mut tune: Tune<'static>) -> Vec<Option<(u64, Block)>> {
+    let mut all = Vec::new();
     while let Some(Action::Block(request)) = tune.poll_action() {
         assert!(tune.poll_action().is_none(), "one at a time");
         all.push(match &request.op {
@@ -165,6 +170,43 @@ fn interrupted_change_leaves_old_or_new_configuration() {
         }
     }
     assert!(old_seen > 100 && new_seen > 100);
+}
+
+/// Whether the closed super block is durable before a commit is forgotten.
+fn closes_before_forgetting() -> bool {
+    let ((volume, mut disk), slot) = (device(), Slot::new(2).unwrap());
+    let mut records = [None; SLOTS];
+    records[2] = stopped_record(slot, Ok(parsed(&disk, &volume, slot)), ELSEWHERE, &[]).unwrap();
+    let changes = Changes { is_closed: Some(true), ..Changes::default() };
+    let mut tune = carve(|arena| Tune::carve(arena, &volume, &changes, KEY, records)).unwrap();
+    tune.forget(records);
+    let is_forgotten = |disk: &_| parsed(disk, &volume, slot).unwrap().confirmed.1 == CommitNo(0);
+    let (mut durable, mut is_ordered) = (disk.clone(), true);
+    for request in requests(tune) {
+        match request {
+            Some((blkno, block)) => drop(disk.insert(blkno, block)),
+            None => durable = disk.clone(),
+        }
+        is_ordered &= !is_forgotten(&disk) || verified(&durable, SUPER_BLKNO).is_closed();
+    }
+    assert!(is_forgotten(&durable));
+    is_ordered
+}
+
+#[test]
+fn volume_is_closed_before_commits_are_forgotten() {
+    assert!(closes_before_forgetting());
+    activate(Some(Mutant::ForgetBeforeClosed));
+    assert!(!closes_before_forgetting());
+    activate(None);
+}
+
+#[test]
+fn only_the_next_commit_leaves_a_root_intact() {
+    let rank = |round, commit| (Term::new(round, 0), CommitNo(commit));
+    let confirmed = [(3, 9), (4, 7), (4, 8), (5, 8), (4, 9), (5, 7), (5, 6)];
+    let reused = confirmed.map(|(round, commit)| may_be_reused(rank(4, 7), rank(round, commit)));
+    assert_eq!(reused, [false, false, false, false, true, true, true]);
 }
 
 #[test]

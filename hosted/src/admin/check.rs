@@ -48,7 +48,7 @@ pub(crate) enum Remedy {
 
 /// The result of a check.
 pub(crate) struct Checked {
-    volume: Super,
+    pub(crate) volume: Super,
     /// The bad quorum blocks that their servers have rewritten since.
     rewritten: Vec<BlockNo>,
     pub(crate) check: Check<'static>,

@@ -13,6 +13,7 @@ use super::{findings, output};
 use crate::admin::check::{Checked, Remedy, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
 use crate::size;
+use crate::volume::closed;
 use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
 use clap::Args;
@@ -96,7 +97,8 @@ fn usable(device: &Path) -> Result<String, Failure> {
     };
     let volume = Volume { device: reader, super_block };
     let (commit, name) = (volume.confirmed_root()?.commit(), volume.device.name());
-    Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
+    let closed = if super_block.is_closed() { closed::notice(name) + "\n" } else { String::new() };
+    Ok(format!("{closed}{name} is usable at commit {commit}; outrider check runs a full check\n"))
 }
 
 /// Parses a rate limit.
@@ -156,6 +158,7 @@ pub(super) fn value(device: &Path, checked: &Checked) -> Value {
     json!({
             "device": device.display().to_string(),
             "clean": total == 0 && check.limit().is_none(),
+            "closed": checked.volume.is_closed(),
             "commit": check.root().map(|root| root.commit().0),
             "attempts": check.attempt(),
             "pinned": checked.pinned,
@@ -191,6 +194,9 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
             "{entries} journal entries are not replayed yet; their clients or the next leader will \
              commit them\n"
         );
+    }
+    if checked.volume.is_closed() {
+        text += &(closed::notice(&name) + "\n");
     }
     text += &match total {
         0 => format!(

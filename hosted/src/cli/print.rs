@@ -185,6 +185,7 @@ impl Volume {
             "generation": self.super_block.generation(),
             "blocks": self.super_block.blocks(),
             "size": size::show(self.super_block.blocks().saturating_mul(BLOCK_BYTES as u64)),
+            "closed": self.super_block.is_closed(),
             "features": {
                 "compat": fields.compat.get(),
                 "ro_compat": fields.ro_compat.get(),

@@ -5,6 +5,7 @@ use super::output;
 use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
+use crate::volume::closed;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use crate::volume::reader::Volume;
@@ -72,11 +73,17 @@ pub(crate) struct Options {
     features: Vec<Feature>,
     /// Continue from the newest readable root, although servers have confirmed later commits.
     ///
-    /// The changes of those commits are lost, and files that use blocks they allocated may be
-    /// corrupt. Use this if the servers report that the newest root is lost, after running outrider
-    /// check.
+    /// Run outrider repair first: it often recovers those commits. With this option their changes
+    /// are lost, and the volume may not mount. If more than one is lost, files may show the data of
+    /// others, so the volume is closed: see --reopen.
     #[arg(long)]
     forget_commits: bool,
+    /// Let all users access a closed volume again.
+    ///
+    /// outrider repair and --forget-commits close a volume whose files may show the data of others.
+    /// Mounts then serve only root. Restore or delete all files before you reopen it.
+    #[arg(long, conflicts_with = "forget_commits")]
+    reopen: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
     /// Required for a server on another host that was not shut down cleanly; the error message
@@ -118,9 +125,13 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let addresses = (!options.voters.is_empty()).then(|| mkfs::addresses(&options.voters));
     let addresses = addresses.transpose()?;
-    let changes = changes(options, addresses.as_ref(), &super_block)?;
+    let mut changes = changes(options, addresses.as_ref(), &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
     let mut unused = Unused::prove(path, Volume { device, super_block }, &overrides)?;
+    let closes = options.forget_commits && unused.root_may_be_reused()?;
+    if closes {
+        changes.is_closed = Some(true);
+    }
     if options.adds_redundancy() {
         let runs = Progress::during(|progress| unused.enable_redundancy(progress))?.runs_rewritten;
         output::put(format!("{}: added parity to {runs} runs\n", plain(&name)).as_bytes())?;
@@ -129,7 +140,18 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         true => unused.generation(),
         false => unused.change(&changes, addresses.as_ref())?,
     };
-    output::put(format!("{}: configuration {generation}\n", plain(name)).as_bytes())
+    let name = plain(name);
+    let mut text = format!("{name}: configuration {generation}\n");
+    if closes {
+        text += &format!(
+            "later commits may have overwritten blocks of the remaining root; run outrider repair \
+             {name} before you start a server\n"
+        );
+    }
+    if changes.is_closed.unwrap_or(super_block.is_closed()) {
+        text += &(closed::notice(&name) + "\n");
+    }
+    output::put(text.as_bytes())
 }
 
 /// Validates the options and returns the requested changes.
@@ -150,11 +172,16 @@ fn changes(
         recovery_ms,
         io_lifetime_ms,
         features,
+        is_closed: options.reopen.then_some(false),
         ..Changes::default()
     };
     let wrong = |what: &str| Err(Failure { status: USAGE, what: what.to_owned() });
     if changes == Changes::default() && !options.forget_commits && !options.adds_redundancy() {
         return wrong("no change was requested; see outrider tune --help");
+    }
+    if options.reopen && !found.is_closed() {
+        let name = options.device.display();
+        return Err(Failure::new(format!("{name} is not closed, so --reopen is not needed")));
     }
     if options.adds_redundancy() && options.forget_commits {
         return wrong("run --forget-commits first, and enable redundancy afterwards");

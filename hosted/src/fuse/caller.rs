@@ -60,6 +60,11 @@ fn mapped_caller(header: &InHeader, status: Option<Status>) -> Caller {
     Caller { mapped: true, ..Caller::checked(uid, gid, header.pid) }
 }
 
+/// Whether the thread is known to belong to a program, and not to the kernel.
+pub(super) fn is_user_thread(pid: u32) -> bool {
+    status(pid).is_some_and(|status| status.has_address_space())
+}
+
 /// Whether a signal will end the thread once its request is answered. `None` if the thread is not
 /// visible in `/proc`.
 #[must_use]

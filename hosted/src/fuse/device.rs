@@ -65,6 +65,7 @@ pub(super) struct Device {
     pub(super) can_expire: AtomicBool,
     caching: Caching,
     caches_mutable_files: bool,
+    is_closed: bool,
     /// The connection was aborted while the file system was mounted.
     aborted: AtomicBool,
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
@@ -335,6 +336,7 @@ impl Mount {
             can_expire: AtomicBool::new(false),
             caching: options.caching,
             caches_mutable_files: options.caches_mutable_files,
+            is_closed: options.is_closed,
             aborted: AtomicBool::new(false),
             writes_back_copies: AtomicBool::new(false),
             token,

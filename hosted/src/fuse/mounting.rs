@@ -57,6 +57,8 @@ pub struct Options {
     /// Other users may access the mount, subject to file permissions. Turn it off only for
     /// experiments.
     pub allow_other: bool,
+    /// The volume is closed: only the administrator has access, whatever `allow_other` says.
+    pub is_closed: bool,
     /// Device files cannot be opened. Always set for an unprivileged user's mount.
     pub nodev: bool,
     /// Set-user-ID has no effect. Off by default for root, as on other disk file systems: any host
@@ -89,6 +91,12 @@ pub struct Options {
     pub is_restartable: bool,
 }
 
+impl Options {
+    fn admits_others(&self) -> bool {
+        self.allow_other && !self.is_closed
+    }
+}
+
 impl Default for Options {
     fn default() -> Options {
         Options {
@@ -96,6 +104,7 @@ impl Default for Options {
             subdir: None,
             read_only: false,
             allow_other: true,
+            is_closed: false,
             nodev: false,
             nosuid: false,
             noexec: false,
@@ -230,7 +239,7 @@ fn connect(options: &Options, extra: &str) -> rustix::io::Result<(OwnedFd, CStri
     let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let fd = device.as_raw_fd();
     let mut data = format!("fd={fd},rootmode=40000,user_id=0,group_id=0,default_permissions");
-    if options.allow_other {
+    if options.admits_others() {
         data.push_str(",allow_other");
     }
     options.contexts.iter().for_each(|context| data.extend([",", context]));
@@ -259,7 +268,7 @@ fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
         (options.read_only, ",ro"),
         (options.noexec, ",noexec"),
         (!options.relatime, ",noatime"),
-        (options.allow_other, ",allow_other"),
+        (options.admits_others(), ",allow_other"),
     ] {
         list.push_str(if on { option } else { "" });
     }

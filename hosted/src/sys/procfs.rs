@@ -216,6 +216,12 @@ impl Status {
         self.numbers("PPid").next()
     }
 
+    /// Whether the thread has an address space. Kernel threads have none.
+    #[must_use]
+    pub fn has_address_space(&self) -> bool {
+        field(&self.0, "VmSize").is_some()
+    }
+
     /// The supplementary groups.
     pub fn groups(&self) -> impl Iterator<Item = u32> {
         self.numbers("Groups")

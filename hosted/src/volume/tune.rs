@@ -13,13 +13,14 @@ use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::offline::{Offline, StoppedSlot};
 use crate::volume::reader::Volume;
 use crate::volume::repair::{self, cluster_key, explain, scratch_file};
+use crate::volume::reservation::refused_write;
 use crate::volume::slot_writer::record_names;
 use outrider_core::error::Error;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::{ManualFence, folded_voters};
-use outrider_core::tune::{Tune, forget_commits};
+use outrider_core::tune::{Tune, may_be_reused};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_repair::{Enabled, Overlay, Progress};
@@ -62,6 +63,13 @@ impl<'a> Unused<'a> {
         self.volume.super_block.generation()
     }
 
+    /// Whether confirmed commits may have reused blocks of the newest readable root.
+    pub(crate) fn root_may_be_reused(&self) -> Result<bool, Failure> {
+        let root = self.volume.newest_root()?.rank();
+        let mut records = self.slots.iter().filter_map(|slot| slot.last);
+        Ok(records.any(|record| may_be_reused(root, record.confirmed)))
+    }
+
     /// Enables redundancy, and gives the existing metadata its mirrors and parity.
     pub(crate) fn enable_redundancy(
         &mut self,
@@ -86,15 +94,13 @@ impl<'a> Unused<'a> {
         changes: &Changes,
         addresses: Option<&[Option<Address>; SLOTS]>,
     ) -> Result<u64, Failure> {
-        let records =
-            self.slots.map(|StoppedSlot { last, new }| match self.overrides.forget_commits {
-                true => new.or(last).map(forget_commits),
-                false => new,
-            });
+        let records = self.slots.map(|slot| slot.new);
+        let forgotten =
+            self.slots.map(|slot| slot.new.or(slot.last).filter(|_| self.overrides.forget_commits));
         let found = &self.volume.super_block;
         let current = || folded_voters(found, &self.slots.map(|slot| slot.last));
         let changes = Changes { voters: changes.voters.or_else(current), ..*changes };
-        let generation = apply(self.path, found, &changes, records)?;
+        let generation = apply(self.path, found, &changes, records, forgotten)?;
         addresses.map_or(Ok(()), |addresses| record_names(self.path, addresses))?;
         Ok(generation)
     }
@@ -126,21 +132,26 @@ fn apply(
     found: &Super,
     changes: &Changes,
     records: [Option<SlotRecord>; SLOTS],
+    forgotten: [Option<SlotRecord>; SLOTS],
 ) -> Result<u64, Failure> {
     let key = cluster_key()?;
     let tune = carved(|arena| Tune::carve(arena, found, changes, key, records))?;
     let mut tune = tune.map_err(|what| {
         Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;
+    tune.forget(forgotten);
     let mut outcome = None;
     drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;
     let name = plain(path.display());
     match outcome.or(tune.poll_outcome()) {
         Some(Ok(())) => Ok(tune.volume().generation()),
-        Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}; see the system log, then retry. Until then it \
+        Some(Err(Error::Io { blkno, .. })) => Err(refused_write(
+            path,
+            format!(
+                "cannot write block {blkno} of {name}; see the system log, then retry. Until then it \
              may have the old or the new configuration"
-        ))),
+            ),
+        )),
         Some(Err(_)) | None => Err(Failure::new(format!("{name} could not be changed; try again"))),
     }
 }

@@ -67,6 +67,7 @@
 //!   [`Mutant::UnreadableCostsFiles`], [`Mutant::UndoOmitsReadableBlock`],
 //!   [`Mutant::RevertWithoutProof`], [`Mutant::MissingRunsLeaveVolumeOpen`],
 //!   [`Mutant::ClosedAfterRoot`], [`Mutant::RedundancyIgnoresFloor`]: no repair runs there.
+//! * [`Mutant::ForgetBeforeClosed`]: no commits are forgotten there.
 //! * [`Mutant::FieldsBeforeBit`], [`Mutant::UnknownRootIsTorn`], [`Mutant::GrowBeforeAllSee`],
 //!   [`Mutant::BoundRaisedLate`], [`Mutant::SpareBeforeCommit`], [`Mutant::OldSpareFreed`],
 //!   [`Mutant::SmallVoterLeads`]: each takes a change of the settings.
@@ -412,6 +413,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::MissingRunsLeaveVolumeOpen
         | Mutant::ClosedAfterRoot
         | Mutant::RedundancyIgnoresFloor => (None, Detector::Test("rescue_mutants_are_caught")),
+        Mutant::ForgetBeforeClosed => {
+            (None, Detector::Core("volume_is_closed_before_commits_are_forgotten"))
+        }
         Mutant::RepairRootBeforeFlush => {
             (None, Detector::Test("repair_root_before_flush_is_caught"))
         }

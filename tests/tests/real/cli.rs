@@ -3,6 +3,7 @@
 pub(crate) mod archiver;
 pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
+pub(crate) mod closed;
 pub(crate) mod debug_log;
 pub(crate) mod errors;
 pub(crate) mod freeze;

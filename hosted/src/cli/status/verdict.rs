@@ -18,6 +18,7 @@ use super::silence;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::size;
+use crate::volume::closed;
 use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::quorum::Slot;
@@ -68,6 +69,7 @@ impl State {
 pub(super) struct Observations<'a> {
     /// The device, as it is passed to commands.
     pub(super) device: &'a str,
+    pub(super) is_closed: bool,
     /// The leader's status, or the reason why there is none.
     pub(super) leader: Result<&'a LeaderStatus, &'a str>,
     /// The corruption that keeps any server from serving, if there is no leader.
@@ -97,6 +99,7 @@ pub(super) struct Verdict {
 /// Derives the verdict from the observations.
 pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
     let (mut down, mut degraded) = (Vec::new(), Vec::new());
+    degraded.extend(observations.is_closed.then(|| closed::notice(observations.device)));
     match observations.leader {
         Err(why) => {
             // Corruption or a slow device can be the reason why there is no leader.

@@ -4,7 +4,8 @@ use super::{Config, Requests, source};
 use crate::daemon::snapshot;
 use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
-use crate::volume::device::system_error;
+use crate::volume::closed;
+use crate::volume::device::{DeviceReader, system_error};
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
@@ -173,6 +174,10 @@ pub(super) fn mount_fuse(
     if config.options.acl && !config.volume.has_acls() {
         warn("-o acl has no effect: this volume was made without access control lists");
     }
+    let options = fuse_options(config, at, is_closed(config)?);
+    if options.is_closed {
+        warn(&closed_notice(config));
+    }
     let filesystem = |replies: fuse::Replies| {
         replies.handle_superblock_with(Arc::<Handler>::clone(handler));
         requests.attach(replies);
@@ -189,20 +194,36 @@ pub(super) fn mount_fuse(
         Some(parcel) => parcel
             .string("device_number")
             .and_then(|number| publish(&number.to_string_lossy()))
-            .and_then(|()| Mount::adopt(parcel, &fuse_options(config, at), filesystem)),
-        None => Mount::new(config.dir, &fuse_options(config, at), filesystem)
+            .and_then(|()| Mount::adopt(parcel, &options, filesystem)),
+        None => Mount::new(config.dir, &options, filesystem)
             .and_then(|mount| publish(mount.device_number()).map(|()| mount)),
     };
     mount.map_err(|error| system_error(config.dir, "mount at", &error))
 }
 
-fn fuse_options(config: &Config<'_>, at: &Path) -> fuse::Options {
+/// Whether the volume is closed, or would be after the planned repair.
+fn is_closed(config: &Config<'_>) -> Result<bool, Failure> {
+    let Some(overlay) = config.overlay else { return Ok(config.volume.is_closed()) };
+    let planned = DeviceReader::open(config.device)?.with_overlay(Some(Arc::clone(overlay)));
+    Ok(planned.volume_or_spare()?.is_closed())
+}
+
+fn closed_notice(config: &Config<'_>) -> String {
+    let name = config.device.display();
+    match config.overlay {
+        None => closed::notice(name),
+        Some(_) => format!("files of {name} may show the data of others, so only root is served"),
+    }
+}
+
+fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Options {
     let options = config.options;
     fuse::Options {
         source: source(config.device),
         subdir: options.subdir.clone(),
         read_only: options.read_only,
         allow_other: options.allow_other,
+        is_closed,
         nodev: options.nodev,
         nosuid: options.nosuid,
         noexec: options.noexec,

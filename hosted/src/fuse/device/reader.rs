@@ -6,6 +6,7 @@ use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
 use crate::fuse::caller::{identify, identify_fully, visible_pid};
 use crate::fuse::calls::{Checked, Unchecked};
+use crate::fuse::closed;
 use crate::fuse::decode::{self, BufferSpec, HEAD_BYTES, Message, ReplyFormat};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
@@ -91,6 +92,9 @@ impl<F: Filesystem> Reader<F> {
         let Ok((mut header, body)) = InHeader::read_from_prefix(head) else { return };
         self.device.token.note_request(header.unique, header.pid);
         header.pid = visible_pid(&header);
+        if self.device.is_closed && !closed::admits(&header) {
+            return self.on_message(&header, Message::Refused(Errno::ACCESS));
+        }
         let decoded = if header.opcode == opcode::WRITE {
             decode::decode(&header, body, received)
         } else {

@@ -14,16 +14,18 @@ use blake2::{Blake2b, Digest};
 use outrider_api::xattr::{IDENTITY_XATTR, IdentityRecord, TOKEN_XATTR};
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
+use outrider_core::format::features::INCOMPAT_CLOSED;
 use outrider_core::format::super_block::Super;
 use zerocopy::IntoBytes;
 
 /// The value of [`IDENTITY_XATTR`].
 fn identity(volume: &Super) -> Vec<u8> {
     let hash = Blake2b::<U32>::new_with_prefix(b"outrider volume identity");
+    let mark = if volume.is_closed() { INCOMPAT_CLOSED } else { 0 };
     let record = IdentityRecord {
         uuid: volume.fields().uuid,
         fsid: volume.fsid().into(),
-        features: volume.settings().features.into(),
+        features: (volume.settings().features | mark).into(),
         key_hash: hash.chain_update(volume.fields().cluster_key).finalize().into(),
     };
     record.as_bytes().to_vec()
