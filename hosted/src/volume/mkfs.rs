@@ -184,8 +184,8 @@ fn format(path: &Path, identity: Identity, features: u64) -> Result<(), Failure>
         Some(Err(Error::Io { blkno, .. })) => Err(refused_write(
             path,
             format!(
-                "cannot write block {blkno} of {name}, which now holds no volume; see the system log, \
-             then run mkfs again"
+                "cannot write block {blkno} of {name}, which now holds no volume; see the system \
+                 log, then run mkfs again"
             ),
         )),
         Some(Err(_)) | None => Err(Failure::new(format!("cannot create a volume on {name}"))),

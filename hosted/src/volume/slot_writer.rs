@@ -132,8 +132,8 @@ pub(crate) fn release(
                 return Err(refused_write(
                     path,
                     format!(
-                        "cannot write the quorum block of slot {slot} of {}; see the system log, then \
-                     repeat the command",
+                        "cannot write the quorum block of slot {slot} of {}; see the system log, \
+                         then repeat the command",
                         reader.name()
                     ),
                 ));

@@ -148,8 +148,8 @@ fn apply(
         Some(Err(Error::Io { blkno, .. })) => Err(refused_write(
             path,
             format!(
-                "cannot write block {blkno} of {name}; see the system log, then retry. Until then it \
-             may have the old or the new configuration"
+                "cannot write block {blkno} of {name}; see the system log, then retry. Until then \
+                 it may have the old or the new configuration"
             ),
         )),
         Some(Err(_)) | None => Err(Failure::new(format!("{name} could not be changed; try again"))),

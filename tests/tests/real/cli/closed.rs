@@ -1,4 +1,4 @@
-//! Closed volumes: what closes one, whom its mounts serve, and `tune --reopen`.
+//! Closed volumes: what closes one, which callers its mounts serve, and `tune --reopen`.
 //!
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
