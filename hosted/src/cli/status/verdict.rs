@@ -395,7 +395,8 @@ fn full(answer: &LeaderStatus) -> Option<String> {
         }
     };
     let is_full = answer.space.blocks_free < FULL_BLOCKS;
-    is_full.then(|| format!("the volume is full: delete files, or use another volume{quarantined}"))
+    let remedy = "delete files, or enlarge the device and run `outrider resize`";
+    is_full.then(|| format!("the volume is full: {remedy}{quarantined}"))
 }
 
 /// Reports a nearly full volume.
