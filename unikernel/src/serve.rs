@@ -115,9 +115,9 @@ fn find_volume(platform: &mut Platform, arena: &mut Arena<'static>) -> (Disk, Su
             (true, _) if has_remains => {
                 refuse!("the volume's super block is missing; run outrider repair");
             }
-            (true, 1) => refuse!("the disk holds no Outrider volume; outrider mkfs makes one"),
+            (true, 1) => refuse!("the disk holds no Outrider volume; see outrider check"),
             (true, disks) => {
-                refuse!("none of {disks} disks holds an Outrider volume; outrider mkfs makes one");
+                refuse!("none of {disks} disks holds an Outrider volume; see outrider check");
             }
         }
     }

@@ -380,8 +380,8 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
         Refusal::RootLost { confirmed: (term, confirmed), newest: (older, newest) } => write!(
             f,
             "the volume is corrupt: commit {confirmed} was confirmed in term {term}, but the \
-             newest readable root is that of commit {newest} in term {older}; outrider check \
-             shows what is left, and outrider tune --forget-commits continues from there"
+             newest readable root is that of commit {newest} in term {older}; outrider repair -n \
+             shows what can be recovered"
         ),
         Refusal::UnknownFeatures(bits) => write!(
             f,
