@@ -6,6 +6,9 @@
 //! * If there is a leader, that state is pinned while it is read.
 //! * A slow check holds its pin for long, and the leader may drop it. So each further attempt is
 //!   [`SPEEDUP`] times as fast.
+//! * A failed read is repeated before it becomes a finding. If the device is down, there is no
+//!   result.
+//! * An unreadable block is a finding, or else makes the check incomplete.
 
 use crate::admin::pin::RootPin;
 use crate::admin::throttle::Throttled;
@@ -21,10 +24,11 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
+use outrider_core::node::{More, OnDevice};
 use outrider_core::quorum::Slots;
-use outrider_hal::IoError;
-use outrider_hal::{Block, BlockNo};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, IoError};
 use outrider_hosted::platform::disk::Access;
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::Duration;
@@ -59,9 +63,17 @@ pub(crate) struct Checked {
     pub(crate) unreplayed: Option<u64>,
     /// The blocks that cost journal entries. Each is also a finding.
     pub(crate) journal_losses: Vec<Loss>,
+    /// The blocks that are unreadable.
+    pub(crate) unreadable: Vec<BlockNo>,
 }
 
 impl Checked {
+    /// Whether everything was checked.
+    pub(crate) fn is_complete(&self) -> bool {
+        let reported: BTreeSet<_> = self.findings.iter().map(|finding| finding.blkno).collect();
+        self.check.limit().is_none() && self.unreadable.iter().all(|at| reported.contains(at))
+    }
+
     /// What a finding of this check calls for.
     pub(crate) fn remedy(&self, finding: &Finding) -> Remedy {
         let is_redundant = self.volume.is_redundant();
@@ -138,20 +150,21 @@ pub(crate) fn check_volume(
     rate: Option<NonZeroU64>,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
-    let reader = DeviceReader::open(device)?;
+    let reader = DeviceReader::open_with_retries(device)?;
     let volume = reader.volume()?;
     let check = carved(|arena| Check::carve(arena, &volume))?;
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.
     let (mut pin, mut chosen) = (RootPin::begin(&reader, &volume), false);
-    let (mut throttled, mut taken) = (Throttled::new(check, rate), true);
-    while taken && !throttled.node.is_done() {
+    let (mut throttled, mut taken) =
+        (Throttled::new(Rereading { check, reader: &reader }, rate), true);
+    while taken && !throttled.node.check.is_done() {
         taken = false;
         drive(
             &mut throttled,
             device,
             Access::ReadOnly,
-            |Throttled { node: check, rate, .. }| {
+            |Throttled { node: Rereading { check, .. }, rate, .. }| {
                 progress(check);
                 if attempt != check.attempt() {
                     attempt = check.attempt();
@@ -180,9 +193,11 @@ pub(crate) fn check_volume(
                 }
             },
         )?;
+        reader.check_up()?;
     }
-    let (mut check, name) = (throttled.node, reader.name());
-    if check.is_outgrown() && DeviceReader::open(device)?.volume()?.blocks() > volume.blocks() {
+    let (mut check, name) = (throttled.node.check, reader.name());
+    let blocks_now = || DeviceReader::open_with_retries(device)?.volume().map(|it| it.blocks());
+    if check.is_outgrown() && blocks_now()? > volume.blocks() {
         drop(pin);
         return check_volume(device, rate, progress);
     }
@@ -202,6 +217,15 @@ pub(crate) fn check_volume(
         findings.push(journal_finding(&loss.bad));
         check.count_finding();
     }
+    let unreadable = unreadable_blocks(&volume.device, &findings)?;
+    // The checker passes over an unused ring block whose copy is good.
+    for blkno in volume.super_block.root_blknos().filter(|blkno| unreadable.contains(blkno)) {
+        if findings.iter().all(|finding| finding.blkno != blkno) {
+            let wrong = Problem::Io(IoError::Device);
+            findings.push(Finding { id: Id::Ring, blkno, blocks: 1, key: None, wrong, run: None });
+            check.count_finding();
+        }
+    }
     let unreplayed =
         journals.map(|all| all.iter().map(Journal::entries).fold(0, u64::saturating_add));
     let pinned = pin.as_mut().is_some_and(RootPin::holds);
@@ -213,7 +237,41 @@ pub(crate) fn check_volume(
         pinned,
         unreplayed,
         journal_losses,
+        unreadable,
     })
+}
+
+/// A check whose failed reads are repeated.
+struct Rereading<'a> {
+    check: Check<'static>,
+    reader: &'a DeviceReader,
+}
+
+impl OnDevice<'static> for Rereading<'_> {
+    fn step(&mut self) -> More {
+        self.check.step()
+    }
+
+    fn poll_request(&mut self) -> Option<BlockRequest<'static>> {
+        self.reader.check_up().ok().and_then(|()| self.check.poll_request())
+    }
+
+    fn on_completed(&mut self, mut done: Completion<'static>) {
+        if let (BlockOp::Read(blkno, block), Err(IoError::Device)) = (&mut done.op, done.result)
+            && self.reader.reread(*blkno, block)
+        {
+            done.result = Ok(());
+        }
+        self.check.on_completed(done);
+    }
+}
+
+/// The unreadable blocks, except those that have no finding and can be read by now.
+fn unreadable_blocks(reader: &DeviceReader, findings: &[Finding]) -> Result<Vec<BlockNo>, Failure> {
+    let reported: BTreeSet<_> = findings.iter().map(|finding| finding.blkno).collect();
+    let mut blknos = reader.unreadable();
+    blknos.retain(|blkno| reported.contains(blkno) || reader.read(*blkno).is_err());
+    reader.unless_failing(Ok(blknos))
 }
 
 /// Reads the journals. Their runs are verified if no leader is serving; a leader does that itself

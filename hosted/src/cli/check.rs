@@ -15,6 +15,7 @@ use crate::failure::{FSCK_USAGE, Failure};
 use crate::size;
 use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
+use crate::volume::rereads::describe_unreadable;
 use clap::Args;
 use outrider_core::check::{Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::sys::escape::plain;
@@ -66,16 +67,16 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         let what = "check changes nothing; outrider repair repairs a volume";
         return Err(Failure { status: FSCK_USAGE, what: what.to_owned() });
     }
+    let failed = |failure| Failure { status: OPERATIONAL_ERROR, ..failure };
     if options.at_boot > 0
         && options.whole == 0
         && !options.json
-        && let Ok(usable) = usable(&options.device)
+        && let Some(usable) = usable(&options.device).map_err(failed)?
     {
         output::put(usable.as_bytes())?;
         return Ok(CLEAN);
     }
-    let checked = check_with_progress(&options.device, options.rate)
-        .map_err(|failure| Failure { status: OPERATIONAL_ERROR, ..failure })?;
+    let checked = check_with_progress(&options.device, options.rate).map_err(failed)?;
     let device = &options.device;
     match options.json {
         true => output::show(&value(device, &checked), true)?,
@@ -83,20 +84,23 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     }
     let check = &checked.check;
     let errors = if check.counts().findings == 0 { CLEAN } else { ERRORS };
-    Ok(if check.limit().is_some() { errors | OPERATIONAL_ERROR } else { errors })
+    Ok(if checked.is_complete() { errors } else { errors | OPERATIONAL_ERROR })
 }
 
-/// Returns the message for a usable volume. Fails if the super block is bad, or the newest
+/// Returns the message for a usable volume; `None` if the super block is bad, or the newest
 /// confirmed root is missing.
-fn usable(device: &Path) -> Result<String, Failure> {
-    let reader = DeviceReader::open(device)?;
-    let super_block = match reader.volume_to_repair()? {
-        Found { volume, bad_primary: None, .. } => volume,
-        Found { .. } => return Err(Failure::new("the super block is bad")),
+fn usable(device: &Path) -> Result<Option<String>, Failure> {
+    let reader = DeviceReader::open_with_retries(device)?;
+    let Found { volume: super_block, bad_primary: None, .. } = reader.volume_to_repair()? else {
+        return Ok(None);
     };
     let volume = Volume { device: reader, super_block };
-    let (commit, name) = (volume.confirmed_root()?.commit(), volume.device.name());
-    Ok(format!("{name} is usable at commit {commit}; outrider check runs a full check\n"))
+    let root = volume.confirmed_root();
+    volume.device.check_up()?;
+    let Ok(root) = root else { return Ok(None) };
+    volume.device.warn_of_unreadable();
+    let (commit, name) = (root.commit(), volume.device.name());
+    Ok(Some(format!("{name} is usable at commit {commit}; outrider check runs a full check\n")))
 }
 
 /// Parses a rate limit.
@@ -155,7 +159,7 @@ pub(super) fn value(device: &Path, checked: &Checked) -> Value {
     };
     json!({
             "device": device.display().to_string(),
-            "clean": total == 0 && check.limit().is_none(),
+            "clean": total == 0 && checked.is_complete(),
             "commit": check.root().map(|root| root.commit().0),
             "attempts": check.attempt(),
             "pinned": checked.pinned,
@@ -164,6 +168,7 @@ pub(super) fn value(device: &Path, checked: &Checked) -> Value {
             "limit": check.limit().map(findings::limit),
             "findings_total": total,
             "findings": found.iter().map(finding).collect::<Vec<_>>(),
+            "unreadable": checked.unreadable.iter().map(|blkno| blkno.0).collect::<Vec<_>>(),
             "counts": counts(check),
     })
 }
@@ -178,7 +183,7 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
         text += &format!("{} more findings are not shown\n", total - found.len() as u64);
     }
     if !check.are_items_compared() {
-        text += "cross-checks between items were skipped: some items are unreadable\n";
+        text += "cross-checks between items were skipped: some item blocks are bad\n";
     }
     if let Some(limit) = check.limit() {
         text += &skipped_checks(limit);
@@ -192,7 +197,13 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
              commit them\n"
         );
     }
+    if let Some(what) = describe_unreadable(&name, &checked.unreadable) {
+        text += &format!("{what}\n");
+    }
     text += &match total {
+        0 if !checked.unreadable.is_empty() => {
+            format!("{name} has no errors in the blocks that could be read\n")
+        }
         0 => format!(
             "{name} is clean: {} inodes, {} items in {} runs, {} records in {} nodes, {} free \
              blocks\n",
@@ -211,6 +222,10 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
 /// The line that says what to do about the findings, if there are any.
 pub(super) fn advice(device: &Path, checked: &Checked) -> String {
     let name = plain(device.display());
+    let accept = match checked.unreadable.is_empty() {
+        true => "",
+        false => ". If the unreadable blocks cost files, it needs --accept-unreadable",
+    };
     match [Remedy::Repair, Remedy::Rewrite, Remedy::Unneeded].map(|remedy| checked.count(remedy)) {
         [0, 0, 0] => String::new(),
         [0, 0, _] => format!(
@@ -222,7 +237,7 @@ pub(super) fn advice(device: &Path, checked: &Checked) -> String {
         ),
         _ => format!(
             "unmount the volume everywhere, stop its servers and run outrider repair {name}; with \
-             -n it only shows what is lost\n"
+             -n it only shows what is lost{accept}\n"
         ),
     }
 }

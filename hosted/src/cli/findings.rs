@@ -84,6 +84,23 @@ pub(super) const fn meaning(id: Id) -> &'static str {
     }
 }
 
+/// The description of this finding. It calls no block corrupt that could not be read.
+const fn describe(finding: &Finding) -> &'static str {
+    match (finding.id, finding.wrong) {
+        (id, Problem::Corrupt(_) | Problem::Count { .. }) => meaning(id),
+        (Id::Super, _) => "the super block cannot be read",
+        (Id::Spare, _) => "the spare super block cannot be read",
+        (Id::Quorum, _) => "a quorum block cannot be read",
+        (Id::Ring, _) => "a block of the root ring cannot be read; the newest valid root is used",
+        (Id::Node, _) => "a tree node cannot be read, so its subtree is not checked",
+        (Id::RunItems, _) => "an item block of a run cannot be read",
+        (Id::RunIndex, _) => "an index block of a run cannot be read",
+        (Id::RunFilter, _) => "a filter block of a run cannot be read",
+        (Id::RunParity, _) => "a run's parity block cannot be read",
+        (id, _) => meaning(id),
+    }
+}
+
 const fn wrong(wrong: &Problem) -> &'static str {
     match wrong {
         Problem::Corrupt(what) => corruption_name(*what),
@@ -137,9 +154,10 @@ pub(super) fn line(finding: &Finding) -> String {
         Problem::Count { stored: stored_count, expected: is } => {
             format!("found {stored_count}, expected {is}")
         }
+        Problem::Io(IoError::Device) => "unreadable".to_owned(),
         other => wrong(other).to_owned(),
     };
-    format!("{}{place}: {}: {what}\n", id.name(), meaning(id))
+    format!("{}{place}: {}: {what}\n", id.name(), describe(finding))
 }
 
 /// A finding as JSON.
@@ -150,7 +168,7 @@ pub(super) fn value(finding: &Finding) -> Value {
     };
     json!({
         "id": finding.id.name(),
-        "means": meaning(finding.id),
+        "means": describe(finding),
         "blkno": finding.blkno.0,
         "blocks": finding.blocks,
         "key": finding.key.map(|key| key.to_string()),

@@ -73,9 +73,15 @@ pub(crate) enum Section {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let device = DeviceReader::open(&options.device)?;
+    let device = DeviceReader::open_with_retries(&options.device)?;
     let super_block = device.volume()?;
     let volume = Volume { device, super_block };
+    volume.device.unless_failing(print(&volume, options))?;
+    volume.device.warn_of_unreadable();
+    Ok(())
+}
+
+fn print(volume: &Volume, options: &Options) -> Result<(), Failure> {
     let takes = match options.section {
         Some(Section::Items) => 0..=2,
         Some(Section::Segment) => 1..=1,
@@ -106,14 +112,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         false => RootPin::begin(&volume.device, &volume.super_block),
     };
     let value = match options.section {
-        Some(Section::Items) => return items(&volume, options),
+        Some(Section::Items) => return items(volume, options),
         Some(Section::Locks) => {
             let what = "locks exist only in the leader's memory; outrider status PATH shows \
                         waiting requests, and outrider locks PATH shows a mount's locks";
             return Err(Failure { status: USAGE, what: what.to_owned() });
         }
         Some(Section::Segment) => {
-            json!({ "segment": items::segment(&volume, &options.places[0])? })
+            json!({ "segment": items::segment(volume, &options.places[0])? })
         }
         Some(section) => volume.sections(&[section])?,
         None => volume.sections(&[
@@ -126,6 +132,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             Section::Journals,
         ])?,
     };
+    volume.device.check_up()?;
     output::show(&value, options.json)
 }
 
@@ -238,7 +245,8 @@ impl Volume {
     }
 
     fn roots(&self) -> Result<Value, Failure> {
-        let newest = self.newest_root().ok().map(|root| root.rank());
+        let ring = self.ring()?;
+        let newest = ring.iter().filter_map(|(_, root)| Some(root.ok()??.rank())).max();
         let show = |(blkno, root): RingBlock| match root {
             Ok(None) => None,
             Err(what) => Some(json!({ "blkno": blkno.0, "damaged": corruption_name(what) })),
@@ -249,7 +257,7 @@ impl Volume {
                 Some(value)
             }
         };
-        Ok(self.ring()?.into_iter().filter_map(show).collect())
+        Ok(ring.into_iter().filter_map(show).collect())
     }
 
     fn manifest(&self) -> Result<Value, Failure> {

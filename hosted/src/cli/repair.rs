@@ -17,6 +17,7 @@ use super::server::parse_manual_fence;
 use crate::failure::{FSCK_OPERATIONAL_ERROR, Failure};
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::repair::{self, Target, explain, scratch_file};
+use crate::volume::search::locate_volume;
 use clap::Args;
 use new_file::NewFile;
 use outrider_core::quorum::ManualFence;
@@ -82,10 +83,11 @@ pub(crate) struct Options {
 
 /// Runs the command, and returns the exit code.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
-    let done = match &options.revert {
+    let located = Progress::during(|progress| locate_volume(&options.device, progress));
+    let done = located.and_then(|()| match &options.revert {
         Some(file) => revert(options, file).map(|()| CLEAN),
         None => repair(options),
-    };
+    });
     done.map_err(|failure| match failure.status {
         ERRORS_LEFT => failure,
         _ => Failure { status: FSCK_OPERATIONAL_ERROR, ..failure },
@@ -158,7 +160,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
 
 /// Refuses to destroy a foreign format without `--force`. A dry run only warns.
 fn check_label(options: &Options) -> Result<(), Failure> {
-    let reader = DeviceReader::open(&options.device)?;
+    let reader = DeviceReader::open_with_retries(&options.device)?;
     let Some(what) = reader.volume_to_repair()?.foreign.filter(|_| !options.force) else {
         return Ok(());
     };

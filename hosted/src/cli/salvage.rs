@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::hold;
 use crate::volume::repair::{self, Target, explain, scratch_file};
+use crate::volume::search::locate_volume;
 use clap::Args;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::Slot;
@@ -74,6 +75,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if !options.foreground && !options.background {
         return background::spawn(&daemon_arguments(options));
     }
+    Progress::during(|progress| locate_volume(device, progress))?;
     let mut target = Target::open_for_reading(device)?;
     // No repair may change the device between the plan and the mount.
     let _held = hold(device, &target.volume)?;

@@ -82,7 +82,7 @@ fn mounted_devices() -> Result<BTreeSet<PathBuf>, Failure> {
 }
 
 fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
-    let reader = DeviceReader::open(device)?;
+    let reader = DeviceReader::open_with_retries(device)?;
     let (volume, name) = (reader.volume()?, reader.name());
     if let Some(days) = options.min_age
         && let Some(last_ms) = bad_blocks::last_scrub_ms(&reader, &volume)
@@ -93,15 +93,18 @@ fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
         let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
         return output::put(line.as_bytes()).map(|()| CLEAN);
     }
+    reader.check_up()?;
     let began = Instant::now();
     let mut checked = check_with_progress(device, Some(options.rate))?;
     let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     checked.await_quorum_blocks(&reader);
-    let (errors, is_complete) = (checked.count(Remedy::Repair), checked.check.limit().is_none());
+    let (errors, is_complete) = (checked.count(Remedy::Repair), checked.is_complete());
     let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
     let blocks = checked.bad_blocks();
     let record = is_complete.then_some(record);
-    let reported = match bad_blocks::report(&reader, &volume, &blocks, record) {
+    let reported = bad_blocks::report(&reader, &volume, &blocks, record);
+    reader.check_up()?;
+    let reported = match reported {
         Ok(Reported::AllBut(left)) => Ok(left),
         Ok(Reported::Refuted(bad)) => {
             return Err(Failure::new(format!(

@@ -108,7 +108,7 @@ impl Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
-    let device = DeviceReader::open(path)?;
+    let device = DeviceReader::open_with_retries(path)?;
     let super_block = device.volume_to_use()?;
     let name = path.display();
     if !super_block.is_writable() {

@@ -26,7 +26,7 @@ pub(crate) fn read(
     found: &Super,
     overlay: Option<&Arc<Overlay>>,
 ) -> Result<SnapshotVolume<'static>, Failure> {
-    let device = DeviceReader::open(path)?.with_overlay(overlay.cloned());
+    let device = DeviceReader::open_with_retries(path)?.with_overlay(overlay.cloned());
     let volume = Volume { device, super_block: *found };
     let root = if overlay.is_some() { volume.newest_root()? } else { volume.confirmed_root()? };
     // Files are readable even if these two values are not.

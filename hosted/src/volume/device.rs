@@ -6,8 +6,14 @@
 //! * Reads use direct I/O where possible, because the page cache would hide other hosts' writes.
 //! * A command that only reads uses the spare super block if the primary is bad, and says so once.
 //!   A command that writes needs the primary, unless it is `repair`.
-//! * No message suggests mkfs while any part of a volume is recognizable.
+//! * No message suggests a destructive step while a volume could exist. Only the
+//!   [search](super::search) rules that out.
+//! * A reader [with retries](DeviceReader::open_with_retries) can wait for an outage. Daemons, and
+//!   commands that probe devices or show a status, use one without.
+//! * A caller that passes over a failed read must end with [`DeviceReader::unless_failing`] or, if
+//!   it writes, with [`DeviceReader::check_all_read`].
 
+use super::rereads::{Rereads, UNREADABLE_REMEDY, describe_unreadable, failing};
 use super::{signature, spare};
 use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
@@ -21,23 +27,29 @@ use outrider_core::format::super_block::{
     LEASE_MS_MIN, Super, SuperError, Unverified, recovery_ms_min,
 };
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock, Instant};
+use outrider_hal::{
+    BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock, Instant, IoError,
+};
 use outrider_hosted::platform::clock::BootClock;
-use outrider_hosted::platform::disk::{Access, FileDevice, count_blocks, open_file};
+use outrider_hosted::platform::disk::{
+    Access, FileDevice, count_blocks, open_file, transfer_error,
+};
 use outrider_hosted::platform::memory::region;
 use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use rustix::fs::ioctl_blksszget;
+use rustix::io::preadv;
 use rustix::process::geteuid;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -45,6 +57,12 @@ use uuid::Uuid;
 pub(crate) const RESCAN: &str = "SCSI: echo 1 > /sys/block/sdX/device/rescan for each path, then \
                                  multipathd resize map NAME; NVMe: nvme ns-rescan; loop: losetup \
                                  -c; QEMU: block_resize";
+
+/// The next step for a device on which no super block is found.
+const SEARCH: &str = "outrider repair -n searches the whole device, and changes nothing";
+
+/// The device that this process has searched, and the end of the volume that it found.
+static SEARCHED: OnceLock<(PathBuf, u64)> = OnceLock::new();
 
 /// A block device or image file, opened for reading.
 pub(crate) struct DeviceReader {
@@ -54,6 +72,9 @@ pub(crate) struct DeviceReader {
     name: String,
     slowest_read: Cell<Duration>,
     overlay: Option<Arc<Overlay>>,
+    rereads: Option<Rereads>,
+    /// The blocks for which a read has failed for good, even if a later one succeeded.
+    unreadable: RefCell<BTreeSet<BlockNo>>,
 }
 
 /// A volume that was found on a device.
@@ -92,6 +113,13 @@ impl DeviceReader {
         DeviceReader::from_file(file.map_err(|error| system_error(path, "open", &error))?, path)
     }
 
+    /// Like [`open`](Self::open), but failed reads are repeated, and outages are waited for.
+    pub(crate) fn open_with_retries(path: &Path) -> Result<DeviceReader, Failure> {
+        let reader = DeviceReader::open(path)?;
+        let file = reader.file.try_clone().map_err(|error| system_error(path, "open", &error))?;
+        Ok(DeviceReader { rereads: Some(Rereads::new(file, reader.blocks)), ..reader })
+    }
+
     /// Wraps an open device.
     pub(crate) fn from_file(file: File, path: &Path) -> Result<DeviceReader, Failure> {
         let kind =
@@ -121,6 +149,8 @@ impl DeviceReader {
             name,
             slowest_read: Cell::default(),
             overlay: None,
+            rereads: None,
+            unreadable: RefCell::default(),
         })
     }
 
@@ -145,15 +175,92 @@ impl DeviceReader {
         if blkno.0 >= self.blocks {
             return Err(Failure::new(format!("{} ends before block {blkno}", self.name)));
         }
-        let at = blkno.0 * BLOCK_BYTES as u64;
+        self.check_up()?;
+        let name = &self.name;
+        let failed = |error| Failure::new(format!("cannot read block {blkno} of {name}: {error}"));
+        if let Some(read) = self.overlay.as_ref().and_then(|it| it.read_block(blkno, &mut block)) {
+            return read.map(|()| block).map_err(failed);
+        }
         let began = BootClock.now();
-        let read = self.overlay.as_ref().and_then(|overlay| overlay.read_block(blkno, &mut block));
-        let read = read.unwrap_or_else(|| self.file.read_exact_at(&mut block.0, at));
+        let read = self.file.read_exact_at(&mut block.0, blkno.0 * BLOCK_BYTES as u64);
         self.slowest_read.set(self.slowest_read().max(BootClock.now().since(began)));
-        read.map_err(|error| {
-            Failure::new(format!("cannot read block {blkno} of {}: {error}", self.name))
-        })?;
-        Ok(block)
+        match read {
+            Ok(()) => Ok(block),
+            Err(error) if transfer_error(&error) != IoError::Device => Err(failed(error)),
+            Err(_) if self.reread(blkno, &mut block) => Ok(block),
+            Err(error) if self.rereads.is_none() => Err(failed(error)),
+            Err(error) => self.unless_failing(Err(Failure::new(format!(
+                "block {blkno} of {name} is unreadable: {error}; {UNREADABLE_REMEDY}"
+            )))),
+        }
+    }
+
+    /// Repeats a read that the device has failed, and returns whether it has succeeded. Otherwise
+    /// the block counts as [unreadable](Self::unreadable).
+    pub(crate) fn reread(&self, blkno: BlockNo, block: &mut Block) -> bool {
+        let is_read = self.rereads.as_ref().is_some_and(|rereads| rereads.read(blkno, block));
+        self.unreadable.borrow_mut().extend((!is_read).then_some(blkno));
+        is_read
+    }
+
+    /// Reads consecutive blocks of the device itself, in one request if possible.
+    /// [Unreadable](Self::unreadable) ones are zero.
+    pub(super) fn read_or_zero(&self, start: BlockNo, blocks: &mut [Block]) -> Result<(), Failure> {
+        self.check_up()?;
+        let mut parts: Vec<_> = blocks.iter_mut().map(|it| IoSliceMut::new(&mut it.0)).collect();
+        let bytes = preadv(&self.file, &mut parts, start.0 * BLOCK_BYTES as u64).unwrap_or(0);
+        for (block, blkno) in blocks.iter_mut().zip(start.0..).skip(bytes / BLOCK_BYTES) {
+            *block = match self.read(BlockNo(blkno)) {
+                Ok(read) => *read,
+                Err(_) if self.rereads.is_some() && self.is_unreadable(BlockNo(blkno)) => {
+                    Block::ZERO
+                }
+                Err(failure) => return Err(failure),
+            };
+        }
+        self.check_up()
+    }
+
+    /// The blocks that could not be read so far.
+    pub(crate) fn unreadable(&self) -> Vec<BlockNo> {
+        self.unreadable.borrow().iter().copied().collect()
+    }
+
+    fn is_unreadable(&self, blkno: BlockNo) -> bool {
+        self.unreadable.borrow().contains(&blkno)
+    }
+
+    /// Fails if the device is down.
+    pub(crate) fn check_up(&self) -> Result<(), Failure> {
+        match self.rereads.as_ref().is_some_and(Rereads::is_down) {
+            true => Err(failing(&self.name)),
+            false => Ok(()),
+        }
+    }
+
+    /// A result that was drawn from reads. If the device is down, it is void, even as an error.
+    pub(crate) fn unless_failing<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+        self.check_up().and(result)
+    }
+
+    /// Fails if any block could not be read so far, other than one copy of a root of `volume`.
+    pub(crate) fn check_all_read(&self, volume: Option<&Super>) -> Result<(), Failure> {
+        self.check_up()?;
+        let has_copy = |blkno: &BlockNo| {
+            volume
+                .and_then(|it| it.other_root_copy(*blkno))
+                .is_some_and(|at| !self.is_unreadable(at))
+        };
+        let mut lost = self.unreadable();
+        lost.retain(|blkno| !has_copy(blkno));
+        describe_unreadable(&self.name, &lost).map_or(Ok(()), |what| Err(Failure::new(what)))
+    }
+
+    /// Warns of the unreadable blocks, for a command that has done without them.
+    pub(crate) fn warn_of_unreadable(&self) {
+        if let Some(what) = describe_unreadable(&self.name, &self.unreadable()) {
+            log::warn(&what);
+        }
     }
 
     /// The latency of the slowest read so far.
@@ -185,7 +292,7 @@ impl DeviceReader {
             (None, None) => Ok(found.volume),
             (None, Some(what)) => Err(Failure::new(format!(
                 "{name} now holds {what}, written over a volume; if that was a mistake, run \
-                 outrider check, and remove the signature with wipefs -a"
+                 outrider check, and if the volume is clean, remove the signature with wipefs -a"
             ))),
             (Some(_), Some(what)) => Err(self.reformatted(what)),
             (Some(bad), None) => Err(Failure::new(format!(
@@ -226,7 +333,8 @@ impl DeviceReader {
 
     /// The volume on the device, if its settings have known features and at most `blocks` blocks.
     fn found_within(&self, blocks: u64) -> Result<Found, Failure> {
-        let found = self.find()?.map_err(|error| self.explain(error))?;
+        let found = self.find()?.map_err(|error| self.explain(error));
+        let found = self.unless_failing(found)?;
         match found.volume.check_settings(found.settings.as_ref(), blocks) {
             Ok(_) => Ok(found),
             Err(SuperError::Truncated { volume, device }) => Err(Failure::new(format!(
@@ -238,18 +346,22 @@ impl DeviceReader {
         }
     }
 
-    /// Amends a super block with the settings that are found on the device.
-    fn amend(&self, volume: &Super) -> (Super, Option<Settings>) {
+    /// Amends a super block with the settings that are found in the device's first `blocks`.
+    pub(super) fn amend(&self, volume: &Super, blocks: u64) -> (Super, Option<Settings>) {
         let mut read =
             |blkno, block: &mut Block| self.read(blkno).map(|read| block.0 = read.0).is_ok();
         let mut buffer = Box::new(Block::ZERO);
-        let settings = find_settings(volume, self.blocks, Roots::Recent, &mut buffer, &mut read);
+        let settings = find_settings(volume, blocks, Roots::Recent, &mut buffer, &mut read);
         (volume.with_settings(settings.as_ref()), settings)
     }
 
     /// Reads and verifies the super block, and the spare if necessary. Without a spare, the error
     /// is that of the primary.
     pub(crate) fn find(&self) -> Result<Result<Found, SuperError>, Failure> {
+        self.unless_failing(self.find_either())
+    }
+
+    fn find_either(&self) -> Result<Result<Found, SuperError>, Failure> {
         if self.blocks <= SUPER_BLKNO.0 {
             return Ok(Err(SuperError::NoVolume));
         }
@@ -257,7 +369,8 @@ impl DeviceReader {
         let verify = |block: &Block| Unverified::new(block).verify(SUPER_BLKNO, self.blocks);
         let (bad, error) = match block.as_deref().map(|block| (verify(block), block)) {
             Ok((Ok(volume), _)) => {
-                let (foreign, (volume, settings)) = (self.foreign_label(), self.amend(&volume));
+                let foreign = self.foreign_label();
+                let (volume, settings) = self.amend(&volume, self.blocks);
                 return Ok(Ok(Found {
                     volume,
                     settings,
@@ -277,9 +390,13 @@ impl DeviceReader {
             Err(_) => ("unreadable".to_owned(), SuperError::NoVolume),
         };
         let remains = self.remains();
-        let Some((_, volume)) = remains.spare else { return block.map(|_| Err(error)) };
+        let Some((_, volume)) = remains.spare else {
+            let no_spare =
+                |Failure { what, .. }| format!("{what}; no spare was found, but {SEARCH}");
+            return block.map(|_| Err(error)).map_err(|failure| Failure::new(no_spare(failure)));
+        };
         let (is_wiped, foreign) = (!remains.has_fixed_blocks, self.foreign_format());
-        let (volume, settings) = self.amend(&volume);
+        let (volume, settings) = self.amend(&volume, self.end());
         Ok(Ok(Found { volume, settings, bad_primary: Some(bad), is_wiped, foreign }))
     }
 
@@ -289,55 +406,82 @@ impl DeviceReader {
     }
 
     fn remains(&self) -> spare::Remains {
-        spare::find(&|blkno| self.read(blkno).ok(), self.blocks)
+        spare::find(&|blkno| self.read(blkno).ok(), self.end())
     }
 
-    /// What the signatures on the device describe, if they can be read.
-    fn signature(&self) -> Option<&'static str> {
-        // Buffered reads will do: a foreign format is not shared with other hosts.
-        let bytes = self.blocks.saturating_mul(BLOCK_BYTES as u64);
-        File::open(&self.path).and_then(|file| signature::find(&file, bytes)).ok()?
+    /// Records where a search has found the volume to end, for all readers of this path.
+    pub(super) fn remember_end(&self, blocks: u64) {
+        SEARCHED.set((self.path.clone(), blocks)).expect("a command searches once");
+    }
+
+    /// The end of a volume without a primary: that of the device, unless a search found another.
+    fn end(&self) -> u64 {
+        let searched = SEARCHED.get().filter(|(path, _)| *path == self.path);
+        searched.map_or(self.blocks, |(_, end)| self.blocks.min(*end))
+    }
+
+    /// What the signatures in the readable blocks of the device describe.
+    pub(super) fn signature(&self) -> Result<Option<&'static str>, Failure> {
+        let Some(last) = self.blocks.checked_sub(1) else { return Ok(None) };
+        let count = self.blocks.min((signature::START_BYTES / BLOCK_BYTES) as u64);
+        let (mut start, mut end) = (vec![Block::ZERO; count as usize], vec![Block::ZERO]);
+        self.read_or_zero(BlockNo(0), &mut start)?;
+        self.read_or_zero(BlockNo(last), &mut end)?;
+        let start: Vec<_> = start.iter().map(|block| &block.0[..]).collect();
+        Ok(signature::find(&start.concat(), &end[0].0))
     }
 
     /// The foreign format on a device that has no valid primary super block.
     pub(crate) fn foreign_format(&self) -> Option<&'static str> {
-        self.foreign_label().or_else(|| self.signature().filter(|it| signature::is_foreign(it)))
+        self.foreign_label()
+            .or_else(|| self.signature().ok()?.filter(|it| signature::is_foreign(it)))
     }
 
     fn reformatted(&self, what: &str) -> Failure {
         Failure::new(format!(
             "{} holds {what}, not an Outrider volume; specify the device or partition with the \
-             volume. If it was written over that volume by mistake, run outrider repair --force",
+             volume. If it was written over that volume by mistake, outrider repair -n shows \
+             what is left",
             self.name
         ))
     }
 
-    fn no_volume(&self) -> Failure {
+    /// The failure for a device without a valid super block. `corrupt` is the primary's fault, if
+    /// it has the signature.
+    fn no_volume(&self, corrupt: Option<Corruption>) -> Failure {
         let name = &self.name;
-        Failure::new(match self.foreign_format() {
-            Some(what) => format!(
+        let is_ours = self.has_remains()
+            || self.signature().is_ok_and(|it| it.is_some_and(signature::is_ours));
+        let (foreign, unreadable) = (self.foreign_format(), self.check_all_read(None).err());
+        Failure::new(match (unreadable, corrupt, foreign) {
+            (_, None, Some(what)) => format!(
                 "{name} holds {what}, not an Outrider volume; specify the device or partition with \
-                 the volume"
+                 the volume. If it was written over that volume by mistake, {SEARCH}"
             ),
-            None if self.has_remains() || self.signature().is_some_and(signature::is_ours) => {
-                format!(
-                    "{name} holds the remains of an Outrider volume, but no valid super block and \
-                     no spare; restore the device's size if it has shrunk, or restore a backup"
-                )
+            (Some(Failure { what, .. }), ..) => {
+                format!("no super block was found, and {what}; {SEARCH}")
             }
-            None => format!("{name} holds no Outrider volume; outrider mkfs creates one"),
+            (None, Some(what), _) => format!(
+                "the super block of {name} is corrupt ({}), and no valid spare was found; restore \
+                 the device's size if it has shrunk. Otherwise {SEARCH}",
+                corruption_name(what)
+            ),
+            (None, None, None) if is_ours => format!(
+                "{name} holds the remains of an Outrider volume, but no valid super block and no \
+                 spare; restore the device's size if it has shrunk. Otherwise {SEARCH}"
+            ),
+            (None, None, None) => format!(
+                "{name} holds no Outrider volume at its start or end. If it held one, {SEARCH}. If \
+                 it is meant to be new, outrider mkfs creates one"
+            ),
         })
     }
 
     fn explain(&self, error: SuperError) -> Failure {
         let name = &self.name;
         Failure::new(match error {
-            SuperError::NoVolume => return self.no_volume(),
-            SuperError::Corrupt(what) => format!(
-                "the super block of {name} is corrupt ({}), and no valid spare was found; restore \
-                 the device's size if it has shrunk, or restore a backup",
-                corruption_name(what)
-            ),
+            SuperError::NoVolume => return self.no_volume(None),
+            SuperError::Corrupt(what) => return self.no_volume(Some(what)),
             SuperError::UnknownFeatures(bits) => format!(
                 "{name} has features that this version does not support (incompat {bits:#x}); use \
                  a newer outrider"

@@ -105,7 +105,7 @@ pub(crate) fn read_verified(volume: &Volume, root: &Root) -> Result<Vec<Journal>
         });
         journal.lost = lost;
     }
-    Ok(journals)
+    volume.device.unless_failing(Ok(journals))
 }
 
 impl Journal {

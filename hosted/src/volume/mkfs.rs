@@ -4,13 +4,14 @@
 //!
 //! * Nothing is written, and no file is created, until every precondition has been checked.
 //! * A device that holds data needs [`Config::force`] 1; a volume with a running server needs 2.
+//! * A block that cannot be read may hold either.
 
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
 use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
-use crate::volume::signature;
+use crate::volume::{search, signature};
 use outrider_core::error::Error;
 use outrider_core::format::features::INCOMPAT_REDUNDANCY;
 use outrider_core::format::item::Time;
@@ -73,17 +74,23 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let present = reader.blocks() * BLOCK_BYTES as u64;
     let bytes = config.size.unwrap_or(present);
     check_size(bytes, &name.to_string())?;
-    let held =
-        signature::find(&file, present).map_err(|error| system_error(path, "read", &error))?;
     // Reopen for direct I/O: the page cache may be stale.
-    let reader = DeviceReader::open(path)?;
+    let reader = DeviceReader::open_with_retries(path)?;
     let old = reader.volume_or_spare().ok();
-    if let Some(what) = held.filter(|_| config.force == 0) {
-        return Err(Failure::new(format!("{name} holds {what}; -f overwrites it")));
+    if config.force == 0 {
+        refuse_if_not_empty(&reader)?;
+    }
+    if config.force == 1 && old.is_none() {
+        refuse_if_unreadable(&reader)?;
     }
     if config.force < 2 {
         old.as_ref().map_or(Ok(()), |old| refuse_if_in_use(&reader, old, path))?;
     }
+    let old_spares = match old {
+        Some(old) => vec![spare_blkno(old.blocks())],
+        None => search::at_round_sizes(&reader).iter().map(|spare| spare.blkno).collect(),
+    };
+    reader.check_up()?;
     if config.size.is_some()
         && let Err(error) = file.set_len(bytes)
     {
@@ -97,8 +104,8 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let identity = identity(config, blocks)?;
     let uuid = Uuid::from_bytes(identity.uuid);
     // The spare of a smaller volume is not where the new one goes, but could still be found.
-    if let Some(old) = old.filter(|old| old.blocks() < blocks) {
-        let at = spare_blkno(old.blocks()).0 * BLOCK_BYTES as u64;
+    for old in old_spares.into_iter().filter(|old| *old < spare_blkno(blocks)) {
+        let at = old.0 * BLOCK_BYTES as u64;
         let erased =
             file.write_all_at(&Box::new(Block::ZERO).0, at).and_then(|()| file.sync_data());
         erased.map_err(|error| system_error(path, "write to", &error))?;
@@ -106,9 +113,28 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     format(path, identity, config.features).map(|()| (uuid, blocks))
 }
 
+/// Refuses to overwrite anything that a quick look shows, and a device that it cannot read.
+fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> {
+    let has_spare = || !search::at_round_sizes(reader).is_empty();
+    let Some(what) = reader.signature()?.or_else(|| has_spare().then_some(signature::REST)) else {
+        return refuse_if_unreadable(reader);
+    };
+    let is_corrupt = signature::is_ours(what) && reader.volume_to_use().is_err();
+    let keep = if is_corrupt { "outrider repair -n shows what can be recovered, and " } else { "" };
+    let what = format!("{} holds {what}; {keep}-f overwrites it", reader.name());
+    reader.unless_failing(Err(Failure::new(what)))
+}
+
+fn refuse_if_unreadable(reader: &DeviceReader) -> Result<(), Failure> {
+    reader.check_up()?;
+    reader.check_all_read(None).map_err(|Failure { what, .. }| {
+        Failure::new(format!("{what}. It may hold a volume; if it is not needed, use -ff"))
+    })
+}
+
 /// Refuses to overwrite a volume whose server is running on any host.
 fn refuse_if_in_use(reader: &DeviceReader, volume: &Super, path: &Path) -> Result<(), Failure> {
-    match in_use::running_server(reader, volume)? {
+    match reader.unless_failing(in_use::running_server(reader, volume))? {
         None => Ok(()),
         Some(slot) => Err(Failure::new(format!(
             "{} holds a volume in use: the server of slot {slot} is running, on this or another \

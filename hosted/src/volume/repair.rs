@@ -41,7 +41,7 @@ impl Target {
         let (reader, target) = Target::open(path)?;
         match QuorumBlocks::read_or_zero(&reader).running_server(&reader, &target.volume) {
             None => Ok(target),
-            Some(slot) => Err(server_is_running(&reader, slot)),
+            Some(slot) => reader.unless_failing(Err(server_is_running(&reader, slot))),
         }
     }
 
@@ -50,14 +50,14 @@ impl Target {
         let (reader, target) = Target::open(path)?;
         let offline = Offline::take(path, &target.volume)?;
         let mut device = DirectDevice::open(path, &target.volume, Access::ReadWrite)?;
-        offline.check_servers(&reader, &target.volume, fenced)?;
+        reader.unless_failing(offline.check_servers(&reader, &target.volume, fenced))?;
         let found = survey(&mut device).map_err(|error| explain(path, &error))?;
         offline.check_clients(&found, fenced)?;
         Ok(Target { device, _offline: Some(offline), ..target })
     }
 
     fn open(path: &Path) -> Result<(DeviceReader, Target), Failure> {
-        let reader = DeviceReader::open(path)?;
+        let reader = DeviceReader::open_with_retries(path)?;
         let volume = reader.volume_or_spare()?;
         let device = DirectDevice::open(path, &volume, Access::ReadOnly)?;
         Ok((reader, Target { device, volume, _offline: None }))

@@ -8,9 +8,6 @@
 //! * Any non-zero byte in the first MiB counts as data, whether or not its format is known.
 
 use outrider_core::format::{BLOCK_BYTES, head, marker};
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
 
 /// A format's magic number and its offset.
 struct Magic {
@@ -26,7 +23,7 @@ const fn magic(name: &'static str, offset: usize, bytes: &'static [u8]) -> Magic
 const OURS: &str = "an Outrider volume";
 const UNKNOWN: &str = "data (its first MiB is not zero)";
 /// The description of a device that has only a volume's [`marker`] left.
-const REST: &str = "the remains of an Outrider volume";
+pub(crate) const REST: &str = "the remains of an Outrider volume";
 
 /// The formats that are recognized in addition to the labels of [`head`].
 const MAGICS: &[Magic] = &[
@@ -41,9 +38,8 @@ const MAGICS: &[Magic] = &[
 ];
 
 /// Bytes at the start that must be zero.
-const START_BYTES: u64 = 1 << 20;
-/// Bytes at the end that are searched for backup partition tables and super blocks.
-const END_BYTES: u64 = 4096;
+pub(crate) const START_BYTES: usize = 1 << 20;
+/// The backup partition tables and super blocks in the last block.
 const END_MAGICS: &[Magic] = &[
     magic(OURS, 32, b"Outrider volume\n"),
     magic("a GPT partition table", 4096 - 512, b"EFI PART"),
@@ -56,21 +52,16 @@ fn named(magics: &[Magic], bytes: &[u8]) -> Option<&'static str> {
     magics.iter().find(matches).map(|magic| magic.name)
 }
 
-/// Describes the contents of a device of `size` bytes; `None` if it is empty.
-pub(crate) fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
-    let mut start = vec![0; START_BYTES.min(size) as usize];
-    file.read_exact_at(&mut start, 0)?;
+/// Describes the contents of a device by its first [`START_BYTES`] and its last block; `None` if it
+/// is empty.
+pub(crate) fn find(start: &[u8], end: &[u8]) -> Option<&'static str> {
     let mut blocks = head::HEAD_BLKNOS.into_iter().zip(start.chunks(BLOCK_BYTES));
     let label = blocks.find_map(|(blkno, block)| head::label(blkno, block));
-    if let Some(name) = label.or_else(|| named(MAGICS, &start)) {
-        return Ok(Some(name));
-    }
-    let mut end = vec![0; END_BYTES as usize];
-    if let Some(end_at) = (size / END_BYTES).checked_sub(1) {
-        file.read_exact_at(&mut end, end_at * END_BYTES)?;
-    }
     let has_data = start.iter().any(|byte| *byte != 0);
-    Ok(named(END_MAGICS, &end).or(has_data.then_some(UNKNOWN)))
+    label
+        .or_else(|| named(MAGICS, start))
+        .or(named(END_MAGICS, end))
+        .or(has_data.then_some(UNKNOWN))
 }
 
 /// Whether a result of [`find`] is a volume or a part of one.
@@ -85,16 +76,14 @@ pub(crate) fn is_foreign(what: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{END_MAGICS, MAGICS, find};
-    use std::os::unix::fs::FileExt;
+    use super::{END_MAGICS, MAGICS, START_BYTES, find};
 
     const SIZE: u64 = 4 << 20;
 
     fn found(at: u64, bytes: &[u8]) -> Option<&'static str> {
-        let file = tempfile::tempfile().unwrap();
-        file.set_len(SIZE).unwrap();
-        file.write_all_at(bytes, at).unwrap();
-        find(&file, SIZE).unwrap()
+        let mut device = vec![0; SIZE as usize];
+        device[at as usize..][..bytes.len()].copy_from_slice(bytes);
+        find(&device[..START_BYTES], &device[SIZE as usize - 4096..])
     }
 
     #[test]
@@ -113,7 +102,6 @@ mod tests {
         assert!(found((1 << 20) - 1, b"x").unwrap().starts_with("data"));
         assert_eq!(found(1 << 20, b"x"), None);
         assert_eq!(found(0, &[0; 16]), None);
-        let tiny = tempfile::tempfile().unwrap();
-        assert_eq!(find(&tiny, 0).unwrap(), None);
+        assert_eq!(find(&[], &[]), None);
     }
 }

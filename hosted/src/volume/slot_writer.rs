@@ -6,7 +6,8 @@
 //!   does.
 
 use crate::failure::Failure;
-use crate::volume::device::{DeviceReader, carved, drive, system_error};
+use crate::volume::device::{DeviceReader, carved, drive};
+use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::format::address::Address;
 use outrider_core::format::layout::{QUORUM_BLKNO, spare_blkno};
@@ -16,11 +17,12 @@ use outrider_core::node::{More, OnDevice};
 use outrider_core::quorum::{
     Config, Identity, Notice, Refusal, Role, Slots, Timing, Voter, VoterBlocks, slot_address,
 };
-use outrider_hal::{BLOCK_BYTES, Block, BlockRequest, Clock, Completion};
+use outrider_hal::{Block, BlockRequest, Clock, Completion};
 use outrider_hosted::platform::clock::BootClock;
-use outrider_hosted::platform::disk::{Access, open_file};
-use std::os::unix::fs::FileExt;
+use outrider_hosted::platform::disk::Access;
+use outrider_repair::{Device, Retrying};
 use std::path::Path;
+use std::slice::from_ref;
 use std::time::Duration;
 
 /// Pause between two runs of a voter that has nothing to do.
@@ -31,10 +33,11 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Records the host names of the servers of a volume that is not in use. The super block has their
 /// numbers.
 pub(crate) fn record_names(path: &Path, given: &[Option<Address>; SLOTS]) -> Result<(), Failure> {
-    let reader = DeviceReader::open(path)?;
+    let reader = DeviceReader::open_with_retries(path)?;
     let volume = reader.volume_to_use()?;
-    let failed = |error| system_error(path, "record the host names on", &error);
+    let mut device = DirectDevice::open(path, &volume, Access::ReadWrite)?;
     let records = QuorumBlocks::read_or_zero(&reader).records(&volume);
+    reader.check_all_read(Some(&volume))?;
     for (slot, (address, last)) in Slot::ALL.into_iter().zip(given.iter().zip(records)) {
         if address.is_none() || *address == slot_address(&volume, slot, last.as_ref()) {
             continue;
@@ -55,9 +58,15 @@ pub(crate) fn record_names(path: &Path, given: &[Option<Address>; SLOTS]) -> Res
         };
         let mut block = Box::new(Block::ZERO);
         record.emit(&mut block, &volume.volume(), QUORUM_BLKNO);
-        let file = open_file(path, Access::ReadWrite).map_err(failed)?;
-        let at = slot.blkno(QUORUM_BLKNO).0 * BLOCK_BYTES as u64;
-        file.write_all_at(&block.0, at).and_then(|()| file.sync_data()).map_err(failed)?;
+        let written = Retrying::new(&mut device).write(slot.blkno(QUORUM_BLKNO), from_ref(&block));
+        device.interruption(path).map_or(Ok(()), Err)?;
+        written.and_then(|()| device.flush()).map_err(|_| {
+            Failure::new(format!(
+                "cannot record the host names on {}, which is failing; see the system log, then \
+                 set them with outrider tune -Q",
+                reader.name()
+            ))
+        })?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! The spare is the last block of the volume. That is the device's last block, unless the device
 //! has grown. In that case the settings of the newest root or the size field of the corrupt primary
 //! may still point to it. Otherwise it follows the last free extent, to which the roots lead.
+//! If all that fails, only a [search](super::search) finds it.
 //!
 //! # Invariants
 //!
@@ -25,6 +26,8 @@ use zerocopy::FromBytes;
 
 /// Number of blocks after the last free extent that are searched: 64 MiB.
 const TAIL_BLOCKS: u64 = 1 << 14;
+/// The kind of the tree of free extents by address.
+const FREE_TREE: u8 = 1;
 
 /// Reads a block; `None` if it is unreadable.
 pub(super) type Read<'a> = dyn Fn(BlockNo) -> Option<Box<Block>> + 'a;
@@ -37,10 +40,44 @@ pub(super) struct Remains {
     pub(super) has_fixed_blocks: bool,
 }
 
-/// A block that has the header of a quorum block or a root.
-struct Fixed {
+/// An unverified block that has the header of a metadata block, with its own address.
+#[derive(Clone)]
+pub(super) struct Metadata {
     expected: ExpectedHeader,
     block: Box<Block>,
+}
+
+impl Metadata {
+    pub(super) fn of(blkno: BlockNo, block: &Block) -> Option<Metadata> {
+        let header = Some(header(block)).filter(|header| header.blkno.get() == blkno.0)?;
+        let kinds = [Magic::Quorum, Magic::Root, Magic::Btree, Magic::RunItems];
+        let magic = kinds.into_iter().find(|kind| *kind as u32 == header.magic.get())?;
+        let expected = ExpectedHeader { magic, blkno, seq: None };
+        Some(Metadata { expected, block: Box::new(block.clone()) })
+    }
+
+    pub(super) fn magic(&self) -> Magic {
+        self.expected.magic
+    }
+
+    /// Whether it is a valid block of this volume.
+    pub(super) fn verifies(&self, volume: &Super) -> bool {
+        block::open(&self.block, &volume.volume(), &self.expected).is_ok()
+    }
+
+    /// The highest address that it shows to be part of its volume: its own, or a free block.
+    pub(super) fn reach(&self) -> u64 {
+        let free = || {
+            let node = node(&self.block).filter(|it| it.kind() == FREE_TREE && it.level() == 0)?;
+            last_key(&node)
+        };
+        free().unwrap_or(0).max(self.expected.blkno.0)
+    }
+}
+
+/// Whether a spare may be that of the volume whose quorum blocks and roots are `fixed`.
+pub(super) fn fits(fixed: &[Metadata], spare: &Super) -> bool {
+    fixed.is_empty() || fixed.iter().any(|block| block.verifies(spare))
 }
 
 /// Examines a device of `blocks` blocks.
@@ -49,8 +86,7 @@ pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
     let spare_at = |blkno: BlockNo| {
         let block = read(blkno).filter(|_| blkno != SUPER_BLKNO)?;
         let spare = Unverified::new(&block).verify(blkno, blocks).ok()?;
-        let verifies = |of: &Fixed| block::open(&of.block, &spare.volume(), &of.expected).is_ok();
-        (fixed.is_empty() || fixed.iter().any(verifies)).then_some((blkno, spare))
+        fits(&fixed, &spare).then_some((blkno, spare))
     };
     let mut spare = (blocks >= BLOCKS_MIN).then(|| spare_blkno(blocks)).and_then(spare_at);
     if !fixed.is_empty() {
@@ -64,13 +100,13 @@ pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
     Remains { spare, has_fixed_blocks: !fixed.is_empty() }
 }
 
-fn fixed_blocks(read: &Read<'_>) -> Vec<Fixed> {
+/// The quorum blocks and the roots of the first ring that are left.
+pub(super) fn fixed_blocks(read: &Read<'_>) -> Vec<Metadata> {
     let quorum = (0..SLOTS as u64).map(|slot| QUORUM_BLKNO.plus(slot));
     let ring = (0..2 * ROOT_PAIRS).map(|at| ROOT_BLKNO.plus(at));
     let fixed = |blkno| {
         let block = read(blkno)?;
-        let magic = remnant(blkno, &block)?;
-        Some(Fixed { expected: ExpectedHeader { magic, blkno, seq: None }, block })
+        remnant(blkno, &block).and_then(|_| Metadata::of(blkno, &block))
     };
     quorum.chain(ring).filter_map(fixed).collect()
 }
@@ -82,29 +118,37 @@ fn named_by_primary(read: &Read<'_>) -> Option<BlockNo> {
 }
 
 /// The spare's address according to the settings of the newest root.
-fn named_by_root(fixed: &[Fixed]) -> Option<BlockNo> {
+fn named_by_root(fixed: &[Metadata]) -> Option<BlockNo> {
     Some(spare_blkno(newest_root(fixed)?.settings.parse().ok()??.blocks))
 }
 
-fn newest_root(fixed: &[Fixed]) -> Option<&RootBlock> {
+fn newest_root(fixed: &[Metadata]) -> Option<&RootBlock> {
     let roots = fixed.iter().filter(|of| of.expected.magic == Magic::Root);
     let roots = roots.filter_map(|of| RootBlock::ref_from_bytes(&of.block.0).ok());
     roots.max_by_key(|root| (root.term.get(), root.header.seq.get()))
 }
 
 /// The last free block according to the newest root.
-fn last_free_block(read: &Read<'_>, fixed: &[Fixed]) -> Option<u64> {
+pub(super) fn last_free_block(read: &Read<'_>, fixed: &[Metadata]) -> Option<u64> {
     let tree = newest_root(fixed)?.free_by_block;
     let mut blkno = tree.node.blkno();
     for _ in 0..tree.height {
-        let block = read(blkno).filter(|it| header(it).magic.get() == Magic::Btree as u32)?;
-        btree::parse(&block).ok()?;
-        let node = Node::new(&block);
-        let last = node.count().checked_sub(1)?;
+        let block = read(blkno)?;
+        let node = node(&block)?;
         if node.level() == 0 {
-            return Some(BlockKey::ref_from_bytes(node.key(last)).ok()?.last.get());
+            return last_key(&node);
         }
-        blkno = node.child(last).blkno();
+        blkno = node.child(node.count().checked_sub(1)?).blkno();
     }
     None
+}
+
+fn node(block: &Block) -> Option<Node<'_>> {
+    let is_node = header(block).magic.get() == Magic::Btree as u32 && btree::parse(block).is_ok();
+    is_node.then(|| Node::new(block))
+}
+
+/// The last block in a leaf of the tree of free extents.
+fn last_key(leaf: &Node<'_>) -> Option<u64> {
+    Some(BlockKey::ref_from_bytes(leaf.key(leaf.count().checked_sub(1)?)).ok()?.last.get())
 }

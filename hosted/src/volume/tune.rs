@@ -6,24 +6,30 @@
 //! * A change is refused while the volume is in use on this host, while a server writes its quorum
 //!   block, and while any client is recorded: a client relies on the configuration until it leaves.
 //!   [`Overrides::fenced`] overrides the records of servers and clients.
+//! * The configuration is derived from the fixed blocks, so a change is refused if one of them was
+//!   unreadable and has no copy.
+//! * A failed write is repeated, unless a server has started meanwhile. After a write that fails
+//!   for good, or a failed flush, nothing more is written. The same command completes the change.
 
 use crate::failure::Failure;
-use crate::volume::device::{carved, corruption_name, drive};
+use crate::volume::device::{carved, corruption_name};
 use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::offline::{Offline, StoppedSlot};
 use crate::volume::reader::Volume;
 use crate::volume::repair::{self, cluster_key, explain, scratch_file};
 use crate::volume::slot_writer::record_names;
-use outrider_core::error::Error;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::super_block::{Changes, Super};
+use outrider_core::node::OnDevice;
 use outrider_core::quorum::{ManualFence, folded_voters};
 use outrider_core::tune::{Tune, forget_commits};
+use outrider_hal::{BlockOp, BlockRequest, Completion};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::{Enabled, Overlay, Progress};
+use outrider_repair::{Device, Enabled, Overlay, Progress, Retrying};
 use std::path::Path;
+use std::slice::from_ref;
 
 /// The operator's overrides of the safety checks.
 pub(crate) struct Overrides<'a> {
@@ -52,8 +58,15 @@ impl<'a> Unused<'a> {
     ) -> Result<Unused<'a>, Failure> {
         let offline = Offline::take(path, &volume.super_block)?;
         let device = DirectDevice::open(path, &volume.super_block, Access::ReadWrite)?;
-        let slots = offline.check_servers(&volume.device, &volume.super_block, overrides.fenced)?;
-        check_clients(path, &volume, overrides)?;
+        let slots = offline.check_servers(&volume.device, &volume.super_block, overrides.fenced);
+        volume.device.check_up()?;
+        volume.device.check_all_read(Some(&volume.super_block)).map_err(
+            |Failure { what, .. }| {
+                Failure::new(format!("{what}. Run outrider repair before this command"))
+            },
+        )?;
+        let slots = slots?;
+        volume.device.unless_failing(check_clients(path, &volume, overrides))?;
         Ok(Unused { path, volume, overrides, offline, device, slots })
     }
 
@@ -75,14 +88,16 @@ impl<'a> Unused<'a> {
         let enabled = enabled.map_err(|error| explain(self.path, &error))?;
         let Volume { device, super_block } = &mut self.volume;
         *super_block = device.volume_to_use()?;
-        self.slots = self.offline.check_servers(device, super_block, self.overrides.fenced)?;
+        let slots = self.offline.check_servers(device, super_block, self.overrides.fenced);
+        device.check_up()?;
+        self.slots = slots?;
         Ok(enabled)
     }
 
     /// Applies `changes`, and returns the new configuration generation. `addresses` has the host
     /// names of new voters.
     pub(crate) fn change(
-        self,
+        mut self,
         changes: &Changes,
         addresses: Option<&[Option<Address>; SLOTS]>,
     ) -> Result<u64, Failure> {
@@ -94,7 +109,8 @@ impl<'a> Unused<'a> {
         let found = &self.volume.super_block;
         let current = || folded_voters(found, &self.slots.map(|slot| slot.last));
         let changes = Changes { voters: changes.voters.or_else(current), ..*changes };
-        let generation = apply(self.path, found, &changes, records)?;
+        let generation = apply(self.path, &mut self.device, found, &changes, records);
+        let generation = self.device.interruption(self.path).map_or(generation, Err)?;
         addresses.map_or(Ok(()), |addresses| record_names(self.path, addresses))?;
         Ok(generation)
     }
@@ -123,6 +139,7 @@ fn check_clients(path: &Path, volume: &Volume, overrides: &Overrides<'_>) -> Res
 /// Writes the quorum blocks and the new configuration, and returns its generation.
 fn apply(
     path: &Path,
+    device: &mut DirectDevice,
     found: &Super,
     changes: &Changes,
     records: [Option<SlotRecord>; SLOTS],
@@ -132,15 +149,23 @@ fn apply(
     let mut tune = tune.map_err(|what| {
         Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;
-    let mut outcome = None;
-    drive(&mut tune, path, Access::ReadWrite, |tune| outcome = tune.poll_outcome().or(outcome))?;
-    let name = plain(path.display());
-    match outcome.or(tune.poll_outcome()) {
-        Some(Ok(())) => Ok(tune.volume().generation()),
-        Some(Err(Error::Io { blkno, .. })) => Err(Failure::new(format!(
-            "cannot write block {blkno} of {name}; see the system log, then retry. Until then it \
-             may have the old or the new configuration"
-        ))),
-        Some(Err(_)) | None => Err(Failure::new(format!("{name} could not be changed; try again"))),
+    let mut device = Retrying::new(device);
+    while let Some(BlockRequest { tag, op }) = tune.poll_request() {
+        let (result, doing) = match &op {
+            BlockOp::Write(blkno, block) => {
+                (device.write(*blkno, from_ref(block)), format!("write block {blkno} of"))
+            }
+            BlockOp::Flush => (device.flush(), "flush".to_owned()),
+            BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!("tune only writes"),
+        };
+        if result.is_err() {
+            return Err(Failure::new(format!(
+                "cannot {doing} {}, which is failing; see the system log, then run the command \
+                 again. Until then it may have the old or the new configuration",
+                plain(path.display())
+            )));
+        }
+        tune.on_completed(Completion { tag, op, result });
     }
+    Ok(tune.volume().generation())
 }

@@ -230,7 +230,7 @@ fn turn_off(
         // Hosts may have registered again meanwhile.
         return clear();
     }
-    let device = DeviceReader::open(path)?;
+    let device = DeviceReader::open_with_retries(path)?;
     let volume = Volume { super_block: device.volume_to_use()?, device };
     let switches = Some(Mode::Off.applied_to(volume.super_block.settings().switches));
     let overrides = Overrides { fenced: &[], forget_commits: false };

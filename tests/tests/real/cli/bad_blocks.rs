@@ -164,7 +164,7 @@ fn readers_use_the_spare_and_writers_name_repair() {
         for args in [&["server", "--slot", "0"][..], &["tune", "-L", "x"]] {
             expect(&volume, args, 1, &["run outrider repair"]);
         }
-        expect(&volume, &["mkfs"], 1, &["Outrider volume; -f"]);
+        expect(&volume, &["mkfs"], 1, &["Outrider volume; outrider repair -n", "-f overwrites"]);
         // A new volume leaves no old spare to be found.
         assert_eq!(run(&volume, &["mkfs", "-f"]).0, 0);
         let mut old = NOISE;
@@ -180,14 +180,14 @@ fn wiped_or_reformatted_device_is_not_claimed() {
     overwrite(&volume, 0, &vec![0; 1 << 20]);
     assert!(!is_claimed());
     expect(&volume, &["probe"], 1, &["run outrider repair"]);
-    expect(&volume, &["mkfs"], 1, &["Outrider volume; -f"]);
+    expect(&volume, &["mkfs"], 1, &["Outrider volume; outrider repair -n", "-f overwrites"]);
     // The second ring of roots is left.
     let (mount, at) = volume.mount_with("saved", "snapshot");
     assert_eq!(fs::read_dir(at).unwrap().count(), 0);
     mount.stop();
     overwrite(&volume, 0, b"XFSB");
     assert!(!is_claimed());
-    expect(&volume, &["print"], 1, &["holds an XFS file system", "outrider repair --force"]);
+    expect(&volume, &["print"], 1, &["holds an XFS file system", "outrider repair -n"]);
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn foreign_signature_is_named_in_error() {
     refused(
         &mut outrider(&["status", name]),
         1,
-        &["no Outrider volume; outrider mkfs creates one"],
+        &["no Outrider volume", "repair -n searches", "meant to be new, outrider mkfs creates one"],
     );
     let disk = File::options().write(true).open(&file).unwrap();
     disk.write_all_at(b"EFI PART", 512).unwrap();
