@@ -3,6 +3,8 @@
 
 #[path = "../common/beside.rs"]
 mod beside;
+#[path = "../common/faulty_device.rs"]
+mod faulty_device;
 #[path = "../common/loop_device.rs"]
 mod loop_device;
 #[path = "../common/namespace.rs"]
