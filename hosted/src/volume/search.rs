@@ -187,7 +187,8 @@ impl<'a> Search<'a> {
 
     /// The only spare, if it is that of the device's volume.
     fn conclude(&self) -> Result<Spare, Failure> {
-        let (name, spares) = (self.reader.name(), Vec::from_iter(self.spares.values().copied()));
+        let name = self.reader.name();
+        let spares: Vec<_> = self.spares.values().copied().collect();
         let list = spares.iter().map(Spare::describe).collect::<Vec<_>>().join(", ");
         let problem = match spares[..] {
             [] => return Err(self.nothing_found()),

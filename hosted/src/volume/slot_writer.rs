@@ -108,8 +108,9 @@ pub(crate) fn release(
     slot: Slot,
     identity: Identity,
 ) -> Result<Result<(), Refusal>, Failure> {
-    let reader = DeviceReader::open(path)?;
+    let reader = DeviceReader::open_with_retries(path)?;
     let address = QuorumBlocks::read_or_zero(&reader).address(volume, slot);
+    reader.check_up()?;
     // The settings of a root count only once a leader has confirmed it.
     let volume = volume.with_settings(None);
     let config = Config {
