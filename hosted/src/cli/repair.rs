@@ -18,6 +18,7 @@ use super::server::parse_manual_fence;
 use crate::failure::{FSCK_OPERATIONAL_ERROR, Failure};
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::repair::{self, Target, explain, scratch_file};
+use crate::volume::search::locate_volume;
 use clap::Args;
 use new_file::NewFile;
 use outrider_core::quorum::ManualFence;
@@ -89,9 +90,9 @@ pub(crate) struct Options {
     accept_full: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
-    /// Required for a server on another host that was not shut down cleanly; the error message
-    /// gives its ID. `any` covers all servers and clients. One that is not really fenced can
-    /// corrupt the repaired volume.
+    /// Required for a server that was not shut down cleanly, unless it is known to have run on this
+    /// host; the error message gives its ID. `any` covers all servers and clients. One that is not
+    /// really fenced can corrupt the repaired volume.
     #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
     fenced: Vec<ManualFence>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
@@ -100,10 +101,11 @@ pub(crate) struct Options {
 
 /// Runs the command, and returns the exit code.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
-    let done = match &options.revert {
+    let located = Progress::during(|progress| locate_volume(&options.device, progress));
+    let done = located.and_then(|()| match &options.revert {
         Some(file) => revert(options, file).map(|()| CLEAN),
         None => repair(options),
-    };
+    });
     done.map_err(|failure| match failure.status {
         ERRORS_LEFT => failure,
         _ => Failure { status: FSCK_OPERATIONAL_ERROR, ..failure },
@@ -192,7 +194,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
 
 /// Refuses to destroy a foreign format without `--force`. A dry run only warns.
 fn check_label(options: &Options) -> Result<(), Failure> {
-    let reader = DeviceReader::open(&options.device)?;
+    let reader = DeviceReader::open_with_retries(&options.device)?;
     let Some(what) = reader.volume_to_repair()?.foreign.filter(|_| !options.force) else {
         return Ok(());
     };

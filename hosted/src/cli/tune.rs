@@ -86,9 +86,9 @@ pub(crate) struct Options {
     reopen: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
-    /// Required for a server on another host that was not shut down cleanly; the error message
-    /// gives its ID. `any` covers all servers and clients, as for an unused copy from a snapshot or
-    /// backup. A server that is not really fenced can corrupt metadata.
+    /// Required for a server that was not shut down cleanly, unless it is known to have run on this
+    /// host; the error message gives its ID. `any` covers all servers and clients, as for an unused
+    /// copy from a snapshot or backup. A server that is not really fenced can corrupt metadata.
     #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
     fenced: Vec<ManualFence>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
@@ -115,7 +115,7 @@ impl Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let path = &options.device;
-    let device = DeviceReader::open(path)?;
+    let device = DeviceReader::open_with_retries(path)?;
     let super_block = device.volume_to_use()?;
     let name = path.display();
     if !super_block.is_writable() {

@@ -6,6 +6,7 @@ use std::fmt::Display;
 pub(crate) fn notice(device: impl Display) -> String {
     format!(
         "{device} is closed, so mounts serve only root: its files may show the data of others; \
-         restore all files, unmount, stop the servers, and run `outrider tune --reopen {device}`"
+         restore all files (with rsync, use --ignore-times), unmount, stop the servers, and run \
+         `outrider tune --reopen {device}`"
     )
 }

@@ -72,9 +72,9 @@ impl DirectDevice {
 
     fn new(file: File, blocks: u64) -> DirectDevice {
         let slots = Slot::ALL.map(Some).into_iter().chain([None]);
-        let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: false });
+        let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: true });
         let mut device = DirectDevice { file, blocks, watched: watched.collect(), changed: None };
-        let found = device.read_watched(true);
+        let found = device.read_watched();
         for (watched, block) in device.watched.iter_mut().zip(found) {
             watched.was_readable = block.is_some();
             watched.versions.extend(block);
@@ -102,7 +102,7 @@ impl DirectDevice {
     /// Fails if the volume may have been used since the device was opened. This is for a command
     /// that goes on through another descriptor.
     pub(crate) fn check_unused(&mut self, path: &Path) -> Result<(), Failure> {
-        let unreadable = self.watch(true);
+        let unreadable = self.watch();
         self.interruption(path).map_or(Ok(()), Err)?;
         let Some(index) = unreadable else { return Ok(()) };
         Err(Failure::new(format!(
@@ -113,20 +113,25 @@ impl DirectDevice {
         )))
     }
 
-    /// Reads the watched blocks; `None` for one that is unreadable.
-    fn read_watched(&mut self, retries: bool) -> Vec<Option<Box<Block>>> {
-        let blknos: Vec<BlockNo> = self.watched.iter().map(Watched::blkno).collect();
-        let device: &mut dyn Device = if retries { &mut Retrying::new(self) } else { self };
-        let read = |blkno| {
+    /// Reads the watched blocks; `None` for one that is unreadable. Only the reads of those that
+    /// were readable are repeated.
+    fn read_watched(&mut self) -> Vec<Option<Box<Block>>> {
+        let read = |device: &mut dyn Device, blkno| {
             let mut block = Box::new(Block::ZERO);
             device.read(blkno, from_mut(&mut block)).ok().map(|()| block)
         };
-        blknos.into_iter().map(read).collect()
+        let wanted: Vec<_> = self.watched.iter().map(|it| (it.blkno(), it.was_readable)).collect();
+        let first: Vec<_> = wanted.iter().map(|(blkno, _)| read(self, *blkno)).collect();
+        let mut retrying = Retrying::new(self);
+        let again = |(block, (blkno, was_readable)): (Option<_>, (BlockNo, bool))| {
+            block.or_else(|| was_readable.then(|| read(&mut retrying, blkno))?)
+        };
+        first.into_iter().zip(wanted).map(again).collect()
     }
 
     /// Looks for a change. Returns the index of a block that is no longer readable, if any.
-    fn watch(&mut self, retries: bool) -> Option<usize> {
-        let (found, mut unreadable) = (self.read_watched(retries), None);
+    fn watch(&mut self) -> Option<usize> {
+        let (found, mut unreadable) = (self.read_watched(), None);
         for (index, (watched, block)) in self.watched.iter_mut().zip(found).enumerate() {
             match block {
                 Some(block) if watched.expects(&block) => {
@@ -171,7 +176,7 @@ impl Device for DirectDevice {
     }
 
     fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        let unreadable = self.watch(false);
+        let unreadable = self.watch();
         let at = self.offset(start, blocks.len())?;
         if unreadable.is_some() {
             return Err(IoError::Device);

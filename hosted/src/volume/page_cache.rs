@@ -21,7 +21,7 @@ pub(crate) fn drop_all(path: &Path) -> Vec<Failure> {
 }
 
 /// Drops the cached pages of one device or file. Linux keeps those that are dirty or mapped.
-pub(crate) fn drop_pages(path: &Path) -> Result<(), Failure> {
+fn drop_pages(path: &Path) -> Result<(), Failure> {
     File::open(path)
         .and_then(|file| Ok(fadvise(file, 0, None, Advice::DontNeed)?))
         .map_err(|error| system_error(path, "drop the cached pages of", &error))

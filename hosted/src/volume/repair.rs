@@ -11,9 +11,10 @@ use super::device::DeviceReader;
 use super::direct_device::DirectDevice;
 use super::exclusive::in_use::QuorumBlocks;
 use super::exclusive::offline::{Offline, server_is_running};
+use super::reservation::refused_write;
 use crate::failure::Failure;
 use outrider_core::format::item::Time;
-use outrider_core::format::super_block::Super;
+use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::quorum::ManualFence;
 use outrider_hal::Entropy;
 use outrider_hosted::platform::clock::SystemEntropy;
@@ -42,7 +43,7 @@ impl Target {
         let (reader, target) = Target::open(path)?;
         match QuorumBlocks::read_or_zero(&reader).running_server(&reader, &target.volume) {
             None => Ok(target),
-            Some(slot) => Err(server_is_running(&reader, slot)),
+            Some(slot) => reader.unless_failing(Err(server_is_running(&reader, slot))),
         }
     }
 
@@ -51,14 +52,14 @@ impl Target {
         let (reader, target) = Target::open(path)?;
         let offline = Offline::take(path, &target.volume)?;
         let mut device = DirectDevice::open(path, &target.volume, Access::ReadWrite)?;
-        offline.check_servers(&reader, &target.volume, fenced)?;
+        reader.unless_failing(offline.check_servers(&reader, &target.volume, fenced))?;
         let found = survey(&mut device).map_err(|error| explain(path, &error))?;
         offline.check_clients(&found, fenced)?;
         Ok(Target { device, _offline: Some(offline), ..target })
     }
 
     fn open(path: &Path) -> Result<(DeviceReader, Target), Failure> {
-        let reader = DeviceReader::open(path)?;
+        let reader = DeviceReader::open_with_retries(path)?;
         let volume = reader.volume_or_spare()?;
         let device = DirectDevice::open(path, &volume, Access::ReadOnly)?;
         Ok((reader, Target { device, volume, _offline: None }))
@@ -109,17 +110,22 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
         false => "is unchanged",
     };
     let name = path.display();
-    Failure::new(format!("{error}; {name} {state}. {}", remedy(error)))
+    let what = format!("{error}; {name} {state}. {}", remedy(error));
+    match error {
+        Error::Write { .. } | Error::Flush(_) => refused_write(path, what),
+        _ => Failure::new(what),
+    }
 }
 
 fn remedy(error: &Error) -> &'static str {
     match error {
+        Error::Super(SuperError::Truncated { .. }) => "Rescan the device, or restore its size",
+        Error::Super(SuperError::UnknownFeatures(_)) | Error::ReadOnly => "Use a newer outrider",
         Error::Super(_)
         | Error::NoManifest
         | Error::DeadRuns { .. }
         | Error::TooCorrupt { .. }
-        | Error::NoNumbers => "Restore a backup",
-        Error::ReadOnly => "Use a newer outrider",
+        | Error::NoNumbers => "Keep an image of the device, and restore a backup",
         Error::NoSpace => "Delete files if the volume can be mounted, or restore a backup",
         Error::TooFull { .. } => {
             "Mount it and delete that much first, or enlarge it with outrider resize"

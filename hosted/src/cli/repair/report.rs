@@ -5,6 +5,7 @@
 //! * In text, each note, file and gap has one line, whatever bytes its names have.
 //! * JSON and the list have the exact bytes of every path.
 
+use crate::volume::closed;
 use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
 use outrider_hosted::sys::escape::{plain, plain_lines};
@@ -53,13 +54,7 @@ impl Plan<'_> {
             let errors = report.io_errors;
             lines.push(format!("I/O errors: {errors}; see the system log, {name} may be failing"));
         }
-        if report.is_closed {
-            lines.push(format!(
-                "the volume is closed to all but root, because files may show the data of others: \
-                 restore all files from a backup (with rsync, use --ignore-times), then run \
-                 outrider tune --reopen {name}"
-            ));
-        }
+        lines.extend(report.is_closed.then(|| closed::notice(&name)));
         if self.blocks == 0 {
             lines.push(format!("{name} is clean: {} inodes", report.inodes));
             return lines.join("\n") + "\n";
