@@ -1,13 +1,14 @@
 """What corrupt metadata costs after a repair, beside ext4; what repair and redundancy cost.
 
     cargo xtask bench repair [PART...] [OPTIONS] [--program PATH]
-    OUTRIDER=PROGRAM python3 -B tests/scripts/repair.py [PART...] [OPTIONS]
+    OUTRIDER=PROGRAM FAULTY=PROGRAM python3 -B tests/scripts/repair.py [PART...] [OPTIONS]
 
 losses  Builds one tree with deletions, replacements and renames on each file system. For each kind
-        of block, overwrites a copy with noise, repairs it, and reads every file back. A file is
-        lost unless it is under its path with its content, and gone if that is not in lost+found
-        either. It is wrong if it is outside lost+found with other content, or was deleted. Lost
-        and wrong files are unreported unless repair names them, or their directory for lost ones.
+        of block, overwrites a copy with noise, repairs it, and reads every file back. In some rows
+        those blocks are unreadable too, or the volume is intact and reads fail for a time. A file
+        is lost unless it is under its path with its content, and gone if that is not in lost+found
+        either. It is wrong if it is outside lost+found with other content, or was deleted. Lost and
+        wrong files are unreported unless repair names them, or their directory for lost ones.
 scale   Time and peak memory of check and of repair, with one corrupt item block.
 writes  Blocks written and flushes, as the kernel counts them, with and without redundancy. The
         files are empty, so all blocks are metadata.
@@ -30,12 +31,13 @@ from typing import Callable, NamedTuple, Optional, Union
 
 from hosts import OUTRIDER
 from repair_volumes import CLIENT_TREES, TREES, Ext4, Outrider, RepairFailed, Report
-from repair_volumes import copy, corrupt, loop_device
+from repair_volumes import attempt, copy, corrupt, loop_device
 
 PARTS = ("losses", "scale", "writes")
 SYSTEMS = ("without redundancy", "with redundancy", "ext4")
 FILES_PER_DIRECTORY = 100
 SYNCED_FILES = 10
+OUTAGE, FLAKY = 200, 10
 # Fields of /sys/block/*/stat.
 SECTORS_WRITTEN, FLUSHES = 6, 15
 
@@ -44,13 +46,14 @@ Tree = dict[str, bytes]
 
 
 class Row(NamedTuple):
-    """A kind of corruption: `blocks` random blocks of the kind `target`."""
+    """A kind of corruption: `blocks` random blocks of the kind `target`, and a kind of error."""
 
     title: str
     target: str
     blocks: int = 1
     is_sampled: bool = False
     after_crash: bool = False
+    errors: Optional[str] = None
 
 
 ROWS = [
@@ -66,6 +69,11 @@ ROWS = [
     Row("block of the root inode", "root inode"),
     Row("item block; ext4: inode block", "item", is_sampled=True),
     Row("ten random metadata blocks", "metadata", blocks=10, is_sampled=True),
+    Row("unreadable: super block", "super", errors="unreadable"),
+    Row("unreadable: item block; ext4: inode block", "item", is_sampled=True, errors="unreadable"),
+    Row("unreadable: ten metadata blocks", "metadata", 10, is_sampled=True, errors="unreadable"),
+    Row(f"intact: {OUTAGE} requests fail in a row", "super", 0, is_sampled=True, errors="outage"),
+    Row(f"intact: one read in {FLAKY} fails", "super", 0, is_sampled=True, errors="flaky"),
 ]
 
 
@@ -164,6 +172,18 @@ def went_wrong(result: Union[Loss, str]) -> bool:
     return isinstance(result, str) or result.lost_unreported + result.wrong_unreported > 0
 
 
+def fault(row: Row, blknos: list[int], requests: int, rng: random.Random) -> Optional[str]:
+    """The row's read errors. An outage begins within `requests`."""
+    if row.errors is None:
+        return None
+    numbers = {
+        "unreadable": blknos,
+        "outage": [rng.randrange(requests), OUTAGE],
+        "flaky": [FLAKY, rng.getrandbits(32)],
+    }
+    return f"{row.errors}=" + ",".join(map(str, numbers[row.errors]))
+
+
 def measure_losses(name: str, home: Path, options: argparse.Namespace) -> dict[str, list]:
     """For each row that applies to the file system, a Loss or an error of each sample."""
     system = make_system(name, home)
@@ -171,6 +191,7 @@ def measure_losses(name: str, home: Path, options: argparse.Namespace) -> dict[s
     tree = build(system, image, options.files)
     at_rest = image, tree, system.targets(image) | {"first MiB": list(range(256))}
     after_crash = crashed, tree | crash(system, image, crashed), system.crash_targets(crashed)
+    requests = int(attempt(system.REPAIR, copy(image, trial), "outage=0,0").stderr.split()[-1])
     results: dict[str, list] = {}
     for row in (row for row in ROWS if options.rows in row.title):
         source, expected, targets = after_crash if row.after_crash else at_rest
@@ -181,7 +202,7 @@ def measure_losses(name: str, home: Path, options: argparse.Namespace) -> dict[s
             corrupt(copy(source, trial), blknos, rng)
             result: Union[Loss, str]
             try:
-                report = system.repair(trial)
+                report = system.repair(trial, fault(row, blknos, requests, rng))
                 with system.readable(trial) as at:
                     result = compare(expected, read_tree(at), report)
             except RepairFailed as failure:

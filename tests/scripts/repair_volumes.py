@@ -1,6 +1,7 @@
 """Image files of Outrider and of ext4 for repair.py: mounting, finding metadata, repairing.
 
-The program is $OUTRIDER, or `outrider`. All resources are released when a `with` block ends.
+The program is $OUTRIDER, or `outrider`. $FAULTY is the test program that injects read errors. All
+resources are released when a `with` block ends.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ import socket
 import struct
 import subprocess
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import Any, Callable, Iterator, NamedTuple, Optional
 
 from hosts import OUTRIDER, run, send, until
@@ -58,6 +60,13 @@ def corrupt(image: Path, blknos: list[int], rng: random.Random) -> None:
             os.pwrite(file.fileno(), rng.randbytes(BLOCK), blkno * BLOCK)
 
 
+def attempt(words: list[str], image: Path, fault: Optional[str]) -> "CompletedProcess[str]":
+    """Runs a command on the image, through a device with this fault if there is one."""
+    faulty = os.environ.get("FAULTY", "faulty")
+    command = [faulty, str(image), fault, *words] if fault else [*words, str(image)]
+    return subprocess.run(command, capture_output=True, text=True, errors="replace")
+
+
 @contextlib.contextmanager
 def loop_device(image: Path) -> Iterator[Path]:
     device = Path(run("losetup", "--find", "--show", image))
@@ -69,6 +78,8 @@ def loop_device(image: Path) -> Iterator[Path]:
 
 class Outrider:
     """Volumes with or without redundancy. Mount points and logs are in `home`."""
+
+    REPAIR = [OUTRIDER, "repair", "--json", "--no-undo"]
 
     def __init__(self, home: Path, is_redundant: bool) -> None:
         self.home, self.is_redundant = home, is_redundant
@@ -180,8 +191,9 @@ class Outrider:
         found = {name: [top["blkno"]] for name, top in self.root(image)["trees"].items()}
         return found | {"journal": [self.journal_block(image)]}
 
-    def repair(self, image: Path) -> Report:
-        done = subprocess.run([OUTRIDER, "repair", "--json", image], capture_output=True, text=True)
+    def repair(self, image: Path, fault: Optional[str] = None) -> Report:
+        consent = ["--accept-unreadable"] if fault and fault.startswith("unreadable") else []
+        done = attempt(self.REPAIR + consent, image, fault)
         if done.returncode not in USABLE:
             raise RepairFailed(f"exit code {done.returncode}: {done.stderr.strip()}")
         checked = subprocess.run([OUTRIDER, "check", image], capture_output=True, text=True)
@@ -200,6 +212,8 @@ class Outrider:
 
 class Ext4:
     """ext4 with the defaults of mkfs.ext4 for 4 KiB blocks."""
+
+    REPAIR = ["e2fsck", "-fy"]
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -257,11 +271,14 @@ class Ext4:
         [start] = struct.unpack_from(">I", read_block(image, journal[0]), 28)
         return {"journal": [journal[start + 1]]}
 
-    def repair(self, image: Path) -> Report:
-        """Runs e2fsck until it finds nothing, if necessary from the first backup super block."""
+    def repair(self, image: Path, fault: Optional[str] = None) -> Report:
+        """Runs e2fsck until it finds nothing, if necessary from the first backup super block. Only
+        the first run meets the fault."""
+        if fault:
+            attempt(self.REPAIR, image, fault)
         options: list[str] = []
         for _ in range(5):
-            done = subprocess.run(["e2fsck", "-fy", *options, image], capture_output=True)
+            done = attempt(self.REPAIR + options, image, None)
             if done.returncode == 0:
                 return Report()
             options = [] if done.returncode in USABLE else ["-B", str(BLOCK), "-b", "32768"]

@@ -5,6 +5,7 @@
 #![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -45,6 +46,11 @@ pub(crate) enum Fault {
     Unreadable(Vec<u64>),
     /// The writes of these blocks.
     Unwritable(Vec<u64>),
+    /// One in this many reads, at random.
+    Flaky {
+        one_in: u64,
+        seed: u64,
+    },
 }
 
 impl Fault {
@@ -82,6 +88,9 @@ impl Fault {
             (Fault::Unreadable(bad), Request::Write(blocks)) => {
                 bad.retain(|blkno| !blocks.contains(blkno));
                 false
+            }
+            (Fault::Flaky { one_in, seed }, Request::Read(_)) => {
+                Rng::new(*seed).fork(&number.to_string()).below(*one_in) == 0
             }
             _ => false,
         }

@@ -20,6 +20,7 @@ pub(crate) mod quota;
 pub(crate) mod read_errors;
 pub(crate) mod remount;
 pub(crate) mod repair;
+mod repair_faults;
 pub(crate) mod reserve;
 pub(crate) mod server;
 pub(crate) mod servers;

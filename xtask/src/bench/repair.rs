@@ -1,6 +1,8 @@
 //! The `repair` benchmark: runs `tests/scripts/repair.py`, which describes it.
 
-use crate::tools::{Failure, PYTHON, Tool, Tools, build_program, root, succeed};
+use crate::tools::{
+    Failure, PYTHON, Tool, Tools, build_program, build_test_program, root, succeed,
+};
 use std::process::Command;
 
 const E2FSCK: Tool = Tool { program: "e2fsck", package: "e2fsprogs" };
@@ -24,5 +26,6 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
             path.ok_or_else(|| Failure::new("--program needs a path"))?.into()
         }
     };
-    succeed("repair.py", python.args(options).env("OUTRIDER", program))
+    python.env("OUTRIDER", program).env("FAULTY", build_test_program("faulty")?);
+    succeed("repair.py", python.args(options))
 }

@@ -8,19 +8,20 @@ use crate::process::{memory_dir, program};
 use crate::volume::Volume;
 use serde_json::Value;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
+use tempfile::TempDir;
 
 /// The exit code of a command, and all that it printed.
 #[derive(Debug, PartialEq, Eq)]
-struct Outcome {
-    status: i32,
+pub(super) struct Outcome {
+    pub(super) status: i32,
     text: String,
 }
 
 impl Outcome {
-    fn says(&self, words: &str) -> bool {
+    pub(super) fn says(&self, words: &str) -> bool {
         self.text.contains(words)
     }
 
@@ -30,25 +31,40 @@ impl Outcome {
         self.says(words) && !verdicts.iter().any(|verdict| self.says(verdict))
     }
 
-    fn json(&self) -> Value {
+    pub(super) fn json(&self) -> Value {
         serde_json::Deserializer::from_str(&self.text).into_iter().next().unwrap().unwrap()
     }
 }
 
 /// Runs a command, whose word DEV stands for the device.
-fn run(command: &str, device: &Path) -> Outcome {
+pub(super) fn run(command: &str, device: &Path) -> Outcome {
+    run_in(device.parent().unwrap(), command, device)
+}
+
+/// The same, with temporary files in `home`.
+fn run_in(home: &Path, command: &str, device: &Path) -> Outcome {
     let name = device.to_str().unwrap();
     let mut process = Command::new("unshare");
+    process.env("TMPDIR", home);
     // The copies of a volume have the same slot locks, which are sockets.
-    process.args(command.starts_with("tune").then_some("--net")).arg(program());
+    let is_writer = command.starts_with("tune") || command.starts_with("repair");
+    process.args(is_writer.then_some("--net")).arg(program());
     let output = process.args(command.replace("DEV", name).split(' ')).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     Outcome { status: output.status.code().unwrap(), text: text.replace(name, "DEV") }
 }
 
-fn run_with(fault: &Fault, command: &str, image: &Path) -> (Outcome, FaultyDevice) {
+pub(super) fn run_with(fault: &Fault, command: &str, image: &Path) -> (Outcome, FaultyDevice) {
     let device = FaultyDevice::over(image, fault);
-    (run(command, &device.path()), device)
+    (run_in(image.parent().unwrap(), command, &device.path()), device)
+}
+
+/// A copy of the volume's image, in a directory of its own.
+pub(super) fn copy(volume: &Volume) -> (TempDir, PathBuf) {
+    let (dir, mut cp) = (memory_dir(), Command::new("cp"));
+    let image = dir.path().join("copy");
+    assert!(cp.arg("--sparse=always").arg(volume.device()).arg(&image).status().unwrap().success());
+    (dir, image)
 }
 
 /// A volume with files, which has grown from 64 to 80 MiB. Its server has crashed.
@@ -65,7 +81,7 @@ fn grown_volume() -> Option<Volume> {
 }
 
 /// Runs `trial` with each kind of fault in the requests of a run without faults.
-fn sweep_all(command: &str, requests: &[Request], trial: impl Fn(&Fault) + Sync) {
+pub(super) fn sweep_all(command: &str, requests: &[Request], trial: impl Fn(&Fault) + Sync) {
     let kinds = [
         ("once", Fault::outages(requests, 1), 8),
         ("burst", Fault::outages(requests, BURST), 8),
@@ -80,7 +96,7 @@ fn sweep_all(command: &str, requests: &[Request], trial: impl Fn(&Fault) + Sync)
     });
 }
 
-fn is_transient(fault: &Fault) -> bool {
+pub(super) fn is_transient(fault: &Fault) -> bool {
     matches!(fault, Fault::Outage(requests) if requests.len() <= BURST)
 }
 
@@ -151,22 +167,14 @@ fn unreadable_block_is_a_finding_with_a_remedy() {
 fn tune_leaves_the_old_or_the_new_configuration() {
     const TUNE: &str = "tune -L new DEV";
     let Some(volume) = grown_volume() else { return };
-    let copy = || {
-        let (dir, mut cp) = (memory_dir(), Command::new("cp"));
-        let image = dir.path().join("copy");
-        assert!(
-            cp.arg("--sparse=always").arg(volume.device()).arg(&image).status().unwrap().success()
-        );
-        (dir, image)
-    };
     let configuration = |image: &Path| run("print DEV super", image);
     let (old, items) = (configuration(&volume.device()), run("print DEV items", &volume.device()));
-    let (_dir, image) = copy();
+    let (_dir, image) = copy(&volume);
     let (usual, device) = run_with(&Fault::None, TUNE, &image);
     let (new, requests) = (configuration(&image), device.requests());
     assert!(usual.status == 0 && new.says("80 MiB"), "{usual:?} {new:?}");
     let trial = |fault: &Fault| {
-        let (_dir, image) = copy();
+        let (_dir, image) = copy(&volume);
         let (outcome, device) = run_with(fault, TUNE, &image);
         let (found, failed) = (configuration(&image), device.failed());
         let has_written = device.requests().iter().any(|it| matches!(it, Request::Write(_)));

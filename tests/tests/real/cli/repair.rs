@@ -23,7 +23,7 @@ fn home(volume: &Volume) -> PathBuf {
 
 fn command(volume: &Volume, args: &[&str]) -> Command {
     let mut command = Command::new(program());
-    command.args(args).current_dir(home(volume));
+    command.args(args).current_dir(home(volume)).env("TMPDIR", home(volume));
     command
 }
 
@@ -56,12 +56,12 @@ fn elsewhere(volume: &Volume, args: &[&str]) -> String {
     exits(unshare.current_dir(home(volume)), 8)
 }
 
-fn name(number: usize) -> String {
+pub(super) fn name(number: usize) -> String {
     format!("d{}/file {number}", number / 40)
 }
 
 /// A stopped volume without redundancy, in which each file holds its own name.
-fn filled() -> Option<Volume> {
+pub(super) fn filled() -> Option<Volume> {
     let (volume, voter) = (Volume::empty()?, format!("0,127.0.0.1,{}", unused_port()));
     outrider(&volume, &["mkfs", "-s", "64M", "--no-redundancy", "-Q", &voter, "volume"], 0);
     let mut server = volume.serve();
@@ -76,7 +76,7 @@ fn filled() -> Option<Volume> {
 }
 
 /// The names of the files that are not intact below `at`.
-fn lost(at: &Path) -> Vec<String> {
+pub(super) fn lost(at: &Path) -> Vec<String> {
     let is_lost = |name: &String| fs::read(at.join(name)).ok().as_deref() != Some(name.as_bytes());
     (0..FILES).map(name).filter(is_lost).collect()
 }
@@ -87,7 +87,7 @@ fn overwrite(volume: &Volume, offset: usize, bytes: &[u8]) {
 }
 
 /// Corrupts every item block that has this file's inode, and returns the volume's bytes.
-fn corrupt_inode(volume: &Volume, name: &str) -> Vec<u8> {
+pub(super) fn corrupt_inode(volume: &Volume, name: &str) -> Vec<u8> {
     let items = outrider(volume, &["print", "--json", "volume", "items"], 0);
     let items: Value = serde_json::from_str(&items).unwrap();
     let name = name.rsplit('/').next().unwrap();
@@ -138,7 +138,11 @@ fn repair_writes_only_after_its_report_and_can_be_reverted() {
 
     symlink(program(), home.join("fsck.outrider")).unwrap();
     for (flags, status) in [("-n", 4), ("-ny", 16), ("-fy", 1), ("-y", 0), ("-n", 0)] {
-        exits(Command::new(home.join("fsck.outrider")).arg(flags).arg(volume.device()), status);
+        let mut fsck = Command::new(home.join("fsck.outrider"));
+        let printed = exits(fsck.env("TMPDIR", &home).arg(flags).arg(volume.device()), status);
+        // A repair that costs files keeps an undo file, and names it.
+        let undo = printed.split(' ').find(|word| word.ends_with(".undo"));
+        assert_eq!(undo.is_some_and(|undo| Path::new(undo).exists()), status == 1, "{printed}");
     }
     volume.serve().stop();
     refuses(&volume, &["repair", "--revert", "undo", "volume"], "has changed");
