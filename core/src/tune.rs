@@ -113,8 +113,8 @@ pub struct Tune<'m> {
 
 /// The I/O requests of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Record(SlotRecord),
+enum Step<'a> {
+    Record(&'a SlotRecord),
     Spare,
     Publish,
     Flush,
@@ -158,14 +158,14 @@ impl<'m> Tune<'m> {
         &self.new
     }
 
-    fn step_at(&self, index: usize) -> Step {
+    fn step_at(&self, index: usize) -> Step<'_> {
         match index.checked_sub(self.records.len()) {
-            None => Step::Record(self.records[index]),
+            None => Step::Record(&self.records[index]),
             Some(0 | 2 | 4) => Step::Flush,
             Some(1) => Step::Spare,
             Some(3) => Step::Publish,
             Some(later) => match self.forgetting.get(later - 5) {
-                Some(record) => Step::Record(*record),
+                Some(record) => Step::Record(record),
                 None if later > 5 && later - 5 == self.forgetting.len() => Step::Flush,
                 None => Step::Done,
             },
@@ -190,7 +190,7 @@ impl<'m> OnDevice<'m> for Tune<'m> {
         }
         let volume = self.new.volume();
         let op = match self.step_at(self.next) {
-            Step::Record(record) => {
+            Step::Record(&record) => {
                 let blkno = record.slot.blkno(QUORUM_BLKNO);
                 self.write(blkno, |_, block| record.emit(block, &volume, QUORUM_BLKNO))
             }

@@ -115,8 +115,8 @@ impl Holdings {
             broken.extend((!walked.is_whole()).then_some(tree));
             holdings.nodes.extend(walked.nodes);
         }
+        holdings.has_all_loans = !broken.contains(&Tree::Loans);
         let is_whole = |tree| !broken.contains(&tree);
-        holdings.has_all_loans = is_whole(Tree::Loans);
         holdings.has_all_unused =
             [Tree::Loans, Tree::Freed, Tree::Quarantine].into_iter().all(is_whole)
                 && [Tree::FreeByBlock, Tree::FreeByLength].into_iter().any(is_whole);

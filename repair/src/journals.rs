@@ -100,9 +100,9 @@ impl Journals<'_> {
             _ if !has_all_loans && (is_unlocated || !has_all_clients) => {
                 let unclaimed: Vec<Extent> = self.claimed.clear_extents(cx.area()).collect();
                 let found = scan(cx, &unclaimed);
-                if found.unreadable.is_some() {
+                if let Some(blkno) = found.unreadable.first() {
                     let text = "the search for journals met an unreadable block; syncs may be lost";
-                    cx.note_loss(NoteKind::Journal, found.unreadable, text);
+                    cx.note_loss(NoteKind::Journal, Some(*blkno), text);
                 }
                 found.entries
             }

@@ -50,8 +50,8 @@ pub(crate) struct Found {
     pub(crate) entries: Vec<BlockNo>,
     /// The two highest sequence numbers in the change index of any run, be it live or not.
     pub(crate) highest_seqs: BTreeSet<u64>,
-    /// The first block that could not be read, and so may have been any of these.
-    pub(crate) unreadable: Option<BlockNo>,
+    /// The first two blocks that could not be read, and so may have been any of these.
+    pub(crate) unreadable: Vec<BlockNo>,
     /// The address, version and body checksum of the last node, to recognize its mirror.
     last_node: Option<(BlockNo, u64, u32)>,
 }
@@ -63,11 +63,12 @@ pub(crate) fn scan(cx: &mut Context<'_, '_>, extents: &[Extent]) -> Found {
     let mut buffer = vec![Block::ZERO; REQUEST_BLOCKS as usize];
     for request in extents.iter().flat_map(|extent| requests(*extent)) {
         let blocks = &mut buffer[..request.len() as usize];
-        let first = read_each(cx.device, request.start(), blocks).first().copied();
+        let unreadable = read_each(cx.device, request.start(), blocks);
         if cx.device.is_down() {
             break;
         }
-        found.unreadable = found.unreadable.or(first.map(|at| request.start().plus(at as u64)));
+        found.unreadable.extend(unreadable.iter().map(|at| request.start().plus(*at as u64)));
+        found.unreadable.truncate(2);
         for (index, block) in (0..).zip(&*blocks) {
             found.take(block, &volume, request.start().plus(index));
         }

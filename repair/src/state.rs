@@ -267,15 +267,15 @@ impl Search {
     }
 
     /// Notes that the scan may have missed later commits. Returns whether those may have reused
-    /// files' blocks, which takes more than one commit.
+    /// files' blocks, which takes two commits, and so two blocks to hide them.
     fn note_unreadable(&self, cx: &mut Context<'_, '_>) -> bool {
-        let Some(blkno) = self.found.unreadable else { return false };
-        let is_any = self.lost_roots == LostRoots::Any;
-        let risk = if is_any { REUSE_RISK } else { "" };
+        let [blkno, ref more @ ..] = self.found.unreadable[..] else { return false };
+        let has_reused_blocks = self.lost_roots == LostRoots::Any && !more.is_empty();
+        let risk = if has_reused_blocks { REUSE_RISK } else { "" };
         let text = "the search for the newest manifest met an unreadable block";
         let text = format!("{text}: later changes may be lost{risk}");
         cx.note_loss(NoteKind::Root, Some(blkno), text);
-        is_any
+        has_reused_blocks
     }
 
     /// Notes the loss of roots. Returns whether files' blocks may have been reused since.

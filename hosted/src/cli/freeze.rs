@@ -122,7 +122,7 @@ impl Served {
     fn open(path: &Path) -> Result<Served, Failure> {
         let target = Target::find(path)?;
         target.check_served()?;
-        let reader = DeviceReader::open(&target.device)?;
+        let reader = DeviceReader::open_with_retries(&target.device)?;
         let volume = reader.volume()?;
         Ok(Served { device: target.device, reader, volume, leader: None, until: None })
     }
@@ -199,7 +199,7 @@ impl Served {
             Ok(Ok(report)) => report,
             Ok(Err(why)) => {
                 return Err(failure(match self.thaw(token, Some(signals)) {
-                    Ok(_) => format!("{why}; it is not left frozen, so retry"),
+                    Ok(_) => format!("{why}; the request was withdrawn, so retry"),
                     Err(unanswered) => format!("{why}; {}", unanswered.what),
                 }));
             }
@@ -394,7 +394,10 @@ fn await_signal(signals: &mut Signals, timeout: Duration) -> io::Result<Option<R
 
 /// Thaws the volume.
 pub(crate) fn thaw(options: &ThawOptions) -> Result<(), Failure> {
-    let mut served = Served::open(&options.path)?;
+    let mut served = Served::open(&options.path).map_err(|Failure { what, status }| Failure {
+        what: format!("{what}; nothing was thawed"),
+        status,
+    })?;
     let verdict = served.thaw(options.token.unwrap_or(0), None)?;
     served.require(verdict)
 }

@@ -101,11 +101,10 @@ pub(crate) struct Options {
 
 /// Runs the command, and returns the exit code.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
-    let located = Progress::during(|progress| locate_volume(&options.device, progress));
-    let done = located.and_then(|()| match &options.revert {
+    let done = match &options.revert {
         Some(file) => revert(options, file).map(|()| CLEAN),
         None => repair(options),
-    });
+    };
     done.map_err(|failure| match failure.status {
         ERRORS_LEFT => failure,
         _ => Failure { status: FSCK_OPERATIONAL_ERROR, ..failure },
@@ -135,6 +134,7 @@ impl Outputs {
 
 fn repair(options: &Options) -> Result<u8, Failure> {
     let (path, mut outputs) = (&options.device, Outputs::create(options)?);
+    Progress::during(|progress| locate_volume(path, progress))?;
     check_label(options)?;
     let mut target = match options.dry_run {
         true => Target::open_for_reading(path)?,
@@ -177,7 +177,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
         if let Some(undo) = outputs.kept_undo.as_ref().filter(|_| !error.is_device_written()) {
             let _ = fs::remove_file(undo);
         }
-        failure(path, &error)
+        failure(options, &error)
     })?;
     if overlay.is_empty() || options.dry_run {
         publish(options, &mut outputs, &report, overlay.len())?;
@@ -210,7 +210,7 @@ fn check_label(options: &Options) -> Result<(), Failure> {
 }
 
 /// An error of a repair, with the exit code that tells whether the volume is at fault.
-fn failure(path: &Path, error: &Error) -> Failure {
+fn failure(options: &Options, error: &Error) -> Failure {
     let is_beyond_repair = matches!(
         error,
         Error::NoManifest
@@ -224,10 +224,10 @@ fn failure(path: &Path, error: &Error) -> Failure {
     let status = if is_beyond_repair { ERRORS_LEFT } else { FSCK_OPERATIONAL_ERROR };
     let option = match error {
         Error::TooFull { .. } => "; if it cannot be mounted, add --accept-full",
-        Error::Overlay(_) => "; --no-undo needs less room",
+        Error::Overlay(_) if !options.dry_run && !options.no_undo => "; --no-undo needs less room",
         _ => "",
     };
-    Failure { status, what: explain(path, error).what + option }
+    Failure { status, what: explain(&options.device, error).what + option }
 }
 
 /// Prints the report of a plan that writes `blocks` blocks, and gives the output files their names.
@@ -280,6 +280,7 @@ fn revert(options: &Options, file: &Path) -> Result<(), Failure> {
         Error::Overlay(_) => Failure::new(format!("cannot read {}", file.display())),
         error => explain(path, &error),
     })?;
+    Progress::during(|progress| locate_volume(path, progress))?;
     let mut target = Target::open_for_writing(path, &options.fenced)?;
     let device = &mut target.device;
     let done = Progress::during(|progress| outrider_repair::revert(device, &mut undo, progress));

@@ -74,8 +74,8 @@ pub(crate) struct Options {
     /// Continue from the newest readable root, although servers have confirmed later commits.
     ///
     /// Run outrider repair first: it often recovers those commits. With this option their changes
-    /// are lost, and the volume may not mount. If more than one is lost, files may show the data of
-    /// others, so the volume is closed: see --reopen.
+    /// are lost, and the volume may not mount. If more than one may be lost, files may show the
+    /// data of others, so the volume is closed: see --reopen.
     #[arg(long)]
     forget_commits: bool,
     /// Let all users access a closed volume again.

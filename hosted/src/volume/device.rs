@@ -27,13 +27,9 @@ use outrider_core::format::super_block::{
     LEASE_MS_MIN, Super, SuperError, Unverified, recovery_ms_min,
 };
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_hal::{
-    BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock, Instant, IoError,
-};
+use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock, Instant};
 use outrider_hosted::platform::clock::BootClock;
-use outrider_hosted::platform::disk::{
-    Access, FileDevice, count_blocks, open_file, transfer_error,
-};
+use outrider_hosted::platform::disk::{Access, FileDevice, count_blocks, open_file};
 use outrider_hosted::platform::memory::region;
 use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::wait::{Waker, wait};
@@ -186,7 +182,6 @@ impl DeviceReader {
         self.slowest_read.set(self.slowest_read().max(BootClock.now().since(began)));
         match read {
             Ok(()) => Ok(block),
-            Err(error) if transfer_error(&error) != IoError::Device => Err(failed(error)),
             Err(_) if self.reread(blkno, &mut block) => Ok(block),
             Err(error) if self.rereads.is_none() => Err(failed(error)),
             Err(error) => self.unless_failing(Err(Failure::new(format!(
@@ -243,7 +238,8 @@ impl DeviceReader {
         self.check_up().and(result)
     }
 
-    /// Fails if any block could not be read so far, other than one copy of a root of `volume`.
+    /// Fails if any block could not be read so far, except for those that `volume` does not need:
+    /// one copy of a root, and the head, where other formats have their labels.
     pub(crate) fn check_all_read(&self, volume: Option<&Super>) -> Result<(), Failure> {
         self.check_up()?;
         let has_copy = |blkno: &BlockNo| {
@@ -252,7 +248,7 @@ impl DeviceReader {
                 .is_some_and(|at| !self.is_unreadable(at))
         };
         let mut lost = self.unreadable();
-        lost.retain(|blkno| !has_copy(blkno));
+        lost.retain(|blkno| !(has_copy(blkno) || volume.is_some() && HEAD_BLKNOS.contains(blkno)));
         describe_unreadable(&self.name, &lost).map_or(Ok(()), |what| Err(Failure::new(what)))
     }
 
@@ -391,9 +387,14 @@ impl DeviceReader {
         };
         let remains = self.remains();
         let Some((_, volume)) = remains.spare else {
-            let no_spare =
-                |Failure { what, .. }| format!("{what}; no spare was found, but {SEARCH}");
-            return block.map(|_| Err(error)).map_err(|failure| Failure::new(no_spare(failure)));
+            // Without retries, nothing tells whether the device as a whole is failing.
+            let hint = |failure: Failure| match self.rereads {
+                Some(_) => {
+                    Failure::new(format!("{}; no spare was found, but {SEARCH}", failure.what))
+                }
+                None => failure,
+            };
+            return block.map(|_| Err(error)).map_err(hint);
         };
         let (is_wiped, foreign) = (!remains.has_fixed_blocks, self.foreign_format());
         let (volume, settings) = self.amend(&volume, self.end());

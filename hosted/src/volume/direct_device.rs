@@ -7,6 +7,8 @@
 //!   super block. Those blocks are read again before each write, and once one has changed, all I/O
 //!   fails with [`IoError::Unsupported`], which is not retried. So a plan is not applied to a
 //!   volume that was used since the device was opened, as when a fenced host reboots during a scan.
+//! * Every failed read is an [`IoError::Device`], whatever its errno. A device that has shrunk, or
+//!   that denies access, may still hold the data.
 //! * A write fails with [`IoError::Device`] while one of them, which was readable, cannot be read.
 //! * One that was unreadable and becomes readable counts as changed, unless it was written here.
 
@@ -172,7 +174,7 @@ impl Device for DirectDevice {
             let mut rest = blocks.iter_mut().zip(offsets(at)).skip(bytes / BLOCK_BYTES);
             rest.try_for_each(|(block, at)| self.file.read_exact_at(&mut block.0, at))
         });
-        read.map_err(|error| transfer_error(&error))
+        read.map_err(|_| IoError::Device)
     }
 
     fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
@@ -240,6 +242,16 @@ mod tests {
         end_at(file.as_file(), blocks);
         let device = DirectDevice::new(file.reopen().unwrap(), 300);
         (file, device)
+    }
+
+    #[test]
+    fn every_failed_read_counts_as_unreadable() {
+        let (_file, mut shrunk) = device_of(280);
+        let (file, mut denied) = device_of(300);
+        denied.file = File::options().write(true).open(file.path()).unwrap();
+        for device in [&mut shrunk, &mut denied] {
+            assert_eq!(device.read(BlockNo(290), &mut [Block::ZERO]), Err(IoError::Device));
+        }
     }
 
     #[test]

@@ -80,6 +80,9 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     let old = reader.volume_or_spare().ok();
     if config.force == 0 {
         refuse_if_not_empty(&reader)?;
+        if reader.blocks() == 0 && found.is_ok_and(|found| found.len() > 0) {
+            return Err(Failure::new(format!("{name} is not empty; -f overwrites it")));
+        }
     }
     if config.force == 1 && old.is_none() {
         refuse_if_unreadable(&reader)?;

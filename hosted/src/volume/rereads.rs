@@ -9,7 +9,6 @@
 
 use crate::failure::Failure;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
-use outrider_hosted::platform::disk::transfer_error;
 use outrider_repair::{Device, OUTAGE_MAX, Retrying};
 use std::cell::RefCell;
 use std::fs::File;
@@ -71,7 +70,7 @@ impl Device for ReadOnly {
         let read = |(block, blkno): (&mut Block, u64)| {
             self.file.read_exact_at(&mut block.0, blkno * BLOCK_BYTES as u64)
         };
-        blocks.iter_mut().zip(start.0..).try_for_each(read).map_err(|error| transfer_error(&error))
+        blocks.iter_mut().zip(start.0..).try_for_each(read).map_err(|_| IoError::Device)
     }
 
     fn write(&mut self, _: BlockNo, _: &[Block]) -> Result<(), IoError> {

@@ -93,6 +93,7 @@ pub(crate) fn locate_volume(
     let spare = match search.guess() {
         Some(spare) => Ok(spare),
         None => {
+            log::notice(&format!("searching all of {} for a spare super block", reader.name()));
             search.scan(start..reader.blocks(), progress)?;
             if unproven.is_some() && search.spares.len() == 1 {
                 return Ok(());
@@ -205,8 +206,9 @@ impl<'a> Search<'a> {
             _ => "and nothing shows which is the current one",
         };
         Err(Failure::new(format!(
-            "{name} has the spare super block of {list}, {problem}; to choose a volume, run the \
-             command on a loop device of its size: losetup --find --show --sizelimit BYTES {name}"
+            "{name} has the spare super block of {list}, {problem}; to see what is left of a \
+             volume, run outrider salvage on a read-only loop device of its size: losetup --find \
+             --show --read-only --sizelimit BYTES {name}"
         )))
     }
 

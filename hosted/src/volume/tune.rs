@@ -76,11 +76,15 @@ impl<'a> Unused<'a> {
         self.volume.super_block.generation()
     }
 
-    /// Whether confirmed commits may have reused blocks of the newest readable root.
+    /// Whether later commits may have reused blocks of the newest readable root. Their number is
+    /// unknown if a record is lost, or if the leader of a later term has crashed.
     pub(crate) fn root_may_be_reused(&self) -> Result<bool, Failure> {
         let root = self.volume.newest_root()?.rank();
-        let mut records = self.slots.iter().filter_map(|slot| slot.last);
-        Ok(records.any(|record| may_be_reused(root, record.confirmed)))
+        Ok(self.slots.iter().any(|slot| {
+            slot.is_corrupt
+                || slot.new.is_some_and(|crashed| crashed.held > root.0)
+                || slot.last.is_some_and(|record| may_be_reused(root, record.confirmed))
+        }))
     }
 
     /// Enables redundancy, and gives the existing metadata its mirrors and parity.

@@ -63,7 +63,11 @@ pub(crate) fn paused_mounts(path: &Path) -> Vec<u32> {
 /// The names of the files that this host's servers have open, which include their devices.
 pub(super) fn files_of_servers() -> BTreeSet<PathBuf> {
     let all = Process::all(&System::default().proc).map(|(_, process)| process).collect::<Vec<_>>();
-    let servers = all.iter().filter(|it| it.arguments().get(1).is_some_and(|it| it == "server"));
+    let is_server = |process: &&Process| match &process.arguments()[..] {
+        [program, command, ..] => program.contains("outrider") && command == "server",
+        _ => false,
+    };
+    let servers = all.iter().filter(is_server);
     let names = servers.flat_map(Process::open_files).filter_map(|link| fs::read_link(link).ok());
     names.filter(|name| name.is_absolute()).collect()
 }

@@ -54,6 +54,8 @@ pub(crate) struct StoppedSlot {
     pub(crate) last: Option<SlotRecord>,
     /// The record that marks it as stopped, if its server did not write one.
     pub(crate) new: Option<SlotRecord>,
+    /// Whether the block is corrupt.
+    pub(crate) is_corrupt: bool,
 }
 
 impl Offline {
@@ -121,7 +123,7 @@ impl Offline {
             {
                 return Err(explain(Obstacle::Unfenced { slot, incarnation, state }, CLONE));
             }
-            slots[slot.index()] = StoppedSlot { last, new };
+            slots[slot.index()] = StoppedSlot { last, new, is_corrupt: parsed.is_err() };
         }
         Ok(slots)
     }

@@ -6,7 +6,9 @@
 use crate::namespace::Namespace;
 use crate::process::{Process, build, program, unused_port};
 use crate::volume::Volume;
-use outrider_core::format::layout::{ROOT_BLKNO, SUPER_BLKNO, default_mirror_ring, spare_blkno};
+use outrider_core::format::layout::{
+    QUORUM_BLKNO, ROOT_BLKNO, SUPER_BLKNO, default_mirror_ring, spare_blkno,
+};
 use outrider_core::format::super_block::{Changes, Unverified};
 use outrider_hal::Block;
 use serde_json::Value;
@@ -193,6 +195,14 @@ fn forgetting_more_than_one_commit_closes() {
         assert_eq!([printed.contains(REMEDY), is_closed(&namespace)], [lost > 1; 2], "{printed}");
         assert_eq!(json(&namespace, "print $D/volume quorum")["quorum"][0]["confirmed"], 0);
     }
+}
+
+#[test]
+fn forgetting_commits_closes_if_their_record_is_lost() {
+    let Some((volume, namespace)) = filled() else { return };
+    open(&volume).write_all_at(&[0xff; 64], QUORUM_BLKNO.0 * 4096 + 100).unwrap();
+    let printed = namespace.sh("$OUTRIDER tune --forget-commits --fenced any $D/volume");
+    assert!(printed.contains(REMEDY), "{printed}");
 }
 
 #[test]

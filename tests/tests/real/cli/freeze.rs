@@ -201,7 +201,7 @@ fn is_report(bytes: &[u8]) -> bool {
 fn lost_answers_leave_no_freeze_and_discard_no_snapshot() {
     let Some(mut relayed) = Relayed::start() else { return };
     let device = relayed.volume.device();
-    assert_fails(relayed.run_with_loss("freeze", &["--timeout", "10m"]), "not left frozen");
+    assert_fails(relayed.run_with_loss("freeze", &["--timeout", "10m"]), "withdrawn");
     relayed.server.expect_line("the volume is thawed");
     let token = freeze_for_token(&device);
     assert_eq!(relayed.run_with_loss("thaw", &["--token", &token]), (0, String::new()));

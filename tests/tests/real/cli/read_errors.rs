@@ -245,3 +245,28 @@ fn probe_and_status_do_not_wait_for_a_dead_device() {
         assert!(!device.requests().contains(&Request::Read(8191..8192)));
     }
 }
+
+#[test]
+fn thaw_outlasts_an_outage() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let (mut server, image) = (volume.serve(), volume.device());
+    assert_eq!(run("freeze --timeout 10m DEV", &image).status, 0);
+    let (outcome, _) = run_with(&Fault::Outage(0..usize::MAX), "thaw DEV", &image);
+    assert!(outcome.status == 1 && outcome.blames_device("nothing was thawed"), "{outcome:?}");
+    let (outcome, _) = run_with(&Fault::Outage(0..BURST), "thaw DEV", &image);
+    assert_eq!(outcome.status, 0, "{outcome:?}");
+    server.stop();
+}
+
+#[test]
+fn tune_needs_no_block_that_repair_passes_over() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let faults: Vec<_> = (0..256).map(|blkno| Fault::Unreadable(vec![blkno])).collect();
+    sweep("repair, then tune", &faults, 8, |fault| {
+        let (dir, image) = copy(&volume);
+        let device = FaultyDevice::over(&image, fault);
+        let repaired = run_in(dir.path(), "repair --fenced any DEV", &device.path());
+        let tuned = run_in(dir.path(), "tune -L new DEV", &device.path());
+        assert!(repaired.status <= 1 && tuned.status == 0, "{fault:?}: {repaired:?} {tuned:?}");
+    });
+}

@@ -2,7 +2,6 @@
 //!
 //! The simulated tests fail each request of the plan. These add the program's own reads, its
 //! messages and its exit codes. Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::read_errors::{Outcome, copy, is_transient, run, run_with, sweep_all};
 use super::repair::{corrupt_inode, filled, lost, name};

@@ -2,7 +2,9 @@
 //!
 //! One case in forty runs by default, and all of them with `OUTRIDER_TRIALS=40`.
 
-use super::disk::{Disk, Fault, OPTIONS, Request, contents, differences, root, runs, spoiled};
+use super::disk::{
+    Disk, Fault, OPTIONS, Request, contents, differences, root, runs, spoiled, wiped,
+};
 use super::power_cuts::corrupt;
 use super::several_blocks::Reused;
 use outrider_core::format::BlockNo;
@@ -235,4 +237,14 @@ fn bad_sector_costs_files_only_with_consent() {
     let report = Disk::with_unreadable(&image, &[blkno]).repair_cleanly().unwrap();
     assert!(report.has_loss() && report.unreadable == [BlockNo(blkno)]);
     assert!(report.notes[0].text.contains("is unreadable"), "{report:?}");
+}
+
+#[test]
+fn one_bad_sector_in_free_space_does_not_close_the_volume() {
+    let image = wiped(&Draft::consistent().lay_out().image());
+    let free = image.blocks() - 100;
+    for unreadable in [&[free][..], &[free, free + 1]] {
+        let report = Disk::with_unreadable(&image, unreadable).repair_cleanly().unwrap();
+        assert!(report.has_loss() && report.is_closed == (unreadable.len() > 1), "{report:?}");
+    }
 }
