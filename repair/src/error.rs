@@ -1,10 +1,13 @@
 //! The reasons why a repair, or its reversal, stops.
 
-use crate::retry::OUTAGE_MAX;
 use outrider_core::check::Finding;
 use outrider_core::format::super_block::SuperError;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use std::fmt;
+use std::time::Duration;
+
+/// The longest time for which one request waits for the end of outages.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why an operation stopped. The device is unchanged unless
 /// [`is_device_written`](Error::is_device_written) says otherwise.

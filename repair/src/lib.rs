@@ -51,10 +51,10 @@ mod tree;
 mod writer;
 
 pub use device::{Device, Memory, REQUEST_BLOCKS};
-pub use error::Error;
+pub use error::{Error, OUTAGE_MAX};
 pub use operations::{Enabled, Survey, enable_redundancy, plan, repair, survey};
 pub use options::{Options, Phase, Progress};
 pub use overlay::{Overlay, View};
 pub use publish::Undo;
-pub use retry::{OUTAGE_MAX, Retrying};
+pub use retry::Retrying;
 pub use revert::revert;

@@ -73,7 +73,7 @@ pub(crate) enum Version {
     Old,
 }
 
-/// The state of the volume that an overlay was planned for. A revert by version 0.2 goes by it.
+/// The state of the volume that an overlay was planned for. A revert by version 0.2 checks it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Origin {
     pub(crate) fsid: u64,

@@ -14,14 +14,13 @@
 //! * A flush is never repeated, because a second one can succeed although the writes are lost.
 
 use crate::device::Device;
+use crate::error::OUTAGE_MAX;
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::{Block, BlockNo, IoError};
 use std::collections::BTreeSet;
 use std::slice::from_mut;
 use std::time::Duration;
 
-/// The longest time for which one request waits for the end of outages.
-pub const OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// The pause between two probes during an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(100);
 /// The number of attempts for one block.

@@ -270,8 +270,8 @@ fn read(work: &mut Work<'_>, ino: Ino) -> Result<File, Error> {
     Ok(file)
 }
 
-/// Gives the later owners of shared blocks a copy. Copies take at most half of the space that may be
-/// used, because the new metadata need room too.
+/// Gives the later owners of shared blocks a copy. Copies take at most half of the space that may
+/// be used, because the new metadata need room too.
 fn copy_shared(work: &Work<'_>, files: &mut [File], space: &mut Space) {
     let mut busy = space.data.clone();
     busy.union_with(work.input.in_use);

@@ -216,6 +216,8 @@ fn is_text(path: &[u8]) -> bool {
 
 fn file_value(file: &AffectedFile) -> Value {
     let (old, new) = (&file.old_paths, file.new_path.as_deref());
+    let reused_paths: Vec<_> =
+        file.reused_paths.iter().map(|it| String::from_utf8_lossy(it)).collect();
     json!({
         "ino": file.ino.0,
         "type": file.kind.map(kind_name),
@@ -223,7 +225,7 @@ fn file_value(file: &AffectedFile) -> Value {
         "changes": file.changes.iter().map(|change| change.name()).collect::<Vec<_>>(),
         "paths": old.iter().map(|path| String::from_utf8_lossy(path)).collect::<Vec<_>>(),
         "path_bytes": old.iter().any(|path| !is_text(path)).then_some(old),
-        "reused_paths": file.reused_paths.iter().map(|it| String::from_utf8_lossy(it)).collect::<Vec<_>>(),
+        "reused_paths": reused_paths,
         "new_path": new.map(String::from_utf8_lossy),
         "new_path_bytes": new.filter(|path| !is_text(path)),
     })
