@@ -208,16 +208,22 @@ fn forgetting_commits_closes_if_their_record_is_lost() {
 #[test]
 fn salvage_serves_only_root_if_its_plan_closes() {
     let Some((volume, namespace)) = filled() else { return };
+    let newest_manifest = || {
+        let roots = json(&namespace, "print $D/volume roots");
+        let newest = roots["roots"].as_array().unwrap().iter().find(|root| root["newest"] == true);
+        newest.unwrap()["trees"]["manifest"]["blkno"].as_u64().unwrap() * 4096
+    };
+    let (older, mut node) = (newest_manifest(), [0; 2 * 4096]);
+    open(&volume).read_exact_at(&mut node, older).unwrap();
     // Later commits reuse blocks. Then their roots and the newest manifest are lost.
     let mut server = volume.serve();
     namespace.sh("$OUTRIDER mount $D/volume $D/at
          for name in 1 2 3; do touch $D/at/$name; sync -f $D/at; done; $OUTRIDER umount $D/at");
     server.stop();
-    let roots = json(&namespace, "print $D/volume roots");
-    let newest = roots["roots"].as_array().unwrap().iter().find(|root| root["newest"] == true);
-    let manifest = newest.unwrap()["trees"]["manifest"]["blkno"].as_u64().unwrap();
+    open(&volume).write_all_at(&[0xff; 2 * 4096], newest_manifest()).unwrap();
     lose_roots_after(&volume, &namespace, 0);
-    open(&volume).write_all_at(&[0xff; 2 * 4096], manifest * 4096).unwrap();
+    // Whether the older manifest was overwritten depends on how the server grouped its commits.
+    open(&volume).write_all_at(&node, older).unwrap();
     assert!(namespace.sh("$OUTRIDER salvage $D/volume $D/at 2>&1").contains("only root is served"));
     assert!(!is_closed(&namespace));
     serves_only_root(&namespace, "$D/at/home");
