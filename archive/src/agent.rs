@@ -9,24 +9,29 @@
 //! * A file is marked only after a catalog with its record was stored and committed.
 //! * A catalog describes only what is durable in the volume.
 //! * Each attempt to store a catalog has a new name, so a put that lands late replaces nothing.
-//! * Every file that has a new record but no mark is in `pending`, and the next catalog takes all
-//!   of those. After a crash they are either in the head or behind the feed's position.
-//! * The base moves only when the catalogs since the new base describe every file with a record.
+//! * Every file that has a new record but no mark is in `pending`, and the position in the data
+//!   feed moves only with a catalog that takes all of those. After a crash they are either in the
+//!   head or behind that position.
+//! * The base moves only when the catalogs since the new base describe every file with a record,
+//!   and describe or remove every inode of the older ones.
 
 use crate::backlog::Backlog;
-use crate::batch::Batch;
-use crate::catalog::{self, Catalog, Header};
+use crate::batch::{Batch, Source};
+use crate::catalog::{self, Catalog, Changes, Header};
 use crate::context::Context;
 use crate::copy::Job;
 use crate::error::{Error, Result, unless_stale};
+use crate::history::{self, Horizon};
+use crate::inventory::Inventory;
 use crate::mutant::Mutant;
 use crate::names::Serial;
-use crate::objects::{self, FORMAT, Owner};
+use crate::objects::{self, FORMAT};
+use crate::owner::{self, Owner};
 use crate::parallel::lock;
 use crate::record::{Attributes, MARKER, Mark, retry_attribute};
 use crate::report::{Activity, log};
 use crate::state::{self, SWEEP_REQUEST, SYNC_REQUEST, State, Sweep, Term};
-use crate::volume::{Feed, Ino, Position, ROOT};
+use crate::volume::{Feed, Ino, Position, ROOT, Stat};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
@@ -41,6 +46,7 @@ pub(crate) struct Agent<'a> {
     next: Serial,
     /// The committed state, or a later one that needed no commit.
     state: State,
+    inventory: Inventory,
     backlog: Backlog,
     pending: BTreeSet<Ino>,
     /// Everything that was done before its start is in transactions up to this one.
@@ -49,6 +55,8 @@ pub(crate) struct Agent<'a> {
     sweep_request: u64,
     catalog_due_ms: u64,
     retries_due_ms: u64,
+    /// The target has a higher catalog than the head, which a rebuild might take.
+    is_behind: bool,
 }
 
 impl<'a> Agent<'a> {
@@ -62,22 +70,27 @@ impl<'a> Agent<'a> {
                 return Err(objects::no_owner());
             }
             // Two agents of a volume write the same, so they may race.
-            None => Owner::write(store, &volume.identity(), volume.identity())?,
+            None => Owner::new(volume.identity(), volume).write(store)?,
         };
         if !found.owns(volume, store)? {
             return Ok(None);
         }
-        let stored = catalog::list(store)?.last().map_or(0, |(last, _)| last.term);
-        let (term, mut state) = Term::claim(volume, stored)?;
-        let mut pending = BTreeSet::new();
-        match read_head(cx, &state) {
-            Ok(head) => pending.extend(head),
+        let (term, mut state) = owner::claim_term(volume, store)?;
+        if owner.outrider_archive < FORMAT {
+            Owner::new(owner.archive.clone(), volume).write(store)?;
+        }
+        if state.head.is_none() {
+            take_up_chain(cx, term, &mut state)?;
+        }
+        let (inventory, pending) = match read_chain(cx, &state) {
             Err(error @ Error::Object { .. }) => {
                 log(&format!("{error}; beginning a new chain of catalogs"));
                 state = State::default();
+                Default::default()
             }
-            Err(error) => return Err(error),
-        }
+            chain => chain?,
+        };
+        let is_behind = catalog::list(store)?.last().map(|(last, _)| *last) > state.head;
         state.archive = Some(owner.archive.clone());
         term.commit(volume, &state)?;
         Ok(Some(Agent {
@@ -87,12 +100,14 @@ impl<'a> Agent<'a> {
             next: Serial { term: term.0, number: 1 },
             backlog: Backlog::new(state.data),
             state,
+            inventory,
             pending,
             barrier: state::barrier(volume)?,
             sync_request: 0,
             sweep_request: 0,
             catalog_due_ms: 0,
             retries_due_ms: 0,
+            is_behind,
         }))
     }
 
@@ -180,17 +195,22 @@ impl<'a> Agent<'a> {
             || self.is_urgent()
             || self.pending.len() >= cx.policy.catalog_inodes
             || self.sweep_request > self.state.swept
-            || self.state.base.is_none();
+            || !self.state.is_complete();
         if !is_due {
             return Ok(false);
         }
         let (mut batch, mut state) = (Batch::default(), self.state.clone());
-        self.begin_sweep(now_ms, &mut batch, &mut state)?;
-        let mut has_more = self.add_changes(now_ms, &mut batch, &mut state)?;
-        for ino in self.pending.iter().chain(&self.state.unreadable) {
-            batch.add_if_absent(cx, now_ms, *ino)?;
+        let from = Source { cx, inventory: &self.inventory, now_ms, adopted: state.adopted };
+        self.begin_sweep(from, &mut batch, &mut state)?;
+        let mut has_more = add_feed(from, &mut batch, &mut state.meta, Position::end_of(u64::MAX))?;
+        let is_pending_left = self.add_pending(from, &mut batch)?;
+        has_more |= is_pending_left;
+        // The feed misses the directories that keep changing.
+        for dir in batch.directories_after(state.meta) {
+            has_more = has_more || !batch.add(from, dir)?;
         }
-        has_more |= self.sweep(now_ms, &mut batch, &mut state)?;
+        has_more |= self.sweep(from, &mut batch, &mut state)?;
+        let changes = batch.changes(from);
         if batch.unreadable.len() > UNREADABLE_MAX {
             return Err(Error::Refused(
                 "too many inodes are unreadable; run outrider check".into(),
@@ -198,67 +218,60 @@ impl<'a> Agent<'a> {
         }
         state.unreadable = batch.unreadable.iter().copied().collect();
         self.schedule_missed(now_ms, &batch)?;
-        state.data = self.backlog.done();
+        if !is_pending_left {
+            state.data = self.backlog.done();
+        }
         let is_synced = state.data.min(state.meta) >= Position::end_of(self.sync_request);
-        if is_synced && state.base.is_some() {
+        if is_synced && !is_pending_left && state.is_complete() {
             state.synced = state.synced.max(self.sync_request);
         }
         if Mutant::ReleaseBeforeCatalog.is_active() {
             self.mark(now_ms, &batch)?;
         }
-        if !batch.lines().is_empty() || state.base != self.state.base {
-            self.store(now_ms, &batch, &mut state)?;
+        let name = self.next;
+        if !batch.is_empty() || state.base != self.state.base || self.is_behind {
+            self.store(now_ms, &batch, &changes, &mut state)?;
         }
         let news = |state: &State| (state.head, state.synced, state.unreadable.len());
         if news(&state) != news(&self.state) {
             self.term.commit(cx.volume, &state)?;
         }
-        self.state = state;
+        (self.state, self.is_behind) = (state, false);
+        batch.apply(name, &mut self.inventory);
+        self.pending.retain(|ino| is_pending_left && !batch.has_read(*ino));
         let unmarked = batch.lines().into_iter().filter(|line| line.unmarked.is_some());
-        self.pending = unmarked.map(|line| line.entry.ino).collect();
+        self.pending.extend(unmarked.map(|line| line.entry.ino));
         self.mark(now_ms, &batch)?;
-        self.pending.clear();
+        self.pending.retain(|ino| !batch.has_read(*ino));
         self.catalog_due_ms =
             if has_more { 0 } else { now_ms.saturating_add(cx.policy.catalog_ms) };
         Ok(has_more)
     }
 
-    /// Adds what the metadata feed has got since the last catalog. Returns whether it has more.
-    fn add_changes(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<bool> {
-        self.add_feed(now_ms, batch, &mut state.meta, Position::end_of(u64::MAX))
-    }
-
-    /// Adds the stable entries from `at` to `until`, as far as they fit. Returns whether some
-    /// remain.
-    fn add_feed(
-        &self,
-        now_ms: u64,
-        batch: &mut Batch,
-        at: &mut Position,
-        until: Position,
-    ) -> Result<bool> {
-        let mut added = 0;
-        while *at < until {
-            let page = self.cx.volume.changes(Feed::Meta, *at)?;
-            for entry in page.entries.iter().take_while(|entry| **entry <= until) {
-                if added == self.cx.policy.catalog_inodes || added > 0 && batch.is_large() {
-                    return Ok(true);
-                }
-                batch.add(self.cx, now_ms, entry.1)?;
-                (*at, added) = (*entry, added + 1);
+    /// Adds the files that have new records, and the inodes that were unreadable. Returns whether
+    /// some did not fit.
+    fn add_pending(&self, from: Source<'_>, batch: &mut Batch) -> Result<bool> {
+        for ino in &self.state.unreadable {
+            if !batch.add(from, *ino)? {
+                batch.unreadable.insert(*ino);
             }
-            if page.entries.last().is_none_or(|last| *last > until) {
-                *at = until.min(Position::end_of(page.stable)).max(*at);
-                break;
+        }
+        for ino in &self.pending {
+            if batch.has_read(*ino) {
+                continue;
             }
+            if batch.is_full(self.cx) {
+                return Ok(true);
+            }
+            batch.add(from, *ino)?;
         }
         Ok(false)
     }
 
-    fn begin_sweep(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<()> {
-        let is_due = state.base.is_none()
+    fn begin_sweep(&self, from: Source<'_>, batch: &mut Batch, state: &mut State) -> Result<()> {
+        let is_due = !state.is_complete()
             || self.sweep_request > state.swept
-            || now_ms.saturating_sub(state.swept_ms) >= self.cx.policy.sweep_ms;
+            || from.now_ms.saturating_sub(state.swept_ms) >= self.cx.policy.sweep_ms;
         if state.sweep.is_some() || !is_due {
             return Ok(());
         }
@@ -267,14 +280,16 @@ impl<'a> Agent<'a> {
             // A chain's first sweep reads all that is stable, so the ordinary reader need not.
             state.meta = Position::end_of(self.cx.volume.changes(Feed::Meta, at)?.stable);
         }
-        state.sweep = Some(Sweep { first: self.next, at, until: state.meta, searched: 0, request });
-        batch.add(self.cx, now_ms, ROOT)
+        let (first, until) = (self.next, state.meta);
+        state.sweep = Some(Sweep { first, at, until, searched: 0, checked: 0, request });
+        // If not all that has left it fits, a feed has it too.
+        batch.add(from, ROOT).map(drop)
     }
 
     /// Continues the sweep, and moves the base at its end. Returns whether it can go on at once.
-    fn sweep(&self, now_ms: u64, batch: &mut Batch, state: &mut State) -> Result<bool> {
+    fn sweep(&self, from: Source<'_>, batch: &mut Batch, state: &mut State) -> Result<bool> {
         let (cx, Some(sweep)) = (self.cx, &mut state.sweep) else { return Ok(false) };
-        if self.add_feed(now_ms, batch, &mut sweep.at, sweep.until)? {
+        if add_feed(from, batch, &mut sweep.at, sweep.until)? {
             return Ok(true);
         }
         // A base must have all that existed when this agent began, such as a rebuilt tree.
@@ -283,26 +298,37 @@ impl<'a> Agent<'a> {
         }
         // The feed misses the files that keep changing.
         let mut visited = 0;
+        let mut has_room = |batch: &Batch| {
+            visited += 1;
+            visited == 1 || visited <= cx.policy.catalog_inodes && !batch.is_large(cx)
+        };
         loop {
             let found = cx.volume.search(MARKER, sweep.searched)?;
             if found.is_empty() {
                 break;
             }
             for ino in found {
-                if visited == cx.policy.catalog_inodes || visited > 0 && batch.is_large() {
+                if !has_room(batch) {
                     return Ok(true);
                 }
-                let stat = cx.volume.stat(ino);
-                if !stat.is_ok_and(|stat| Position(stat.meta_seq, ino) <= state.meta) {
-                    batch.add_if_absent(cx, now_ms, ino)?;
+                let is_in_feed = |stat: Stat| Position(stat.meta_seq, ino) <= state.meta;
+                if !batch.has_read(ino) && !cx.volume.stat(ino).is_ok_and(is_in_feed) {
+                    batch.add(from, ino)?;
                 }
-                (sweep.searched, visited) = (ino, visited + 1);
+                sweep.searched = ino;
             }
+        }
+        // A repair changes no directory for the inodes that it removes.
+        for ino in self.inventory.older_than(sweep.first, sweep.checked) {
+            if !batch.has_read(ino) && !(has_room(batch) && batch.add(from, ino)?) {
+                return Ok(true);
+            }
+            sweep.checked = ino;
         }
         // Only the older catalogs may describe an inode that is unreadable now.
         if batch.unreadable.is_empty() || state.base.is_none() {
             (state.base, state.swept) = (Some(sweep.first), sweep.request);
-            (state.sweep, state.swept_ms) = (None, now_ms);
+            (state.sweep, state.swept_ms) = (None, from.now_ms);
         }
         Ok(false)
     }
@@ -319,7 +345,13 @@ impl<'a> Agent<'a> {
         Ok(())
     }
 
-    fn store(&mut self, now_ms: u64, batch: &Batch, state: &mut State) -> Result<()> {
+    fn store(
+        &mut self,
+        now_ms: u64,
+        batch: &Batch,
+        changes: &Changes,
+        state: &mut State,
+    ) -> Result<()> {
         let (cx, name) = (self.cx, self.next);
         self.next.number += 1;
         let header = Header {
@@ -329,8 +361,11 @@ impl<'a> Agent<'a> {
             parent: state.head,
             base: state.base,
             time_ms: now_ms,
+            volume: Some(cx.volume.identity()),
+            fsid: Some(cx.volume.fsid()),
         };
-        let bytes = Catalog::emit(&header, batch.lines().into_iter().map(|line| &line.entry));
+        let bytes =
+            Catalog::emit(&header, changes, batch.lines().into_iter().map(|line| &line.entry));
         cx.volume.sync()?;
         self.term.check(cx.volume)?;
         if !state.owns(cx.volume, cx.store)? {
@@ -358,14 +393,57 @@ impl<'a> Agent<'a> {
     }
 }
 
-/// The files with copies in the state's head. The last agent may not have marked them.
-fn read_head(cx: &Context<'_>, state: &State) -> Result<Vec<Ino>> {
-    let Some(head) = state.head else { return Ok(Vec::new()) };
-    if let Some(first) = state.base.or(state.sweep.as_ref().map(|sweep| sweep.first))
-        && cx.store.size(&first.object())?.is_none()
-    {
-        return Err(objects::missing(cx.store, &first.object()));
+/// Adds the stable entries of the metadata feed from `at` to `until`, as far as they fit. Returns
+/// whether some remain.
+fn add_feed(
+    from: Source<'_>,
+    batch: &mut Batch,
+    at: &mut Position,
+    until: Position,
+) -> Result<bool> {
+    let (cx, mut added) = (from.cx, 0);
+    while *at < until {
+        let page = cx.volume.changes(Feed::Meta, *at)?;
+        for entry in page.entries.iter().take_while(|entry| **entry <= until) {
+            let is_enough = added == cx.policy.catalog_inodes || added > 0 && batch.is_large(cx);
+            if is_enough || !batch.add(from, entry.1)? {
+                return Ok(true);
+            }
+            (*at, added) = (*entry, added + 1);
+        }
+        if page.entries.last().is_none_or(|last| *last > until) {
+            *at = until.min(Position::end_of(page.stable)).max(*at);
+            break;
+        }
     }
-    let entries = Catalog::read(cx.store, head)?.entries;
-    Ok(entries.iter().filter(|entry| entry.copy.is_some()).map(|entry| entry.ino).collect())
+    Ok(false)
+}
+
+/// Continues the archive's current chain, if that is of this volume, which has lost its state.
+fn take_up_chain(cx: &Context<'_>, term: Term, state: &mut State) -> Result<()> {
+    let current = history::current_if_valid(cx.store)?;
+    if let Some(head) = current.filter(|head| head.fsid == Some(cx.volume.fsid())) {
+        (state.head, state.head_ms, state.base) = (Some(head.name), head.time_ms, head.base);
+        state.adopted = Serial { term: term.0, number: 0 };
+    }
+    Ok(())
+}
+
+/// Reads the state's chain. Also returns the files with copies in its head, which the last agent
+/// may not have marked.
+fn read_chain(cx: &Context<'_>, state: &State) -> Result<(Inventory, BTreeSet<Ino>)> {
+    let Some((head, first)) = state.head.zip(state.first()) else { return Ok(Default::default()) };
+    if first < Horizon::read(cx.store)?.oldest {
+        return Err(Error::object(&first.object(), "has been pruned"));
+    }
+    let mut unmarked = BTreeSet::new();
+    let inventory = Inventory::read(cx.store, (head, first), |catalog| {
+        let copied = catalog.entries.iter().filter(|entry| entry.copy.is_some());
+        unmarked.extend(copied.filter(|_| catalog.header.name == head).map(|entry| entry.ino));
+        match cx.is_stopping.load(Ordering::Relaxed) {
+            true => Err(Error::Deposed),
+            false => Ok(()),
+        }
+    })?;
+    Ok((inventory, unmarked))
 }

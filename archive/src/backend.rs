@@ -23,6 +23,14 @@ use std::time::Duration;
 pub(crate) struct Options {
     /// The archive: an existing directory, or s3://BUCKET/PREFIX.
     pub(crate) target: OsString,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+/// How to reach an S3 server.
+#[derive(Debug, Clone, clap::Args)]
+#[group(id = "server")]
+pub(crate) struct Server {
     /// The URL of the S3 server [default: AWS_ENDPOINT_URL, the profile's, or Amazon's]
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
@@ -59,7 +67,8 @@ impl Target {
             }
             let prefix = Name::parse(prefix).map_err(|_| refused("the prefix is invalid"))?;
             let prefix = prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
-            let (store, secrets) = s3::open(bucket, options).map_err(|what| refused(&what))?;
+            let (store, secrets) =
+                s3::open(bucket, &options.server).map_err(|what| refused(&what))?;
             return Ok(Target { store, runtime, prefix, directory: None, secrets });
         }
         let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());

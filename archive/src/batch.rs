@@ -1,21 +1,38 @@
-//! The inodes of the next catalog, as read from the volume.
+//! The contents of the next catalog, as read from the volume.
+//!
+//! Deleted inodes are found through their directories: an inode that the [`Inventory`] has in a
+//! directory, and that is no longer there, is read again.
 //!
 //! # Invariants
 //!
-//! * An inode has one line, and a later reading replaces an earlier one.
-//! * The directories above each inode are in the batch too, or in `unreadable`.
+//! * An inode has one line or is removed, and a later reading replaces an earlier one.
+//! * An inode is removed only if the volume has shown it without a name. A directory is removed
+//!   after all that was in it, so a batch that is cut short can be continued.
+//! * The directories above each inode are in the batch too, or in `unreadable`, unless it is full.
+//! * A copy is retired only if a user has deleted or changed its file: not across an adoption, and
+//!   not while the file has offline data without a copy.
+//! * No inode and no tree makes a batch much larger than its limit.
 
-use crate::catalog::Entry;
+mod describe;
+
+use crate::catalog::{Changes, Entry};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
-use crate::names::Text;
-use crate::record::{Attributes, Mark};
-use crate::volume::{Ino, LOCK_FILE, Position, ROOT};
+use crate::inventory::{Inventory, Known, Links};
+use crate::mutant::Mutant;
+use crate::names::Serial;
+use crate::record::Mark;
+use crate::volume::{Ino, Position};
+use describe::{Describer, INCOMPLETE};
 use rustix::fs::FileType;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// The feeds stop adding to a batch that has this many bytes of names and attributes.
-const BYTES_ENOUGH: usize = 16 << 20;
+/// A batch is large with this many bytes for each of the policy's `catalog_inodes`.
+const BYTES_PER_INODE: usize = 3200;
+/// It is full with this many times as much.
+const FULL_FACTOR: usize = 4;
+/// What a line counts for besides its names and attributes, and what a removal does.
+const LINE_BYTES: usize = 800;
 
 #[derive(Debug)]
 pub(crate) struct Line {
@@ -24,20 +41,71 @@ pub(crate) struct Line {
     pub(crate) unmarked: Option<Vec<Mark>>,
     /// If it has data without a copy, and no retry is scheduled: its place in the data feed.
     pub(crate) uncopied: Option<Position>,
+    /// Some of its data is neither online nor in a copy that it names.
+    is_stranded: bool,
+    meta_seq: u64,
     order: usize,
+}
+
+/// What a batch is read from, and compared with.
+#[derive(Clone, Copy)]
+pub(crate) struct Source<'a> {
+    pub(crate) cx: &'a Context<'a>,
+    pub(crate) inventory: &'a Inventory,
+    pub(crate) now_ms: u64,
+    /// The lines of lower catalogs are from before the last adoption.
+    pub(crate) adopted: Serial,
+}
+
+impl Source<'_> {
+    /// Whether a change since this line is a user's.
+    fn trusts(&self, known: Known) -> bool {
+        known.catalog >= self.adopted && !known.is_doubtful
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     lines: BTreeMap<Ino, Line>,
+    /// The inodes that have no name, and those of them that the inventory has.
+    nameless: HashSet<Ino>,
+    removed: BTreeSet<Ino>,
     pub(crate) unreadable: BTreeSet<Ino>,
+    /// Those of all readings.
+    links: Links,
+    /// The pairs of a directory and an inode that has left it.
+    unlinked: BTreeSet<(Ino, Ino)>,
+    describer: Describer,
     readings: usize,
     bytes: usize,
 }
 
+/// A step of the search for deleted inodes.
+enum Step {
+    Read(Ino),
+    Remove(Ino),
+    Unlink(Ino, Ino),
+}
+
 impl Batch {
-    pub(crate) fn is_large(&self) -> bool {
-        self.bytes >= BYTES_ENOUGH
+    /// Whether the feeds should stop adding to it.
+    pub(crate) fn is_large(&self, cx: &Context<'_>) -> bool {
+        self.bytes >= cx.policy.catalog_inodes * BYTES_PER_INODE
+    }
+
+    /// Whether nothing more should be added.
+    pub(crate) fn is_full(&self, cx: &Context<'_>) -> bool {
+        self.bytes >= cx.policy.catalog_inodes * BYTES_PER_INODE * FULL_FACTOR
+    }
+
+    pub(crate) fn has_read(&self, ino: Ino) -> bool {
+        self.nameless.contains(&ino)
+            || self.lines.contains_key(&ino)
+            || self.unreadable.contains(&ino)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lines.is_empty() && self.removed.is_empty()
     }
 
     /// In the order of reading.
@@ -47,101 +115,129 @@ impl Batch {
         lines
     }
 
-    pub(crate) fn add_if_absent(&mut self, cx: &Context<'_>, now_ms: u64, ino: Ino) -> Result<()> {
-        match self.lines.contains_key(&ino) {
-            true => Ok(()),
-            false => self.add(cx, now_ms, ino),
-        }
+    /// Its directories whose last change lies after a place in the metadata feed.
+    pub(crate) fn directories_after(&self, at: Position) -> Vec<Ino> {
+        let directories = self.lines.values().filter(|it| it.entry.kind() == FileType::Directory);
+        let later = directories.filter(|line| Position(line.meta_seq, line.entry.ino) > at);
+        later.map(|line| line.entry.ino).collect()
     }
 
-    /// Reads an inode, and those of its ancestors that the batch lacks.
-    pub(crate) fn add(&mut self, cx: &Context<'_>, now_ms: u64, ino: Ino) -> Result<()> {
-        let mut wanted = vec![ino];
-        while let Some(ino) = wanted.pop() {
-            self.readings += 1;
-            match unless_stale(describe(cx, ino, self.readings)).map(Option::flatten) {
-                Ok(Some(line)) => {
-                    let Entry { links, xattrs, target, .. } = &line.entry;
-                    self.bytes += target.0.len()
-                        + links.iter().map(|(_, name)| name.0.len()).sum::<usize>()
-                        + xattrs.iter().map(|(_, value)| value.0.len()).sum::<usize>();
-                    let parents: BTreeSet<Ino> = links.iter().map(|(parent, _)| *parent).collect();
-                    self.lines.insert(ino, line);
-                    wanted.extend(parents.iter().filter(|dir| !self.lines.contains_key(dir)));
+    /// Reads an inode, what has left it if it is a directory, and the ancestors that the batch
+    /// lacks. Returns false if the batch has become full before all that has left it was read.
+    pub(crate) fn add(&mut self, from: Source<'_>, top: Ino) -> Result<bool> {
+        let (mut steps, mut ancestors) = (vec![Step::Read(top)], Vec::new());
+        let (mut searched, mut has_advanced) = (HashSet::new(), false);
+        loop {
+            let step = match steps.pop() {
+                Some(Step::Read(_)) if has_advanced && self.is_full(from.cx) => return Ok(false),
+                Some(step) => step,
+                None => match ancestors.pop().filter(|_| !self.is_full(from.cx)) {
+                    Some(dir) if self.has_read(dir) => continue,
+                    Some(dir) => Step::Read(dir),
+                    None => return Ok(true),
+                },
+            };
+            match step {
+                Step::Read(ino) => {
+                    let must_list = ino == top && searched.is_empty();
+                    let Some(left) = self.read(from, ino, must_list)? else { continue };
+                    match self.lines.get(&ino) {
+                        Some(line) => ancestors.extend(line.entry.links.iter().map(|it| it.0)),
+                        None => steps.push(Step::Remove(ino)),
+                    }
+                    if !left.is_empty() && searched.insert(ino) {
+                        let visit = |child| [Step::Unlink(ino, child), Step::Read(child)];
+                        steps.extend(left.into_iter().flat_map(visit));
+                    }
                 }
-                Ok(None) => drop(self.lines.remove(&ino)),
-                Err(error) => {
-                    // The fault is the inode's only if the mount works.
-                    cx.volume.sync()?;
-                    cx.report().add_problem(now_ms, ino, &error);
-                    self.unreadable.insert(ino);
+                // It has got a name meanwhile.
+                Step::Remove(ino) if self.lines.contains_key(&ino) => {}
+                Step::Remove(ino) => {
+                    self.nameless.insert(ino);
+                    if from.inventory.get(ino).is_some() && self.removed.insert(ino) {
+                        self.bytes += LINE_BYTES;
+                    }
+                }
+                Step::Unlink(_, child) if self.unreadable.contains(&child) => {}
+                Step::Unlink(dir, child) => {
+                    self.unlinked.insert((dir, child));
+                    has_advanced = true;
                 }
             }
         }
-        Ok(())
     }
-}
 
-/// `None` if the inode has no name.
-fn describe(cx: &Context<'_>, ino: Ino, order: usize) -> Result<Option<Line>> {
-    let volume = cx.volume;
-    if ino == volume.lock_file() {
-        return Ok(None);
+    /// Reads one inode. Returns the inodes that have left it: all if it is gone, and otherwise none
+    /// unless it `must_list`. `None` if it is unreadable.
+    fn read(&mut self, from: Source<'_>, ino: Ino, must_list: bool) -> Result<Option<Vec<Ino>>> {
+        let (cx, describer) = (from.cx, &mut self.describer);
+        self.readings += 1;
+        let known = || from.inventory.links().children(ino).chain(self.links.children(ino));
+        let mut attempt = || {
+            let Some(line) = describer.describe(from, ino, self.readings)? else { return Ok(None) };
+            let mut left = Vec::new();
+            if must_list && known().next().is_some() && !Mutant::DeletionUnnoticed.is_active() {
+                let present: HashSet<Ino> = cx.volume.children(ino)?.into_iter().collect();
+                left.extend(known().filter(|child| !present.contains(child)));
+            }
+            Ok(Some((line, left)))
+        };
+        match unless_stale(attempt()).map(Option::flatten) {
+            Ok(Some((line, left))) => {
+                let Entry { links, xattrs, target, incomplete, .. } = &line.entry;
+                self.bytes += LINE_BYTES
+                    + target.0.len()
+                    + links.iter().map(|(_, name)| name.0.len()).sum::<usize>()
+                    + xattrs
+                        .iter()
+                        .map(|(name, value)| name.0.len() + value.0.len())
+                        .sum::<usize>();
+                if *incomplete {
+                    cx.report().add_problem(from.now_ms, ino, &Error::Refused(INCOMPLETE.into()));
+                }
+                self.links.add(&line.entry);
+                self.removed.remove(&ino);
+                self.lines.insert(ino, line);
+                Ok(Some(left))
+            }
+            Ok(None) => {
+                let left = known().collect();
+                self.lines.remove(&ino);
+                Ok(Some(left))
+            }
+            Err(error) if error.is_transient() => Err(error),
+            Err(error) => {
+                // The fault is the inode's only if the mount works.
+                cx.volume.sync()?;
+                cx.report().add_problem(from.now_ms, ino, &error);
+                self.unreadable.insert(ino);
+                Ok(None)
+            }
+        }
     }
-    let stat = volume.stat(ino)?;
-    let mut links = if ino == ROOT { Vec::new() } else { volume.links(ino)? };
-    links.retain(|(parent, name)| *parent != ROOT || name != LOCK_FILE.as_bytes());
-    if ino != ROOT && links.is_empty() {
-        return Ok(None);
+
+    /// The inodes that are gone, and the copies that their inodes no longer name.
+    pub(crate) fn changes(&self, from: Source<'_>) -> Changes {
+        let mut changes =
+            Changes { removed: self.removed.iter().copied().collect(), ..Changes::default() };
+        for ino in self.lines.keys().chain(&self.removed) {
+            let (line, Some(known)) = (self.lines.get(ino), from.inventory.get(*ino)) else {
+                continue;
+            };
+            let new = line.and_then(|line| line.entry.copy.as_ref()).map(|copy| copy.id.key());
+            match from.trusts(known) && line.is_none_or(|line| !line.is_stranded) {
+                true => &mut changes.retired,
+                false => &mut changes.lost,
+            }
+            .extend(known.copy.filter(|old| Some(*old) != new));
+        }
+        changes
     }
-    if stat.kind() == FileType::Directory {
-        // A rename during the listing can show both names.
-        links.truncate(1);
+
+    /// Enters it in the inventory, once it is committed as this catalog.
+    pub(crate) fn apply(&self, catalog: Serial, inventory: &mut Inventory) {
+        self.unlinked.iter().for_each(|(dir, child)| inventory.unlink(*dir, *child));
+        self.removed.iter().for_each(|ino| inventory.remove(*ino));
+        self.lines.values().for_each(|line| inventory.add(catalog, &line.entry));
     }
-    let mut attributes = Attributes::list(volume, ino)?;
-    let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
-    let mut copy = if has_data { attributes.newest(volume, ino)? } else { None };
-    while has_data && copy.is_none() && !attributes.records.is_empty() {
-        // A newer copy has just replaced that record.
-        attributes = Attributes::list(volume, ino)?;
-        copy = attributes.newest(volume, ino)?;
-    }
-    let mut xattrs = Vec::new();
-    for name in attributes.others {
-        xattrs.extend(volume.xattr(ino, &name)?.map(|value| (Text(name), Text(value))));
-    }
-    let is_current = copy.as_ref().is_some_and(|copy| copy.version >= stat.version);
-    let is_marked = attributes.marks.iter().any(|mark| mark.version >= stat.version);
-    let needs_copy = has_data && !is_current && stat.offline_blocks == 0;
-    let entry = Entry {
-        ino,
-        mode: stat.mode,
-        uid: stat.uid,
-        gid: stat.gid,
-        size: if has_data { stat.size } else { 0 },
-        atime: stat.atime,
-        mtime: stat.mtime,
-        crtime: stat.crtime,
-        links: links.into_iter().map(|(parent, name)| (parent, Text(name))).collect(),
-        rdev: stat.rdev,
-        immutable: stat.immutable,
-        append_only: stat.append_only,
-        target: match stat.kind() {
-            FileType::Symlink => Text(volume.read_link(ino)?),
-            _ => Text::default(),
-        },
-        xattrs,
-        outdated: copy.is_some() && !is_current,
-        copy,
-    };
-    if let Some(fault) = entry.fault() {
-        return Err(Error::Refused(format!("a catalog cannot hold it: {fault}")));
-    }
-    Ok(Some(Line {
-        entry,
-        unmarked: (is_current && !is_marked && stat.online_blocks > 0).then_some(attributes.marks),
-        uncopied: (needs_copy && attributes.retries.is_empty())
-            .then_some(Position(stat.data_seq, ino)),
-        order,
-    }))
 }

@@ -11,7 +11,7 @@
 //! * A parent's name is lower than its child's, so every chain ends.
 
 use crate::error::{Error, Result};
-use crate::names::{self, CATALOGS, Hash, Serial, Text};
+use crate::names::{self, CATALOGS, CopyKey, Hash, Serial, Text};
 use crate::objects::{self, FORMAT, OBJECT_BYTES_MAX};
 use crate::record::{self, Record};
 use crate::store::Store;
@@ -31,6 +31,23 @@ pub(crate) struct Header {
     /// chain's first sweep is complete.
     pub(crate) base: Option<Serial>,
     pub(crate) time_ms: u64,
+    /// The identity of the volume that wrote it, and its fsid. Format 1 has neither.
+    #[serde(default)]
+    pub(crate) volume: Option<String>,
+    #[serde(default)]
+    pub(crate) fsid: Option<String>,
+}
+
+/// The second line, which format 1 lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Changes {
+    /// The inodes that no longer have a name.
+    pub(crate) removed: Vec<Ino>,
+    /// The copies whose files a user has deleted or changed.
+    pub(crate) retired: Vec<CopyKey>,
+    /// Those that have lost their files in another way, or may have.
+    pub(crate) lost: Vec<CopyKey>,
 }
 
 /// The last line.
@@ -49,6 +66,8 @@ pub(crate) struct Entry {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) project: u32,
     pub(crate) size: u64,
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
@@ -64,11 +83,17 @@ pub(crate) struct Entry {
     pub(crate) target: Text,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) xattrs: Vec<(Text, Text)>,
+    /// It has too many attributes, and the line has only its access control lists.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) incomplete: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) copy: Option<Record>,
     /// The file has changed since that copy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) outdated: bool,
+    /// That change may be a repair's, so the copy must not be retired.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) doubtful: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -123,15 +148,22 @@ impl Entry {
 #[derive(Debug)]
 pub(crate) struct Catalog {
     pub(crate) header: Header,
+    pub(crate) changes: Changes,
     /// In the order in which they were read from the volume.
     pub(crate) entries: Vec<Entry>,
     pub(crate) hash: Hash,
 }
 
 impl Catalog {
-    pub(crate) fn emit<'e>(header: &Header, entries: impl Iterator<Item = &'e Entry>) -> Vec<u8> {
+    pub(crate) fn emit<'e>(
+        header: &Header,
+        changes: &Changes,
+        entries: impl Iterator<Item = &'e Entry>,
+    ) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for line in std::iter::once(names::json(header)).chain(entries.map(names::json)) {
+        for line in
+            [names::json(header), names::json(changes)].into_iter().chain(entries.map(names::json))
+        {
             bytes.extend_from_slice(&line);
             bytes.push(b'\n');
         }
@@ -148,20 +180,25 @@ impl Catalog {
         let mut lines = (1..).zip(bytes.split_inclusive(|byte| *byte == b'\n')).peekable();
         let first = lines.next().map_or(&[][..], |(_, line)| line);
         let header: Header = parse_line(first).map_err(|what| at(1, &what))?;
-        if header.outrider_catalog != FORMAT {
+        if !(1..=FORMAT).contains(&header.outrider_catalog) {
             return Err(at(1, "another format; upgrade outrider-archive"));
         }
         let reaches = |base| base == name || header.parent.is_some_and(|parent| base <= parent);
         if header.name != name || header.parent >= Some(name) || !header.base.is_none_or(reaches) {
             return Err(at(1, "wrong name, parent or base"));
         }
-        let (mut entries, mut inos) = (Vec::new(), std::collections::HashSet::new());
+        let changes: Changes = match lines.next_if(|_| header.outrider_catalog > 1) {
+            Some((number, line)) => parse_line(line).map_err(|what| at(number, &what))?,
+            None => Changes::default(),
+        };
+        let mut inos: std::collections::HashSet<Ino> = changes.removed.iter().copied().collect();
+        let mut entries = Vec::new();
         while let Some((number, line)) = lines.next() {
             if lines.peek().is_none() {
                 let trailer = parse_line::<Trailer>(line).ok();
                 let hash = trailer.ok_or_else(|| at(number, TRUNCATED))?.blake3;
                 return match hash == Hash::of(&bytes[..bytes.len() - line.len()]) {
-                    true => Ok(Catalog { header, entries, hash }),
+                    true => Ok(Catalog { header, changes, entries, hash }),
                     false => Err(at(number, "the hash of the lines before it differs")),
                 };
             }
@@ -174,7 +211,7 @@ impl Catalog {
             }
             entries.push(entry);
         }
-        Err(at(1, TRUNCATED))
+        Err(at(bytes.split_inclusive(|byte| *byte == b'\n').count(), TRUNCATED))
     }
 
     pub(crate) fn read(store: &dyn Store, name: Serial) -> Result<Catalog> {
@@ -203,36 +240,39 @@ pub(crate) fn list(store: &dyn Store) -> Result<Vec<(Serial, u64)>> {
     Ok(found)
 }
 
-/// The newest catalog that has a base.
-pub(crate) fn newest_complete(store: &dyn Store) -> Result<Option<Header>> {
-    for (name, _) in list(store)?.into_iter().rev() {
-        let header = Catalog::read(store, name)?.header;
-        if header.base.is_some() {
-            return Ok(Some(header));
+/// Calls `each` with the catalogs from `head` back to `first`.
+pub(crate) fn walk(
+    store: &dyn Store,
+    head: Serial,
+    first: Serial,
+    mut each: impl FnMut(Catalog) -> Result<()>,
+) -> Result<()> {
+    let (mut name, mut archive) = (head, None);
+    loop {
+        let catalog = Catalog::read(store, name)?;
+        if *archive.get_or_insert_with(|| catalog.header.archive.clone()) != catalog.header.archive
+        {
+            return Err(bad_header(name, "it belongs to another archive"));
         }
+        let parent = catalog.header.parent.filter(|parent| *parent >= first);
+        each(catalog)?;
+        if name == first {
+            return Ok(());
+        }
+        name = parent.ok_or_else(|| bad_header(name, "its parent does not lead to the base"))?;
     }
-    Ok(None)
 }
 
 /// Calls `each` with the catalogs from `head` back to its base.
 pub(crate) fn walk_chain(
     store: &dyn Store,
     head: &Header,
-    mut each: impl FnMut(Catalog) -> Result<()>,
+    each: impl FnMut(Catalog) -> Result<()>,
 ) -> Result<()> {
-    let at = |name: Serial, what: &str| Error::object(&name.object(), format!("line 1: {what}"));
-    let base = head.base.ok_or_else(|| at(head.name, "it describes only part of a volume"))?;
-    let mut name = head.name;
-    loop {
-        let catalog = Catalog::read(store, name)?;
-        if catalog.header.archive != head.archive {
-            return Err(at(name, "it belongs to another archive"));
-        }
-        let parent = catalog.header.parent.filter(|parent| *parent >= base);
-        each(catalog)?;
-        if name == base {
-            return Ok(());
-        }
-        name = parent.ok_or_else(|| at(name, "its parent does not lead to the base"))?;
-    }
+    let partial = || bad_header(head.name, "it describes only part of a volume");
+    walk(store, head.name, head.base.ok_or_else(partial)?, each)
+}
+
+fn bad_header(name: Serial, what: &str) -> Error {
+    Error::object(&name.object(), format!("line 1: {what}"))
 }

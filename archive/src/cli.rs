@@ -1,8 +1,11 @@
 //! The command line: options, and the output of each command.
 
 mod metrics;
+mod recover;
 mod requests;
 mod run;
+
+pub(crate) use recover::parse_time;
 
 use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
@@ -61,7 +64,7 @@ enum Command {
     Sync {
         #[command(flatten)]
         options: requests::Options,
-        /// Also describe all files again, so that a rebuild brings back no deleted one.
+        /// Also describe all files again, so that a rebuild needs no older catalog.
         #[arg(long)]
         sweep: bool,
     },
@@ -69,7 +72,7 @@ enum Command {
     Wait(requests::Options),
     /// Read all copies and the catalogs, and rewrite bad objects from data that is still online.
     ///
-    /// Exits with 3 if a bad object remains.
+    /// Exits with 3 if a bad object remains, or a file has offline data without a copy.
     Verify {
         #[command(flatten)]
         place: Place,
@@ -86,6 +89,10 @@ enum Command {
         #[arg(long, value_name = "TIME", default_value = "30d")]
         #[arg(value_parser = humantime::parse_duration)]
         keep: Duration,
+        /// Also delete the copies of files that vanished without a recorded deletion, as in a
+        /// repair. restore --lost brings those back.
+        #[arg(long)]
+        discard_lost: bool,
     },
     /// Fill an empty volume with the archive's files, offline. Run it again to resume it.
     ///
@@ -99,7 +106,12 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Make this volume the owner of its archive, in place of the volume that it is a copy of.
+    /// Bring back a file or a tree as it was at some time, or the files that a repair has lost.
+    ///
+    /// Exits with 3 if a file is missing or incomplete.
+    Restore(recover::Restore),
+    /// Make this volume the owner of its archive: after a repair or a tune, or in place of the
+    /// volume that it is a copy of.
     Adopt(Place),
     /// Write the manual pages into a directory.
     #[command(hide = true)]
@@ -148,9 +160,12 @@ impl Program {
     pub(crate) fn run(self) -> Result<u8> {
         match self.command {
             Command::Run { place, options } => {
-                let name = place.target.target.to_string_lossy().into_owned();
                 let policy = options.policy()?;
                 let (volume, target) = place.open(true)?;
+                // Other commands take it from the agent's report.
+                let name =
+                    target.directory().map_or(&*place.target.target, |path| path.as_os_str());
+                let name = name.to_string_lossy().into_owned();
                 Err(options.daemon(place.path, target, &name, policy).run(volume))
             }
             Command::Status { path, json } => {
@@ -166,12 +181,12 @@ impl Program {
             Command::Sync { options, sweep } => requests::sync(&options, sweep).map(|()| 0),
             Command::Wait(options) => requests::wait(&options).map(|()| 0),
             Command::Verify { place, pass } => run_verify(&place, &pass),
-            Command::Prune { place, pass, keep } => run_prune(&place, &pass, keep),
-            Command::Rebuild { place, options, json } => run_rebuild(&place, &options, json),
-            Command::Adopt(place) => {
-                let (volume, target) = place.open(false)?;
-                requests::adopt(&volume, &target).map(|()| 0)
+            Command::Prune { place, pass, keep, discard_lost } => {
+                run_prune(&place, &pass, keep, discard_lost)
             }
+            Command::Rebuild { place, options, json } => recover::rebuild(&place, &options, json),
+            Command::Restore(options) => recover::restore(&options),
+            Command::Adopt(place) => recover::adopt(&place).map(|()| 0),
             Command::Man { dir } => clap_mangen::generate_to(Program::command(), &dir)
                 .map(|()| 0)
                 .map_err(|error| Error::Refused(format!("{}: {error}", dir.display()))),
@@ -213,58 +228,31 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
     show(pass.json, &found, &lines).map(|()| code(left == 0))
 }
 
-fn run_prune(place: &Place, pass: &Pass, keep: Duration) -> Result<u8> {
+fn run_prune(place: &Place, pass: &Pass, keep: Duration, discards_lost: bool) -> Result<u8> {
     let (volume, target) = place.open(false)?;
     let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
     let since_ms = now_ms().saturating_sub(run::millis(keep));
     let bar = progress("{spinner} {msg}: {human_pos}, {elapsed}");
-    let done = prune::prune(&cx, since_ms, pass.dry_run, &bar)?;
+    let done =
+        prune::prune(&cx, prune::Request { since_ms, dry_run: pass.dry_run, discards_lost }, &bar)?;
     drop(bar);
     let line = |verb, catalogs, objects, bytes| {
         format!("{verb} {catalogs} catalogs, and {objects} objects with {}", HumanBytes(bytes))
     };
     let verb = if pass.dry_run { "would delete" } else { "deleted" };
-    let lines = [
+    let mut lines = vec![
         line(verb, done.deleted_catalogs, done.deleted_objects, done.deleted_bytes),
         line("kept", done.kept_catalogs, done.kept_objects, done.kept_bytes),
     ];
+    lines.extend((done.lost_files > 0).then(|| {
+        format!(
+            "{} of that belong to {} files that vanished without a recorded deletion; bring them \
+             back with outrider archive restore --lost, or add --discard-lost",
+            HumanBytes(done.lost_bytes),
+            done.lost_files
+        )
+    }));
     show(pass.json, &done, &lines).map(|()| 0)
-}
-
-fn run_rebuild(place: &Place, options: &rebuild::Options, json: bool) -> Result<u8> {
-    let (volume, target) = place.open(true)?;
-    // `status` holds the lock for a moment.
-    let mut attempts = 0..20;
-    while !volume.try_lock()? {
-        let busy = || Error::Refused("an agent or a rebuild is running; stop it first".into());
-        attempts.next().ok_or_else(busy)?;
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    let bar = progress("{msg}: {wide_bar} {human_pos}/{human_len} inodes, {per_sec}, {eta}");
-    let done = rebuild::rebuild(&volume, &target, options, &bar).map_err(|error| match error {
-        Error::Object { .. } => Error::Refused(format!("{error}; choose an older one: --catalog")),
-        error => error,
-    })?;
-    drop(bar);
-    let time = std::time::UNIX_EPOCH + Duration::from_millis(done.time_ms.min(1 << 47));
-    let mut lines = vec![format!(
-        "rebuilt {} directories and {} files, with {} offline, from catalog {} of {}",
-        done.directories,
-        done.files,
-        HumanBytes(done.offline_bytes),
-        done.catalog,
-        humantime::format_rfc3339_seconds(time)
-    )];
-    let displaced = format!("lost their names, and are in displaced-{}", done.catalog);
-    let notes = [
-        (done.outdated, "have older content"),
-        (done.uncopied, "are missing, because they were never copied"),
-        (done.failed, "are incomplete"),
-        (done.displaced, &displaced),
-    ];
-    let notes = notes.iter().filter(|(count, _)| *count > 0);
-    lines.extend(notes.map(|(count, what)| format!("{count} files {what}")));
-    show(json, &done, &lines).map(|()| code(done.uncopied + done.failed == 0))
 }
 
 /// A progress bar that shows only on a terminal, and vanishes when it is dropped.

@@ -11,7 +11,7 @@ use crate::error::{Error, Result, unless_stale};
 use crate::names::{self, CopyId, Hash, Serial};
 use crate::objects::put_verified;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, MARKER, Record, Window, bytes_of};
+use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window, bytes_of};
 use crate::state::Term;
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
@@ -40,8 +40,10 @@ pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
         let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
         let version = match has_data {
             true if attributes.records.contains(&stat.version) => Some(stat.version),
-            // Offline data without a record is another program's.
-            true if stat.nlink > 0 && stat.offline_blocks == 0 && ino != volume.lock_file() => {
+            true if stat.nlink > 0 && stat.offline_blocks > 0 => {
+                return Err(Error::Refused(STRANDED.into()));
+            }
+            true if stat.nlink > 0 && ino != volume.lock_file() => {
                 if !attributes.has_marker {
                     volume.create_xattr(ino, MARKER, &[])?;
                 }
@@ -64,6 +66,7 @@ fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
     if stat.size == 0 {
         return Err(CHANGED);
     }
+    let access = Some(Access::read(volume, ino, &stat)?);
     let id = CopyId { random: names::random()?, begun: job.begun };
     let (reader, written) = (volume.open(ino)?, Mutex::new(Vec::new()));
     let put_window = |ranges: &Vec<Range<u64>>| {
@@ -93,7 +96,8 @@ fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
             (true, Hash::of(&list))
         }
     };
-    let record = Record { id, version, size: stat.size, mtime: stat.mtime, bytes, list, blake3 };
+    let record =
+        Record { id, version, size: stat.size, mtime: stat.mtime, bytes, list, blake3, access };
     // A successor may take this copy for abandoned.
     Term(job.begun.term).check(volume)?;
     if volume.create_xattr(ino, &Record::attribute(version), &names::json(&record))? {

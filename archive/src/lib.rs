@@ -5,15 +5,17 @@
 //! |---|---|
 //! | `volume`, `store` | the two traits that the policy is written against |
 //! | `mounted`, `backend` | their real implementations |
-//! | `names`, `record`, `objects`, `catalog`, `state` | the formats |
+//! | `names`, `record`, `objects`, `catalog`, `state`, `owner` | the formats |
+//! | `inventory`, `history`, `ledger` | what the catalogs say about inodes, times and copies |
 //! | `copy`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps without threads |
 //! | `daemon` | the threads that run those steps |
-//! | `verify`, `prune`, `rebuild`, `status`, `cli` | the other commands |
+//! | `verify`, `prune`, `rebuild`, `restore`, `status`, `cli` | the other commands |
 //!
 //! # Invariants
 //!
 //! * Only a version that was read back, and that a committed catalog names, is released.
 //! * Only bytes with the recorded hash are staged.
+//! * A copy is deleted only on proof that a user has deleted or changed its file.
 //! * All state is in the volume and the target. A process may be killed at any point.
 
 mod agent;
@@ -26,16 +28,21 @@ mod context;
 mod copy;
 mod daemon;
 mod error;
+mod history;
+mod inventory;
+mod ledger;
 mod mounted;
 mod mutant;
 mod names;
 mod objects;
+mod owner;
 mod parallel;
 mod prune;
 mod rebuild;
 mod record;
 mod release;
 mod report;
+mod restore;
 mod stage;
 mod state;
 mod status;

@@ -31,6 +31,7 @@ impl<T> Call<T> for api::Result<T> {
 pub(crate) struct Mounted {
     pub(crate) api: api::Volume,
     identity: String,
+    fsid: String,
     lock: File,
     lock_ino: Ino,
 }
@@ -65,7 +66,8 @@ impl Mounted {
         }
         let hash =
             blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
-        Ok(Mounted { api, identity: hash.to_hex().to_string(), lock, lock_ino: found.ino() })
+        let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
+        Ok(Mounted { api, identity: hash.to_hex().to_string(), fsid, lock, lock_ino: found.ino() })
     }
 
     /// Takes the agents' lock if it is free, and holds it until this is dropped.
@@ -95,6 +97,10 @@ impl Mounted {
 impl Volume for Mounted {
     fn identity(&self) -> String {
         self.identity.clone()
+    }
+
+    fn fsid(&self) -> String {
+        self.fsid.clone()
     }
 
     fn lock_file(&self) -> Ino {
@@ -138,6 +144,7 @@ impl Volume for Mounted {
             nlink: stat.nlink,
             uid: stat.uid,
             gid: stat.gid,
+            project: stat.project,
             rdev: (rustix::fs::major(stat.rdev.into()), rustix::fs::minor(stat.rdev.into())),
             immutable: stat.protection.immutable,
             append_only: stat.protection.append_only,
@@ -158,19 +165,37 @@ impl Volume for Mounted {
         Ok(links.into_iter().map(|link| (link.dir.0, link.name.into_vec())).collect())
     }
 
+    fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
+        let dir = self.api.open_inode(api::Ino(dir), flags).call("open a directory")?;
+        let entries = rustix::fs::Dir::new(dir).during("list a directory")?;
+        entries.map(|entry| entry.map(|entry| entry.ino()).during("list a directory")).collect()
+    }
+
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
         Ok(self.api.read_link(api::Ino(ino)).call("read a symlink")?.into_os_string().into_vec())
     }
 
     fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         let listed = self.api.listxattr(api::Ino(ino)).call("list extended attributes")?;
-        let hidden: api::Result<Vec<_>> = self.api.hidden_xattrs(api::Ino(ino)).collect();
-        let hidden = hidden.call("list extended attributes")?;
-        Ok(listed.into_iter().chain(hidden).map(OsStringExt::into_vec).collect())
+        Ok(listed.into_iter().map(OsStringExt::into_vec).collect())
+    }
+
+    fn hidden_xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
+        let names = self.api.hidden_xattrs(api::Ino(ino));
+        names.map(|name| name.map(OsStringExt::into_vec).call("list extended attributes")).collect()
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.api.getxattr(api::Ino(ino), OsStr::from_bytes(name)).call("get an extended attribute")
+        match self
+            .api
+            .getxattr(api::Ino(ino), OsStr::from_bytes(name))
+            .call("get an extended attribute")
+        {
+            // A volume without access control lists.
+            Err(error) if error.is(Errno::OPNOTSUPP) && name.starts_with(b"system.") => Ok(None),
+            result => result,
+        }
     }
 
     fn set_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<()> {

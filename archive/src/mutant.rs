@@ -10,6 +10,16 @@ pub(crate) enum Mutant {
     StageUnverified,
     /// Pruning deletes every copy that no catalog names yet.
     PruneLive,
+    /// Pruning deletes a copy that no catalog has retired.
+    PruneWithoutProof,
+    /// What a repair has lost counts as deleted.
+    LossCountsAsDeletion,
+    /// A directory is not searched for deleted inodes.
+    DeletionUnnoticed,
+    /// A rebuild takes the highest catalog, whichever volume wrote it.
+    RebuildIgnoresOwner,
+    /// Old content is rebuilt with the newest owner and mode.
+    OldContentGetsNewRights,
     /// An agent commits its state although a successor has claimed a term.
     DeposedAgentCommits,
 }

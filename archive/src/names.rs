@@ -8,9 +8,10 @@ use std::str::FromStr;
 pub(crate) const DATA: &str = "data";
 pub(crate) const CATALOGS: &str = "catalog";
 pub(crate) const OWNER: &str = "owner";
+pub(crate) const HORIZON: &str = "horizon";
 
 /// The name of a catalog: an agent's term, and a number that it uses once.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Serial {
     pub(crate) term: u32,
     pub(crate) number: u64,
@@ -53,6 +54,10 @@ pub(crate) struct CopyId {
 }
 
 impl CopyId {
+    pub(crate) fn key(self) -> CopyKey {
+        CopyKey(self.random.to_be_bytes())
+    }
+
     /// The name of one of its objects: a window's offset, or `list`.
     pub(crate) fn object(self, part: impl fmt::Display) -> String {
         format!("{DATA}/{:02x}/{self}.{part}", self.random >> 120)
@@ -81,6 +86,24 @@ impl FromStr for CopyId {
             Some(CopyId { random, begun: begun.parse().ok()? })
         };
         text.split_once('-').and_then(parse).ok_or("expected the id of a copy")
+    }
+}
+
+/// The random part of a [`CopyId`], which tells copies apart in less memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct CopyKey([u8; 16]);
+
+impl fmt::Display for CopyKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex::encode(self.0))
+    }
+}
+
+impl FromStr for CopyKey {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> std::result::Result<CopyKey, &'static str> {
+        hex::FromHex::from_hex(text).map(CopyKey).map_err(|_| "expected 32 hexadecimal digits")
     }
 }
 
@@ -117,7 +140,7 @@ impl FromStr for Hash {
 }
 
 /// Any bytes. As a string, `%`, ASCII control characters and invalid UTF-8 are percent-encoded.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Text(pub(crate) Vec<u8>);
 
 impl fmt::Display for Text {
@@ -166,7 +189,7 @@ macro_rules! stored_as_string {
     )*};
 }
 
-stored_as_string!(Serial, CopyId, Hash, Text);
+stored_as_string!(Serial, CopyId, CopyKey, Hash, Text);
 
 /// The JSON of one of the archiver's own structures.
 pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {

@@ -2,16 +2,15 @@
 
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
-use crate::names::{self, Hash, OWNER};
+use crate::names::{Hash, OWNER};
 use crate::record::{Record, Window};
 use crate::store::Store;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 /// The largest catalog or list that is read into memory.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// The version of the formats of all objects.
-pub(crate) const FORMAT: u32 = 1;
+/// The version of the formats of all objects. Those of version 1 are read too.
+pub(crate) const FORMAT: u32 = 2;
 
 /// Stores an object, reads it back and compares.
 pub(crate) fn put_verified(store: &dyn Store, name: &str, bytes: &Bytes) -> Result<()> {
@@ -74,31 +73,5 @@ pub(crate) fn window_data(store: &dyn Store, record: &Record, window: &Window) -
     match data.len() as u64 == window.bytes() {
         true => Ok(data),
         false => Err(Error::object(&name, "is corrupt: its size differs")),
-    }
-}
-
-/// The object that says which volume may write to the target.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
-    pub(crate) outrider_archive: u32,
-    /// The identity of its first volume, which stays the archive's id.
-    pub(crate) archive: String,
-    /// The identity of the volume.
-    pub(crate) volume: String,
-}
-
-impl Owner {
-    pub(crate) fn read(store: &dyn Store) -> Result<Option<Owner>> {
-        let Some(bytes) = store.get(OWNER, 4096)? else { return Ok(None) };
-        match serde_json::from_slice::<Owner>(&bytes) {
-            Ok(owner) if owner.outrider_archive == FORMAT => Ok(Some(owner)),
-            Ok(_) => Err(Error::object(OWNER, "has another format; upgrade outrider-archive")),
-            Err(_) => Err(Error::object(OWNER, "is corrupt; run outrider archive adopt")),
-        }
-    }
-
-    pub(crate) fn write(store: &dyn Store, archive: &str, volume: String) -> Result<Owner> {
-        let owner = Owner { outrider_archive: FORMAT, archive: archive.to_owned(), volume };
-        put_verified(store, OWNER, &names::json(&owner).into()).map(|()| owner)
     }
 }

@@ -1,26 +1,34 @@
-//! Deleting old catalogs, and the copies that nothing names any more.
+//! Deleting the copies that the [`Ledger`] proves to be expired, and the old catalogs.
 //!
 //! # Invariants
 //!
-//! * Kept are the volume's own chain, the newest complete one, and the chain of each catalog that
-//!   is younger than the retention time.
-//! * A copy is deleted only if it is settled, older than that time, and named neither by a kept
-//!   catalog nor by a file. The state is read first, so such a copy can get no record later, and
-//!   the verdict stays true however long the deletion takes.
-//! * Nothing is deleted unless all of that could be read. Catalogs go before the copies that they
-//!   name.
+//! * Nothing is deleted unless the kept catalogs and the files could be read.
+//! * The state is read first, so a copy that it calls settled can get no record later.
+//! * The horizon is stored before the files are read, unless the target is full. So a restore
+//!   either has given its records to files by then, or sees that its state is pruned.
+//! * Catalogs are the proof, so they go after the copies, the lowest first. The last good line of
+//!   each lost copy stays.
 
-use crate::catalog::{self, Catalog};
 use crate::context::Context;
-use crate::error::{Error, Result, unless_stale};
-use crate::mutant::Mutant;
-use crate::names::{CopyId, DATA, Serial};
+use crate::error::{Error, Result};
+use crate::history::Horizon;
+use crate::ledger::{Fate, Ledger};
+use crate::names::{CopyId, DATA};
 use crate::parallel;
-use crate::record::{Attributes, MARKER, Record};
 use crate::state::State;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use std::collections::HashSet;
+
+/// What to prune.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Request {
+    /// The states of the volume since this time stay.
+    pub(crate) since_ms: u64,
+    pub(crate) dry_run: bool,
+    /// Treat lost copies as those of deleted files.
+    pub(crate) discards_lost: bool,
+}
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Pruned {
@@ -31,108 +39,71 @@ pub(crate) struct Pruned {
     pub(crate) kept_catalogs: u64,
     pub(crate) kept_objects: u64,
     pub(crate) kept_bytes: u64,
+    /// The part of what is kept that belongs to lost files.
+    pub(crate) lost_files: u64,
+    pub(crate) lost_bytes: u64,
 }
 
-/// Prunes what is not needed for the states of the volume since `since_ms`.
-pub(crate) fn prune(
-    cx: &Context<'_>,
-    since_ms: u64,
-    dry_run: bool,
-    progress: &ProgressBar,
-) -> Result<Pruned> {
+pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) -> Result<Pruned> {
     let (state, store) = (State::read(cx.volume)?, cx.store);
+    let Request { since_ms, dry_run, discards_lost } = request;
     if !state.owns(cx.volume, store)? {
-        return Err(Error::Refused("another volume owns the archive; prune it there".into()));
+        return Err(Error::Refused(
+            "another volume owns the archive; prune it there, or run outrider archive adopt".into(),
+        ));
     }
-    let stored = catalog::list(store)?;
-    let mut live = HashSet::new();
-    let oldest_kept = read_catalogs(cx, &state, &stored, since_ms, &mut live, progress)?;
-    if !Mutant::PruneLive.is_active() {
-        read_files(cx, &mut live, progress)?;
-    }
-    let mut pruned = Pruned { dry_run, ..Pruned::default() };
+    let mut ledger = Ledger::of_catalogs(cx, &state, since_ms, progress)?;
+    let store_horizon = |horizon: Horizon| {
+        let is_new = !dry_run && Horizon::read(store)? != horizon;
+        if is_new { horizon.write(store) } else { Ok(()) }
+    };
+    // A full target takes the horizon only after some copies are deleted.
+    store_horizon(ledger.horizon)
+        .or_else(|error| error.is_transient().then_some(()).ok_or(error))?;
+    ledger.read_files(cx, progress)?;
     progress.set_message("deleting");
-    for (name, _) in stored.iter().rev() {
-        if *name >= oldest_kept {
-            pruned.kept_catalogs += 1;
-            continue;
-        }
-        pruned.deleted_catalogs += 1;
-        if !dry_run {
-            store.delete(&name.object())?;
-        }
-    }
     let delete = |names: &mut Vec<String>| {
         let names = std::mem::take(names);
         let names = if dry_run { &[][..] } else { &names };
         parallel::map(cx.policy.threads, names, |name| store.delete(name)).map(drop)
     };
-    let is_settled = |id: CopyId| id.begun < state.settled || Mutant::PruneLive.is_active();
-    let mut garbage = Vec::new();
+    let mut pruned = Pruned { dry_run, ..Pruned::default() };
+    let (mut garbage, mut lost, mut pinned) = (Vec::new(), HashSet::new(), HashSet::new());
     store.list(DATA, &mut |object| {
         progress.inc(1);
         let Some(id) = CopyId::of_object(&object.name) else { return Ok(()) };
-        if live.contains(&id.random) || !is_settled(id) || object.time_ms > since_ms {
-            pruned.kept_objects += 1;
-            pruned.kept_bytes += object.bytes;
-            return Ok(());
-        }
-        pruned.deleted_objects += 1;
-        pruned.deleted_bytes += object.bytes;
-        garbage.push(object.name);
-        if garbage.len() < 1000 { Ok(()) } else { delete(&mut garbage) }
-    })?;
-    delete(&mut garbage).map(|()| pruned)
-}
-
-/// Adds the copies of the catalogs to keep, and returns the lowest name to keep.
-fn read_catalogs(
-    cx: &Context<'_>,
-    state: &State,
-    stored: &[(Serial, u64)],
-    since_ms: u64,
-    live: &mut HashSet<u128>,
-    progress: &ProgressBar,
-) -> Result<Serial> {
-    progress.set_message("reading catalogs");
-    let own = state.base.or(state.sweep.as_ref().map(|sweep| sweep.first));
-    // Without a chain of its own, the volume may be about to begin one.
-    let mut oldest = own.unwrap_or_default();
-    // The catalog that was the newest at that time counts as young.
-    let young = stored.iter().position(|(_, time_ms)| *time_ms > since_ms);
-    let young = young.unwrap_or(stored.len()).saturating_sub(1);
-    let mut has_complete = false;
-    for (index, (name, _)) in stored.iter().enumerate().rev() {
-        let is_head = index >= young || !has_complete;
-        if !is_head && *name < oldest {
-            break;
-        }
-        let catalog = Catalog::read(cx.store, *name)?;
-        if is_head {
-            oldest = oldest.min(catalog.header.base.unwrap_or(*name));
-            has_complete |= catalog.header.base.is_some();
-        }
-        live.extend(catalog.entries.iter().flat_map(|each| &each.copy).map(|copy| copy.id.random));
-        progress.inc(catalog.entries.len() as u64);
-    }
-    Ok(oldest)
-}
-
-/// Adds the copies that files name, including files that are open but have no name.
-fn read_files(cx: &Context<'_>, live: &mut HashSet<u128>, progress: &ProgressBar) -> Result<()> {
-    progress.set_message("reading files");
-    let mut after = 0;
-    loop {
-        let found = cx.volume.search(MARKER, after)?;
-        let Some(last) = found.last() else { return Ok(()) };
-        after = *last;
-        for ino in found {
-            let attributes = unless_stale(Attributes::list(cx.volume, ino))?;
-            for version in attributes.map(|found| found.records).unwrap_or_default() {
-                let record = unless_stale(Record::read(cx.volume, ino, version))?.flatten();
-                live.extend(record.map(|record| record.id.random));
+        match ledger.fate(cx, id, object.time_ms)? {
+            Fate::Needed => {}
+            Fate::Lost { line, is_needed } if is_needed || !discards_lost => {
+                pinned.extend(line.map(|(catalog, _)| catalog));
+                lost.insert(id.key());
+                pruned.lost_bytes += object.bytes;
             }
-            progress.inc(1);
+            Fate::Lost { .. } | Fate::Expired => {
+                pruned.deleted_objects += 1;
+                pruned.deleted_bytes += object.bytes;
+                garbage.push(object.name);
+                return if garbage.len() < 1000 { Ok(()) } else { delete(&mut garbage) };
+            }
         }
+        pruned.kept_objects += 1;
+        pruned.kept_bytes += object.bytes;
+        Ok(())
+    })?;
+    delete(&mut garbage)?;
+    store_horizon(ledger.horizon)?;
+    pruned.lost_files = lost.len() as u64;
+    pinned.extend(ledger.unreadable.iter().filter(|_| !discards_lost));
+    for name in &ledger.stored {
+        if *name >= ledger.horizon.oldest || pinned.contains(name) {
+            pruned.kept_catalogs += 1;
+            continue;
+        }
+        pruned.deleted_catalogs += 1;
+        delete(&mut vec![name.object()])?;
     }
+    if discards_lost {
+        store_horizon(Horizon { gap: None, ..ledger.horizon })?;
+    }
+    Ok(pruned)
 }

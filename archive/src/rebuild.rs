@@ -7,32 +7,60 @@
 //! * Progress is recorded after each catalog. Repeating the step in progress does no harm.
 //! * No agent starts while the rebuild's attribute exists.
 
-mod create;
+pub(crate) mod create;
 pub(crate) mod plan;
 
-use crate::catalog::{self, Catalog, Entry, Header};
+use crate::catalog::{Catalog, Entry, Header};
 use crate::error::{During, Error, Result};
+use crate::history;
 use crate::mounted::Mounted;
-use crate::names::{Hash, Serial, Text};
-use crate::objects::{self, Owner};
+use crate::names::{Hash, Serial};
+use crate::objects;
+use crate::owner::{self, Owner};
 use crate::parallel;
 use crate::report::log;
-use crate::state::{self, REBUILD, State, Term};
+use crate::state::{self, REBUILD, State};
 use crate::store::Store;
-use crate::volume::{Ino, LOCK_FILE, ROOT, Volume};
+use crate::volume::{LOCK_FILE, Volume};
 use create::Tree;
 use indicatif::ProgressBar;
 use plan::{DISPLACED, Plan, displaced_name, is_uncopied};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+
+/// A state of the volume.
+#[derive(Debug, clap::Args)]
+#[group(id = "choice", multiple = false)]
+pub(crate) struct Choice {
+    /// The state at this time, such as '2026-03-01 14:30' or '2h ago' [default: the last]
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::parse_time)]
+    at: Option<u64>,
+    /// The state of this catalog.
+    #[arg(long, value_name = "NAME")]
+    catalog: Option<Serial>,
+}
+
+impl Choice {
+    pub(crate) fn head(&self, store: &dyn Store) -> Result<Header> {
+        let current = || {
+            let none =
+                || Error::Refused("the target has no complete catalog; check its name".into());
+            history::current(store)?.ok_or_else(none)
+        };
+        let head = match (self.catalog, self.at) {
+            (Some(name), _) => Catalog::read(store, name)?.header,
+            (None, Some(time_ms)) => history::at(store, current()?.name, time_ms)?,
+            (None, None) => current()?,
+        };
+        history::check_kept(store, &head).map(|()| head)
+    }
+}
 
 #[derive(Debug, clap::Args)]
 #[group(id = "rebuild")]
 pub(crate) struct Options {
-    /// Rebuild the state of this catalog [default: the newest]
-    #[arg(long, value_name = "NAME")]
-    catalog: Option<Serial>,
+    #[command(flatten)]
+    choice: Choice,
     /// Leave the archive to its present volume, as for a rehearsal. An agent of the rebuilt volume
     /// then only stages.
     #[arg(long)]
@@ -87,18 +115,15 @@ pub(crate) fn rebuild(
         return Err(Error::Refused("the rebuild began with another target; specify that".into()));
     }
     state::write(volume, REBUILD, &progress)?;
-    let state = State { archive: Some(head.archive.clone()), ..State::default() };
-    Term::claim(volume, 0)?.0.commit(volume, &state)?;
-    if !keep_owner && !progress.keep_owner {
-        Owner::write(store, &head.archive, volume.identity())?;
-    }
+    take_over(volume, store, &head, keep_owner || progress.keep_owner)?;
     bar.set_message("creating");
     bar.set_position(0);
     bar.set_length(plan.inodes);
-    let mut tree = Tree::new(volume, store, displaced_name(&head))?;
+    let mut tree = Tree::at_root(volume, store, displaced_name(&head))?;
     let mut rebuilt = Rebuilt { catalog: head.name, time_ms: head.time_ms, ..Rebuilt::default() };
-    let indices = plan.indices();
-    for entry in &plan.directories {
+    let directories = std::mem::take(&mut plan.directories);
+    let path = plan::paths(&directories, displaced_name(&head));
+    for entry in &directories {
         tree.make_directory(entry)?;
         rebuilt.directories += 1;
         rebuilt.displaced += u64::from(entry.links[0].0 == DISPLACED);
@@ -107,7 +132,6 @@ pub(crate) fn rebuild(
     let threads = options.threads.into();
     for index in 0..plan.catalogs.len() {
         let files = plan.files(store, index)?;
-        let path = |entry: &Entry| path_of(entry, &plan, &indices, &head);
         files.iter().for_each(|entry| rebuilt.count(entry, &path));
         if index < progress.done || files.is_empty() {
             bar.inc(files.len() as u64);
@@ -124,14 +148,32 @@ pub(crate) fn rebuild(
         state::write(volume, REBUILD, &progress)?;
     }
     volume.sync()?;
-    let finish = |entry: &Entry| {
-        count_refusal(tree.finish_directory(entry), || path_of(entry, &plan, &indices, &head))
-    };
-    let failed: u64 = parallel::map(threads, &plan.directories, finish)?.iter().sum();
+    let finish = |entry: &Entry| count_refusal(tree.finish_directory(entry), || path(entry));
+    let failed: u64 = parallel::map(threads, &directories, finish)?.iter().sum();
     rebuilt.failed = progress.failed + failed + plan.root.as_ref().map_or(Ok(0), finish)?;
     volume.sync()?;
     volume.remove_xattr(volume.lock_file(), REBUILD)?;
     volume.sync().map(|()| rebuilt)
+}
+
+/// Ties a new volume to the archive of `head`, and makes it the owner unless told otherwise.
+pub(crate) fn take_over(
+    volume: &dyn Volume,
+    store: &dyn Store,
+    head: &Header,
+    keep_owner: bool,
+) -> Result<()> {
+    let (term, _) = owner::claim_term(volume, store)?;
+    term.commit(volume, &State { archive: Some(head.archive.clone()), ..State::default() })?;
+    if !keep_owner {
+        // Until the volume has catalogs, another rebuild has the same choice.
+        let current = history::current_if_valid(store)?.map_or(head.name, |current| current.name);
+        let owner = Owner::new(head.archive.clone(), volume);
+        Owner { term: term.0, head: Some(current), ..owner }.write(store)?;
+        // The last owner may have been pruning.
+        history::check_kept(store, head)?;
+    }
+    Ok(())
 }
 
 fn choose_head(
@@ -142,7 +184,7 @@ fn choose_head(
 ) -> Result<Header> {
     let begun = resumed.map(|progress| progress.head);
     match begun {
-        Some(head) if options.catalog.is_some_and(|wanted| wanted != head) => {
+        Some(head) if options.choice.catalog.is_some_and(|wanted| wanted != head) => {
             return Err(Error::Refused(format!("the rebuild began with --catalog {head}; use it")));
         }
         Some(_) => {}
@@ -154,11 +196,12 @@ fn choose_head(
             }
         }
     }
-    let head = match begun.or(options.catalog) {
-        Some(name) => Catalog::read(store, name)?.header,
-        None => catalog::newest_complete(store)?.ok_or_else(|| {
-            Error::Refused("the target has no complete catalog; check its name".into())
-        })?,
+    let head = match begun {
+        Some(name) => {
+            log(&format!("continuing the rebuild from catalog {name}"));
+            Catalog::read(store, name)?.header
+        }
+        None => options.choice.head(store)?,
     };
     match Owner::read(store) {
         Ok(Some(owner)) if owner.archive != head.archive => {
@@ -166,13 +209,13 @@ fn choose_head(
         }
         Ok(None) if options.keep_owner => Err(objects::no_owner()),
         // A lost or corrupt owner is written again.
-        Err(error) if error.is_transient() || options.keep_owner => Err(error),
-        Ok(_) | Err(_) => Ok(head),
+        Err(Error::Object { .. }) if !options.keep_owner => Ok(head),
+        result => result.map(|_| head),
     }
 }
 
 impl Rebuilt {
-    fn count(&mut self, entry: &Entry, path: &dyn Fn(&Entry) -> String) {
+    pub(crate) fn count(&mut self, entry: &Entry, path: &dyn Fn(&Entry) -> String) {
         if is_uncopied(entry) {
             self.uncopied += 1;
             return log(&format!("{}: missing, because it was never copied", path(entry)));
@@ -189,30 +232,18 @@ impl Rebuilt {
 }
 
 /// Logs and counts an error that a repetition would meet again. Any other ends the rebuild.
-fn count_refusal(result: Result<()>, path: impl Fn() -> String) -> Result<u64> {
+pub(crate) fn count_refusal(result: Result<()>, path: impl Fn() -> String) -> Result<u64> {
     use Errno as E;
     let refusals =
         [E::INVAL, E::PERM, E::ACCESS, E::OPNOTSUPP, E::RANGE, E::TOOBIG, E::FBIG, E::MLINK];
     match result {
         Err(error)
             if refusals.iter().any(|errno| error.is(*errno))
-                || matches!(error, Error::Object { .. }) =>
+                || matches!(error, Error::Object { .. } | Error::Refused(_)) =>
         {
             log(&format!("{}: {error}", path()));
             Ok(1)
         }
         result => result.map(|()| 0),
     }
-}
-
-/// An entry's first path in the rebuilt volume, for messages.
-fn path_of(entry: &Entry, plan: &Plan, indices: &HashMap<Ino, usize>, head: &Header) -> String {
-    let (mut names, mut link) = (Vec::new(), entry.links.first());
-    while let Some((parent, name)) = link {
-        names.push(Text::to_string(name));
-        names.extend((*parent == DISPLACED).then(|| displaced_name(head)));
-        link = indices.get(parent).and_then(|index| plan.directories[*index].links.first());
-    }
-    names.reverse();
-    if entry.ino == ROOT { ".".into() } else { names.join("/") }
 }

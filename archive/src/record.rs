@@ -7,9 +7,9 @@
 //! * A record is removed only when the file has a higher version.
 //! * A mark names a version too. It says that a committed catalog has that version's record.
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unless_stale};
 use crate::names::{CopyId, Hash};
-use crate::volume::{BLOCK, Ino, Time, Volume};
+use crate::volume::{BLOCK, Ino, Stat, Time, Volume};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -19,6 +19,13 @@ pub(crate) const MARKER: &str = "scoutfs.hide.srch.archive";
 pub(crate) const RELEASABLE: u8 = 250;
 /// The index of files whose copy failed, by the time of the next attempt.
 pub(crate) const RETRY: u8 = 251;
+/// The index of offline files in whose copy `verify` has found a bad object.
+pub(crate) const BAD: u8 = 252;
+pub(crate) const ACCESS_ACL: &str = "system.posix_acl_access";
+pub(crate) const DEFAULT_ACL: &str = "system.posix_acl_default";
+/// What is wrong with a file that [is stranded](Attributes::is_stranded).
+pub(crate) const STRANDED: &str =
+    "it has offline data, but no record of a copy; see outrider archive restore --lost";
 /// The most data in one object.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 16 << 20;
 
@@ -38,6 +45,28 @@ pub(crate) struct Record {
     pub(crate) list: bool,
     /// The hash of that list, or of the only window.
     pub(crate) blake3: Hash,
+    /// Who could read the file when it was copied. Version 0.2 did not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) access: Option<Access>,
+}
+
+/// What decides who may use a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Access {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) mode: u32,
+    /// The hash of its access control list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) acl: Option<Hash>,
+}
+
+impl Access {
+    pub(crate) fn read(volume: &dyn Volume, ino: Ino, stat: &Stat) -> Result<Access> {
+        let acl = volume.xattr(ino, ACCESS_ACL.as_bytes())?.map(|acl| Hash::of(&acl));
+        Ok(Access { uid: stat.uid, gid: stat.gid, mode: stat.mode, acl })
+    }
 }
 
 impl Record {
@@ -61,6 +90,7 @@ impl Record {
             && self.version <= limit
             && self.mtime.1 < 1_000_000_000
             && self.bytes <= self.size
+            && self.access.is_none_or(|access| access.uid != u32::MAX && access.gid != u32::MAX)
             && (self.list || self.bytes == self.size && self.size <= WINDOW_BYTES_MAX)
     }
 }
@@ -135,12 +165,17 @@ pub(crate) fn retry_attribute(time_ms: u64) -> String {
     format!("{INDEXED}retry.{RETRY}.{time_ms}")
 }
 
+/// The entry of a version in the index [`BAD`].
+pub(crate) fn bad_attribute(version: u64) -> String {
+    format!("{INDEXED}bad.{BAD}.{version}")
+}
+
 /// Whether an attribute is the archiver's own.
 pub(crate) fn is_own(name: &[u8]) -> bool {
     name == MARKER.as_bytes() || [PLAIN, INDEXED].iter().any(|own| name.starts_with(own.as_bytes()))
 }
 
-/// The extended attributes of an inode, sorted by their names.
+/// The hidden attributes of an inode, sorted by their names.
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {
     pub(crate) has_marker: bool,
@@ -148,6 +183,8 @@ pub(crate) struct Attributes {
     pub(crate) records: Vec<u64>,
     pub(crate) marks: Vec<Mark>,
     pub(crate) retries: Vec<u64>,
+    /// The versions whose copy is bad.
+    pub(crate) bad: Vec<u64>,
     /// Those that are not the archiver's.
     pub(crate) others: Vec<Vec<u8>>,
 }
@@ -155,7 +192,7 @@ pub(crate) struct Attributes {
 impl Attributes {
     pub(crate) fn list(volume: &dyn Volume, ino: Ino) -> Result<Attributes> {
         let mut found = Attributes::default();
-        for name in volume.xattr_names(ino)? {
+        for name in volume.hidden_xattr_names(ino)? {
             match is_own(&name) {
                 // One that this version does not know is left alone.
                 true => found.add(&String::from_utf8_lossy(&name)).unwrap_or(()),
@@ -173,6 +210,8 @@ impl Attributes {
             self.records.push(last);
         } else if name == retry_attribute(last) {
             self.retries.push(last);
+        } else if name == bad_attribute(last) {
+            self.bad.push(last);
         } else {
             let version = stem.strip_prefix(INDEXED)?.strip_prefix('v')?.split_once('.')?.0;
             self.marks.push(Mark { version: version.parse().ok()?, time_ms: last });
@@ -185,12 +224,34 @@ impl Attributes {
         self.records.iter().max().map_or(Ok(None), |version| Record::read(volume, ino, *version))
     }
 
+    /// The copies that a file names, each with its version.
+    pub(crate) fn copies(volume: &dyn Volume, ino: Ino) -> Result<Vec<(u64, CopyId)>> {
+        let mut copies = Vec::new();
+        for version in Attributes::list(volume, ino)?.records {
+            copies.extend(Record::read(volume, ino, version)?.map(|record| (version, record.id)));
+        }
+        Ok(copies)
+    }
+
+    /// Whether a file exists, and has offline data but no record of its version.
+    pub(crate) fn is_stranded(volume: &dyn Volume, ino: Ino) -> Result<bool> {
+        let attempt = || {
+            let stat = volume.stat(ino)?;
+            Ok(stat.offline_blocks > 0
+                && Record::read(volume, ino, stat.version)?.is_none()
+                && volume.stat(ino)?.version == stat.version)
+        };
+        Ok(unless_stale(attempt())?.unwrap_or(false))
+    }
+
     /// Removes the records and marks of versions below `version`.
     pub(crate) fn remove_older(&self, volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
         let records = self.records.iter().filter(|old| **old < version);
         let marks = self.marks.iter().filter(|mark| mark.version < version);
         let names = records.map(|old| Record::attribute(*old));
+        let bad = self.bad.iter().filter(|old| **old < version).map(|old| bad_attribute(*old));
         names
+            .chain(bad)
             .chain(marks.map(|mark| mark.attribute()))
             .try_for_each(|name| volume.remove_xattr(ino, &name))
     }

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::objects;
 use crate::parallel::lock;
-use crate::record::{Record, Window, gaps};
+use crate::record::{Record, STRANDED, Window, gaps};
 use crate::report::Activity;
 use crate::volume::{BLOCK, Ino, data_ranges};
 use rustix::io::Errno;
@@ -163,7 +163,7 @@ impl Stager {
             }
             (None, None) if cx.volume.stat(ino)?.version != version => return Ok(()),
             (None, None) => {
-                return Err(Error::Refused("it is offline, but this archive has no copy".into()));
+                return Err(Error::Refused(STRANDED.into()));
             }
         };
         let index = file.index_of(offset);

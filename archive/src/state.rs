@@ -12,7 +12,8 @@
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{self, Serial};
-use crate::objects::{self, Owner};
+use crate::objects;
+use crate::owner::Owner;
 use crate::store::Store;
 use crate::volume::{Feed, Ino, Position, Volume};
 use serde::de::DeserializeOwned;
@@ -34,6 +35,8 @@ pub(crate) struct State {
     pub(crate) archive: Option<String>,
     /// The last committed catalog, its time and its base.
     pub(crate) head: Option<Serial>,
+    /// Version 0.2 requires the old name. So it refuses this state, and leaves the lock to others.
+    #[serde(rename = "head_time_ms", alias = "head_ms")]
     pub(crate) head_ms: u64,
     pub(crate) base: Option<Serial>,
     /// All files up to here are in the chain with a copy, or in the index of retries.
@@ -49,6 +52,9 @@ pub(crate) struct State {
     /// The highest requests that have been fulfilled.
     pub(crate) synced: u64,
     pub(crate) swept: u64,
+    /// The volume may have lost files since any catalog below this name.
+    #[serde(default)]
+    pub(crate) adopted: Serial,
 }
 
 /// A pass that describes every inode again, spread over as many catalogs as it takes.
@@ -61,6 +67,9 @@ pub(crate) struct Sweep {
     pub(crate) until: Position,
     /// Then it searches the files that have records, from here on.
     pub(crate) searched: Ino,
+    /// Last it reads the inodes that only older catalogs have, from here on.
+    #[serde(default)]
+    pub(crate) checked: Ino,
     pub(crate) request: u64,
 }
 
@@ -78,6 +87,16 @@ impl State {
         }
     }
 
+    /// The lowest catalog that its chain needs.
+    pub(crate) fn first(&self) -> Option<Serial> {
+        self.base.or(self.sweep.as_ref().map(|sweep| sweep.first))
+    }
+
+    /// Whether its chain describes the whole volume, as it is since the last adoption.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.base >= Some(self.adopted)
+    }
+
     /// Whether this volume may write to the target. Fails if its data is not there at all.
     pub(crate) fn owns(&self, volume: &dyn Volume, store: &dyn Store) -> Result<bool> {
         let owner = Owner::read(store)?.ok_or_else(objects::no_owner)?;
@@ -85,9 +104,10 @@ impl State {
         match &self.archive {
             Some(archive) if *archive == owner.archive => Ok(is_owner),
             None if is_owner => Ok(true),
+            None if owner.fsid == Some(volume.fsid()) => Ok(false),
             _ => Err(Error::Refused(
                 "the target is the archive of another volume; specify this volume's target, or an \
-                 empty one if it has none"
+                 empty one if it has none. If it is this volume's, run outrider archive adopt"
                     .into(),
             )),
         }
@@ -140,7 +160,7 @@ fn attribute(term: u32) -> String {
 /// The claimed terms, in order.
 fn terms(volume: &dyn Volume) -> Result<Vec<u32>> {
     let term = |name: &Vec<u8>| str::from_utf8(name).ok()?.strip_prefix(STATE)?.parse().ok();
-    let names = volume.xattr_names(volume.lock_file())?;
+    let names = volume.hidden_xattr_names(volume.lock_file())?;
     let mut terms: Vec<u32> = names.iter().filter_map(term).collect();
     terms.sort_unstable();
     Ok(terms)

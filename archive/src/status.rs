@@ -4,7 +4,7 @@ use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::mounted::{Call, Mounted};
 use crate::names::Serial;
-use crate::record::RETRY;
+use crate::record::{BAD, RETRY};
 use crate::report::{Counters, Errors, Problem, Report};
 use crate::state::{self, REBUILD, STATUS, State};
 use crate::volume::{BLOCK, Ino, Volume, path_of};
@@ -62,14 +62,18 @@ struct Located {
     path: Option<String>,
 }
 
-/// The number of files whose copy has failed, and inodes that cannot be read.
+/// The number of files whose copy has failed or is bad, and inodes that cannot be read.
 pub(crate) fn failing_files(volume: &Mounted, state: &State) -> Result<u64> {
-    let (mut count, mut after) = (state.unreadable.len() as u64, (0, 0));
-    loop {
-        let entries = volume.index(RETRY, after)?;
-        let Some(last) = entries.last() else { return Ok(count) };
-        (count, after) = (count + entries.len() as u64, *last);
+    let mut count = state.unreadable.len() as u64;
+    for index in [RETRY, BAD] {
+        let mut after = (0, 0);
+        while let entries = volume.index(index, after)?
+            && let Some(last) = entries.last()
+        {
+            (count, after) = (count + entries.len() as u64, *last);
+        }
     }
+    Ok(count)
 }
 
 impl Status {
@@ -121,8 +125,8 @@ impl Status {
             }
             None => reasons.push("no agent is running; start outrider archive run".into()),
             Some(agent) if agent.stage_only => reasons.push(
-                "another volume owns the archive, so nothing is copied or released; if that volume \
-                 is gone, run outrider archive adopt"
+                "another volume owns the archive, so nothing is copied or released; if that is this \
+                 one before a repair or a tune, or if it is gone, run outrider archive adopt"
                     .into(),
             ),
             Some(_) => {}
@@ -135,7 +139,10 @@ impl Status {
         if self.problems.iter().any(|each| each.problem.object.is_some()) {
             reasons.push("objects are missing or corrupt; run outrider archive verify".into());
         } else if !self.problems.is_empty() || self.failing_files > 0 {
-            reasons.push("some files have failed; see the agent's log".into());
+            reasons.push(
+                "some files have failed; see the agent's log, and run outrider archive verify"
+                    .into(),
+            );
         }
         if self.waiters.first().is_some_and(|waiter| waiter.waited_ms > WAIT_MS_MAX) {
             reasons.push("a program has waited for more than a minute; check the target".into());

@@ -3,5 +3,6 @@
 
 mod faults;
 mod formats;
+mod histories;
 mod model;
 mod stories;

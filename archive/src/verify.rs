@@ -1,4 +1,9 @@
 //! Reading every file's copy and the chain of catalogs, and rewriting what the volume still has.
+//!
+//! # Invariants
+//!
+//! * Every file with offline data is found, also if it has lost all its attributes.
+//! * An offline file with a bad copy is entered in an index, so that `status` fails until it is good.
 
 use crate::catalog::{self, Catalog};
 use crate::context::Context;
@@ -6,9 +11,9 @@ use crate::copy;
 use crate::error::{Error, Result, unless_stale};
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, MARKER};
+use crate::record::{Attributes, MARKER, Record, STRANDED, bad_attribute};
 use crate::state::{self, SWEEP_REQUEST, State};
-use crate::volume::{Ino, path_of};
+use crate::volume::{Feed, Ino, Position, path_of};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use std::sync::Mutex;
@@ -35,7 +40,7 @@ pub(crate) struct Bad {
 pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) -> Result<Verified> {
     let state = State::read(cx.volume)?;
     let may_repair = state.owns(cx.volume, cx.store)? && !dry_run;
-    let verifier = Verifier { cx, may_repair, progress, found: Mutex::default() };
+    let verifier = Verifier { cx, may_repair, dry_run, progress, found: Mutex::default() };
     verifier.chain(&state)?;
     let mut after = 0;
     loop {
@@ -43,10 +48,13 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
         let Some(last) = inos.last() else { break };
         after = *last;
         parallel::map(cx.policy.threads, &inos, |ino| match unless_stale(verifier.file(*ino)) {
-            Err(error @ Error::Refused(_)) => verifier.note(Some(*ino), error, || Ok(false)),
+            Err(error @ Error::Refused(_)) => {
+                verifier.note(Some(*ino), error, || Ok(false)).map(drop)
+            }
             result => result.map(drop),
         })?;
     }
+    verifier.stranded_files()?;
     let mut found = std::mem::take(&mut *lock(&verifier.found));
     found.bad.sort_by_key(|bad| bad.ino);
     Ok(found)
@@ -55,6 +63,7 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
 struct Verifier<'a> {
     cx: &'a Context<'a>,
     may_repair: bool,
+    dry_run: bool,
     progress: &'a ProgressBar,
     found: Mutex<Verified>,
 }
@@ -73,40 +82,82 @@ impl Verifier<'_> {
             state::write(cx.volume, SWEEP_REQUEST, &state::barrier(cx.volume)?)?;
             cx.volume.sync().map(|()| false)
         };
-        walk.or_else(|error| self.note(None, error, request_sweep))
+        walk.or_else(|error| self.note(None, error, request_sweep).map(drop))
     }
 
-    fn file(&self, ino: Ino) -> Result<()> {
-        let cx = self.cx;
-        let Some(record) = Attributes::list(cx.volume, ino)?.newest(cx.volume, ino)? else {
-            return Ok(());
-        };
-        let mut windows = Vec::new();
-        match objects::windows(cx.store, &record) {
-            Ok(found) => windows = found,
-            Err(error) => self.note(Some(ino), error, || {
-                Ok(copy::rewrite_list(cx, ino, &record)?.map(|found| windows = found).is_some())
-            })?,
+    /// Reports the files that have offline data without a copy. The data feed has every file.
+    fn stranded_files(&self) -> Result<()> {
+        let (volume, mut after) = (self.cx.volume, Position::default());
+        let end = Position::end_of(volume.changes(Feed::Data, after)?.stable);
+        while let page = volume.changes(Feed::Data, after)?
+            && let Some(last) = page.entries.last().filter(|_| after < end)
+        {
+            after = *last;
+            parallel::map(self.cx.policy.threads, &page.entries, |Position(_, ino)| {
+                match Attributes::is_stranded(volume, *ino) {
+                    Ok(true) => {
+                        self.note(Some(*ino), Error::Refused(STRANDED.into()), || Ok(false))
+                    }
+                    // A corrupt record is reported already.
+                    Err(Error::Refused(_)) => Ok(false),
+                    result => result,
+                }
+            })?;
         }
-        for window in &windows {
-            if let Err(error) = objects::window_data(cx.store, &record, window) {
-                self.note(Some(ino), error, || copy::rewrite_window(cx, ino, &record, window))?;
-            }
-            self.progress.inc(window.bytes());
-        }
-        let mut found = lock(&self.found);
-        found.files += 1;
-        found.bytes += record.bytes;
         Ok(())
     }
 
-    /// Reports a bad object and tries to repair it. Any other error ends the verification.
+    fn file(&self, ino: Ino) -> Result<()> {
+        let volume = self.cx.volume;
+        let attributes = Attributes::list(volume, ino)?;
+        let Some(record) = attributes.newest(volume, ino)? else { return Ok(()) };
+        let (is_good, name) = (self.copy(ino, &record)?, bad_attribute(record.version));
+        let mut found = lock(&self.found);
+        found.files += 1;
+        found.bytes += record.bytes;
+        drop(found);
+        match (is_good, attributes.bad.contains(&record.version)) {
+            _ if self.dry_run => Ok(()),
+            (true, true) => volume.remove_xattr(ino, &name),
+            (false, false) if volume.stat(ino)?.offline_blocks > 0 => {
+                volume.create_xattr(ino, &name, &[]).map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the copy is good now.
+    fn copy(&self, ino: Ino, record: &Record) -> Result<bool> {
+        let (cx, mut windows) = (self.cx, Vec::new());
+        match objects::windows(cx.store, record) {
+            Ok(found) => windows = found,
+            Err(error) => {
+                let rewrite =
+                    || Ok(copy::rewrite_list(cx, ino, record)?.map(|it| windows = it).is_some());
+                if !self.note(Some(ino), error, rewrite)? {
+                    return Ok(false);
+                }
+            }
+        }
+        let are_good = parallel::map(cx.policy.threads, &windows, |window| {
+            let read = || objects::window_data(cx.store, record, window).map(drop);
+            let rewrite = || copy::rewrite_window(cx, ino, record, window);
+            self.progress.inc(window.bytes());
+            cx.transfers
+                .with_permit(read)
+                .map_or_else(|error| self.note(Some(ino), error, rewrite), |()| Ok(true))
+        })?;
+        Ok(!are_good.contains(&false))
+    }
+
+    /// Reports a bad object, and returns whether it is repaired. Any other error ends the
+    /// verification.
     fn note(
         &self,
         ino: Option<Ino>,
         error: Error,
         repair: impl FnOnce() -> Result<bool>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let (object, problem) = match error {
             Error::Object { name, problem } => (Some(name), problem),
             Error::Refused(problem) => (None, problem),
@@ -115,6 +166,6 @@ impl Verifier<'_> {
         let repaired = self.may_repair && repair()?;
         let path = ino.and_then(|ino| path_of(self.cx.volume, ino));
         lock(&self.found).bad.push(Bad { object, problem, ino, path, repaired });
-        Ok(())
+        Ok(repaired)
     }
 }

@@ -44,6 +44,7 @@ pub(crate) struct Stat {
     pub(crate) nlink: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    pub(crate) project: u32,
     pub(crate) rdev: (u32, u32),
     pub(crate) immutable: bool,
     pub(crate) append_only: bool,
@@ -91,6 +92,8 @@ pub(crate) type Reader<'v> = Box<dyn Fn(u64, &mut [u8]) -> Result<()> + Sync + '
 pub(crate) trait Volume: Sync {
     /// Tells it from other volumes, and from its writable copies.
     fn identity(&self) -> String;
+    /// What mkfs has given it. Its copies have the same, and a repair changes nothing.
+    fn fsid(&self) -> String;
     /// The inode of [`LOCK_FILE`].
     fn lock_file(&self) -> Ino;
     fn space(&self) -> Result<Space>;
@@ -101,9 +104,13 @@ pub(crate) trait Volume: Sync {
     fn stat(&self, ino: Ino) -> Result<Stat>;
     /// The directory and the name of each link.
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>>;
+    /// The inodes in a directory. One that is renamed meanwhile may be missing.
+    fn children(&self, dir: Ino) -> Result<Vec<Ino>>;
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>>;
-    /// Including the hidden ones.
+    /// Those that listxattr(2) shows. ERANGE if they are too many for it.
     fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>>;
+    /// The others, which only root can set.
+    fn hidden_xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>>;
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>>;
     /// The value has at most 4096 bytes.
     fn set_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<()>;

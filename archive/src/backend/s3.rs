@@ -6,7 +6,7 @@
 //!   then, unless `--instance-credentials` allows it.
 //! * Plain HTTP is used only for an endpoint that begins with `http://`.
 
-use super::Options;
+use super::Server;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESS
 /// Returns the client, and the strings that no message may contain.
 pub(super) fn open(
     bucket: &str,
-    options: &Options,
+    options: &Server,
 ) -> Result<(Box<dyn ObjectStore>, Vec<String>), String> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -54,7 +54,7 @@ pub(super) fn open(
 }
 
 /// Checks that there are credentials, and returns the endpoint.
-fn check<'s>(settings: &'s Settings, options: &'s Options) -> Result<Option<&'s String>, String> {
+fn check<'s>(settings: &'s Settings, options: &'s Server) -> Result<Option<&'s String>, String> {
     let has = |names: &[&str]| names.iter().all(|name| settings.contains_key(*name));
     let has_identity = has(&["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"]);
     if !has(&KEYS[..2]) && !has_identity && !options.instance_credentials {
@@ -132,7 +132,7 @@ fn section<'t>(text: &'t str, profile: &str) -> Vec<(&'t str, &'t str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Options, Settings, check, with_profile};
+    use super::{Server, Settings, check, with_profile};
 
     fn settings(pairs: &[(&str, &str)]) -> Settings {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -160,8 +160,7 @@ mod tests {
     /// Only the settings are checked. No client is built.
     #[test]
     fn missing_keys_and_endpoints_with_passwords_are_refused() {
-        let options = |endpoint: &str| Options {
-            target: "s3://b".into(),
+        let options = |endpoint: &str| Server {
             endpoint: Some(endpoint.to_owned()),
             instance_credentials: false,
             request_timeout: std::time::Duration::ZERO,

@@ -1,14 +1,11 @@
-//! The commands that wait for the agent, and `adopt`.
+//! The commands that wait for the agent.
 
 use super::run::parse_interval;
-use crate::catalog;
 use crate::error::{Error, Result};
-use crate::mounted::{Call, Mounted};
-use crate::objects::{self, Owner};
+use crate::mounted::Mounted;
 use crate::report::{Report, log};
 use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
 use crate::status::{Status, failing_files};
-use crate::store::Store;
 use crate::volume::Volume;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -90,25 +87,4 @@ pub(super) fn wait(options: &Options) -> Result<()> {
         // Metadata is never released, so a watermark of 0 cannot be reached.
         Ok(space.used < space.percent(report.high.max(10)))
     })
-}
-
-pub(super) fn adopt(volume: &Mounted, store: &dyn Store) -> Result<()> {
-    // Closing changes a volume's identity, so until it adopts the archive, it only stages.
-    if volume.api.identity().call("identify the volume")?.is_closed {
-        let text = "the volume is closed, and its files must not replace their copies; restore \
-                    them, and run outrider tune --reopen first";
-        return Err(Error::Refused(text.into()));
-    }
-    let archive = match Owner::read(store) {
-        Ok(Some(owner)) => owner.archive,
-        Ok(None) | Err(Error::Object { .. }) => {
-            catalog::newest_complete(store)?.ok_or_else(objects::no_owner)?.archive
-        }
-        Err(error) => return Err(error),
-    };
-    if State::read(volume)?.archive.as_ref() != Some(&archive) {
-        let text = "this volume has never used that archive; use outrider archive rebuild";
-        return Err(Error::Refused(text.into()));
-    }
-    Owner::write(store, &archive, volume.identity()).map(drop)
 }

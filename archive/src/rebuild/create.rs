@@ -1,19 +1,20 @@
-//! Creating the inodes of a plan in a mount.
+//! Creating the inodes of a catalog: offline in a mount, or with their data anywhere.
 //!
 //! # Invariants
 //!
-//! * No path is resolved: a parent is opened by its inode number, and a name is one component that
-//!   is never followed. So neither a symlink nor a deep tree can lead out of the mount.
+//! * No path is resolved: a parent is opened by its inode number or from the top, and a name is one
+//!   component that is never followed. So neither a symlink nor a deep tree can lead elsewhere.
+//! * A file has its record before it has offline data, so an agent may run meanwhile.
 //! * Attributes are set through a descriptor of the new inode.
 //! * Directories get their modes and default ACLs last, so nothing inherits them.
 
 use super::plan::DISPLACED;
 use crate::catalog::Entry;
-use crate::error::{During, Result};
+use crate::error::{During, Error, Result};
 use crate::mounted::{Call, Mounted};
 use crate::names;
 use crate::objects;
-use crate::parallel::lock;
+use crate::parallel::{self, lock};
 use crate::record::{MARKER, Record, gaps};
 use crate::store::Store;
 use crate::volume::{Ino, ROOT, Time, Volume};
@@ -23,78 +24,125 @@ use rustix::io::Errno;
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 
 const PRIVATE: Mode = Mode::RWXU;
 
-pub(super) struct Tree<'a> {
-    volume: &'a Mounted,
+/// Windows of one file that are read at a time.
+const STREAMS: usize = 2;
+
+pub(crate) struct Tree<'a> {
+    /// `None` if the files get their data.
+    volume: Option<&'a Mounted>,
     store: &'a dyn Store,
-    /// The new number of each directory.
-    directories: HashMap<Ino, Ino>,
+    top: File,
+    /// By their old numbers.
+    directories: HashMap<Ino, Directory>,
     displaced_name: String,
-    /// That directory's number, once it is needed.
-    displaced: Mutex<Option<Ino>>,
+    /// That directory, once it is needed.
+    displaced: Mutex<Option<Directory>>,
+}
+
+/// The way to a new directory.
+#[derive(Clone)]
+enum Directory {
+    Top,
+    Number(Ino),
+    /// The old number of its parent, and its name.
+    Name(Ino, Vec<u8>),
 }
 
 impl<'a> Tree<'a> {
-    /// Closes the volume to other users.
-    pub(super) fn new(volume: &'a Mounted, store: &'a dyn Store, name: String) -> Result<Tree<'a>> {
-        let directories = HashMap::from([(ROOT, ROOT)]);
-        let tree =
-            Tree { volume, store, directories, displaced_name: name, displaced: Mutex::new(None) };
-        let root = tree.open_directory(ROOT, OFlags::RDONLY)?;
+    /// A tree in a directory that only root can enter, and that stands for this old number.
+    pub(crate) fn new(
+        volume: Option<&'a Mounted>,
+        store: &'a dyn Store,
+        (old, top): (Ino, File),
+        displaced_name: String,
+    ) -> Tree<'a> {
+        let directories = HashMap::from([(old, Directory::Top)]);
+        Tree { volume, store, top, directories, displaced_name, displaced: Mutex::new(None) }
+    }
+
+    /// A tree in the volume's root, which it closes to other users.
+    pub(super) fn at_root(
+        volume: &'a Mounted,
+        store: &'a dyn Store,
+        name: String,
+    ) -> Result<Tree<'a>> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let root = volume.api.open_inode(api::ROOT, flags).call("open a directory")?;
         set_flags(&root, IFlags::empty())?;
         fs::fchown(&root, Some(Uid::ROOT), Some(Gid::ROOT)).during("set the owner")?;
         fs::fchmod(&root, PRIVATE).during("set the mode")?;
-        Ok(tree)
+        Ok(Tree::new(Some(volume), store, (ROOT, root), name))
     }
 
     /// Opens a directory by its old number.
-    fn open_directory(&self, old: Ino, flags: OFlags) -> Result<File> {
-        let ino = match old {
-            DISPLACED => {
-                let mut known = lock(&self.displaced);
-                match *known {
-                    Some(ino) => ino,
-                    None => *known.insert(self.mkdir(ROOT, self.displaced_name.as_bytes())?),
+    fn open_directory(&self, mut old: Ino, flags: OFlags) -> Result<File> {
+        let (flags, mut names) = (flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Vec::new());
+        let start = loop {
+            match (self.directory(old)?, self.volume) {
+                (Directory::Name(parent, name), _) => {
+                    names.push(name);
+                    old = parent;
                 }
+                (Directory::Number(ino), Some(volume)) => {
+                    break volume.api.open_inode(api::Ino(ino), flags).call("open a directory")?;
+                }
+                _ => break open(&self.top, b".", flags).during("open a directory")?,
             }
-            // The plan has each directory after its parent.
-            _ => self.directories[&old],
         };
-        let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        self.volume.api.open_inode(api::Ino(ino), flags).call("open a directory")
+        names
+            .iter()
+            .rev()
+            .try_fold(start, |dir, name| open(&dir, name, flags))
+            .during("open a directory")
     }
 
-    fn mkdir(&self, parent: Ino, name: &[u8]) -> Result<Ino> {
-        let parent = self.open_directory(parent, OFlags::PATH)?;
+    fn directory(&self, old: Ino) -> Result<Directory> {
+        if old != DISPLACED {
+            // Each directory comes after its parent.
+            return Ok(self.directories[&old].clone());
+        }
+        let mut known = lock(&self.displaced);
+        match &*known {
+            Some(directory) => Ok(directory.clone()),
+            None => Ok(known.insert(self.mkdir(ROOT, self.displaced_name.as_bytes())?).clone()),
+        }
+    }
+
+    fn mkdir(&self, old_parent: Ino, name: &[u8]) -> Result<Directory> {
+        let parent = self.open_directory(old_parent, OFlags::PATH)?;
         match fs::mkdirat(&parent, name, PRIVATE) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(errno) => return Err(errno).during("create a directory"),
         }
+        let Some(volume) = self.volume else { return Ok(Directory::Name(old_parent, name.into())) };
         let made = open(&parent, name, OFlags::PATH | OFlags::DIRECTORY);
-        Ok(self.volume.api.ino_of(made.during("open a directory")?).call("find a directory")?.0)
+        let ino = volume.api.ino_of(made.during("open a directory")?).call("find a directory")?;
+        Ok(Directory::Number(ino.0))
     }
 
-    pub(super) fn make_directory(&mut self, entry: &Entry) -> Result<()> {
+    pub(crate) fn make_directory(&mut self, entry: &Entry) -> Result<()> {
         let (parent, name) = &entry.links[0];
-        let ino = self.mkdir(*parent, &name.0)?;
-        self.directories.insert(entry.ino, ino);
+        let made = self.mkdir(*parent, &name.0)?;
+        self.directories.insert(entry.ino, made);
         Ok(())
     }
 
-    pub(super) fn finish_directory(&self, entry: &Entry) -> Result<()> {
+    pub(crate) fn finish_directory(&self, entry: &Entry) -> Result<()> {
         let directory = self.open_directory(entry.ino, OFlags::RDONLY)?;
         if !flags_of(entry).is_empty() {
             // An interrupted rebuild may have set them.
             set_flags(&directory, IFlags::empty())?;
         }
-        set_attributes(&directory, entry)
+        set_attributes(&directory, entry, self.volume.is_some()).and(completeness(entry))
     }
 
     /// Creates any inode but a directory, with all its links.
-    pub(super) fn make_file(&self, entry: &Entry) -> Result<()> {
+    pub(crate) fn make_file(&self, entry: &Entry) -> Result<()> {
         let (parent, name) = &entry.links[0];
         let (parent, name) = (&self.open_directory(*parent, OFlags::PATH)?, &name.0[..]);
         let file = replacing(parent, name, || {
@@ -110,16 +158,27 @@ impl<'a> Tree<'a> {
             }
             open(parent, name, OFlags::PATH)
         })?;
-        let copy = entry.copy.as_ref().map(|copy| self.restore(&file, entry, copy)).transpose()?;
+        let offline = match (&entry.copy, self.volume) {
+            (None, _) => None,
+            (Some(copy), Some(volume)) => Some((volume, make_offline(volume, &file, entry, copy)?)),
+            (Some(copy), None) => {
+                if let Err(error) = self.fill(&file, copy) {
+                    fs::unlinkat(parent, name, AtFlags::empty()).during("remove a file")?;
+                    return Err(error);
+                }
+                None
+            }
+        };
         for (parent, name) in &entry.links[1..] {
             let (parent, name) = (&self.open_directory(*parent, OFlags::PATH)?, &name.0[..]);
             let link = || fs::linkat(CWD, path_of(&file), parent, name, AtFlags::SYMLINK_FOLLOW);
             replacing(parent, name, link)?;
         }
-        set_attributes(&file, entry)?;
+        set_attributes(&file, entry, self.volume.is_some())?;
         // Last, so that a file with a bad list is otherwise complete.
-        let Some((ino, copy)) = copy.filter(|(_, copy)| copy.bytes < copy.size) else {
-            return Ok(());
+        let Some((volume, (ino, copy))) = offline.filter(|(_, (_, copy))| copy.bytes < copy.size)
+        else {
+            return completeness(entry);
         };
         let windows = objects::windows(self.store, &copy)?;
         let is_protected = !flags_of(entry).is_empty();
@@ -127,23 +186,49 @@ impl<'a> Tree<'a> {
             set_flags(&file, IFlags::empty())?;
         }
         for hole in gaps(&(0..copy.size), windows.iter().flat_map(|window| &window.ranges)) {
-            self.volume.punch(ino, copy.version, hole)?;
+            volume.punch(ino, copy.version, hole)?;
         }
-        if is_protected { set_flags(&file, flags_of(entry)) } else { Ok(()) }
+        if is_protected {
+            set_flags(&file, flags_of(entry))?;
+        }
+        completeness(entry)
     }
 
-    /// Makes an empty file offline, and gives it its record.
-    fn restore(&self, file: &File, entry: &Entry, copy: &Record) -> Result<(Ino, Record)> {
-        // A new file has version 0, and a restored one must have more.
-        let copy = Record { version: copy.version.max(1), ..copy.clone() };
-        let crtime = Some(api::Time { sec: entry.crtime.0, nsec: entry.crtime.1 });
-        let Record { size, version, .. } = copy;
-        let to = api::Restored { size, version, offline: true, mtime: None, ctime: None, crtime };
-        self.volume.api.restore(file, &to).call("make a file offline")?;
-        let ino = self.volume.api.ino_of(file).call("find a file")?.0;
-        self.volume.set_xattr(ino, MARKER, &[])?;
-        self.volume.set_xattr(ino, &Record::attribute(version), &names::json(&copy))?;
-        Ok((ino, copy))
+    /// Writes a copy's data into an empty file.
+    fn fill(&self, file: &File, copy: &Record) -> Result<()> {
+        parallel::map(STREAMS, &objects::windows(self.store, copy)?, |window| {
+            let mut data = objects::window_data(self.store, copy, window)?;
+            window.ranges.iter().try_for_each(|range| {
+                let piece = data.split_to((range.end - range.start) as usize);
+                file.write_all_at(&piece, range.start).during("write a file")
+            })
+        })?;
+        file.set_len(copy.size).during("write a file")
+    }
+}
+
+/// Gives an empty file its record, and makes it offline.
+fn make_offline(
+    volume: &Mounted,
+    file: &File,
+    entry: &Entry,
+    copy: &Record,
+) -> Result<(Ino, Record)> {
+    // A new file has version 0, and a restored one must have more.
+    let copy = Record { version: copy.version.max(1), ..copy.clone() };
+    let crtime = Some(api::Time { sec: entry.crtime.0, nsec: entry.crtime.1 });
+    let Record { size, version, .. } = copy;
+    let ino = volume.api.ino_of(file).call("find a file")?.0;
+    volume.set_xattr(ino, MARKER, &[])?;
+    volume.set_xattr(ino, &Record::attribute(version), &names::json(&copy))?;
+    let to = api::Restored { size, version, offline: true, mtime: None, ctime: None, crtime };
+    volume.api.restore(file, &to).call("make a file offline").map(|()| (ino, copy))
+}
+
+fn completeness(entry: &Entry) -> Result<()> {
+    match entry.incomplete {
+        true => Err(Error::Refused("it had too many extended attributes, and lacks them".into())),
+        false => Ok(()),
     }
 }
 
@@ -180,7 +265,7 @@ fn path_of(file: &File) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-fn flags_of(entry: &Entry) -> IFlags {
+pub(crate) fn flags_of(entry: &Entry) -> IFlags {
     let mut flags = IFlags::empty();
     if matches!(entry.kind(), FileType::RegularFile | FileType::Directory) {
         flags.set(IFlags::IMMUTABLE, entry.immutable);
@@ -189,27 +274,29 @@ fn flags_of(entry: &Entry) -> IFlags {
     flags
 }
 
-fn set_flags(file: &File, flags: IFlags) -> Result<()> {
+pub(crate) fn set_flags(file: &File, flags: IFlags) -> Result<()> {
     fs::ioctl_setflags(file, flags).during("set the flags")
 }
 
 /// The owner comes first, since a change of it clears the set-ID bits and the capabilities.
-fn set_attributes(file: &File, entry: &Entry) -> Result<()> {
+fn set_attributes(file: &File, entry: &Entry, is_in_volume: bool) -> Result<()> {
     let path = &path_of(file);
     if (entry.uid, entry.gid) != (0, 0) {
         let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
         fs::chown(path, Some(uid), Some(gid)).during("set the owner")?;
     }
-    for (name, value) in &entry.xattrs {
+    for (name, value) in
+        entry.xattrs.iter().filter(|it| is_in_volume || !it.0.0.starts_with(b"scoutfs."))
+    {
         fs::setxattr(path, &name.0[..], &value.0, fs::XattrFlags::empty())
             .during("set an extended attribute")?;
     }
     if entry.kind() != FileType::Symlink {
         fs::chmod(path, Mode::from_raw_mode(entry.mode)).during("set the mode")?;
     }
-    let mtime = entry.copy.as_ref().filter(|_| entry.outdated).map_or(entry.mtime, |it| it.mtime);
     let time = |(tv_sec, nsec): Time| fs::Timespec { tv_sec, tv_nsec: nsec.into() };
-    let times = fs::Timestamps { last_access: time(entry.atime), last_modification: time(mtime) };
+    let times =
+        fs::Timestamps { last_access: time(entry.atime), last_modification: time(entry.mtime) };
     fs::utimensat(CWD, path, &times, AtFlags::empty()).during("set the times")?;
     match flags_of(entry) {
         flags if flags.is_empty() => Ok(()),

@@ -5,7 +5,9 @@
 //!
 //! # Invariants
 //!
-//! * An inode's newest line counts, and the newest claim to a name wins.
+//! * An inode's newest line or removal counts, and the newest claim to a name wins.
+//! * A removed file comes back only in place of one that has taken its name and was never copied.
+//! * Content that is older than its line gets no rights that it did not have.
 //! * No inode is dropped for that. One that is left without a place is *displaced*: it goes into
 //!   a directory of its own in the root, named by its old number.
 //! * The directories form a tree, and each comes after its parent.
@@ -13,12 +15,15 @@
 
 use crate::catalog::{self, Catalog, Entry, Header};
 use crate::error::{Error, Result};
+use crate::mutant::Mutant;
 use crate::names::{Hash, Serial, Text};
+use crate::record::{ACCESS_ACL, Access};
 use crate::store::Store;
 use crate::volume::{Ino, ROOT};
 use indicatif::ProgressBar;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::iter::successors;
 
 /// Stands for the directory of displaced inodes. No inode has this number.
 pub(crate) const DISPLACED: Ino = 0;
@@ -35,6 +40,8 @@ pub(crate) struct Plan {
     is_directory: HashSet<Ino>,
     /// The links that lost their name, by inode and index.
     lost: HashSet<(Ino, usize)>,
+    /// The removed files that come back, each with the indices of its catalog and its link.
+    predecessors: HashMap<Ino, (usize, usize)>,
     /// The inodes that [`Plan::files`] has returned or skipped.
     seen: HashSet<Ino>,
 }
@@ -49,27 +56,39 @@ impl Plan {
     pub(crate) fn new(store: &dyn Store, head: &Header, progress: &ProgressBar) -> Result<Plan> {
         let (mut plan, mut directories) = (Plan::default(), BTreeMap::new());
         let mut claims = HashSet::from([claim(ROOT, displaced_name(head).as_bytes())]);
+        // The names of files without a copy, and the removed inodes whose last line is yet to come.
+        let (mut vacant, mut removed) = (HashSet::new(), HashSet::new());
         catalog::walk_chain(store, head, |catalog| {
-            plan.catalogs.push((catalog.header.name, catalog.hash));
             progress.inc(catalog.entries.len() as u64);
             for entry in catalog.entries.into_iter().rev() {
+                let names = entry.links.iter().map(|(parent, name)| claim(*parent, &name.0));
+                if removed.remove(&entry.ino) && entry.copy.is_some() {
+                    let link =
+                        names.into_iter().position(|it| vacant.contains(&it) && claims.insert(it));
+                    plan.predecessors
+                        .extend(link.map(|link| (entry.ino, (plan.catalogs.len(), link))));
+                    continue;
+                }
                 if !plan.seen.insert(entry.ino) {
                     continue;
                 }
-                // A file without a copy is not created, so its predecessor keeps the name.
-                let links = if is_uncopied(&entry) { &[][..] } else { &entry.links };
-                for (index, (parent, name)) in links.iter().enumerate() {
-                    if !claims.insert(claim(*parent, &name.0)) {
-                        plan.lost.insert((entry.ino, index));
-                    }
+                plan.inodes += 1;
+                if is_uncopied(&entry) {
+                    vacant.extend(names);
+                    continue;
                 }
+                let lost = names.enumerate().filter(|(_, name)| !claims.insert(*name));
+                plan.lost.extend(lost.map(|(index, _)| (entry.ino, index)));
                 if entry.kind() == FileType::Directory {
                     directories.insert(entry.ino, entry);
                 }
             }
+            removed
+                .extend(catalog.changes.removed.into_iter().filter(|ino| plan.seen.insert(*ino)));
+            plan.catalogs.push((catalog.header.name, catalog.hash));
             Ok(())
         })?;
-        plan.inodes = plan.seen.len() as u64;
+        plan.inodes += plan.predecessors.len() as u64;
         plan.seen.clear();
         plan.root = directories.remove(&ROOT);
         plan.is_directory = directories.keys().copied().chain([ROOT]).collect();
@@ -111,25 +130,65 @@ impl Plan {
     /// each catalog in order.
     pub(crate) fn files(&mut self, store: &dyn Store, index: usize) -> Result<Vec<Entry>> {
         let (name, hash) = self.catalogs[index];
-        let Catalog { mut entries, hash: found, .. } = Catalog::read(store, name)?;
+        let Catalog { mut entries, changes, hash: found, .. } = Catalog::read(store, name)?;
         if found != hash {
             return Err(Error::object(&name.object(), "has changed during the rebuild"));
         }
-        entries.retain(|entry| self.seen.insert(entry.ino));
+        entries.retain_mut(|entry| match self.predecessors.get(&entry.ino) {
+            Some((catalog, link)) if *catalog == index => {
+                (entry.links, entry.outdated) = (vec![entry.links.swap_remove(*link)], true);
+                true
+            }
+            _ => self.seen.insert(entry.ino),
+        });
+        self.seen.extend(changes.removed);
         entries.retain(|entry| entry.kind() != FileType::Directory);
-        entries.iter_mut().for_each(|entry| self.place(entry));
+        for entry in &mut entries {
+            self.place(entry);
+            restrict(entry);
+        }
         Ok(entries)
     }
+}
 
-    /// The index of each directory in [`Plan::directories`].
-    pub(crate) fn indices(&self) -> HashMap<Ino, usize> {
-        self.directories.iter().enumerate().map(|(index, entry)| (entry.ino, index)).collect()
+/// A function that gives an entry's first path in a tree of these directories, for messages.
+pub(crate) fn paths(directories: &[Entry], displaced: String) -> impl Fn(&Entry) -> String + Sync {
+    let links: HashMap<Ino, &(Ino, Text)> =
+        directories.iter().map(|dir| (dir.ino, &dir.links[0])).collect();
+    move |entry| {
+        let mut names = Vec::new();
+        for (parent, name) in successors(entry.links.first(), |link| links.get(&link.0).copied()) {
+            names.push(name.to_string());
+            names.extend((*parent == DISPLACED).then(|| displaced.clone()));
+        }
+        names.reverse();
+        if names.is_empty() { ".".into() } else { names.join("/") }
     }
 }
 
 /// Whether it is a file whose data the archive never got.
 pub(crate) fn is_uncopied(entry: &Entry) -> bool {
     entry.kind() == FileType::RegularFile && entry.size > 0 && entry.copy.is_none()
+}
+
+/// Gives an outdated file the size and time of its copy, and no set-ID bits or capabilities. If its
+/// rights have changed since the copy, only its owner of that time may use it.
+pub(crate) fn restrict(entry: &mut Entry) {
+    let Some(copy) = entry.copy.as_ref().filter(|_| entry.outdated) else { return };
+    (entry.size, entry.mtime) = (copy.size, copy.mtime);
+    if Mutant::OldContentGetsNewRights.is_active() {
+        return;
+    }
+    let acl = entry.xattrs.iter().find(|(name, _)| name.0 == ACCESS_ACL.as_bytes());
+    let acl = acl.map(|(_, value)| Hash::of(&value.0));
+    let Entry { uid, gid, mode, .. } = *entry;
+    if copy.access != Some(Access { uid, gid, mode, acl }) {
+        (entry.uid, entry.gid) = copy.access.map_or((0, 0), |old| (old.uid, old.gid));
+        entry.mode &= copy.access.map_or(0o600, |old| old.mode & 0o700) | !0o7777;
+        entry.xattrs.retain(|(name, _)| name.0 != ACCESS_ACL.as_bytes());
+    }
+    entry.mode &= !0o6000;
+    entry.xattrs.retain(|(name, _)| name.0 != b"security.capability");
 }
 
 fn displaced(ino: Ino) -> Vec<(Ino, Text)> {

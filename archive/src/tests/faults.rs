@@ -6,7 +6,6 @@ use super::model::{self, Process, World, check_released, rebuilt, round};
 use crate::agent::Agent;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::parallel::lock;
-use crate::prune::prune;
 use crate::release::release;
 use crate::verify::verify;
 use crate::volume::ROOT;
@@ -49,7 +48,7 @@ const WORKLOAD: [fn(&mut World); 6] = [
     },
     |world| world.link(LATE, ROOT, "was without a name"),
     |world| world.waiters.extend(world.offline(SPARSE).map(|at| (SPARSE, at))),
-    |world| world.change(UNLINKED).links.clear(),
+    |world| world.set_links(UNLINKED, Vec::new()),
     |world| {
         world.write(SPARSE, "efg");
         world.link(DIR, ROOT, "renamed");
@@ -80,7 +79,7 @@ fn inject(fault: Fault, process: &Process<'_>) {
         Fault::Overwrite => [BUSY, SPARSE].into_iter().for_each(|ino| lock(world).write(ino, "xy")),
         Fault::Release => release(&other.context(), 0).map(drop).unwrap(),
         // It is refused while there is no archive.
-        Fault::Prune => drop(prune(&other.context(), u64::MAX, false, &ProgressBar::hidden())),
+        Fault::Prune => drop(model::prune(&other.context(), u64::MAX)),
         Fault::Outage => lock(world).is_target_down = true,
         Fault::CorruptPut => lock(world).corrupts_next_put = true,
     }
@@ -127,7 +126,7 @@ fn run(fault: Fault, at: usize) -> Result<usize, String> {
 fn check_end(world: &Mutex<World>) -> Result<(), String> {
     let process = Process::new(world);
     let (cx, hidden) = (process.context(), ProgressBar::hidden());
-    prune(&cx, u64::MAX, false, &hidden).map_err(|error| error.to_string())?;
+    model::prune(&cx, u64::MAX).map_err(|error| error.to_string())?;
     check_released(world);
     if let Some(violation) = lock(world).violations.first() {
         return Err(violation.clone());

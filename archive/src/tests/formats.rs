@@ -1,7 +1,7 @@
 //! Hostile, truncated and contradictory catalogs.
 
 use super::model::{Process, World, rebuilt};
-use crate::catalog::{Catalog, Entry, Header};
+use crate::catalog::{Catalog, Changes, Entry, Header};
 use crate::names::{Serial, Text};
 use crate::rebuild::plan::DISPLACED;
 use crate::store::Store;
@@ -18,8 +18,17 @@ fn serial(number: u64) -> Serial {
 fn emit(number: u64, entries: &[Entry]) -> Vec<u8> {
     let (name, parent) = (serial(number), (number > 1).then(|| serial(number - 1)));
     let (archive, base) = ("a".into(), Some(serial(1)));
-    let header = Header { outrider_catalog: 1, archive, name, parent, base, time_ms: 0 };
-    Catalog::emit(&header, entries.iter())
+    let header = Header {
+        outrider_catalog: 2,
+        archive,
+        name,
+        parent,
+        base,
+        time_ms: 0,
+        volume: None,
+        fsid: None,
+    };
+    Catalog::emit(&header, &Changes::default(), entries.iter())
 }
 
 fn entry(ino: Ino, mode: u32, parent: Ino, name: &[u8]) -> Entry {
@@ -57,7 +66,7 @@ fn hostile_lines_are_refused_with_their_number() {
     ];
     for bad in names.map(|name| entry(3, FILE, ROOT, name)).into_iter().chain(others) {
         let refusal = refusal(&emit(1, &[good.clone(), bad.clone()]));
-        assert!(refusal.starts_with("object catalog/000001-00000001: line 3: "), "{bad:?}");
+        assert!(refusal.starts_with("object catalog/000001-00000001: line 4: "), "{bad:?}");
     }
     assert!(refusal(&emit(2, &[])).contains("line 1: wrong name"));
 }

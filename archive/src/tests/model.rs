@@ -2,19 +2,21 @@
 //! and stage by that.
 
 use crate::agent::Agent;
-use crate::catalog::{self, Entry};
+use crate::catalog::{Entry, Header};
 use crate::context::{Context, Policy};
 use crate::error::{Error, Result};
 use crate::parallel::lock;
+use crate::prune::{self, Pruned, Request};
 use crate::rebuild::plan::Plan;
 use crate::stage::Stager;
 use crate::store::{Listed, Store};
 use crate::volume::{
     BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
 };
-use crate::{copy, release};
+use crate::{copy, history, release};
 use bytes::Bytes;
 use indicatif::ProgressBar;
+use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,10 +24,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-const LOCK_INO: Ino = 2;
+pub(super) const LOCK_INO: Ino = 2;
 /// Short pages make every listing continue.
 const PAGE: usize = 3;
-const DIRECTORY: u32 = 0o040_755;
+pub(super) const DIRECTORY: u32 = 0o040_755;
 const FILE: u32 = 0o100_644;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +43,13 @@ pub(super) struct Inode {
     pub(super) links: Vec<(Ino, Vec<u8>)>,
     pub(super) blocks: Vec<Block>,
     pub(super) is_unreadable: bool,
-    content: Bytes,
-    xattrs: BTreeMap<String, Bytes>,
+    /// It is offline for another reason than a release, and no catalog need have it yet.
+    pub(super) is_excused: bool,
+    pub(super) content: Bytes,
+    pub(super) xattrs: BTreeMap<String, Bytes>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct World {
     pub(super) now_ms: u64,
     pub(super) inodes: BTreeMap<Ino, Arc<Inode>>,
@@ -59,6 +63,7 @@ pub(super) struct World {
     pub(super) is_target_full: bool,
     pub(super) corrupts_next_put: bool,
     pub(super) identity: u32,
+    pub(super) fsid: u32,
     pub(super) waiters: BTreeSet<(Ino, u64)>,
     pub(super) refused: Vec<(Ino, Errno)>,
     pub(super) violations: Vec<String>,
@@ -92,8 +97,24 @@ impl World {
         inode
     }
 
+    /// Gives an inode this name alone.
     pub(super) fn link(&mut self, ino: Ino, parent: Ino, name: &str) {
-        self.change(ino).links = vec![(parent, name.into())];
+        self.set_links(ino, vec![(parent, name.into())]);
+    }
+
+    pub(super) fn set_links(&mut self, ino: Ino, links: Vec<(Ino, Vec<u8>)>) {
+        let old = std::mem::replace(&mut self.change(ino).links, links.clone());
+        for link in old.iter().chain(&links).filter(|it| old.contains(it) != links.contains(it)) {
+            if self.inodes.contains_key(&link.0) {
+                self.change(link.0);
+            }
+        }
+    }
+
+    /// Unlinks an inode that nobody has open. No feed has it afterwards.
+    pub(super) fn delete(&mut self, ino: Ino) {
+        self.set_links(ino, Vec::new());
+        self.inodes.remove(&ino);
     }
 
     pub(super) fn mkdir(&mut self, ino: Ino, parent: Ino, name: &str) {
@@ -112,7 +133,8 @@ impl World {
         let kind = |byte| if byte == b' ' { Block::Hole } else { Block::Online };
         (inode.blocks, inode.content) = (shape.bytes().map(kind).collect(), content.into());
         let stat = &mut inode.stat;
-        (stat.mode, stat.data_seq, stat.size) = (FILE, seq, inode.content.len() as u64);
+        stat.mode = if stat.mode == 0 { FILE } else { stat.mode };
+        (stat.data_seq, stat.size) = (seq, inode.content.len() as u64);
         stat.version += 1;
         // A sealed version must not come back with other content.
         self.durable = self.inodes.clone();
@@ -125,6 +147,11 @@ impl World {
 
     fn inode(&self, ino: Ino) -> Result<&Inode> {
         self.inodes.get(&ino).map(|inode| &**inode).ok_or(failure(Errno::STALE))
+    }
+
+    fn xattr_names(&self, ino: Ino, hidden: bool) -> Result<Vec<Vec<u8>>> {
+        let names = self.inode(ino)?.xattrs.keys().filter(|name| name.contains(".hide.") == hidden);
+        Ok(names.map(|name| name.clone().into_bytes()).collect())
     }
 
     fn of_version(&mut self, ino: Ino, version: u64) -> Result<&mut Inode> {
@@ -209,13 +236,24 @@ pub(super) fn rebuilt(world: &Mutex<World>) -> Result<BTreeMap<Ino, Entry>> {
     let objects = lock(world).objects.clone();
     let target = Mutex::new(World { objects, ..World::default() });
     let store = Process::new(&target);
-    let Some(head) = catalog::newest_complete(&store)? else { return Ok(BTreeMap::new()) };
-    let mut plan = Plan::new(&store, &head, &ProgressBar::hidden())?;
+    let Some(head) = history::current(&store)? else { return Ok(BTreeMap::new()) };
+    Ok(planned(&store, &head)?.into_iter().map(|entry| (entry.ino, entry)).collect())
+}
+
+/// All that a rebuild from this catalog would create, with the directories first.
+pub(super) fn planned(store: &dyn Store, head: &Header) -> Result<Vec<Entry>> {
+    let mut plan = Plan::new(store, head, &ProgressBar::hidden())?;
     let mut entries = plan.directories.clone();
     for index in 0..plan.catalogs.len() {
-        entries.extend(plan.files(&store, index)?);
+        entries.extend(plan.files(store, index)?);
     }
-    Ok(entries.into_iter().map(|entry| (entry.ino, entry)).collect())
+    Ok(entries)
+}
+
+/// Prunes what is not needed for the states since a time.
+pub(super) fn prune(cx: &Context<'_>, since_ms: u64) -> Result<Pruned> {
+    let request = Request { since_ms, dry_run: false, discards_lost: false };
+    prune::prune(cx, request, &ProgressBar::hidden())
 }
 
 /// Notes a violation unless a rebuild would bring back each named file that has offline data.
@@ -227,7 +265,7 @@ pub(super) fn check_released(world: &Mutex<World>) {
         Err(error) => return world.violations.push(error.to_string()),
     };
     for (ino, inode) in world.inodes.clone() {
-        if inode.links.is_empty() || !inode.blocks.contains(&Block::Offline) {
+        if inode.links.is_empty() || !inode.blocks.contains(&Block::Offline) || inode.is_excused {
             continue;
         }
         let copy = entries.get(&ino).and_then(|entry| entry.copy.as_ref());
@@ -297,6 +335,10 @@ impl Volume for Process<'_> {
         lock(self.world).identity.to_string()
     }
 
+    fn fsid(&self) -> String {
+        lock(self.world).fsid.to_string()
+    }
+
     fn lock_file(&self) -> Ino {
         LOCK_INO
     }
@@ -319,7 +361,8 @@ impl Volume for Process<'_> {
         let stable = world.seq - 1;
         let place = |(ino, inode): (&Ino, &Arc<Inode>)| match feed {
             Feed::Meta => Some(Position(inode.stat.meta_seq, *ino)),
-            Feed::Data => (inode.stat.mode == FILE).then_some(Position(inode.stat.data_seq, *ino)),
+            Feed::Data => (inode.stat.kind() == FileType::RegularFile)
+                .then_some(Position(inode.stat.data_seq, *ino)),
         };
         let places: BTreeSet<Position> = world.durable.iter().filter_map(place).collect();
         let entries = places.into_iter().filter(|at| *at > after && at.0 <= stable);
@@ -342,12 +385,24 @@ impl Volume for Process<'_> {
         Ok(self.call()?.inode(ino)?.links.clone())
     }
 
+    fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
+        let world = self.call()?;
+        let inside =
+            world.inodes.iter().filter(|(_, it)| it.links.iter().any(|link| link.0 == dir));
+        world.inode(dir).map(|_| inside.map(|(ino, _)| *ino).collect())
+    }
+
     fn read_link(&self, _: Ino) -> Result<Vec<u8>> {
         Err(failure(Errno::INVAL))
     }
 
     fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        Ok(self.call()?.inode(ino)?.xattrs.keys().map(|name| name.clone().into_bytes()).collect())
+        let names = self.call()?.xattr_names(ino, false)?;
+        if names.concat().len() > 1 << 16 { Err(failure(Errno::RANGE)) } else { Ok(names) }
+    }
+
+    fn hidden_xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
+        self.call()?.xattr_names(ino, true)
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {

@@ -5,7 +5,6 @@ use crate::agent::Agent;
 use crate::context::Context;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::parallel::lock;
-use crate::prune::prune;
 use crate::state::State;
 use crate::verify::verify;
 use crate::volume::{BLOCK, ROOT};
@@ -172,7 +171,7 @@ fn corrupt_catalog_is_replaced_by_a_new_chain() {
     let cx = process.context();
     work(&world, &cx, 2);
     corrupt(&world, &State::read(&process).unwrap().head.unwrap().object());
-    assert!(prune(&cx, u64::MAX, false, &ProgressBar::hidden()).is_err());
+    assert!(model::prune(&cx, u64::MAX).is_err());
     work(&world, &cx, 2);
     assert!(rebuilt(&world).unwrap()[&FILE].copy.is_some());
 }
@@ -186,7 +185,7 @@ fn prune_keeps_the_states_of_the_retention_time() {
     let before_ms = lock(&world).now_ms;
     lock(&world).write(FILE, "b");
     work(&world, &cx, 8);
-    let pruned = |since_ms| prune(&cx, since_ms, false, &ProgressBar::hidden()).unwrap();
+    let pruned = |since_ms| model::prune(&cx, since_ms).unwrap();
     assert_eq!(pruned(before_ms).kept_objects, 2);
     let pruned = pruned(u64::MAX);
     assert!(pruned.kept_objects == 1 && pruned.deleted_catalogs > 0, "{pruned:?}");
@@ -202,7 +201,7 @@ fn copy_of_the_volume_only_stages() {
     work(&world, &cx, 2);
     lock(&world).identity += 1;
     assert!(Agent::start(&cx).unwrap().is_none());
-    assert!(prune(&cx, u64::MAX, false, &ProgressBar::hidden()).is_err());
+    assert!(model::prune(&cx, u64::MAX).is_err());
     // As a rebuild leaves it that could not read the list.
     lock(&world).change(FILE).blocks.fill(Block::Offline);
     lock(&world).waiters.insert((FILE, 0));

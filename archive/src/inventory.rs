@@ -1,0 +1,92 @@
+//! What the committed catalogs say about each inode, as far as the agent needs it to notice that an
+//! inode is deleted, or that its copy is replaced. No feed reports either.
+//!
+//! # Invariants
+//!
+//! * It has exactly the inodes whose newest mention in the chain is a line.
+//! * It has the links of those lines. It may have older ones, until their directory is next read.
+
+use crate::catalog::{self, Catalog, Entry};
+use crate::error::Result;
+use crate::names::{CopyKey, Serial};
+use crate::store::Store;
+use crate::volume::Ino;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+/// An inode's newest line.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Known {
+    pub(crate) catalog: Serial,
+    pub(crate) copy: Option<CopyKey>,
+    /// See [`Entry::doubtful`].
+    pub(crate) is_doubtful: bool,
+}
+
+/// Pairs of a directory and an inode in it.
+#[derive(Debug, Default)]
+pub(crate) struct Links(BTreeSet<(Ino, Ino)>);
+
+impl Links {
+    pub(crate) fn add(&mut self, entry: &Entry) {
+        self.0.extend(entry.links.iter().map(|(parent, _)| (*parent, entry.ino)));
+    }
+
+    pub(crate) fn children(&self, dir: Ino) -> impl Iterator<Item = Ino> {
+        self.0.range((dir, 0)..=(dir, Ino::MAX)).map(|(_, child)| *child)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    inodes: BTreeMap<Ino, Known>,
+    links: Links,
+}
+
+impl Inventory {
+    /// Reads the catalogs from `head` back to `first`, and shows each to the caller too.
+    pub(crate) fn read(
+        store: &dyn Store,
+        (head, first): (Serial, Serial),
+        mut each: impl FnMut(&Catalog) -> Result<()>,
+    ) -> Result<Inventory> {
+        let (mut inventory, mut removed) = (Inventory::default(), HashSet::new());
+        catalog::walk(store, head, first, |catalog| {
+            for entry in &catalog.entries {
+                if !removed.contains(&entry.ino) && !inventory.inodes.contains_key(&entry.ino) {
+                    inventory.add(catalog.header.name, entry);
+                }
+            }
+            removed.extend(catalog.changes.removed.iter().copied());
+            each(&catalog)
+        })?;
+        Ok(inventory)
+    }
+
+    pub(crate) fn get(&self, ino: Ino) -> Option<Known> {
+        self.inodes.get(&ino).copied()
+    }
+
+    pub(crate) fn links(&self) -> &Links {
+        &self.links
+    }
+
+    /// The inodes after `after` whose newest line is in a catalog below `first`, in order.
+    pub(crate) fn older_than(&self, first: Serial, after: Ino) -> impl Iterator<Item = Ino> {
+        let later = self.inodes.range(after.saturating_add(1)..);
+        later.filter(move |(_, known)| known.catalog < first).map(|(ino, _)| *ino)
+    }
+
+    pub(crate) fn add(&mut self, catalog: Serial, entry: &Entry) {
+        let copy = entry.copy.as_ref().map(|copy| copy.id.key());
+        self.inodes.insert(entry.ino, Known { catalog, copy, is_doubtful: entry.doubtful });
+        self.links.add(entry);
+    }
+
+    pub(crate) fn remove(&mut self, ino: Ino) {
+        self.inodes.remove(&ino);
+    }
+
+    pub(crate) fn unlink(&mut self, dir: Ino, child: Ino) {
+        self.links.0.remove(&(dir, child));
+    }
+}

@@ -1,0 +1,126 @@
+//! Bringing back a file or a tree as it was at some time, or the files that a volume has lost.
+//!
+//! In the volume that owns the archive, files come back offline. Anywhere else their data is read.
+//!
+//! # Invariants
+//!
+//! * Nothing is replaced, and the result appears by one rename. Until then it is in a directory
+//!   that only root can enter, so no user can redirect a step.
+//! * An offline file gets its record before the horizon is read again, so `prune` either sees that
+//!   record or makes the restore fail.
+
+pub(crate) mod selection;
+
+use crate::context::Context;
+use crate::error::{During, Error, Result};
+use crate::history;
+use crate::mounted::Mounted;
+use crate::names;
+use crate::parallel;
+use crate::rebuild::create::{Tree, flags_of, set_flags};
+use crate::rebuild::plan::is_uncopied;
+use crate::rebuild::{Rebuilt, count_refusal};
+use crate::record::DEFAULT_ACL;
+use crate::state::State;
+use indicatif::ProgressBar;
+use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
+use rustix::io::Errno;
+use selection::{Selection, TOP};
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
+
+/// Creates the selection in the directory `to`.
+pub(crate) fn restore(
+    cx: &Context<'_>,
+    volume: &Mounted,
+    mut selection: Selection,
+    to: &Path,
+    bar: &ProgressBar,
+) -> Result<Rebuilt> {
+    let top = selection.take_flags_of_top();
+    let (name, shown) = (&top.links[0].1.0[..], to.join(top.links[0].1.to_string()));
+    let exists = || Error::Refused(format!("{} exists; choose another --to", shown.display()));
+    let dir = fs::open(to, DIRECTORY, Mode::empty())
+        .map(File::from)
+        .map_err(|errno| Error::Refused(format!("cannot open {}: {errno}", to.display())))?;
+    if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+        return Err(exists());
+    }
+    let is_offline =
+        volume.api.ino_of(&dir).is_ok() && State::read(volume)?.owns(volume, cx.store)?;
+    let work_name = format!("restoring-{:016x}", names::random()? as u64);
+    let work = private_directory(&dir, &work_name)?;
+    let finish = || {
+        let top_dir = work.try_clone().during("open a directory")?;
+        let volume = is_offline.then_some(volume);
+        let tree = Tree::new(volume, cx.store, (TOP, top_dir), selection.displaced_name.clone());
+        let restored = create(cx, tree, &selection, bar)?;
+        fs::syncfs(&work).during("sync the restored files")?;
+        selection.head.iter().try_for_each(|head| history::check_kept(cx.store, head))?;
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let open = || fs::openat(&work, name, flags, Mode::empty()).during("open a file");
+        let protected = (!flags_of(&top).is_empty()).then(open).transpose()?;
+        match fs::renameat_with(&work, name, &dir, name, RenameFlags::NOREPLACE) {
+            Err(Errno::EXIST) => return Err(exists()),
+            // The only file has failed.
+            Err(Errno::NOENT) if restored.failed + restored.uncopied > 0 => {}
+            result => result.during("rename the restored files")?,
+        }
+        protected.map_or(Ok(()), |file| set_flags(&file.into(), flags_of(&top)))?;
+        fs::unlinkat(&dir, &work_name, AtFlags::REMOVEDIR).during("remove a directory")?;
+        fs::fsync(&dir).during("sync the restored files").map(|()| restored)
+    };
+    finish().map_err(|error| {
+        Error::Refused(format!("{error}; delete {}", to.join(&work_name).display()))
+    })
+}
+
+/// Creates a directory that only root can enter, although users may write to its parent.
+fn private_directory(parent: &File, name: &str) -> Result<File> {
+    fs::mkdirat(parent, name, Mode::RWXU).during("create a directory")?;
+    let dir = fs::openat(parent, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+    let dir = File::from(dir.during("open a directory")?);
+    let found = dir.metadata().during("open a directory")?;
+    if found.uid() != 0 || found.mode() & 0o077 != 0 {
+        return Err(Error::Refused(format!("{name} is not private; choose another --to")));
+    }
+    // The files get their own groups and access control lists.
+    fs::fchmod(&dir, Mode::RWXU).during("set the mode")?;
+    match fs::fremovexattr(&dir, DEFAULT_ACL) {
+        Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(dir),
+        Err(errno) => Err(errno).during("remove an access control list"),
+    }
+}
+
+fn create(
+    cx: &Context<'_>,
+    mut tree: Tree<'_>,
+    selection: &Selection,
+    bar: &ProgressBar,
+) -> Result<Rebuilt> {
+    let Selection { head, directories, files, .. } = selection;
+    let (catalog, time_ms) = head.as_ref().map(|it| (it.name, it.time_ms)).unwrap_or_default();
+    let mut restored = Rebuilt { catalog, time_ms, ..Rebuilt::default() };
+    bar.set_message("creating");
+    bar.set_position(0);
+    bar.set_length((directories.len() + files.len()) as u64);
+    for entry in directories {
+        tree.make_directory(entry)?;
+        restored.directories += 1;
+        bar.inc(1);
+    }
+    let path = selection.paths();
+    files.iter().for_each(|entry| restored.count(entry, &path));
+    let failed = parallel::map(cx.policy.threads, files, |entry| {
+        bar.inc(1);
+        let made = if is_uncopied(entry) { Ok(()) } else { tree.make_file(entry) };
+        count_refusal(made, || path(entry))
+    })?;
+    let finish = |entry: &_| count_refusal(tree.finish_directory(entry), || path(entry));
+    let unfinished = parallel::map(cx.policy.threads, directories, finish)?;
+    restored.failed = failed.iter().chain(&unfinished).sum();
+    Ok(restored)
+}
