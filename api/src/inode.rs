@@ -110,8 +110,11 @@ pub enum ExtentKind {
 
 /// The versions of the file at `path`, without following a symlink. This needs no privilege.
 pub fn versions(path: impl AsRef<Path>) -> Result<Versions> {
-    let bytes = xattr::value(path.as_ref(), STAT_XATTR)?;
-    let record = StatRecord::read_from_bytes(&bytes).map_err(|_| Error::Malformed)?;
+    parse_versions(&xattr::value(path.as_ref(), STAT_XATTR)?)
+}
+
+pub(crate) fn parse_versions(bytes: &[u8]) -> Result<Versions> {
+    let record = StatRecord::read_from_bytes(bytes).map_err(|_| Error::Malformed)?;
     Ok(Versions {
         meta_seq: Seq(record.meta_seq.get()),
         data_seq: Seq(record.data_seq.get()),

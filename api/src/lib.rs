@@ -12,6 +12,7 @@
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
+//! | pin a file, or ask for its release | [`owner`] | to own it |
 //!
 //! # Invariants
 //!
@@ -25,6 +26,7 @@ mod error;
 mod feed;
 mod inode;
 mod offline;
+pub mod owner;
 mod sys;
 mod tags;
 mod volume;

@@ -680,6 +680,8 @@ mutants! {
     TotalAddedTwice,
     /// The attributes of an inode that have the same position share one index entry.
     TagKeyShared,
+    /// Any user may use the attributes that are meant for a file's owner.
+    AnyUserPins,
     /// A search reads the newest root that its mount knows, without the lock of tags.
     SearchWithoutLock,
     /// The quota scan ends at the inode number of a shard that was assigned before the feature.

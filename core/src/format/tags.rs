@@ -28,6 +28,24 @@ use zerocopy::little_endian::{I64, U64};
 /// The namespace of tagged attributes.
 pub const PREFIX: &[u8] = b"scoutfs.";
 
+/// Asks the archiver to keep a file, or the files below a directory, online.
+pub const PIN: &str = "scoutfs.hide.srch.pin";
+/// Asks the archiver to release a file.
+pub const RELEASE_REQUEST: &str = "scoutfs.hide.srch.archive.release";
+/// The archiver's reason for not doing so.
+pub const RELEASE_ANSWER: &str = "scoutfs.hide.archive.answer";
+/// The attributes that an inode's owner may read, remove, and set to an empty value.
+pub const OWNER_NAMES: [&str; 3] = [PIN, RELEASE_REQUEST, RELEASE_ANSWER];
+/// With a data version appended, the archiver's record of a copy. The file's owner may read that of
+/// the present version.
+pub const COPY_PREFIX: &str = "scoutfs.hide.archive.copy.";
+
+/// Whether this is one of [`OWNER_NAMES`].
+#[must_use]
+pub fn is_owner_name(name: &[u8]) -> bool {
+    OWNER_NAMES.iter().any(|own| own.as_bytes() == name)
+}
+
 /// The most bytes of a number: 2^64 - 1 in octal, with its leading 0.
 const NUMBER_BYTES_MAX: usize = 23;
 

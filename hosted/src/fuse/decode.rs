@@ -10,6 +10,7 @@ use super::chattr::{self, FlagsAbi};
 use super::copy::{self, CopyRange};
 use super::trim::{self, FITRIM, FstrimRange};
 use super::wire::{self, InHeader, fattr, opcode, open};
+use outrider_api::xattr::UNCHECKED_XATTR_PREFIX;
 use outrider_core::client::op::{
     FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
     OpenHow, RenameMode, SetAttr, SetTime, TARGET_BYTES_MAX, VALUE_BYTES_MAX, Whence, WriteAt,
@@ -19,7 +20,7 @@ use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::format::wire::message::TrimRequest;
-use outrider_core::format::{ClientId, Ino};
+use outrider_core::format::{ClientId, Ino, tags};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
@@ -152,7 +153,10 @@ impl<'a> Parts<'a> {
 
     fn xattr_name(&mut self) -> Result<XattrNameBuf, Errno> {
         let text = self.text()?;
-        XattrNameBuf::parse(text).map_err(|_| Errno::RANGE)
+        // An owner needs no access to its file for these, so the kernel must not check any.
+        let bare = text.strip_prefix(UNCHECKED_XATTR_PREFIX.as_bytes());
+        let name = bare.filter(|bare| tags::is_owner_name(bare)).unwrap_or(text);
+        XattrNameBuf::parse(name).map_err(|_| Errno::RANGE)
     }
 }
 

@@ -444,6 +444,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::TotalAddedTwice
         | Mutant::TagKeyShared
         | Mutant::SearchWithoutLock => (None, Detector::Script(scripted::tags::BY_TURNS)),
+        Mutant::AnyUserPins => (None, Detector::Script(scripted::tags::OWNERS)),
         Mutant::ScanEndsEarly => (None, Detector::Script(scripted::tags::QUOTAS_LATER)),
         Mutant::ProjectMovesIntoLimit => (None, Detector::Script(scripted::quotas::BORDERS)),
         Mutant::LimitsUnlockedEarly => (None, Detector::Script(scripted::quotas::GENERATIONS)),

@@ -165,6 +165,7 @@ pub const ALL: &[Script] = &[
     quotas::CLOSED_ELSEWHERE,
     quotas::FULL_VOLUME,
     tags::BY_TURNS,
+    tags::OWNERS,
     tags::REPLAYED,
     tags::DELETED,
     tags::QUOTAS_LATER,

@@ -7,18 +7,20 @@
 //! * They are written blindly, under the write-only lock [`LockName::TAGS`], which queries take for
 //!   reading. A change that writes neither does not take it.
 //! * One change alters at most one total.
+//! * Without `CAP_SYS_ADMIN`, only the current owner or a caller with `CAP_FOWNER` changes an
+//!   attribute, and only one of the [owner's names](tags::OWNER_NAMES). No kernel has checked that.
 
 use super::access::WRITE;
 use super::locking::{Wanted, want};
 use super::{OpAttempt, Stop};
-use crate::client::op::{Capability, OpError};
+use crate::client::op::{Capability, OpError, Verdict};
 use crate::format::Ino;
 use crate::format::counter::Figure;
-use crate::format::item::{Inode, Time, XattrName};
+use crate::format::item::{FileKind, Inode, Time, XattrName};
 use crate::format::key::Key;
 use crate::format::quota::Usage;
 use crate::format::tag_key::TotalName;
-use crate::format::tags::{Implied, PREFIX, Tags, Total};
+use crate::format::tags::{self, Implied, PREFIX, Tags, Total};
 use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 
@@ -35,8 +37,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         name: XattrName<'_>,
         mask: u8,
     ) -> Result<(), Stop> {
+        if self.is_granted_to_owner(inode, name.bytes(), mask)? {
+            return Ok(());
+        }
+        let is_refused_openly = mask == WRITE || tags::is_owner_name(name.bytes());
         let error = match (Tags::parse(name.bytes()), mask == WRITE) {
-            (_, true) if !self.is_capable(Capability::SysAdmin)? => OpError::NotPermitted,
+            _ if is_refused_openly && !self.is_capable(Capability::SysAdmin)? => {
+                OpError::NotPermitted
+            }
             (None, true) => OpError::Invalid,
             (None, false) => OpError::NoData,
             (Some(tags), false) if tags.is_hidden && !self.is_capable(Capability::SysAdmin)? => {
@@ -45,6 +53,30 @@ impl OpAttempt<'_, '_, '_, '_> {
             (Some(_), _) => return self.may(inode, mask),
         };
         Err(error.into())
+    }
+
+    /// Whether the caller may make this access without `CAP_SYS_ADMIN`, whatever the mode.
+    fn is_granted_to_owner(&self, inode: &Inode, name: &[u8], mask: u8) -> Result<bool, Stop> {
+        let is_directory = inode.kind == FileKind::Directory;
+        let is_offered = if mask == WRITE {
+            let is_empty = self.buffer.as_ref().is_none_or(|value| value.len == 0);
+            tags::is_owner_name(name)
+                && is_empty
+                && (is_directory || inode.kind == FileKind::Regular)
+        } else if name == tags::PIN.as_bytes() && is_directory && inode.uid == 0 {
+            // It covers the files of all users.
+            return Ok(true);
+        } else {
+            let version = name.strip_prefix(tags::COPY_PREFIX.as_bytes());
+            tags::is_owner_name(name)
+                || version.and_then(tags::parse_number) == Some(inode.data_version)
+        };
+        // The IDs of a mapped caller cannot be compared with the inode's.
+        Ok(is_offered
+            && !self.caller.mapped
+            && (self.caller.uid == inode.uid
+                || is_active(Mutant::AnyUserPins)
+                || self.capable_over(Capability::Fowner, inode)? == Verdict::Yes))
     }
 
     /// The inode's ctime after a change of this attribute.

@@ -1,23 +1,26 @@
 //! Scripts in which tagged attributes are changed and queried.
 
-use super::calls::{begin, begin_with, call, end, fsync};
+use super::calls::{begin, begin_with, call, end, fsync, outcome};
 use super::journals::stage::{OTHER, WRITER, name, writer};
 use super::quotas::cluster::Cluster;
 use super::{Script, run};
 use crate::check::Violation;
+use crate::model::User;
 use crate::scenario::configurer::Configurer;
 use crate::scenario::mount::reloads::try_reload;
-use crate::sim::platform::Platform;
-use crate::sim::time::{MILLI, SECOND};
+use crate::sim::platform::{Call, Platform};
+use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{self, MountLimits, MountState};
 use outrider_core::client::op::tags::{TagPage, TagQuery};
-use outrider_core::client::op::{Op, XattrMode, XattrNameBuf};
+use outrider_core::client::op::{Op, OpError, SetAttr, XattrMode, XattrNameBuf};
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
+use outrider_core::format::item::Time;
 use outrider_core::format::tag_key::{IndexEntry, TotalName};
+use outrider_core::format::tags::{COPY_PREFIX, OWNER_NAMES, PIN};
 
 const FOUND: &str = "scoutfs.srch.found";
 
@@ -130,6 +133,62 @@ fn by_turns() -> Result<(), Violation> {
     cluster.until("the directory is deleted", |world| counters(world, WRITER).deleted > 0)?;
     wanted = Answers { found: vec![a], index: Vec::new(), totals: vec![(1, 3, 1)] };
     cluster.expect_answers(OTHER, &wanted)?;
+    cluster.verify()
+}
+
+/// Users try the hidden attributes of a file, whose owner changes on another mount.
+pub const OWNERS: Script = Script { name: "only the owner pins a file", run: owners };
+
+fn owners() -> Result<(), Violation> {
+    const REFUSED: Result<(), OpError> = Err(OpError::NotPermitted);
+    const ABSENT: Result<(), OpError> = Err(OpError::NoData);
+    let mut cluster = Cluster::start(2, false)?;
+    let ino = cluster.create(WRITER, ROOT, "file")?.ino;
+    let records = [0, 1].map(|version| format!("{COPY_PREFIX}{version}"));
+    records.iter().try_for_each(|name| cluster.set(WRITER, ino, name, "record"))?;
+    let set = |name: &str| Op::Setxattr { ino, name: xattr(name), mode: XattrMode::Any };
+    let get = |name: &str| Op::Getxattr { ino, name: xattr(name) };
+    let remove = |name: &str| Op::Removexattr { ino, name: xattr(name) };
+    for (owner, other) in [(7, 8), (8, 7)] {
+        let chown = SetAttr { uid: Some(owner), ..SetAttr::default() };
+        call(&mut cluster.world, WRITER, Op::Setattr { ino, handle: None, set: chown })?;
+        let mut cases = vec![
+            (owner, get(&records[0]), "", Ok(())),
+            (owner, get(&records[1]), "", ABSENT),
+            (other, get(&records[0]), "", ABSENT),
+            (owner, set(&records[0]), "", REFUSED),
+            (owner, remove(&records[0]), "", REFUSED),
+            (owner, set(FOUND), "", REFUSED),
+            (other, Op::Getxattr { ino: ROOT, name: xattr(PIN) }, "", ABSENT),
+            (
+                other,
+                Op::Setxattr { ino: ROOT, name: xattr(PIN), mode: XattrMode::Any },
+                "",
+                REFUSED,
+            ),
+        ];
+        for name in OWNER_NAMES {
+            cases.extend([
+                (other, set(name), "", REFUSED),
+                (other, get(name), "", REFUSED),
+                (owner, set(name), "value", REFUSED),
+                (owner, set(name), "", Ok(())),
+                (other, get(name), "", REFUSED),
+                (other, remove(name), "", REFUSED),
+                (owner, get(name), "", Ok(())),
+                (owner, remove(name), "", Ok(())),
+                (owner, get(name), "", ABSENT),
+            ]);
+        }
+        for (uid, op, value, wanted) in cases {
+            let what = format!("{op:?} of user {uid} gives {wanted:?}");
+            let user = User { uid, gid: uid, groups: Vec::new() };
+            let call = Call { user, now: Time { sec: 1, nsec: 0 }, op, data: value.into() };
+            let id = cluster.world.with(OTHER, |at: &mut Platform, _| at.call_checked(call, 1));
+            let result = outcome(&mut cluster.world, OTHER, id.expect("it runs"), MINUTE)?;
+            cluster.require(&what, result.map(|result| result.map(drop)) == Some(wanted))?;
+        }
+    }
     cluster.verify()
 }
 
