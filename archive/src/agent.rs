@@ -191,7 +191,8 @@ impl<'a> Agent<'a> {
     pub(crate) fn catalog(&mut self, now_ms: u64) -> Result<bool> {
         let cx = self.cx;
         self.pending.append(&mut lock(&cx.staged));
-        let is_due = now_ms >= self.catalog_due_ms
+        let is_due = cx.is_catalog_wanted.swap(false, Ordering::Relaxed)
+            || now_ms >= self.catalog_due_ms
             || self.is_urgent()
             || self.pending.len() >= cx.policy.catalog_inodes
             || self.sweep_request > self.state.swept

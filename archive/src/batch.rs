@@ -177,7 +177,8 @@ impl Batch {
             let Some(line) = describer.describe(from, ino, self.readings)? else { return Ok(None) };
             let mut left = Vec::new();
             if must_list && known().next().is_some() && !Mutant::DeletionUnnoticed.is_active() {
-                let present: HashSet<Ino> = cx.volume.children(ino)?.into_iter().collect();
+                let present: HashSet<Ino> =
+                    cx.volume.children(ino)?.iter().map(|child| child.ino).collect();
                 left.extend(known().filter(|child| !present.contains(child)));
             }
             Ok(Some((line, left)))

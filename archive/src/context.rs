@@ -6,7 +6,7 @@ use crate::report::Report;
 use crate::store::Store;
 use crate::volume::{Ino, Volume};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 /// The policy's parameters. The options of `run` explain them.
@@ -62,6 +62,10 @@ pub(crate) struct Context<'a> {
     pub(crate) is_pressed: AtomicBool,
     /// A stage has found no space.
     pub(crate) is_starved: AtomicBool,
+    /// The bytes below the high watermark that staging ahead may still take.
+    pub(crate) room: AtomicU64,
+    /// A user's release waits for a catalog.
+    pub(crate) is_catalog_wanted: AtomicBool,
     /// When each file was last wanted or staged, for those that must not be released yet.
     pub(crate) in_use: Mutex<BTreeMap<Ino, u64>>,
     /// Staged files. The next catalog takes them without waiting for the feed.
@@ -79,9 +83,25 @@ impl<'a> Context<'a> {
             is_stopping: AtomicBool::new(false),
             is_pressed: AtomicBool::new(false),
             is_starved: AtomicBool::new(false),
+            room: AtomicU64::new(0),
+            is_catalog_wanted: AtomicBool::new(false),
             in_use: Mutex::default(),
             staged: Mutex::default(),
             report: Mutex::default(),
+        }
+    }
+
+    /// Takes bytes of `room`, if it has that many.
+    pub(crate) fn take_room(&self, bytes: u64) -> bool {
+        let rest = |room: u64| room.checked_sub(bytes);
+        self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
+    }
+
+    /// Has the next catalog take a file, if there is room in it.
+    pub(crate) fn add_staged(&self, ino: Ino) {
+        let mut staged = lock(&self.staged);
+        if staged.len() < self.policy.catalog_inodes {
+            staged.insert(ino);
         }
     }
 

@@ -18,9 +18,9 @@ use crate::copy::{self, Job};
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::parallel::lock;
-use crate::release::release;
+use crate::release::{Requests, Review, release};
 use crate::report::{Activity, Report, log};
-use crate::stage::Stager;
+use crate::stage::{self, Stager};
 use crate::state::{self, REBUILD, STATUS};
 use crate::volume::Volume;
 use std::path::PathBuf;
@@ -108,12 +108,14 @@ impl Session<'_> {
                 if std::mem::replace(&mut is_staging, true) {
                     return;
                 }
-                scope.spawn(|| self.every(daemon.stage_poll, || stager.poll(cx, now_ms())));
-                for _ in 0..cx.policy.stage_threads {
+                scope.spawn(|| self.every(daemon.stage_poll, || self.find_waiters(stager)));
+                for _ in 0..stage::threads(cx) {
                     let work = || stager.work(cx, &now_ms, daemon.poll).map(drop);
                     scope.spawn(move || self.every(Duration::ZERO, work));
                 }
-                scope.spawn(|| self.every(daemon.poll, || self.release()));
+                scope.spawn(|| self.guess(stager));
+                scope.spawn(|| self.release());
+                scope.spawn(|| self.serve_requests());
             };
             scope.spawn(|| self.every(daemon.poll, || self.publish()));
             for _ in 0..cx.policy.threads {
@@ -176,8 +178,39 @@ impl Session<'_> {
         }
     }
 
-    fn release(&self) -> Result<()> {
-        self.note(Activity::Release, release(self.cx, now_ms())).map(drop)
+    fn find_waiters(&self, stager: &Stager) -> Result<()> {
+        let waiters = self.cx.volume.waiters()?;
+        stager.poll(self.cx, now_ms(), waiters);
+        Ok(())
+    }
+
+    fn guess(&self, stager: &Stager) {
+        while !self.is_over() {
+            stager.guess(self.cx, &now_ms, self.daemon.poll);
+        }
+    }
+
+    fn release(&self) {
+        let mut review = Review::default();
+        self.every(self.daemon.poll, || {
+            self.note(Activity::Release, release(self.cx, now_ms()))?;
+            review.step(self.cx, now_ms())
+        });
+    }
+
+    fn serve_requests(&self) {
+        let mut requests = Requests::default();
+        self.every(self.daemon.poll, || {
+            while !self.is_over() {
+                match requests.step(self.cx, now_ms()) {
+                    Ok(true) => {}
+                    Err(error) if !error.is_transient() => return Err(error),
+                    // The next round tries again.
+                    Ok(false) | Err(_) => break,
+                }
+            }
+            Ok(())
+        });
     }
 
     /// Stores the report for `status`, if it has changed.

@@ -2,7 +2,7 @@
 
 use crate::error::{During, Error, Result};
 use crate::volume::{
-    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
 };
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -165,11 +165,18 @@ impl Volume for Mounted {
         Ok(links.into_iter().map(|link| (link.dir.0, link.name.into_vec())).collect())
     }
 
-    fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
+    fn children(&self, dir: Ino) -> Result<Vec<Child>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
         let dir = self.api.open_inode(api::Ino(dir), flags).call("open a directory")?;
         let entries = rustix::fs::Dir::new(dir).during("list a directory")?;
-        entries.map(|entry| entry.map(|entry| entry.ino()).during("list a directory")).collect()
+        let child = |entry: rustix::fs::DirEntry| Child {
+            ino: entry.ino(),
+            name: entry.file_name().to_bytes().into(),
+            is_dir: entry.file_type().is_dir(),
+        };
+        let all = entries.map(|entry| entry.map(child).during("list a directory"));
+        all.filter(|child| !child.as_ref().is_ok_and(|it| it.name == b"." || it.name == b".."))
+            .collect()
     }
 
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {

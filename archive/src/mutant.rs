@@ -4,6 +4,10 @@
 pub(crate) enum Mutant {
     /// A file becomes releasable before its catalog is stored.
     ReleaseBeforeCatalog,
+    /// A pinned file is released.
+    PinIgnored,
+    /// A file that is pinned during its release stays offline.
+    LatePinIgnored,
     /// A copy is recorded without being read back.
     CopyUnverified,
     /// Data is staged without comparing its hash.

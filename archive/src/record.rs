@@ -10,6 +10,7 @@
 use crate::error::{Error, Result, unless_stale};
 use crate::names::{CopyId, Hash};
 use crate::volume::{BLOCK, Ino, Stat, Time, Volume};
+use outrider_api::owner::{COPY_PREFIX, RELEASE_REQUEST};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -71,7 +72,7 @@ impl Access {
 
 impl Record {
     pub(crate) fn attribute(version: u64) -> String {
-        format!("{PLAIN}copy.{version}")
+        format!("{COPY_PREFIX}{version}")
     }
 
     pub(crate) fn read(volume: &dyn Volume, ino: Ino, version: u64) -> Result<Option<Record>> {
@@ -172,7 +173,8 @@ pub(crate) fn bad_attribute(version: u64) -> String {
 
 /// Whether an attribute is the archiver's own.
 pub(crate) fn is_own(name: &[u8]) -> bool {
-    name == MARKER.as_bytes() || [PLAIN, INDEXED].iter().any(|own| name.starts_with(own.as_bytes()))
+    [MARKER, RELEASE_REQUEST].iter().any(|own| name == own.as_bytes())
+        || [PLAIN, INDEXED].iter().any(|own| name.starts_with(own.as_bytes()))
 }
 
 /// The hidden attributes of an inode, sorted by their names.

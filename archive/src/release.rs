@@ -4,22 +4,33 @@
 //!
 //! * Only the version that a mark names is released, and only while the volume owns the archive,
 //!   its chain of catalogs is complete, and each object of the copy exists with its size.
+//! * No pinned file is released. One that is pinned during its release is staged again at once.
 //! * All of that is read from the volume and the target, so a deposed agent may still release.
+
+mod pins;
+mod requests;
+
+pub(crate) use pins::Review;
+pub(crate) use requests::Requests;
 
 use crate::context::Context;
 use crate::copy;
 use crate::error::{Error, Result, unless_stale};
+use crate::mutant::Mutant;
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, RELEASABLE, Record};
+use crate::record::{Attributes, Mark, RELEASABLE, Record, Window};
+use crate::stage::stage_whole;
 use crate::state::State;
-use crate::volume::{BLOCK, Ino};
+use crate::volume::{BLOCK, Ino, Stat, Volume};
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Releases what the watermarks ask for, as far as files are marked. Returns the bytes released.
 pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
     let (space, policy) = (cx.volume.space()?, &cx.policy);
+    cx.room.store(space.percent(policy.high).saturating_sub(space.used), Ordering::Relaxed);
+    lock(&cx.in_use).retain(|_, used_ms| now_ms < used_ms.saturating_add(policy.min_resident_ms));
     let mut wanted = space.used.saturating_sub(space.percent(policy.low));
     let is_starved = cx.is_starved.swap(false, Ordering::Relaxed);
     if is_starved {
@@ -34,7 +45,8 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
     let (freed, mut after) = (AtomicU64::new(0), (0, 0));
     let has_enough = || freed.load(Ordering::Relaxed) >= wanted;
     while !has_enough() && !cx.is_stopping.load(Ordering::Relaxed) {
-        let entries = cx.volume.index(RELEASABLE, after)?;
+        let mut entries = cx.volume.index(RELEASABLE, after)?;
+        entries.retain(|(time_ms, _)| *time_ms < pins::PARKED);
         let Some(last) = entries.last() else { break };
         after = *last;
         parallel::map(policy.threads, &entries, |(time_ms, ino)| {
@@ -51,7 +63,8 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
             }
         })?;
     }
-    if has_enough() {
+    // Pins may put the low watermark out of reach.
+    if has_enough() || !is_high && cx.report().pinned_bytes > 0 {
         cx.is_pressed.store(false, Ordering::Relaxed);
     }
     // Freed blocks are usable only when that is durable.
@@ -85,28 +98,75 @@ fn release_file(
     let marks = Attributes::list(volume, ino)?.marks;
     let Some(mark) = marks.into_iter().find(|mark| mark.time_ms == time_ms) else { return Ok(()) };
     let stat = volume.stat(ino)?;
-    // No catalog keeps a file that has lost its names.
-    if stat.version == mark.version
-        && stat.nlink > 0
-        && stat.online_blocks > 0
-        && let Some(record) = Record::read(volume, ino, mark.version)?
-    {
-        // Counted early, so that the other threads do not begin more files than are needed.
-        let bytes = stat.online_blocks * BLOCK;
-        let count = |freed: u64| (freed < wanted).then_some(freed + bytes);
-        if freed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
-            return Ok(());
-        }
-        check_objects(cx, ino, &record)
-            .and_then(|()| volume.release(ino, mark.version))
-            .inspect_err(|_| {
-                freed.fetch_sub(bytes, Ordering::Relaxed);
-            })?;
-        let counters = &mut cx.report().counters;
-        counters.released_files += 1;
-        counters.released_bytes += bytes;
+    let Some(record) = releasable(volume, ino, &stat, mark)? else {
+        return volume.remove_xattr(ino, &mark.attribute());
+    };
+    // This pass meets the file again, after all that were used earlier.
+    let read_ms = u64::try_from(stat.atime.0).unwrap_or(0).saturating_mul(1000).min(now_ms);
+    if read_ms > time_ms {
+        return move_mark(volume, ino, mark, read_ms);
     }
+    // Counted early, so that the other threads do not begin more files than are needed.
+    let bytes = stat.online_blocks * BLOCK;
+    let count = |freed: u64| (freed < wanted).then_some(freed + bytes);
+    if freed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
+        return Ok(());
+    }
+    let result = release_marked(cx, ino, &stat, mark, record);
+    if result != Ok(true) {
+        freed.fetch_sub(bytes, Ordering::Relaxed);
+    }
+    result.map(drop)
+}
+
+/// The record of the marked version, if the file has that, and has something to release.
+fn releasable(volume: &dyn Volume, ino: Ino, stat: &Stat, mark: Mark) -> Result<Option<Record>> {
+    // No catalog keeps a file that has lost its names.
+    match stat.version == mark.version && stat.nlink > 0 && stat.online_blocks > 0 {
+        true => Record::read(volume, ino, mark.version),
+        false => Ok(None),
+    }
+}
+
+/// Releases a file that is [releasable]. Returns false if it is pinned.
+fn release_marked(
+    cx: &Context<'_>,
+    ino: Ino,
+    stat: &Stat,
+    mark: Mark,
+    record: Record,
+) -> Result<bool> {
+    let volume = cx.volume;
+    check_objects(cx, ino, &record)?;
+    if pins::is_pinned(volume, ino, stat.uid)? {
+        return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| false);
+    }
+    volume.release(ino, mark.version)?;
+    // The command that has set such a pin may have found the file online.
+    if pins::is_pinned(volume, ino, stat.uid)? && !Mutant::LatePinIgnored.is_active() {
+        return stage_whole(cx, ino, record).map(|()| false);
+    }
+    let mut report = cx.report();
+    report.counters.released_files += 1;
+    report.counters.released_bytes += stat.online_blocks * BLOCK;
+    drop(report);
+    volume.remove_xattr(ino, &mark.attribute()).map(|()| true)
+}
+
+/// Gives a file another place in the order of release.
+fn move_mark(volume: &dyn Volume, ino: Ino, mark: Mark, time_ms: u64) -> Result<()> {
+    if time_ms == mark.time_ms {
+        return Ok(());
+    }
+    volume.create_xattr(ino, &Mark { time_ms, ..mark }.attribute(), &[])?;
     volume.remove_xattr(ino, &mark.attribute())
+}
+
+/// Makes a file that is being read the last to be released, to within a second.
+pub(crate) fn postpone(volume: &dyn Volume, ino: Ino, now_ms: u64) -> Result<()> {
+    let marks = Attributes::list(volume, ino)?.marks.into_iter();
+    let mut old = marks.filter(|mark| mark.time_ms.saturating_add(1000) <= now_ms);
+    old.try_for_each(|mark| move_mark(volume, ino, mark, now_ms))
 }
 
 /// Makes sure that all objects of a copy exist, and rewrites those that do not.
@@ -115,7 +175,7 @@ fn check_objects(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
         Err(error @ Error::Object { .. }) => copy::rewrite_list(cx, ino, record)?.ok_or(error)?,
         windows => windows?,
     };
-    for window in &windows {
+    let check = |window: &Window| {
         let name = record.id.object(window.start());
         if cx.store.size(&name)? != Some(window.bytes()) {
             let error = objects::missing(cx.store, &name);
@@ -124,6 +184,7 @@ fn check_objects(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
             }
             crate::report::log(&format!("inode {ino}: object {name} was missing; wrote it again"));
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    parallel::map(cx.policy.threads, &windows, check).map(drop)
 }

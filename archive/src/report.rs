@@ -23,6 +23,9 @@ pub(crate) struct Report {
     pub(crate) stage_only: bool,
     /// Files that wait for their copy, as far as the feed has been read.
     pub(crate) queued: u64,
+    /// What pins have kept from being released.
+    pub(crate) pinned_files: u64,
+    pub(crate) pinned_bytes: u64,
     pub(crate) errors: Errors,
     pub(crate) counters: Counters,
     /// The latest, oldest first.

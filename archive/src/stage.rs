@@ -1,105 +1,129 @@
-//! Staging: first the windows that programs wait for, then the rest of their files.
+//! Staging: first the windows that programs wait for, then what they will probably read next.
 //!
 //! # Invariants
 //!
 //! * Only bytes with the recorded hash are staged, and only into the recorded version.
 //! * A waiter is refused only for a window that it waits for.
-//! * Staging ahead uses at most half of the threads, and stops when space is short.
-//! * The target file is never opened or looked up: a waiter may hold its kernel locks.
+//! * The target file is never opened or looked up: a waiter may hold its kernel locks. Listing a
+//!   directory can wait for those too, so only [`Stager::guess`] does it, on a thread of its own.
+
+mod file;
+mod queue;
+mod trails;
 
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
-use crate::objects;
 use crate::parallel::lock;
-use crate::record::{Record, STRANDED, Window, gaps};
+use crate::record::{Record, STRANDED};
+use crate::release;
 use crate::report::Activity;
-use crate::volume::{BLOCK, Ino, data_ranges};
+use crate::volume::{BLOCK, Ino, Stat, data_ranges};
+use file::File;
+use queue::{Class, Queue, Task, Want};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
+use trails::Trails;
 
-/// Reads of a bad object before its waiters are refused.
-const ATTEMPTS: usize = 3;
+const SMALL_BYTES_MAX: u64 = 1 << 20;
+/// The files whose lists are kept, and the windows in those, unless the latest alone has more.
+const LISTS_MAX: usize = 64;
+const LISTED_WINDOWS_MAX: usize = 1 << 20;
+/// With more wants than this no guess is made: their programs read in parallel.
+const GUESS_WANTS_MAX: usize = 16;
 
-/// A file and its copy.
-#[derive(Debug)]
-struct File {
-    ino: Ino,
-    record: Record,
-    windows: Vec<Window>,
+/// The number of threads that should call [`Stager::work`]. Most are only for small files.
+pub(crate) fn threads(cx: &Context<'_>) -> usize {
+    4 * cx.policy.stage_threads
 }
 
-impl File {
-    /// The index of the window whose span has this offset.
-    fn index_of(&self, offset: u64) -> usize {
-        self.windows.partition_point(|window| window.start() <= offset).saturating_sub(1)
-    }
-
-    /// A window's ranges with the holes around them. The spans cover the file.
-    fn span(&self, index: usize) -> Range<u64> {
-        let start = if index == 0 { 0 } else { self.windows[index].start() };
-        start..self.windows.get(index + 1).map_or(self.record.size, Window::start)
-    }
+fn is_small(cx: &Context<'_>, stat: &Stat) -> bool {
+    stat.size <= SMALL_BYTES_MAX.min(cx.policy.window_bytes)
 }
 
-/// The windows of a file that remain to be staged ahead: `left` from `next` on, wrapping around.
-#[derive(Debug)]
-struct Ahead {
-    file: Arc<File>,
-    next: usize,
-    left: usize,
-}
-
-#[derive(Debug)]
-enum Task {
-    Wanted(Ino, u64),
-    Ahead(Arc<File>, usize),
+/// Stages all of a file on this thread.
+pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<()> {
+    let file = File::read(cx, ino, record)?;
+    (0..file.spans()).try_for_each(|index| file.stage(cx, index))
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    wanted: VecDeque<(Ino, u64)>,
+struct State {
+    queue: Queue,
     /// The wants that are queued or being served.
-    known: BTreeSet<(Ino, u64)>,
-    ahead: VecDeque<Ahead>,
-    threads_ahead: usize,
+    known: BTreeSet<Want>,
+    /// The files that had waiters at the last poll.
+    awaited: BTreeSet<Ino>,
+    /// Those that have got one since the last guess.
+    missed: VecDeque<Ino>,
     /// The windows in progress.
     running: BTreeSet<(Ino, usize)>,
     /// For files whose stage has failed: since when, and when it was last tried.
     stalled: BTreeMap<Ino, (u64, u64)>,
+    /// Files that have a list, the latest first.
+    recent: VecDeque<Arc<File>>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Stager {
-    queue: Mutex<Queue>,
+    state: Mutex<State>,
     has_work: Condvar,
+    has_missed: Condvar,
+    trails: Mutex<Trails>,
 }
 
 impl Stager {
     /// Queues the present waiters.
-    pub(crate) fn poll(&self, cx: &Context<'_>, now_ms: u64) -> Result<()> {
-        let waiters = cx.volume.waiters()?;
+    pub(crate) fn poll(&self, cx: &Context<'_>, now_ms: u64, waiters: Vec<Want>) {
         let inos: BTreeSet<Ino> = waiters.iter().map(|(ino, _)| *ino).collect();
-        let mut queue = lock(&self.queue);
-        queue.stalled.retain(|ino, _| inos.contains(ino));
+        let state = &mut *lock(&self.state);
+        state.stalled.retain(|ino, _| inos.contains(ino));
         for want in waiters {
-            let tried = queue.stalled.get(&want.0).map(|(_, tried_ms)| *tried_ms);
+            let tried = state.stalled.get(&want.0).map(|(_, tried_ms)| *tried_ms);
             let is_due = tried.is_none_or(|tried| now_ms.abs_diff(tried) >= cx.policy.retry_ms);
-            if is_due && queue.known.insert(want) {
-                queue.wanted.push_back(want);
+            if is_due && state.known.insert(want) {
+                state.queue.add_new(want);
                 self.has_work.notify_one();
             }
         }
-        if queue.stalled.is_empty() {
+        if state.stalled.is_empty() {
             cx.report().set_error(Activity::Stage, None);
         }
-        let mut in_use = lock(&cx.in_use);
-        in_use.retain(|_, used_ms| now_ms < used_ms.saturating_add(cx.policy.min_resident_ms));
-        in_use.extend(inos.into_iter().map(|ino| (ino, now_ms)));
-        Ok(())
+        for ino in inos.difference(&state.awaited) {
+            if state.known.len().max(state.missed.len()) < GUESS_WANTS_MAX {
+                state.missed.push_back(*ino);
+                self.has_missed.notify_one();
+            }
+        }
+        lock(&cx.in_use).extend(inos.iter().map(|ino| (*ino, now_ms)));
+        state.awaited = inos;
+    }
+
+    /// Makes the guesses for one new waiter, for which it waits up to `timeout`. Returns whether
+    /// there was one.
+    pub(crate) fn guess(
+        &self,
+        cx: &Context<'_>,
+        clock: &dyn Fn() -> u64,
+        timeout: Duration,
+    ) -> bool {
+        let mut missed = None;
+        drop(self.has_missed.wait_timeout_while(lock(&self.state), timeout, |state| {
+            missed = state.missed.pop_front();
+            missed.is_none()
+        }));
+        let Some(ino) = missed else { return false };
+        let add = |ino, size| {
+            lock(&self.state).queue.add_guess(ino, size);
+            self.has_work.notify_one();
+        };
+        if cx.room.load(Ordering::Relaxed) > 0 {
+            // Without a guess the program only waits, and its want meets any error that matters.
+            drop(lock(&self.trails).follow(cx, clock(), ino, &add));
+        }
+        true
     }
 
     /// Does one task, for which it waits up to `timeout`. Returns whether there was one.
@@ -110,95 +134,142 @@ impl Stager {
         timeout: Duration,
     ) -> Result<bool> {
         let mut task = None;
-        drop(self.has_work.wait_timeout_while(lock(&self.queue), timeout, |queue| {
-            task = queue.take(cx);
+        drop(self.has_work.wait_timeout_while(lock(&self.state), timeout, |state| {
+            task = state.queue.take(cx);
             task.is_none()
         }));
-        match task {
-            None => return Ok(false),
-            Some(Task::Wanted(ino, offset)) => {
-                let result = unless_stale(self.stage_wanted(cx, clock, ino, offset));
-                let result = self.conclude(cx, clock(), (ino, offset), result.map(drop));
-                lock(&self.queue).known.remove(&(ino, offset));
-                result?;
+        let Some(task) = task else { return Ok(false) };
+        let result = match &task {
+            Task::Classify(want) => self.classify(cx, clock, *want),
+            Task::Wanted(want, _) => {
+                self.conclude(cx, clock, *want, self.stage_wanted(cx, clock, *want))
             }
-            Some(Task::Ahead(file, index)) => {
+            Task::Window(file, index) => {
                 self.has_work.notify_one();
-                let result = self.stage_window(cx, clock, &file, index);
-                let mut queue = lock(&self.queue);
-                queue.threads_ahead -= 1;
-                match result {
-                    Ok(()) => {}
-                    Err(error @ Error::Object { .. }) => {
-                        cx.report().add_problem(clock(), file.ino, &error);
-                    }
-                    // A program that needs the rest meets the error again.
-                    Err(_) => queue.ahead.retain(|ahead| ahead.file.ino != file.ino),
-                }
+                self.conclude_ahead(
+                    cx,
+                    clock(),
+                    file.ino,
+                    self.stage_window(cx, clock, file, *index),
+                );
+                Ok(())
             }
-        }
-        Ok(true)
+            Task::Guess(ino) => {
+                self.conclude_ahead(cx, clock(), *ino, self.stage_guess(cx, clock, *ino));
+                Ok(())
+            }
+        };
+        lock(&self.state).queue.end(&task);
+        result.map(|()| true)
     }
 
-    fn stage_wanted(
-        &self,
-        cx: &Context<'_>,
-        clock: &dyn Fn() -> u64,
-        ino: Ino,
-        offset: u64,
-    ) -> Result<()> {
+    fn classify(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, want: Want) -> Result<()> {
+        match cx.volume.stat(want.0) {
+            Ok(stat) if stat.offline_blocks > 0 => {
+                let class = Class { uid: stat.uid, is_large: !is_small(cx, &stat) };
+                lock(&self.state).queue.add_wanted(want, class);
+                Ok(())
+            }
+            result => self.conclude(cx, clock, want, result.map(drop)),
+        }
+    }
+
+    fn stage_wanted(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, want: Want) -> Result<()> {
+        let (ino, offset) = want;
         // The version first: if the block is offline afterwards, that version was released too.
         let version = cx.volume.stat(ino)?.version;
         // A want outlasts its wait by a moment.
         if data_ranges(cx.volume, ino, &(offset..offset.saturating_add(BLOCK)), true)?.is_empty() {
             return Ok(());
         }
-        let is_it = |file: &&Arc<File>| file.ino == ino && file.record.version == version;
-        let known = lock(&self.queue).ahead.iter().map(|each| &each.file).find(is_it).cloned();
-        let file = match (known, Record::read(cx.volume, ino, version)?) {
-            (Some(file), _) => file,
-            (None, Some(record)) => {
-                let windows = with_attempts(|| objects::windows(cx.store, &record))?;
-                Arc::new(File { ino, record, windows })
-            }
-            (None, None) if cx.volume.stat(ino)?.version != version => return Ok(()),
-            (None, None) => {
-                return Err(Error::Refused(STRANDED.into()));
-            }
+        let file = match self.file(cx, ino, version)? {
+            Some(file) => file,
+            None if cx.volume.stat(ino)?.version != version => return Ok(()),
+            None => return Err(Error::Refused(STRANDED.into())),
         };
-        let index = file.index_of(offset);
-        if lock(&self.queue).running.contains(&(ino, index)) {
+        if file.windows.len() > 1 {
+            let ahead = file.ahead_of(cx, offset)?;
+            lock(&self.state).queue.add_windows(&file, ahead);
+            self.has_work.notify_one();
+        }
+        self.stage_window(cx, clock, &file, file.index_of(offset))?;
+        if file.windows.len() == 1 {
             return Ok(());
         }
-        self.stage_window(cx, clock, &file, index)?;
-        if file.windows.len() > 1 {
-            let mut queue = lock(&self.queue);
-            queue.ahead.retain(|ahead| ahead.file.ino != ino);
-            queue.ahead.push_back(Ahead { next: index + 1, left: file.windows.len() - 1, file });
-        }
-        Ok(())
+        // Its first window may have got it a mark long ago.
+        let renewed = release::postpone(cx.volume, ino, clock());
+        renewed.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 
-    /// Lets the waiters for a block wait on, or refuses them.
+    fn stage_guess(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, ino: Ino) -> Result<()> {
+        let stat = cx.volume.stat(ino)?;
+        if stat.offline_blocks == 0 || !is_small(cx, &stat) {
+            return Ok(());
+        }
+        let Some(file) = self.file(cx, ino, stat.version)? else { return Ok(()) };
+        (0..file.spans()).try_for_each(|index| self.stage_window(cx, clock, &file, index))
+    }
+
+    /// A version of a file with its windows. `None` if it has no record.
+    fn file(&self, cx: &Context<'_>, ino: Ino, version: u64) -> Result<Option<Arc<File>>> {
+        let Some(record) = Record::read(cx.volume, ino, version)? else { return Ok(None) };
+        let is_it = |file: &Arc<File>| file.ino == ino && file.record == record;
+        let known = lock(&self.state).recent.iter().find(|file| is_it(file)).cloned();
+        let file = known.map_or_else(|| File::read(cx, ino, record.clone()).map(Arc::new), Ok)?;
+        if file.windows.len() > 1 {
+            let (recent, mut windows) = (&mut lock(&self.state).recent, 0);
+            recent.retain(|other| {
+                windows += other.windows.len();
+                other.ino != ino && windows <= LISTED_WINDOWS_MAX
+            });
+            recent.truncate(LISTS_MAX - 1);
+            recent.push_front(file.clone());
+        }
+        Ok(Some(file))
+    }
+
+    fn conclude_ahead(&self, cx: &Context<'_>, now_ms: u64, ino: Ino, result: Result<()>) {
+        match result {
+            Err(error @ Error::Object { .. }) => cx.report().add_problem(now_ms, ino, &error),
+            Err(error) if error.is_transient() => lock(&self.state).queue.stop_ahead(),
+            // A program that needs the data meets the error again.
+            Ok(()) | Err(_) => {}
+        }
+    }
+
+    /// Ends a want.
     fn conclude(
         &self,
         cx: &Context<'_>,
+        clock: &dyn Fn() -> u64,
+        want: Want,
+        result: Result<()>,
+    ) -> Result<()> {
+        let result = self.answer(cx, clock(), want, unless_stale(result).map(drop));
+        lock(&self.state).known.remove(&want);
+        result
+    }
+
+    /// Lets the waiters for a block wait on, or refuses them.
+    fn answer(
+        &self,
+        cx: &Context<'_>,
         now_ms: u64,
-        (ino, offset): (Ino, u64),
+        (ino, offset): Want,
         result: Result<()>,
     ) -> Result<()> {
         let Err(error) = result else {
-            lock(&self.queue).stalled.remove(&ino);
+            lock(&self.state).stalled.remove(&ino);
             return Ok(());
         };
         let (errno, timeout_ms) = match error.is(Errno::NOSPC) {
             true => (Errno::NOSPC, Some(cx.policy.space_timeout_ms)),
             false => (Errno::IO, cx.policy.stage_timeout_ms),
         };
-        let mut queue = lock(&self.queue);
-        let since_ms = queue.stalled.get(&ino).map_or(now_ms, |(since_ms, _)| *since_ms);
-        queue.stalled.insert(ino, (since_ms, now_ms));
-        drop(queue);
+        let mut state = lock(&self.state);
+        let since_ms = state.stalled.get(&ino).map_or(now_ms, |(since_ms, _)| *since_ms);
+        state.stalled.insert(ino, (since_ms, now_ms));
+        drop(state);
         if error.is_transient() {
             cx.is_starved.fetch_or(errno == Errno::NOSPC, Ordering::Relaxed);
             cx.report().set_error(Activity::Stage, Some(&error));
@@ -224,83 +295,12 @@ impl Stager {
         file: &File,
         index: usize,
     ) -> Result<()> {
-        if !lock(&self.queue).running.insert((file.ino, index)) {
+        if !lock(&self.state).running.insert((file.ino, index)) {
             return Ok(());
         }
-        let result = stage_span(cx, file, index);
+        let result = file.stage(cx, index);
         lock(&cx.in_use).insert(file.ino, clock());
-        lock(&self.queue).running.remove(&(file.ino, index));
+        lock(&self.state).running.remove(&(file.ino, index));
         result
     }
-}
-
-impl Queue {
-    fn take(&mut self, cx: &Context<'_>) -> Option<Task> {
-        if let Some((ino, offset)) = self.wanted.pop_front() {
-            return Some(Task::Wanted(ino, offset));
-        }
-        if cx.is_pressed.load(Ordering::Relaxed) {
-            self.ahead.clear();
-        }
-        if self.threads_ahead >= cx.policy.stage_threads.div_ceil(2) {
-            return None;
-        }
-        let Ahead { file, next, left } = self.ahead.pop_front()?;
-        let index = next % file.windows.len();
-        if left > 1 {
-            self.ahead.push_back(Ahead { file: file.clone(), next: index + 1, left: left - 1 });
-        }
-        self.threads_ahead += 1;
-        Some(Task::Ahead(file, index))
-    }
-}
-
-fn stage_span(cx: &Context<'_>, file: &File, index: usize) -> Result<()> {
-    let (volume, File { ino, record, .. }) = (cx.volume, file);
-    let offline = data_ranges(volume, *ino, &file.span(index), true)?;
-    let window = file.windows.get(index);
-    let ranges = window.map_or(&[][..], |window| &window.ranges);
-    // The offset in the file, and the range in the object.
-    let (mut pieces, mut at) = (Vec::new(), 0);
-    for range in ranges {
-        let first = offline.partition_point(|part| part.end <= range.start);
-        for part in offline[first..].iter().take_while(|part| part.start < range.end) {
-            let (start, end) = (part.start.max(range.start), part.end.min(range.end));
-            let within = |offset: u64| (at + offset - range.start) as usize;
-            pieces.push((start, within(start)..within(end)));
-        }
-        at += range.end - range.start;
-    }
-    // A rebuild that could not read the list has left the holes offline.
-    for hole in offline.iter().flat_map(|part| gaps(part, ranges)) {
-        volume.punch(*ino, record.version, hole)?;
-    }
-    let Some(window) = window.filter(|_| !pieces.is_empty()) else { return Ok(()) };
-    let data = with_attempts(|| objects::window_data(cx.store, record, window))?;
-    let pieces: Vec<(u64, &[u8])> = pieces.into_iter().map(|(at, of)| (at, &data[of])).collect();
-    volume.stage(*ino, record.version, &pieces)?;
-    let mut staged = lock(&cx.staged);
-    if staged.len() < cx.policy.catalog_inodes {
-        staged.insert(*ino);
-    }
-    drop(staged);
-    let mut report = cx.report();
-    report.counters.staged_bytes += pieces.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
-    let good = [record.id.object(window.start()), record.id.object("list")];
-    let is_about_others = |object: &String| !good.contains(object);
-    report
-        .problems
-        .retain(|old| old.ino != *ino || old.object.as_ref().is_some_and(is_about_others));
-    Ok(())
-}
-
-/// Repeats a read whose object seemed bad, since the fault may have been on the way.
-fn with_attempts<T>(read: impl Fn() -> Result<T>) -> Result<T> {
-    for _ in 1..ATTEMPTS {
-        match read() {
-            Err(Error::Object { .. }) => {}
-            result => return result,
-        }
-    }
-    read()
 }

@@ -9,6 +9,7 @@ use crate::report::{Counters, Errors, Problem, Report};
 use crate::state::{self, REBUILD, STATUS, State};
 use crate::volume::{BLOCK, Ino, Volume, path_of};
 use indicatif::HumanBytes;
+use outrider_api::owner::PIN;
 use prometheus::{Counter, Gauge, Registry, TextEncoder};
 use serde::Serialize;
 
@@ -33,6 +34,8 @@ pub(crate) struct Status {
     catalog_complete: bool,
     queued_files: u64,
     pub(crate) failing_files: u64,
+    pinned_files: u64,
+    pinned_bytes: u64,
     waiters_total: u64,
     waiters: Vec<Waiter>,
     errors: Errors,
@@ -107,6 +110,8 @@ impl Status {
             catalog_complete: state.base.is_some(),
             queued_files: report.queued,
             failing_files: failing_files(volume, &state)?,
+            pinned_files: report.pinned_files,
+            pinned_bytes: report.pinned_bytes,
             waiters_total: waiters.len() as u64,
             waiters: waiters.iter().take(WAITERS_SHOWN).map(waiter).collect(),
             errors: if is_active { report.errors } else { Errors::default() },
@@ -143,6 +148,14 @@ impl Status {
                 "some files have failed; see the agent's log, and run outrider archive verify"
                     .into(),
             );
+        }
+        // With a watermark of 0 the volume is always above it.
+        if self.pinned_bytes >= self.total_bytes / 100 * u64::from(self.low_percent.max(10)) {
+            reasons.push(format!(
+                "pinned files keep the volume above its low watermark with {}; find the pins with \
+                 outrider search-xattrs {PIN}",
+                HumanBytes(self.pinned_bytes)
+            ));
         }
         if self.waiters.first().is_some_and(|waiter| waiter.waited_ms > WAIT_MS_MAX) {
             reasons.push("a program has waited for more than a minute; check the target".into());
@@ -185,6 +198,7 @@ impl Status {
             format!("to copy   {} files, {} failing", self.queued_files, self.failing_files),
             format!("copied    {} files, {}", count.copied_files, bytes(count.copied_bytes)),
             format!("released  {} files, {}", count.released_files, bytes(count.released_bytes)),
+            format!("pinned    {} files, {}", self.pinned_files, bytes(self.pinned_bytes)),
             format!("staged    {}, {} refusals", bytes(count.staged_bytes), count.refusals),
             format!("waiters   {}", self.waiters_total),
         ]);
@@ -203,7 +217,7 @@ impl Status {
     pub(crate) fn metrics(&self) -> Result<String> {
         let count = &self.counters;
         let longest_ms = self.waiters.first().map_or(0, |waiter| waiter.waited_ms);
-        let metrics: [(&str, u64, &str); 17] = [
+        let metrics: [(&str, u64, &str); 18] = [
             ("up", self.agent.is_some().into(), "Whether an agent is active."),
             ("healthy", (self.state == "ok").into(), "Whether the state is ok."),
             ("used_bytes", self.used_bytes, "Used space of the volume."),
@@ -211,6 +225,7 @@ impl Status {
             ("catalog_time_seconds", self.catalog_time_ms.unwrap_or(0) / 1000, "Last catalog."),
             ("queued_files", self.queued_files, "Files that wait for their copy."),
             ("failing_files", self.failing_files, "Files whose copy has failed."),
+            ("pinned_bytes", self.pinned_bytes, "Bytes that pins have kept from release."),
             ("problems", self.problems.len() as u64, "Listed problems with files and objects."),
             ("waiters", self.waiters_total, "Waits for offline data, on all hosts."),
             ("longest_wait_seconds", longest_ms / 1000, "Age of the oldest of those."),

@@ -1,6 +1,6 @@
 //! What the policy needs of a volume. `mounted` implements it, and so does the tests' model.
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -12,6 +12,8 @@ pub(crate) const ROOT: Ino = 1;
 pub(crate) const BLOCK: u64 = 4096;
 /// The file in the root that agents lock. Its attributes hold their state.
 pub(crate) const LOCK_FILE: &str = ".outrider-archive";
+/// The most directories that are followed upwards.
+const DEPTH_MAX: usize = 2048;
 
 /// A place in a change feed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,6 +74,14 @@ pub(crate) struct Extent {
     pub(crate) offline: bool,
 }
 
+/// An entry of a directory, other than `.` and `..`.
+#[derive(Debug)]
+pub(crate) struct Child {
+    pub(crate) ino: Ino,
+    pub(crate) name: Vec<u8>,
+    pub(crate) is_dir: bool,
+}
+
 /// In bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Space {
@@ -104,8 +114,9 @@ pub(crate) trait Volume: Sync {
     fn stat(&self, ino: Ino) -> Result<Stat>;
     /// The directory and the name of each link.
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>>;
-    /// The inodes in a directory. One that is renamed meanwhile may be missing.
-    fn children(&self, dir: Ino) -> Result<Vec<Ino>>;
+    /// The entries of a directory, as readdir(3) orders them. One that is renamed meanwhile may be
+    /// missing.
+    fn children(&self, dir: Ino) -> Result<Vec<Child>>;
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>>;
     /// Those that listxattr(2) shows. ERANGE if they are too many for it.
     fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>>;
@@ -161,9 +172,19 @@ pub(crate) fn data_ranges(
     Ok(ranges)
 }
 
+/// A directory and those above it, up to the root or [`DEPTH_MAX`]. EBUSY if one has no name, as it
+/// may seem during a rename.
+pub(crate) fn ancestors(volume: &dyn Volume, dir: Ino) -> impl Iterator<Item = Result<Ino>> {
+    let parent = |dir: Ino| match volume.links(dir)?.first() {
+        Some((parent, _)) => Ok(*parent),
+        None => Err(Error::Volume { call: "find names", errno: rustix::io::Errno::BUSY }),
+    };
+    let next = move |last: &Result<Ino>| last.clone().ok().filter(|dir| *dir != ROOT).map(parent);
+    std::iter::successors(Some(Ok(dir)), next).take(DEPTH_MAX)
+}
+
 /// One path of an inode from the root, for reports. `None` if it cannot be found.
 pub(crate) fn path_of(volume: &dyn Volume, mut ino: Ino) -> Option<String> {
-    const DEPTH_MAX: usize = 2048;
     let mut names = Vec::new();
     while ino != ROOT {
         let (parent, name) = volume.links(ino).ok()?.into_iter().next()?;

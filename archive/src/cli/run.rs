@@ -32,7 +32,7 @@ pub(super) struct Options {
     /// Look at the feed, the free space and the lock this often.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     poll_interval: Duration,
-    /// Look for waiting programs this often.
+    /// Look at the waiting programs this often, besides when one begins to wait.
     #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = parse_interval)]
     stage_interval: Duration,
     /// Try again this often while the target is unavailable or the volume is full.
@@ -54,7 +54,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "NR", default_value = "8")]
     #[arg(value_parser = value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// Stage this many objects at a time. Each takes up to 16 MiB of memory.
+    /// Stage this many objects of up to 16 MiB at a time, and four times as many small files.
     #[arg(long, value_name = "NR", default_value = "8")]
     #[arg(value_parser = value_parser!(u16).range(1..=256))]
     stage_threads: u16,

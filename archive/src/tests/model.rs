@@ -11,7 +11,7 @@ use crate::rebuild::plan::Plan;
 use crate::stage::Stager;
 use crate::store::{Listed, Store};
 use crate::volume::{
-    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
 };
 use crate::{copy, history, release};
 use bytes::Bytes;
@@ -223,10 +223,30 @@ pub(super) fn round(world: &Mutex<World>, cx: &Context<'_>, agent: &mut Agent<'_
     stage(world, cx)
 }
 
-/// Serves the waiters once.
+/// Serves the waiters once, as programs that read on to the end of their files.
 pub(super) fn stage(world: &Mutex<World>, cx: &Context<'_>) -> Result<()> {
-    let (stager, now_ms) = (Stager::default(), lock(world).now_ms);
-    stager.poll(cx, now_ms)?;
+    let stager = Stager::default();
+    loop {
+        let before = lock(world).waiters.clone();
+        serve(world, cx, &stager)?;
+        let mut world = lock(world);
+        let is_refused = |ino: &Ino| world.refused.iter().any(|(other, _)| other == ino);
+        let served = before.difference(&world.waiters).filter(|(ino, _)| !is_refused(ino));
+        let next =
+            served.filter_map(|(ino, at)| Some((*ino, world.offline(*ino).filter(|it| it > at)?)));
+        let next: Vec<_> = next.collect();
+        if next.is_empty() {
+            return Ok(());
+        }
+        world.waiters.extend(next);
+    }
+}
+
+/// Serves the present waiters, and stages ahead of them.
+pub(super) fn serve(world: &Mutex<World>, cx: &Context<'_>, stager: &Stager) -> Result<()> {
+    let now_ms = lock(world).now_ms;
+    stager.poll(cx, now_ms, cx.volume.waiters()?);
+    while stager.guess(cx, &|| now_ms, Duration::ZERO) {}
     while stager.work(cx, &|| now_ms, Duration::ZERO)? {}
     Ok(())
 }
@@ -385,11 +405,15 @@ impl Volume for Process<'_> {
         Ok(self.call()?.inode(ino)?.links.clone())
     }
 
-    fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
-        let world = self.call()?;
-        let inside =
-            world.inodes.iter().filter(|(_, it)| it.links.iter().any(|link| link.0 == dir));
-        world.inode(dir).map(|_| inside.map(|(ino, _)| *ino).collect())
+    fn children(&self, dir: Ino) -> Result<Vec<Child>> {
+        let (world, mut children) = (self.call()?, Vec::new());
+        // In another order than that of the numbers.
+        for (ino, inode) in world.inodes.iter().rev() {
+            let is_dir = inode.stat.kind() == FileType::Directory;
+            let links = inode.links.iter().filter(|link| link.0 == dir);
+            children.extend(links.map(|(_, name)| Child { ino: *ino, name: name.clone(), is_dir }));
+        }
+        world.inode(dir).map(|_| children)
     }
 
     fn read_link(&self, _: Ino) -> Result<Vec<u8>> {

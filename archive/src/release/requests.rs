@@ -1,0 +1,123 @@
+//! Users' requests to release their files.
+//!
+//! The mount lets only a file's owner set [`RELEASE_REQUEST`]. The agent removes it when it has
+//! released the file, or has put its reason into [`RELEASE_ANSWER`].
+//!
+//! # Invariants
+//!
+//! * A request lifts no rule of a release but the watermarks and the time since the last stage.
+//! * An answer is a fixed text, so it tells a user nothing about the target or other files.
+//! * Requests are served a page at a time, on threads that stage nothing.
+
+use super::{may_release, pins, releasable, release_marked};
+use crate::context::Context;
+use crate::error::{Error, Result, unless_stale};
+use crate::parallel;
+use crate::record::Attributes;
+use crate::volume::Ino;
+use outrider_api::owner::{RELEASE_ANSWER, RELEASE_REQUEST};
+use rustix::io::Errno;
+use std::sync::atomic::Ordering;
+
+/// How long requests wait for a catalog that has their files.
+const CATALOG_TIMEOUT_MS: u64 = 60_000;
+
+const PINNED: &str = "it is pinned; run outrider archive unpin";
+const UNCOPIED: &str = "it is not copied yet; try again later, or after outrider archive sync";
+const UNCATALOGUED: &str = "no catalog has its copy yet; try again later";
+const OPEN: &str = "it is in use on the agent's host; try again when it is closed";
+const HELD_UP: &str =
+    "the agent cannot release it now; root can see why in outrider archive status";
+
+enum Outcome {
+    Released,
+    Kept(&'static str),
+    AwaitsCatalog,
+}
+
+/// An endless pass over the requests.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    after: Ino,
+    /// The first request that waits for a catalog, and since when.
+    waiting: Option<(Ino, u64)>,
+    /// The same for this pass.
+    first_waiting: Option<Ino>,
+}
+
+impl Requests {
+    /// Serves one page. Returns whether the pass goes on.
+    pub(crate) fn step(&mut self, cx: &Context<'_>, now_ms: u64) -> Result<bool> {
+        let inos = cx.volume.search(RELEASE_REQUEST, self.after)?;
+        self.after = inos.last().copied().unwrap_or(0);
+        if inos.is_empty() {
+            let since = |ino| self.waiting.filter(|old| old.0 == ino).unwrap_or((ino, now_ms));
+            self.waiting = self.first_waiting.take().map(since);
+            return Ok(false);
+        }
+        let is_allowed = match may_release(cx) {
+            Err(error @ Error::Volume { .. }) => return Err(error),
+            // The other activities report what is wrong with the target.
+            result => result.unwrap_or(false),
+        };
+        let may_wait =
+            self.waiting.is_none_or(|(_, since_ms)| now_ms.abs_diff(since_ms) < CATALOG_TIMEOUT_MS);
+        let serve = |ino: &Ino| {
+            let reason =
+                match if is_allowed { attempt(cx, *ino) } else { Ok(Outcome::Kept(HELD_UP)) } {
+                    Ok(Outcome::Released) => None,
+                    Ok(Outcome::AwaitsCatalog) if may_wait => return Ok(Some(*ino)),
+                    Ok(Outcome::AwaitsCatalog) => Some(UNCATALOGUED),
+                    Ok(Outcome::Kept(reason)) => Some(reason),
+                    Err(error) if error.is_stale() => Some(UNCOPIED),
+                    Err(error) if error.is(Errno::BUSY) => Some(OPEN),
+                    Err(error) => note(cx, now_ms, *ino, error).map(|()| Some(HELD_UP))?,
+                };
+            let answered = unless_stale(answer(cx, *ino, reason));
+            answered.map_or_else(|error| note(cx, now_ms, *ino, error), |_| Ok(())).map(|()| None)
+        };
+        let waiting = parallel::map(cx.policy.threads, &inos, serve)?;
+        self.first_waiting = self.first_waiting.or(waiting.into_iter().flatten().next());
+        // Freed blocks are usable only when that is durable.
+        cx.volume.sync().map(|()| true)
+    }
+}
+
+fn attempt(cx: &Context<'_>, ino: Ino) -> Result<Outcome> {
+    let (volume, stat) = (cx.volume, cx.volume.stat(ino)?);
+    if stat.online_blocks == 0 {
+        return Ok(Outcome::Released);
+    }
+    if pins::is_pinned(volume, ino, stat.uid)? {
+        return Ok(Outcome::Kept(PINNED));
+    }
+    let found = Attributes::list(volume, ino)?;
+    if !found.records.contains(&stat.version) || stat.nlink == 0 {
+        return Ok(Outcome::Kept(UNCOPIED));
+    }
+    let Some(mark) = found.marks.into_iter().find(|mark| mark.version == stat.version) else {
+        cx.add_staged(ino);
+        cx.is_catalog_wanted.store(true, Ordering::Relaxed);
+        return Ok(Outcome::AwaitsCatalog);
+    };
+    let Some(record) = releasable(volume, ino, &stat, mark)? else {
+        return Ok(Outcome::Kept(UNCOPIED));
+    };
+    let is_released = release_marked(cx, ino, &stat, mark, record)?;
+    Ok(if is_released { Outcome::Released } else { Outcome::Kept(PINNED) })
+}
+
+fn answer(cx: &Context<'_>, ino: Ino, reason: Option<&str>) -> Result<()> {
+    let answered =
+        reason.map_or(Ok(()), |it| cx.volume.set_xattr(ino, RELEASE_ANSWER, it.as_bytes()));
+    // Also on a volume that is too full for the answer.
+    cx.volume.remove_xattr(ino, RELEASE_REQUEST).and(answered)
+}
+
+/// Reports a file's error. The fault is the file's only if the mount works.
+fn note(cx: &Context<'_>, now_ms: u64, ino: Ino, error: Error) -> Result<()> {
+    if error == Error::Deposed {
+        return Err(error);
+    }
+    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, ino, &error))
+}

@@ -1,0 +1,150 @@
+//! The order in which the threads take their tasks.
+//!
+//! # Invariants
+//!
+//! * A want goes before all work ahead that could have its thread, and that takes at most half.
+//! * The owners of the wanted files take turns, so one user's many waiters delay no other's.
+//! * At most `stage_threads` tasks are `large`, which bounds the memory.
+//! * Work ahead takes only [room](Context::take_room) below the high watermark.
+
+use super::file::File;
+use crate::context::Context;
+use crate::volume::Ino;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The most guesses that wait for a thread.
+const GUESSES_MAX: usize = 4096;
+
+/// A file and an offset that a program waits for.
+pub(super) type Want = (Ino, u64);
+
+/// Wants that share a turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Class {
+    pub(super) uid: u32,
+    pub(super) is_large: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Task {
+    /// Find the class of a new want.
+    Classify(Want),
+    Wanted(Want, Class),
+    /// A window ahead of a reader.
+    Window(Arc<File>, usize),
+    /// A small file that a program will probably read.
+    Guess(Ino),
+}
+
+impl Task {
+    fn is_large(&self) -> bool {
+        matches!(self, Task::Window(..) | Task::Wanted(_, Class { is_large: true, .. }))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    new: VecDeque<Want>,
+    /// No class is here twice, or without a want.
+    turns: VecDeque<(Class, VecDeque<Want>)>,
+    /// No range is empty.
+    windows: VecDeque<(Arc<File>, Range<usize>)>,
+    /// Each with its size.
+    guesses: VecDeque<(Ino, u64)>,
+    /// The tasks in progress: large ones, windows ahead, and guesses.
+    large: usize,
+    ahead: usize,
+    guessing: usize,
+}
+
+impl Queue {
+    pub(super) fn add_new(&mut self, want: Want) {
+        self.new.push_back(want);
+    }
+
+    pub(super) fn add_wanted(&mut self, want: Want, class: Class) {
+        match self.turns.iter_mut().find(|(other, _)| *other == class) {
+            Some((_, wants)) => wants.push_back(want),
+            None => self.turns.push_back((class, [want].into())),
+        }
+    }
+
+    /// Stages these windows ahead. A range that overlaps one of the same file extends that.
+    pub(super) fn add_windows(&mut self, file: &Arc<File>, range: Range<usize>) {
+        if range.is_empty() {
+            return;
+        }
+        let overlaps = |(other, old): &&mut (Arc<File>, Range<usize>)| {
+            Arc::ptr_eq(other, file) && old.start <= range.end && range.start <= old.end
+        };
+        match self.windows.iter_mut().find(overlaps) {
+            Some((_, old)) => old.end = old.end.max(range.end),
+            None => self.windows.push_back((file.clone(), range)),
+        }
+    }
+
+    pub(super) fn add_guess(&mut self, ino: Ino, size: u64) {
+        self.guesses.extend((self.guesses.len() < GUESSES_MAX).then_some((ino, size)));
+    }
+
+    /// Drops all work ahead.
+    pub(super) fn stop_ahead(&mut self) {
+        self.windows.clear();
+        self.guesses.clear();
+    }
+
+    /// The next task, for which the caller must call [`end`](Self::end).
+    pub(super) fn take(&mut self, cx: &Context<'_>) -> Option<Task> {
+        let task = self.new.pop_front().map(Task::Classify);
+        let task = task.or_else(|| self.take_wanted(cx)).or_else(|| self.take_ahead(cx))?;
+        self.count(&task, 1);
+        Some(task)
+    }
+
+    pub(super) fn end(&mut self, task: &Task) {
+        self.count(task, -1);
+    }
+
+    fn count(&mut self, task: &Task, change: isize) {
+        let add = |count: &mut usize, applies: bool| {
+            *count = count.strict_add_signed(if applies { change } else { 0 });
+        };
+        add(&mut self.large, task.is_large());
+        add(&mut self.ahead, matches!(task, Task::Window(..)));
+        add(&mut self.guessing, matches!(task, Task::Guess(_)));
+    }
+
+    fn take_wanted(&mut self, cx: &Context<'_>) -> Option<Task> {
+        let may_be_large = self.large < cx.policy.stage_threads;
+        let at = self.turns.iter().position(|(class, _)| may_be_large || !class.is_large)?;
+        let (class, mut wants) = self.turns.remove(at)?;
+        let want = wants.pop_front()?;
+        self.turns.extend((!wants.is_empty()).then_some((class, wants)));
+        Some(Task::Wanted(want, class))
+    }
+
+    fn take_ahead(&mut self, cx: &Context<'_>) -> Option<Task> {
+        let large_max = cx.policy.stage_threads;
+        if self.ahead + self.guessing >= super::threads(cx) / 2 {
+            return None;
+        }
+        let (task, bytes) = if self.large < large_max
+            && self.ahead < large_max.div_ceil(2)
+            && let Some((file, mut range)) = self.windows.pop_front()
+        {
+            let index = range.next()?;
+            self.windows.extend((!range.is_empty()).then(|| (file.clone(), range)));
+            let bytes = file.windows[index].bytes();
+            (Task::Window(file, index), bytes)
+        } else {
+            self.guesses.pop_front().map(|(ino, size)| (Task::Guess(ino), size))?
+        };
+        if !cx.take_room(bytes) {
+            self.stop_ahead();
+            return None;
+        }
+        Some(task)
+    }
+}
