@@ -1,5 +1,6 @@
 //! The command line: options, and the output of each command.
 
+mod files;
 mod metrics;
 mod recover;
 mod requests;
@@ -24,7 +25,8 @@ use std::time::Duration;
 
 /// Move the file data of an Outrider volume to a directory or an S3 bucket, and back on demand.
 ///
-/// All commands need root. A TIME has a unit, as in 500ms, 10s, 5m, 2h or 30d.
+/// Users may run ls, recall, release, pin and unpin on their own files. The other commands need
+/// root. A TIME has a unit, as in 500ms, 10s, 5m, 2h or 30d.
 #[derive(Debug, Parser)]
 #[command(name = "outrider-archive", bin_name = "outrider archive", version)]
 #[command(max_term_width = 100, subcommand_required = true)]
@@ -70,6 +72,22 @@ enum Command {
     },
     /// Wait until the volume is below its high watermark. A fast writer calls this between files.
     Wait(requests::Options),
+    /// Show for files and trees what is online, copied and pinned.
+    Ls(files::Selection),
+    /// Bring files and trees online, and wait until they are.
+    ///
+    /// Exits with 3 if a file is left offline, 4 if no agent answers.
+    Recall(files::Options),
+    /// Take files and trees offline, as far as the archive has them and they are not pinned.
+    ///
+    /// Exits with 3 if a file is left online, 4 if no agent answers.
+    Release(files::Options),
+    /// Recall files and trees, and keep them online. A directory's pin covers new files too.
+    ///
+    /// Exits with 3 if a file is left unpinned or offline, 4 if no agent answers.
+    Pin(files::Options),
+    /// Let files and trees be released again. Exits with 3 if a file stays pinned.
+    Unpin(files::Selection),
     /// Read all copies and the catalogs, and rewrite bad objects from data that is still online.
     ///
     /// Exits with 3 if a bad object remains, or a file has offline data without a copy.
@@ -180,6 +198,11 @@ impl Program {
             }
             Command::Sync { options, sweep } => requests::sync(&options, sweep).map(|()| 0),
             Command::Wait(options) => requests::wait(&options).map(|()| 0),
+            Command::Ls(selection) => files::list(&selection),
+            Command::Recall(options) => files::recall(&options),
+            Command::Release(options) => files::release(&options),
+            Command::Pin(options) => files::pin(&options),
+            Command::Unpin(selection) => files::unpin(&selection),
             Command::Verify { place, pass } => run_verify(&place, &pass),
             Command::Prune { place, pass, keep, discard_lost } => {
                 run_prune(&place, &pass, keep, discard_lost)
