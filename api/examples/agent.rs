@@ -7,7 +7,7 @@
 //!
 //! It needs root. Unlike `outrider archive`, it keeps no checksums and no catalog.
 
-use outrider_api::{ByteRange, Errno, Error, Ino, OFlags, Volume, WaitKind};
+use outrider_api::{ByteRange, Errno, Error, Ino, OFlags, Volume, WaitKind, WaiterCursor};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -53,14 +53,14 @@ fn release(volume: &Volume, dir: &Path, ino: Ino) -> io::Result<()> {
 }
 
 fn serve(volume: &Volume, dir: &Path) -> io::Result<()> {
+    let mut cursor = WaiterCursor::default();
     loop {
-        for waiter in volume.waiters()? {
+        for waiter in volume.await_waiters(&mut cursor, Duration::from_secs(1))? {
             if let Err(error) = stage(volume, dir, waiter.ino) {
                 eprintln!("cannot stage inode {}: {error}", waiter.ino.0);
                 volume.refuse(waiter.ino, ByteRange::ALL, &WaitKind::ALL, Errno::IO)?;
             }
         }
-        std::thread::sleep(Duration::from_millis(100));
     }
 }
 

@@ -87,6 +87,7 @@ pub enum Call<'a> {
     Move { range: ByteRange, ino: Ino, to: u64 },
     Waiters { from: WaiterKey },
     Refuse(Refusal),
+    AwaitWaiters { seen: u64, timeout_ms: u32 },
     Tags { query: TagQuery, from: Option<Cursor> },
 }
 
@@ -126,6 +127,7 @@ impl<'a> Call<'a> {
             Call::Refuse(Refusal { ino, first, last, kinds, errno }) => {
                 (15, vec![ino.0, *first, *last, (*kinds).into(), (*errno).into()])
             }
+            Call::AwaitWaiters { seen, timeout_ms } => (16, vec![*seen, (*timeout_ms).into()]),
         }
     }
 
@@ -178,6 +180,7 @@ impl<'a> Call<'a> {
                 let refusal = Refusal { ino, first: n[1], last: n[2], kinds, errno };
                 Call::Refuse(Some(refusal).filter(Refusal::is_valid).ok_or(Errno::INVAL)?)
             }
+            16 => Call::AwaitWaiters { seen: n[0], timeout_ms: n[1] as u32 },
             32..=35 => {
                 let [has_cursor, x, y, z, bounds @ .., _, _] = n;
                 let (first, last) = (&bounds[..3], &bounds[3..]);

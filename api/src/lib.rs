@@ -10,7 +10,7 @@
 //! | open by number | [`Volume::open_inode`] | `CAP_DAC_READ_SEARCH` |
 //! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`] | `CAP_SYS_ADMIN` |
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
-//! | bring it back | [`Volume::waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
+//! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
 //!
 //! # Invariants
@@ -46,4 +46,4 @@ pub use rustix::fs::OFlags;
 pub use rustix::io::Errno;
 pub use tags::{Matches, XattrTotal};
 pub use volume::{Identity, Space, Volume};
-pub use waiters::Waiter;
+pub use waiters::{Waiter, WaiterCursor};

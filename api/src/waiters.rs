@@ -25,6 +25,10 @@ pub struct Waiter {
     pub waited: Duration,
 }
 
+/// What a caller of [`Volume::await_waiters`] has been told. The default is nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct WaiterCursor(u64);
+
 impl Volume {
     /// The waiters of all mounts, ordered by inode and block. A waiter is listed within
     /// milliseconds, and for up to a second after its data has come back. If the leader's table is
@@ -43,6 +47,31 @@ impl Volume {
                 None => return Ok(waiters),
             }
         }
+    }
+
+    /// Blocks until a program on any host has begun to wait since the last call with this cursor,
+    /// or for `timeout`. Then returns all [`waiters`](Self::waiters). The first call does not block.
+    ///
+    /// It can return early with nothing new, as after a reload or a change of leader. Like other
+    /// calls it waits while the mount has no leader. If the mount or the leader is of version 0.2,
+    /// only the timeout ends it. A signal ends it with EINTR, unless the mount is of that version.
+    pub fn await_waiters(
+        &self,
+        cursor: &mut WaiterCursor,
+        timeout: Duration,
+    ) -> Result<Vec<Waiter>> {
+        let timeout_ms = timeout.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX);
+        let seen = match self.call(&Call::AwaitWaiters { seen: cursor.0, timeout_ms }) {
+            Err(Error::OldMount) if cursor.0 == 0 => 1,
+            Err(Error::OldMount) => {
+                std::thread::sleep(timeout);
+                cursor.0
+            }
+            result => number(&result?)?,
+        };
+        let waiters = self.waiters()?;
+        *cursor = WaiterCursor(seen);
+        Ok(waiters)
     }
 
     /// Makes the listed waiters of these kinds for a block in this range fail with `errno`, within

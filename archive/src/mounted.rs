@@ -1,6 +1,7 @@
 //! A real mount as the policy's volume.
 
 use crate::error::{During, Error, Result};
+use crate::parallel::lock;
 use crate::volume::{
     BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
 };
@@ -13,6 +14,8 @@ use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::Mutex;
+use std::time::Duration;
 
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
@@ -34,6 +37,7 @@ pub(crate) struct Mounted {
     fsid: String,
     lock: File,
     lock_ino: Ino,
+    told: Mutex<api::WaiterCursor>,
 }
 
 impl Mounted {
@@ -67,7 +71,14 @@ impl Mounted {
         let hash =
             blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
-        Ok(Mounted { api, identity: hash.to_hex().to_string(), fsid, lock, lock_ino: found.ino() })
+        Ok(Mounted {
+            api,
+            identity: hash.to_hex().to_string(),
+            fsid,
+            lock,
+            lock_ino: found.ino(),
+            told: Mutex::default(),
+        })
     }
 
     /// Takes the agents' lock if it is free, and holds it until this is dropped.
@@ -279,14 +290,24 @@ impl Volume for Mounted {
     }
 
     fn waiters(&self) -> Result<Vec<(Ino, u64)>> {
-        let waiters = self.api.waiters().call("list waiters")?;
-        Ok(waiters.iter().map(|each| (each.ino.0, each.block.saturating_mul(BLOCK))).collect())
+        self.api.waiters().map(awaited).call("list waiters")
+    }
+
+    fn await_waiters(&self, timeout: Duration) -> Result<Vec<(Ino, u64)>> {
+        match self.api.await_waiters(&mut lock(&self.told), timeout) {
+            Err(api::Error::Os(Errno::INTR)) => self.waiters(),
+            result => result.map(awaited).call("wait for waiters"),
+        }
     }
 
     fn refuse(&self, ino: Ino, offset: u64, errno: Errno) -> Result<()> {
         let range = ByteRange { at: offset, len: BLOCK };
         self.api.refuse(api::Ino(ino), range, &WaitKind::ALL, errno).map(drop).call("refuse")
     }
+}
+
+fn awaited(waiters: Vec<api::Waiter>) -> Vec<(Ino, u64)> {
+    waiters.into_iter().map(|each| (each.ino.0, each.block.saturating_mul(BLOCK))).collect()
 }
 
 const SET_XATTR: &str = "set an extended attribute";

@@ -3,6 +3,7 @@
 use crate::error::Result;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::time::Duration;
 
 pub(crate) type Ino = u64;
 /// Seconds since the Unix epoch, and nanoseconds.
@@ -134,6 +135,9 @@ pub(crate) trait Volume: Sync {
     fn punch(&self, ino: Ino, version: u64, range: Range<u64>) -> Result<()>;
     /// The inodes and offsets that programs on any host wait for.
     fn waiters(&self) -> Result<Vec<(Ino, u64)>>;
+    /// The same, once a program has begun to wait since the last call, or after the timeout. It can
+    /// return earlier. For one thread.
+    fn await_waiters(&self, timeout: Duration) -> Result<Vec<(Ino, u64)>>;
     /// Makes the present waiters for the block at an offset fail.
     fn refuse(&self, ino: Ino, offset: u64, errno: rustix::io::Errno) -> Result<()>;
 }

@@ -644,6 +644,10 @@ mutants! {
     TrimMarksRegions,
     /// A mount reports a waiter for offline data only once.
     WaitersToldOnce,
+    /// The leader forgets a new waiter if no watch is outstanding.
+    WaiterNewsForgotten,
+    /// A call that awaits waiters ignores the events before it.
+    AwaitMissesEarlierWaiter,
     /// A usage counter is written one change later than the inode that it counts.
     ChargedApart,
     /// The deletion of an inode that is not counted lowers the usage counters.

@@ -83,7 +83,7 @@ use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
     FEATURE_BAD_BLOCKS, FEATURE_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
     FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE,
-    FEATURE_ONE_DEVICE, FEATURE_SETTINGS, FEATURE_TRIM,
+    FEATURE_ONE_DEVICE, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -142,7 +142,8 @@ impl Cluster {
                 | FEATURE_LOAN_PURPOSE
                 | FEATURE_SETTINGS
                 | FEATURE_BAD_BLOCKS
-                | FEATURE_TRIM,
+                | FEATURE_TRIM
+                | FEATURE_WATCH,
             features_required: 0,
             server: Incarnation([0; 16]),
         }

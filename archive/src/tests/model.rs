@@ -518,6 +518,10 @@ impl Volume for Process<'_> {
         Ok(self.call()?.waiters.iter().copied().collect())
     }
 
+    fn await_waiters(&self, _: std::time::Duration) -> Result<Vec<(Ino, u64)>> {
+        self.waiters()
+    }
+
     fn refuse(&self, ino: Ino, offset: u64, errno: Errno) -> Result<()> {
         let mut world = self.call()?;
         world.waiters.remove(&(ino, offset));

@@ -368,6 +368,9 @@ impl<'m> Mount<'m> {
                 self.ops.slots.body(at).request.caller.verdicts.record(question, verdict);
                 self.ops.slots.set_stage(at, Stage::Ready);
             }
+            (Stage::Parked(Park::Watch { .. }), Resume::Interrupted) => {
+                self.ops.slots.signal(at, now)
+            }
             (_, Resume::Interrupted) => self.ops.slots.signal(at, now.plus(INTERRUPT_DELAY)),
             (
                 Stage::Free
@@ -457,6 +460,7 @@ impl<'m> Node<'m> for Mount<'m> {
         if !self.has_ended() {
             self.step_signals(now);
             self.step_handover(now);
+            self.end_awaits(now);
             self.step_statfs(now);
             self.step_space(now);
         }

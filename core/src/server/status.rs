@@ -3,6 +3,7 @@
 pub(super) mod readers;
 mod reports;
 mod waiters;
+pub(super) mod watch;
 
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};

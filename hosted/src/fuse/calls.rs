@@ -135,6 +135,9 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
         Call::Move { range, ino, to } => change(ArchiveOp::Move { source: own, range, ino, to }),
         Call::Waiters { from } => (Op::Query(Query::Waiters { from }), output(PAGE_BYTES)),
         Call::Refuse(refusal) => (Op::Query(Query::Refuse(refusal)), None),
+        Call::AwaitWaiters { seen, timeout_ms } => {
+            (Op::Query(Query::AwaitWaiters { seen, timeout_ms }), None)
+        }
     };
     let format = CallFormat::Part(record.skip.get());
     Ok(Unchecked::Call(Box::new(Checked { op, buffer, format }), record.token))

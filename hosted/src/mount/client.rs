@@ -83,9 +83,9 @@ impl Client {
         self.rejoin.poll_invalidation(&mut self.mount)
     }
 
-    /// [`Rejoin::poll_task`].
+    /// [`Rejoin::poll_task`], and the core's own tasks.
     pub fn poll_task(&mut self) -> Option<Task> {
-        self.rejoin.poll_task(&self.mount)
+        self.rejoin.poll_task(&self.mount).or_else(|| self.mount.poll_staged().map(Task::Retry))
     }
 
     /// [`Mount::leave`], after which there is no rejoin.

@@ -42,6 +42,7 @@ use crate::sync::locked;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{
     Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
 };
@@ -347,6 +348,14 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
+    /// Repeats an interrupt that may have arrived before the core had the request.
+    fn repeat_interrupt(&self, id: RequestId) {
+        let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
+        if signal.is_some_and(|signal| signal != Signal::None) {
+            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
+        }
+    }
+
     fn is_failing(&self) -> bool {
         self.failing.load(Ordering::SeqCst)
     }
@@ -394,7 +403,11 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
             }
             return;
         }
-        self.register(id, request, Some(timer));
+        let is_watch = matches!(request.op, Op::Query(Query::AwaitWaiters { .. }));
+        self.register(id, request, Some(timer).filter(|_| !is_watch));
+        if is_watch {
+            self.repeat_interrupt(id);
+        }
     }
 
     fn handle_idle(&self) {
@@ -417,11 +430,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
         if !taken {
             return self.fail(id, OpError::NoLocks, None);
         }
-        // An interrupt that arrived before the core had the request had no effect, so repeat it.
-        let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
-        if signal.is_some_and(|signal| signal != Signal::None) {
-            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
-        }
+        self.repeat_interrupt(id);
     }
 
     fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest) {
@@ -448,14 +457,14 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
     }
 
     fn handle_interrupt(&self, id: RequestId) -> bool {
-        let (pid, is_lock) = match locked(&self.pending).get_mut(&id) {
+        let (pid, is_interruptible) = match locked(&self.pending).get_mut(&id) {
             Some(pending) => {
                 pending.signal = Signal::Received;
-                (pending.pid, matches!(pending.kind, RequestKind::Lock))
+                (pending.pid, matches!(pending.kind, RequestKind::Lock | RequestKind::Watch))
             }
             None => return false,
         };
-        if is_lock {
+        if is_interruptible {
             self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
         }
         self.interrupts.add(id, pid);

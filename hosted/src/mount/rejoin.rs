@@ -76,6 +76,8 @@ pub enum Task {
     },
     /// Find out whether a thread holds a lost lock, then call [`Rejoin::resolve`].
     Inquire(Inquiry),
+    /// Repeat the requests that wait for offline data of this file: see [`Mount::poll_staged`].
+    Retry(Ino),
 }
 
 /// The question whether a thread's process, or an ancestor, has had one of some files open since

@@ -434,6 +434,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         }
         Mutant::EvictionFreesTrim => (None, Detector::Script(scripted::trims::EVICTED)),
         Mutant::WaitersToldOnce => (None, Detector::Script(scripted::waiters::LISTED)),
+        Mutant::WaiterNewsForgotten | Mutant::AwaitMissesEarlierWaiter => {
+            (None, Detector::Script(scripted::waiters::AWAITED))
+        }
         Mutant::TrimMarksRegions => (None, Detector::Script(scripted::trims::BACKGROUND)),
         Mutant::ChargedApart | Mutant::AdmittedForgotten => {
             (None, Detector::Script(scripted::quotas::ONE_MOUNT))

@@ -187,6 +187,7 @@ pub const ALL: &[Script] = &[
     trims::INTERRUPTED,
     trims::BACKGROUND,
     waiters::LISTED,
+    waiters::AWAITED,
     settings::NEVER_CONFIRMED,
     orphans::LINKED_TMPFILE,
     busy_loops::UNMOUNT,

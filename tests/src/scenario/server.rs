@@ -896,6 +896,7 @@ impl Mount {
                 | ServerAnswer::ReportWaiters(_)
                 | ServerAnswer::ListWaiters(_)
                 | ServerAnswer::RefuseWaiters(_)
+                | ServerAnswer::WatchWaiters(_)
                 | ServerAnswer::ReportBadBlock(_)
                 | ServerAnswer::ListBadBlocks(_)
                 | ServerAnswer::Configure(_)

@@ -577,6 +577,7 @@ fn calls() {
         Call::Tags { query: TagQuery::Search(name(), ino), from: Some(Cursor([1, 2, 3])) },
         Call::Tags { query: TagQuery::Hidden(ino), from: None },
         Call::Waiters { from: WaiterKey::FIRST },
+        Call::AwaitWaiters { seen: 9, timeout_ms: 1000 },
         Call::Refuse(Refusal { ino, first: 1, last: 2, kinds: 5, errno: 5 }),
     ];
     let seeds = calls.map(|call| {

@@ -18,9 +18,10 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn query(&mut self, query: &Query) -> Result<Reply, Stop> {
         match query {
             // The mount handles these, which need no lock.
-            Query::Walk { .. } | Query::Waiters { .. } | Query::Refuse(_) => {
-                Err(OpError::NotSupported.into())
-            }
+            Query::Walk { .. }
+            | Query::Waiters { .. }
+            | Query::Refuse(_)
+            | Query::AwaitWaiters { .. } => Err(OpError::NotSupported.into()),
             Query::Path { ino, from } => self.path(*ino, *from),
             Query::Stat { ino } => self.stat(*ino),
         }

@@ -10,6 +10,7 @@ mod prefetch;
 pub(super) mod slots;
 mod tag_scans;
 mod waiters;
+mod watch;
 mod zeroing;
 
 use super::MountLimits;

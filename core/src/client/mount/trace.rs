@@ -281,7 +281,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Statfs | Park::Feed { .. } => "server",
         Park::Frozen => "thaw",
         Park::Account => "quota",
-        Park::Waiters => "waiter-query",
+        Park::Waiters | Park::Watch { .. } => "waiter-query",
         Park::Zeroing => "zeroing",
         Park::Until(_) => "retry-timer",
     }

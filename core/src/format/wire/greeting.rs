@@ -161,6 +161,8 @@ pub const FEATURE_FREEZE: u64 = 1 << 11;
 pub const FEATURE_TRIM: u64 = 1 << 14;
 /// In [`Hello::features`]: the leader may send [block frames](super::blocks).
 pub const FEATURE_BLOCKS: u64 = 1 << 16;
+/// In [`Hello::features`]: mounts can watch the leader's table of waiters for offline data.
+pub const FEATURE_WATCH: u64 = 1 << 17;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -192,6 +192,10 @@ messages! {
         ListWaiters = 41, ONE, (from: WaiterKey) -> (waiters: WaiterList<'p>);
         /// Makes waiters fail. The reply is their number.
         RefuseWaiters = 42, ONE, (refusal: Refusal) -> (count: u64);
+        /// Answered when a waiter is new since the client's last listing, when a file that the
+        /// client waits for was staged, or after an empty report of the client. The reply lists its
+        /// waiters for such files. Requires `FEATURE_WATCH`.
+        WatchWaiters = 43, ONE.term_scoped(), () -> (staged: WaiterList<'p>);
     }
 
     /// A request from the server.

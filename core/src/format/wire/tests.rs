@@ -334,6 +334,8 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 6] {
         ("answer listwaiters", payload(&ServerAnswer::ListWaiters(LIST))),
         ("request refusewaiters", payload(&ClientRequest::RefuseWaiters(REFUSAL))),
         ("answer refusewaiters", payload(&ServerAnswer::RefuseWaiters(2))),
+        ("request watchwaiters", payload(&ClientRequest::WatchWaiters)),
+        ("answer watchwaiters", payload(&ServerAnswer::WatchWaiters(LIST))),
     ]
 }
 

@@ -11,6 +11,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::net::{SessionId, Ticket};
 use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::request::forwarding::Forwarded;
+use crate::server::status::watch::Watch;
 use outrider_hal::Instant;
 
 /// The membership state of a client.
@@ -107,6 +108,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) is_limits_notice_due: bool,
     /// What it has been told about the settings.
     pub(in crate::server) notices: Notices,
+    /// Its watch on the table of waiters.
+    pub(in crate::server) watch: Watch,
 }
 
 /// What a client has been told about the settings in this term, and its answer.
@@ -231,6 +234,7 @@ impl Member {
             recall: RecallState::Unknown,
             shard: 0,
             is_limits_notice_due: false,
+            watch: Watch::default(),
             notices: Notices::default(),
         }
     }

@@ -187,6 +187,7 @@ impl Server<'_> {
             | ClientRequest::CompactReady(_)
             | ClientRequest::Shard
             | ClientRequest::ReportWaiters(_)
+            | ClientRequest::WatchWaiters
             | ClientRequest::AnnounceLimits(_)
             | ClientRequest::Compacted(_)
                 if !is_mounted =>
@@ -295,15 +296,26 @@ impl Server<'_> {
                 let Some(ticket) = self.take(now, session) else { return };
                 return self.report_holders(session, ticket, &asked);
             }
+            ClientRequest::WatchWaiters => {
+                let Some(ticket) = self.take(now, session) else { return };
+                if let Some(member) = self.leader.clients.members.find(client) {
+                    member.watch.on_request(session, ticket);
+                }
+                return self.answer_watches(None);
+            }
             // These are answered at once.
             ClientRequest::ReportWaiters(_) if !self.config.volume.has_archive() => {
                 Outcome::Failed(ErrorCode::BadFeature, None)
             }
             ClientRequest::ReportWaiters(report) => {
                 waiters = self.leader.admin.waiters.report(now, client, &report);
+                self.answer_watches(report.bytes().is_empty().then_some(client));
                 Outcome::Done(ServerAnswer::ReportWaiters(list(&waiters)))
             }
             ClientRequest::ListWaiters(from) => {
+                if let Some(member) = self.leader.clients.members.find(client) {
+                    member.watch.on_listed();
+                }
                 waiters = self.leader.admin.waiters.page(now, from);
                 Outcome::Done(ServerAnswer::ListWaiters(list(&waiters)))
             }
@@ -358,6 +370,11 @@ impl Server<'_> {
         let Some(ticket) = self.sessions.take(now, session) else { return };
         // The session exists: its message was just received.
         let _ = self.sessions.answer(session, ticket, answer);
+    }
+
+    fn answer_watches(&mut self, ending: Option<ClientId>) {
+        let members = self.leader.clients.members.all_mut();
+        self.leader.admin.waiters.answer_watches(members, &mut self.sessions, ending);
     }
 
     /// Answers the report of a bad block.

@@ -7,10 +7,15 @@
 //! * Its size is fixed. The last quarter is for clients that have few entries, so one client cannot
 //!   hide the others' waiters. A waiter that finds no room gets in with a later report.
 //! * A refused entry is no longer listed, and stays until its client's next report gets the error.
+//! * Each report is followed by [`Waiters::answer_watches`], which passes its events on.
 
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::ClientId;
-use crate::format::wire::message::{Refusal, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord};
+use crate::format::wire::message::{
+    Outcome, Refusal, ServerAnswer, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
+};
+use crate::net::ServerSessions;
+use crate::server::clients::members::Member;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -29,6 +34,8 @@ struct Entry {
     waited_ms: u32,
     /// The error with which it was refused, or 0.
     errno: u16,
+    /// Another client has staged blocks of its file, and its own has not been told.
+    is_staged: bool,
 }
 
 impl Entry {
@@ -46,11 +53,13 @@ pub(in crate::server) struct Waiters<'m> {
     /// The first `len` are in use, in the order of their keys.
     entries: LazyVec<'m, Entry>,
     len: usize,
+    /// A waiter was entered, and the watches have not been told.
+    has_new: bool,
 }
 
 impl<'m> Waiters<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, capacity: u32) -> Result<Waiters<'m>, ArenaFull> {
-        Ok(Waiters { entries: arena.lazy(capacity)?, len: 0 })
+        Ok(Waiters { entries: arena.lazy(capacity)?, len: 0, has_new: false })
     }
 
     pub(super) fn reset(&mut self) {
@@ -69,8 +78,18 @@ impl<'m> Waiters<'m> {
         let mut refused = Page::new();
         for (reported, record) in report.iter() {
             let key = WaiterKey { client, ..reported };
-            let has_ended = record.flags & WaiterRecord::ENDED != 0;
-            let entry = Entry { key, renewed_at: now, waited_ms: record.waited_ms.get(), errno: 0 };
+            if record.flags == WaiterRecord::STAGED {
+                self.mark_staged(key);
+                continue;
+            }
+            let has_ended = record.flags == WaiterRecord::ENDED;
+            let entry = Entry {
+                key,
+                renewed_at: now,
+                waited_ms: record.waited_ms.get(),
+                errno: 0,
+                is_staged: false,
+            };
             match self.entries[..self.len].binary_search_by_key(&key, |entry| entry.key) {
                 Ok(at) if has_ended || self.entries[at].errno != 0 => {
                     let errno = self.entries[at].errno.into();
@@ -80,8 +99,11 @@ impl<'m> Waiters<'m> {
                     (self.len, own) = (self.len - 1, own - 1);
                 }
                 Ok(at) => {
-                    let waited_ms = entry.waited_ms.max(self.entries[at].waited_ms(now));
-                    self.entries[at] = Entry { waited_ms, ..entry };
+                    let old = self.entries[at];
+                    // A renewal has waited longer. This is another request for the same block.
+                    self.has_new |= entry.waited_ms <= old.waited_ms;
+                    let waited_ms = entry.waited_ms.max(old.waited_ms(now));
+                    self.entries[at] = Entry { waited_ms, renewed_at: now, ..old };
                 }
                 Err(_) if has_ended || !self.has_room(own) => {}
                 // Several requests can have one key, and the refusal is for all of them.
@@ -91,10 +113,51 @@ impl<'m> Waiters<'m> {
                     self.entries.grow_to(self.len, || entry);
                     self.entries.copy_within(at..self.len - 1, at + 1);
                     self.entries[at] = entry;
+                    self.has_new = true;
                 }
             }
         }
         refused
+    }
+
+    /// Marks the waiters for a file, except those of the client that has staged it.
+    fn mark_staged(&mut self, WaiterKey { ino, client, .. }: WaiterKey) {
+        let first = self.entries[..self.len].partition_point(|entry| entry.key.ino < ino);
+        for entry in self.entries[first..self.len].iter_mut().take_while(|it| it.key.ino == ino) {
+            entry.is_staged |= entry.key.client != client;
+        }
+    }
+
+    /// Answers the watches that have an event, and that of the client `ending`.
+    pub(in crate::server) fn answer_watches(
+        &mut self,
+        members: &mut [Member],
+        sessions: &mut ServerSessions<'_>,
+        ending: Option<ClientId>,
+    ) {
+        let has_new = core::mem::take(&mut self.has_new);
+        let entries = &mut self.entries[..self.len];
+        let staged = entries.iter().filter(|entry| entry.is_staged).map(|entry| entry.key.client);
+        for client in staged.chain(ending) {
+            let member = members.iter_mut().find(|member| member.client == client);
+            member.into_iter().for_each(|member| member.watch.make_due());
+        }
+        for Member { client, watch, .. } in members {
+            let is_own = |entry: &Entry| entry.is_staged && entry.key.client == *client;
+            if has_new {
+                watch.on_new_waiter();
+            }
+            let Some((session, ticket)) = watch.take_due() else { continue };
+            let mut staged = Page::new();
+            for entry in entries.iter_mut().filter(|entry| is_own(entry)).take(WAITERS_MAX) {
+                entry.is_staged = false;
+                staged.extend([entry.key.record()]);
+            }
+            let staged = WaiterList::new(&staged).expect("the server built this list");
+            // If the session has ended, the client takes its next greeting for an event.
+            let answer = Outcome::Done(ServerAnswer::WatchWaiters(staged));
+            let _ = sessions.answer(session, ticket, &answer);
+        }
     }
 
     /// Whether a client with this many entries may have another.

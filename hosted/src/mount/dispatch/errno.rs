@@ -27,8 +27,8 @@ impl<H: CoreHandle> Dispatcher<H> {
             // The server's lock table is full.
             RequestKind::Lookup if error == OpError::Again => OpError::NoMemory,
             RequestKind::Lookup => error,
-            // Any signal interrupts a wait for a file lock.
-            RequestKind::Lock if pending.signal != Signal::None => error,
+            // Any signal interrupts a wait for a file lock, or for waiters.
+            RequestKind::Lock | RequestKind::Watch if pending.signal != Signal::None => error,
             RequestKind::RemovesName if is_cancelled => OpError::Io,
             RequestKind::Write { through: Some(handle), .. } if pending.copying.is_none() => {
                 self.failed_writes.add(*handle, pending.pid);

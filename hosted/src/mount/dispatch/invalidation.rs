@@ -31,6 +31,7 @@ impl<H: CoreHandle> Dispatcher<H> {
                 Task::InvalidateAll { held, number } => {
                     self.defer(self.coherence.invalidate_all(&held, number));
                 }
+                Task::Retry(ino) => self.waiters.wake_file(ino),
                 Task::Inquire(inquiry) => {
                     let Some(this) = self.this.upgrade() else { return };
                     self.pool.run(move || {

@@ -6,6 +6,7 @@ use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
 use crate::mount::coherence::failed_writes::write_handle;
 use crate::mount::control::status::RequestTimer;
+use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request};
 use outrider_core::format::Ino;
 use std::time::Instant;
@@ -27,7 +28,7 @@ pub(super) struct Pending {
     pub(super) repeat: Option<Box<Repeat>>,
     /// The copy of which it is a step.
     pub(super) copying: Option<Box<Copying>>,
-    /// Its latency timer. `None` for an access time update.
+    /// Its latency timer. `None` for an access time update, and for a wait for waiters.
     pub(super) timer: Option<RequestTimer>,
 }
 
@@ -118,6 +119,8 @@ pub(super) enum RequestKind {
     Plain,
     /// A file lock request.
     Lock,
+    /// A wait for waiters, which any signal ends.
+    Watch,
     /// A lookup, which may be revalidating a cached name.
     Lookup,
     /// An unlink, rmdir or rename.
@@ -136,6 +139,7 @@ impl RequestKind {
     pub(super) fn of(request: &mut Request<Buffer>) -> RequestKind {
         let Request { op, buffer, .. } = request;
         match op {
+            Op::Query(Query::AwaitWaiters { .. }) => RequestKind::Watch,
             Op::Getxattr { .. }
             | Op::Listxattr { .. }
             | Op::Query(_)

@@ -123,6 +123,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             Some(
                 RequestKind::Plain
                 | RequestKind::Lock
+                | RequestKind::Watch
                 | RequestKind::Lookup
                 | RequestKind::RemovesName
                 | RequestKind::Sized(_),

@@ -203,6 +203,7 @@ impl Machine {
         while let Some(task) = platform.rejoin_tasks.pop_front() {
             match task {
                 Task::InvalidateAll { held, number } => self.host.invalidate_all(&held, number),
+                Task::Retry(_) => unreachable!("only a client has this task"),
                 Task::Inquire(inquiry) => {
                     let is_holder = self.lock_holders.borrow().contains(&inquiry.thread);
                     platform.rejoin.as_mut().expect("it rejoins").resolve(&inquiry, is_holder);

@@ -22,7 +22,11 @@ fn require(world: &World, what: &str, is_so: bool) -> Result<(), Violation> {
     if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
 }
 
-fn reload_with(world: &mut World, host: HostId, limits: MountLimits) -> Result<(), Violation> {
+pub(super) fn reload_with(
+    world: &mut World,
+    host: HostId,
+    limits: MountLimits,
+) -> Result<(), Violation> {
     for _ in 0..1000 {
         if try_reload(world, host, limits, true) {
             return Ok(());

@@ -1,12 +1,14 @@
-//! A script in which requests wait for offline data, and an agent on another mount lists them.
+//! Scripts in which requests wait for offline data, and an agent on another mount lists them.
 
 use super::calls::{File, begin, call, create_named, outcome};
 use super::journals::stage::{Fixture, OTHER, WRITER};
+use super::reloads::reload_with;
 use super::{Script, run};
 use crate::check::Violation;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::op::archive::{ArchiveOp, Awaited, Restored};
+use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::op::archive::{ArchiveOp, Awaited, ByteRange, Restored};
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Op, OpError, Reply, RequestId};
 use outrider_core::format::wire::message::{Refusal, WaiterKey, WaiterList};
@@ -42,8 +44,7 @@ fn expect(stage: &mut Fixture, blocks: &[u64], age: Duration) -> Result<(), Viol
     stage.require(&format!("{blocks:?} are awaited for {age:?}: {list:?}"), is_so)
 }
 
-fn listed() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+fn offline_file(stage: &mut Fixture) -> Result<File, Violation> {
     let file = create_named(&mut stage.world, WRITER, "offline")?;
     let to = Restored {
         size: 1 << 20,
@@ -54,6 +55,12 @@ fn listed() -> Result<(), Violation> {
         crtime: None,
     };
     call(&mut stage.world, WRITER, Op::Archive(ArchiveOp::Restore { ino: file.ino, to }))?;
+    Ok(file)
+}
+
+fn listed() -> Result<(), Violation> {
+    let mut stage = Fixture::new(&[])?;
+    let file = offline_file(&mut stage)?;
     let [first, refused, _] = [3, 5, 7].map(|block| wait(&mut stage, file, block));
     let (first, refused) = (first?, refused?);
     run(&mut stage.world, SECOND / 10)?;
@@ -79,4 +86,88 @@ fn listed() -> Result<(), Violation> {
     stage.world.crash(WRITER);
     run(&mut stage.world, SECOND * 4)?;
     expect(&mut stage, &[], Duration::ZERO)
+}
+
+/// An agent's blocked call ends for each new waiter, whenever that appears. A waiter's mount hears
+/// of the stage.
+pub const AWAITED: Script = Script { name: "an agent awaits waiters", run: awaited };
+
+const HOUR_MS: u32 = 3_600_000;
+
+fn begin_await(stage: &mut Fixture, seen: u64, timeout_ms: u32) -> u64 {
+    begin(&mut stage.world, OTHER, Op::Query(Query::AwaitWaiters { seen, timeout_ms }))
+}
+
+/// Requires that such a call ends within this time, and returns its generation.
+fn end_await(stage: &mut Fixture, id: u64, within: Duration, why: &str) -> Result<u64, Violation> {
+    let reply = outcome(&mut stage.world, OTHER, id, within)?.map(|it| it.map(|it| it.reply));
+    let Some(Ok(Reply::Offset(generation))) = reply else {
+        return stage.require(&format!("the call ends {why}: {reply:?}"), false).map(|()| 0);
+    };
+    Ok(generation)
+}
+
+/// Lists the waiters, and begins a call that they do not end.
+fn block(stage: &mut Fixture, seen: u64, blocks: &[u64]) -> Result<u64, Violation> {
+    expect(stage, blocks, Duration::ZERO)?;
+    let id = begin_await(stage, seen, HOUR_MS);
+    let ended = outcome(&mut stage.world, OTHER, id, SECOND * 5)?;
+    stage.require("known waiters end no call", ended.is_none()).map(|()| id)
+}
+
+fn awaited() -> Result<(), Violation> {
+    let mut stage = Fixture::new(&[])?;
+    let stage = &mut stage;
+    let (file, soon) = (offline_file(stage)?, SECOND / 10);
+    let id = begin_await(stage, 0, HOUR_MS);
+    let seen = end_await(stage, id, soon, "at first")?;
+    let id = block(stage, seen, &[])?;
+    wait(stage, file, 1)?;
+    let seen = end_await(stage, id, soon, "for a new waiter")?;
+
+    expect(stage, &[1], Duration::ZERO)?;
+    wait(stage, file, 2)?;
+    run(&mut stage.world, SECOND)?;
+    let id = begin_await(stage, seen, HOUR_MS);
+    let seen = end_await(stage, id, soon, "for a waiter that came while nothing watched")?;
+
+    expect(stage, &[1, 2], Duration::ZERO)?;
+    let id = begin_await(stage, seen, 2000);
+    let same = end_await(stage, id, SECOND * 2 + soon, "after its timeout")?;
+    stage.require("nothing was new", same == seen)?;
+    wait(stage, file, 3)?;
+    run(&mut stage.world, SECOND)?;
+    let id = begin_await(stage, seen, HOUR_MS);
+    let seen = end_await(stage, id, soon, "for a waiter that came between two calls")?;
+
+    let id = block(stage, seen, &[1, 2, 3])?;
+    stage.world.restart_after(stage.leader(), SECOND * 5);
+    end_await(stage, id, MINUTE, "with a new leader")?;
+    run(&mut stage.world, SECOND * 20)?;
+    let id = begin_await(stage, 0, 0);
+    let seen = end_await(stage, id, soon, "at once")?;
+    let id = block(stage, seen, &[1, 2, 3])?;
+    wait(stage, file, 4)?;
+    let seen = end_await(stage, id, soon, "for a waiter at the new leader")?;
+
+    let punch = ArchiveOp::Punch { ino: file.ino, range: ByteRange::ALL, version: 1 };
+    call(&mut stage.world, OTHER, Op::Archive(punch))?;
+    run(&mut stage.world, soon)?;
+    let staged = stage.world.with(WRITER, |at: &mut Platform, _| at.mount.poll_staged());
+    stage.require("the waiters' mount hears of the data", staged == Some(Some(file.ino)))?;
+
+    // Both mounts have a watch outstanding.
+    block(stage, seen, &[1, 2, 3, 4])?;
+    reload_with(&mut stage.world, OTHER, MountLimits::small())?;
+    let id = begin_await(stage, seen, HOUR_MS);
+    let seen = end_await(stage, id, SECOND * 5, "after a reload")?;
+    let id = block(stage, seen, &[1, 2, 3, 4])?;
+    for host in [OTHER, WRITER] {
+        stage.world.with(host, |at: &mut Platform, now| at.mount.leave(now));
+    }
+    end_await(stage, id, soon, "at an unmount")?;
+    run(&mut stage.world, SECOND * 5)?;
+    let states =
+        [OTHER, WRITER].map(|host| stage.world.with(host, |at: &mut Platform, _| at.mount.state()));
+    stage.require("both have left", states == [Some(MountState::Left); 2])
 }

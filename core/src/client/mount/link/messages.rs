@@ -117,6 +117,7 @@ impl<'m> Mount<'m> {
             return self.on_violation();
         }
         self.link.on_admitted(now);
+        self.ops.waiters.watch.advance(now);
         self.extend_lease(now);
     }
 
@@ -192,6 +193,10 @@ impl<'m> Mount<'m> {
                     }
                     ServerAnswer::RefuseWaiters(count) => {
                         self.ops.on_waiter_answer(Ok(op::Reply::Offset(count)), &[]);
+                        Received::Handled
+                    }
+                    ServerAnswer::WatchWaiters(staged) => {
+                        self.ops.waiters.watch.on_answer(now, &staged);
                         Received::Handled
                     }
                     ServerAnswer::Shard(grant) => Received::Shard(grant),
@@ -390,8 +395,8 @@ impl<'m> Mount<'m> {
             Kind::Transaction => self.on_transaction_refused(now, error),
             Kind::Declare => self.on_declaration_refused(later),
             Kind::Trim => self.on_trim_refused(now, error),
-            // The waiters are reported again.
-            Kind::ReportWaiters => {}
+            // The waiters are reported again, and the watch is sent again.
+            Kind::ReportWaiters | Kind::WatchWaiters => {}
             Kind::ListWaiters | Kind::RefuseWaiters => {
                 self.ops.on_waiter_answer(Err(OpError::Io), &[]);
             }
@@ -412,7 +417,7 @@ impl<'m> Mount<'m> {
             return;
         }
         if self.shutdown.quiescing {
-            return;
+            return self.send_watch();
         }
         self.send_lock_messages(now);
         self.send_file_locks();
@@ -426,6 +431,7 @@ impl<'m> Mount<'m> {
         self.send_orphan_query(now);
         self.send_bad_block_report(now);
         self.send_waiter_requests(now);
+        self.send_watch();
     }
 
     fn send_lock_messages(&mut self, now: Instant) {

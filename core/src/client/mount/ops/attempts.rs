@@ -79,8 +79,10 @@ impl Mount<'_> {
         if let (None, Op::Query(Query::Walk { .. })) = (body.deletes, &body.request.op) {
             return self.run_walk(at);
         }
-        if let Op::Query(Query::Waiters { .. } | Query::Refuse(_)) = body.request.op {
-            return self.run_waiter_query(at);
+        if let Op::Query(Query::Waiters { .. } | Query::Refuse(_) | Query::AwaitWaiters { .. }) =
+            body.request.op
+        {
+            return self.run_waiter_query(now, at);
         }
         if let Op::Quota(QuotaOp::List { .. }) = body.request.op {
             return self.run_listing(at);
@@ -109,6 +111,7 @@ impl Mount<'_> {
                 self.ops.slots.set_stage(at, AWAITS_READER);
             }
             Step::Done(result) => {
+                self.ops.waiters.watch.note_result(&self.ops.slots.body(at).request.op, &result);
                 self.ops.slots.body(at).ttl = self.reply_ttl(now, at, &result);
                 let retrier = self.retrying_thread(at, &result);
                 self.finish(at, result);

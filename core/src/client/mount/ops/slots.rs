@@ -86,6 +86,8 @@ pub(in crate::client::mount) enum Park {
     Reading,
     /// The leader's answer to a query about waiters for offline data.
     Waiters,
+    /// Another generation of the waiters than `seen`, at most until `until`.
+    Watch { seen: u64, until: Instant },
     /// A retry at this time.
     Until(Instant),
 }
@@ -743,9 +745,12 @@ impl<'m> Slots<'m> {
         queued as usize + self.mixed(&sort).count()
     }
 
-    /// The earliest retry time of a parked operation.
+    /// The earliest retry time or timeout of a parked operation.
     pub(in crate::client::mount) fn next_time(&self) -> Option<Instant> {
-        let time = |at| if let Stage::Parked(Park::Until(at)) = at { Some(at) } else { None };
+        let time = |stage| match stage {
+            Stage::Parked(Park::Until(at) | Park::Watch { until: at, .. }) => Some(at),
+            _ => None,
+        };
         self.mixed(|_| true).filter_map(|at| time(self.stage(at))).min()
     }
 }

@@ -11,19 +11,23 @@
 //!   be given any state: the next attempt and the next report restore it.
 //! * Each entry is reported at once, and then every [`RENEWAL`]. A refusal comes as the answer.
 //! * Nothing is sent for a volume without the feature `archive`, whose leader may be older.
+//! * A [watch](super::watch) is outstanding while a request waits for data or for waiters. A
+//!   farewell and a handover need all requests answered, so an empty report ends it before those.
 
 use super::Ops;
 use super::slots::{Park, PendingAnswer, Stage};
+use super::watch::Watch;
 use crate::arena::{Arena, ArenaFull};
 use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::archive::Awaited;
 use crate::client::op::query::Query;
 use crate::client::op::{Op, OpError, Reply, RequestId};
-use crate::format::ClientId;
 use crate::format::wire::Kind;
+use crate::format::wire::greeting::FEATURE_WATCH;
 use crate::format::wire::message::{
     ClientRequest, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
+use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
 use core::ops::RangeInclusive;
@@ -84,11 +88,16 @@ pub(in crate::client::mount) struct Waiters<'m> {
     entries: Indexed<'m, Entry, 3>,
     /// The request whose query the leader has not answered yet.
     asked: Option<RequestId>,
+    pub(in crate::client::mount) watch: Watch,
 }
 
 impl<'m> Waiters<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, capacity: u32) -> Result<Waiters<'m>, ArenaFull> {
-        Ok(Waiters { entries: Indexed::carve(arena, capacity)?, asked: None })
+        Ok(Waiters {
+            entries: Indexed::carve(arena, capacity)?,
+            asked: None,
+            watch: Watch::default(),
+        })
     }
 
     fn note(
@@ -205,14 +214,67 @@ impl Mount<'_> {
         self.ops.waiters.end(now, id);
     }
 
+    /// A file for which requests wait, and of which another mount has staged blocks. The platform
+    /// should submit those requests again now.
+    pub fn poll_staged(&mut self) -> Option<Ino> {
+        self.ops.waiters.watch.poll_staged()
+    }
+
     /// Begins a query about the waiters, which needs no lock.
-    pub(super) fn run_waiter_query(&mut self, at: usize) {
+    pub(super) fn run_waiter_query(&mut self, now: Instant, at: usize) {
         if self.ops.slots.body(at).request.caller.uid != 0 {
             self.finish(at, Err(OpError::NotPermitted));
         } else if self.snapshot.is_some() || !self.config.volume.has_archive() {
             self.finish(at, Err(OpError::NotSupported));
+        } else if let Op::Query(Query::AwaitWaiters { mut seen, timeout_ms }) =
+            self.ops.slots.body(at).request.op
+        {
+            if seen != 0 && is_active(Mutant::AwaitMissesEarlierWaiter) {
+                seen = self.ops.waiters.watch.generation();
+            }
+            let until = now.plus(Duration::from_millis(timeout_ms.into()));
+            self.ops.slots.set_stage(at, Stage::Parked(Park::Watch { seen, until }));
+            self.end_awaits(now);
         } else {
             self.ops.slots.set_stage(at, Stage::Parked(Park::Waiters));
+        }
+    }
+
+    /// Whether requests may stay unanswered for long.
+    fn may_watch(&self) -> bool {
+        self.lifecycle == Lifecycle::Mounted && !self.handover.is_preparing
+    }
+
+    /// Answers the queries that need not wait for waiters any longer.
+    pub(in crate::client::mount) fn end_awaits(&mut self, now: Instant) {
+        let (generation, may_watch) = (self.ops.waiters.watch.generation(), self.may_watch());
+        let is_over = |park: &Park| {
+            let Park::Watch { seen, until } = *park else { return false };
+            seen != generation || until <= now || !may_watch
+        };
+        while let Some(at) = self.ops.slots.oldest_parked(is_over) {
+            self.finish(at, Ok(Reply::Offset(generation)));
+        }
+    }
+
+    /// Starts or ends the watch, and reports the files that this mount has staged.
+    pub(in crate::client::mount) fn send_watch(&mut self) {
+        if !self.link.leader.session.has_features(FEATURE_WATCH) {
+            return;
+        }
+        let (may_watch, Ops { waiters, slots, .. }) = (self.may_watch(), &mut self.ops);
+        let is_watching = !self.link.can_send(Kind::WatchWaiters);
+        let is_wanted = waiters.entries.first(due_by(Instant(u64::MAX))).is_some()
+            || slots.waits(|park| matches!(park, Park::Watch { .. }));
+        if may_watch && is_wanted && !is_watching {
+            self.link.send(&ClientRequest::WatchWaiters);
+        }
+        let has_report = if may_watch { waiters.watch.has_report() } else { is_watching };
+        if has_report && self.link.can_send(Kind::ReportWaiters) {
+            let staged = core::iter::from_fn(|| waiters.watch.take_record());
+            let records: Vec<_, WAITERS_MAX> = staged.filter(|_| may_watch).collect();
+            let report = WaiterList::new(&records).expect("the mount built this list");
+            self.link.send(&ClientRequest::ReportWaiters(report));
         }
     }
 

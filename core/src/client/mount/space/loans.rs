@@ -97,7 +97,8 @@ impl Mount<'_> {
         let usage = self.items.usage();
         let dirty =
             DirtyBudget { dirty_items: usage.dirty_items, dirty_chunks: usage.dirty_chunks };
-        self.loans.note_dirty(dirty, self.ops.slots.used() > 0);
+        let watching = self.ops.slots.waiting(|park| matches!(park, Park::Watch { .. }));
+        self.loans.note_dirty(dirty, self.ops.slots.used() > watching);
     }
 
     /// Starts the next trim or scan.

@@ -25,7 +25,7 @@ record! {
         errno: U16,
         /// A [`WaitKind`].
         kind: u8,
-        /// [`ENDED`](WaiterRecord::ENDED).
+        /// [`ENDED`](WaiterRecord::ENDED), [`STAGED`](WaiterRecord::STAGED), or 0.
         flags: u8,
     }
 
@@ -105,12 +105,15 @@ impl WaiterKey {
 impl WaiterRecord {
     /// In `flags`, in a client's report: no such request waits any more.
     pub const ENDED: u8 = 1;
+    /// In `flags`, in a client's report: the record is no waiter. The client has brought blocks of
+    /// this file online. Requires `FEATURE_WATCH`.
+    pub const STAGED: u8 = 2;
 
     /// Its key, if the record is valid.
     #[must_use]
     pub fn key(&self) -> Option<WaiterKey> {
         let errno = self.errno.get();
-        let is_valid = self.flags & !WaiterRecord::ENDED == 0 && (errno == 0 || is_errno(errno));
+        let is_valid = self.flags <= WaiterRecord::STAGED && (errno == 0 || is_errno(errno));
         let kind = WaitKind::parse(self.kind).filter(|_| is_valid)?;
         let (ino, client) = (Ino(self.ino.get()), ClientId(self.client.get()));
         Some(WaiterKey { ino, block: self.block.get(), kind, client })
