@@ -134,8 +134,8 @@ pub(crate) fn names(list: &[u8]) -> Vec<OsString> {
 
 impl Volume {
     /// Opens an inode with the flags of open(2), as open_by_handle_at(2) does. [`Error::Stale`] if
-    /// it no longer exists. Like any open, this can wait behind a program that waits for the
-    /// file's offline data.
+    /// it no longer exists, or has no name and is not in use on this mount. Like any open, this can
+    /// wait behind a program that waits for the file's offline data.
     pub fn open_inode(&self, ino: Ino, flags: OFlags) -> Result<File> {
         Ok(sys::open_by_number(self.fd()?, ino, flags)?.into())
     }

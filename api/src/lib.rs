@@ -18,6 +18,8 @@
 //! * A call that takes an inode number, except [`Volume::open_inode`], takes none of the kernel's
 //!   locks on that inode. A program that waits for offline data may hold those, so a thread that
 //!   stages must use only such calls on the target.
+//! * Those calls also reach a file without a name, until it is deleted after its last close on any
+//!   host. They do not delay that.
 //! * No reply of a mount causes a panic.
 
 pub mod call;

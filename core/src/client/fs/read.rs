@@ -117,10 +117,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// The inode. Fails with `Stale` if it is deleted, or unlinked and not in use here.
+    /// The inode. Fails with `Stale` if it is deleted, or unlinked and not in use here. The latter
+    /// does not apply to an agent's call: a program on another host may wait for the file's data.
     pub(super) fn inode(&mut self, ino: Ino) -> Result<Inode, Stop> {
         let inode = self.find_inode(ino)?;
-        let inode = inode.filter(|inode| inode.nlink > 0 || self.fs.table.uses(ino));
+        let inode = inode
+            .filter(|inode| inode.nlink > 0 || self.caller.by_number || self.fs.table.uses(ino));
         inode.ok_or(Stop::Fail(OpError::Stale))
     }
 

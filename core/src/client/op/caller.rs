@@ -22,19 +22,38 @@ pub struct Caller {
     /// The caller may see owners through an ID map that only the kernel knows, so `uid` and `gid`
     /// cannot be compared with those of an inode.
     pub mapped: bool,
+    /// An agent has named the inode by its number. The call also reaches an unlinked inode that
+    /// this mount does not use, as long as that exists. It must not begin a use of it.
+    pub by_number: bool,
 }
 
 impl Caller {
     /// A caller that the core alone checks.
     #[must_use]
     pub const fn new(uid: u32, gid: u32, pid: u32) -> Caller {
-        Caller { uid, gid, pid, verdicts: Verdicts(Vec::new()), checked: false, mapped: false }
+        Caller {
+            uid,
+            gid,
+            pid,
+            verdicts: Verdicts(Vec::new()),
+            checked: false,
+            mapped: false,
+            by_number: false,
+        }
     }
 
     /// A caller that a kernel has checked.
     #[must_use]
     pub const fn checked(uid: u32, gid: u32, pid: u32) -> Caller {
-        Caller { uid, gid, pid, verdicts: Verdicts(Vec::new()), checked: true, mapped: false }
+        Caller {
+            uid,
+            gid,
+            pid,
+            verdicts: Verdicts(Vec::new()),
+            checked: true,
+            mapped: false,
+            by_number: false,
+        }
     }
 
     /// The answer to a question; [`None`] while the platform must be asked.

@@ -188,8 +188,8 @@ impl<F: Filesystem> Reader<F> {
             return Err(Errno::IO);
         }
         self.device.in_flight().insert(header.unique, ReplyFormat::Call(format));
-        let request =
-            Request { caller: Caller::new(0, 0, header.pid), now: wall_clock(), op, buffer };
+        let caller = Caller { by_number: true, ..Caller::new(0, 0, header.pid) };
+        let request = Request { caller, now: wall_clock(), op, buffer };
         self.filesystem.handle_request(RequestId(header.unique), request);
         Ok(())
     }
