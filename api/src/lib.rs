@@ -38,7 +38,7 @@ pub use feed::{Changes, Link};
 pub use inode::{BLOCK_BYTES, Extent, ExtentKind, Stat, Versions, versions};
 pub use outrider_core::client::fs::ROOT;
 pub use outrider_core::client::op::XattrMode;
-pub use outrider_core::client::op::archive::{ByteRange, Restored, VERSION_MAX};
+pub use outrider_core::client::op::archive::{AGENT_FILE_MODE, ByteRange, Restored, VERSION_MAX};
 pub use outrider_core::client::op::query::{Feed, Position};
 pub use outrider_core::format::item::{FileKind, Protection, Time};
 pub use outrider_core::format::tag_key::{IndexEntry, TotalName};

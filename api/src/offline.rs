@@ -7,7 +7,7 @@
 use crate::call::Call;
 use crate::error::Result;
 use crate::volume::{Volume, number};
-use outrider_core::client::op::archive::{ByteRange, Restored};
+use outrider_core::client::op::archive::{AGENT_FILE_MODE, ByteRange, Restored};
 use outrider_core::format::Ino;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
@@ -32,10 +32,12 @@ impl Volume {
         number(&self.call(&Call::Release { ino, range, version })?)
     }
 
-    /// A new file without a name, to be filled and passed to [`stage`](Self::stage).
+    /// A new file without a name, to be filled and passed to [`stage`](Self::stage). No quota limits
+    /// it: see [`AGENT_FILE_MODE`].
     pub fn stage_file(&self) -> Result<File> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        Ok(rustix::fs::openat(self.fd()?, ".", flags, Mode::RUSR | Mode::WUSR)?.into())
+        Ok(rustix::fs::openat(self.fd()?, ".", flags, Mode::from_raw_mode(AGENT_FILE_MODE.into()))?
+            .into())
     }
 
     /// Brings the offline blocks of a range back. It syncs `source`, a file of this mount that has

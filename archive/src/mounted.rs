@@ -55,7 +55,8 @@ impl Mounted {
         api.stat(api::ROOT).map_err(|error| refused(&error))?;
         let create = if may_create { OFlags::CREATE } else { OFlags::empty() };
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | create;
-        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, Mode::from(0o600)) {
+        let mode = Mode::from_raw_mode(api::AGENT_FILE_MODE.into());
+        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, mode) {
             Ok(lock) => File::from(lock),
             Err(Errno::NOENT) => {
                 return Err(refused(&"it has no archive yet; start outrider archive run"));

@@ -12,10 +12,11 @@
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
 use super::read::{FoundEntry, attr, value_buf};
 use super::{OpAttempt, ROOT, Stop, Wait};
+use crate::client::op::archive::AGENT_FILE_MODE;
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
-    Attr, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, OpError, OpenAccess,
-    OpenHow, Reply, SetAttr, TARGET_BYTES_MAX,
+    Attr, Capability, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, OpError,
+    OpenAccess, OpenHow, Reply, SetAttr, TARGET_BYTES_MAX,
 };
 use crate::format::Ino;
 use crate::format::item::{
@@ -286,8 +287,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             },
             ..self.blank(kind)
         };
-        self.admit_inode(&inode)?;
         let regular = kind == FileKind::Regular;
+        let has_agent_mode = regular && dir == ROOT && spec.asked == AGENT_FILE_MODE;
+        if has_agent_mode && self.is_capable(Capability::SysAdmin)? {
+            (inode.uid, inode.gid, inode.project) = (0, 0, 0);
+        }
+        self.admit_inode(&inode)?;
         match name {
             Some(_) => self.lock_indices(&[(Some(&parent), false), (None, regular)])?,
             None => self.lock_with_orphan(&[(None, regular)], ino)?,
