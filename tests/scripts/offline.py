@@ -350,12 +350,15 @@ def versitygw():
                 return error.errno
 
         for part in parts:
-            with open(f"{here}/part", "w+b", buffering=0) as source:
-                source.write(part)
-                assert move(source, len(part)) is None
-                assert read(source.name) == bytes(len(part))
-        with open(f"{here}/part", "rb") as source, open(file.copy, "r+b") as foreign:
-            assert [move(source, BLOCK), move(foreign, BLOCK)] == [errno.EBADF, errno.EXDEV]
+            with open(f"{here}/part", "w+b", buffering=0) as written:
+                written.write(part)
+                # The gateway opens its parts only for reading.
+                with open(written.name, "rb") as source:
+                    assert move(written if part is TAIL else source, len(part)) is None
+                assert read(written.name) == bytes(len(part))
+        unopened = open(f"{here}/part", "rb", 0, opener=lambda path, _: os.open(path, os.O_PATH))
+        with unopened, open(file.copy, "r+b") as foreign:
+            assert [move(unopened, BLOCK), move(foreign, BLOCK)] == [errno.EBADF, errno.EXDEV]
     assert read(f"{here}/object") == read(f"{there}/object") == b"".join(parts)
 
 

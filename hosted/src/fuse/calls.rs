@@ -174,7 +174,7 @@ impl Unchecked {
             }
             Unchecked::MoveBlocks { .. } if is_admin() != Verdict::Yes => Err(Errno::PERM),
             Unchecked::MoveBlocks { fd, range, target: ino, to } => {
-                let source = writable_file(caller.pid, fd, &scope.device)?;
+                let source = open_file(caller.pid, fd, &scope.device)?;
                 let op = Op::Archive(ArchiveOp::Move { source, range, ino, to });
                 Ok(Checked { op, buffer: None, format: CallFormat::Empty })
             }
@@ -187,9 +187,10 @@ fn is_token(shown: Token) -> bool {
     token().is_some_and(|own| u128::from_ne_bytes(own) ^ u128::from_ne_bytes(shown) == 0)
 }
 
-/// The inode that a thread's descriptor has open for writing, in the file system with this device
-/// number. Only `/proc` is read, so no file system can block this.
-fn writable_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
+/// The inode that a thread's descriptor has open, in the file system with this device number. Only
+/// `/proc` is read, so no file system can block this. As on ScoutFS, it may be open only for
+/// reading.
+fn open_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
     let process = Process::thread(thread).ok_or(Errno::BADF)?;
     let info = process.read(&format!("fdinfo/{fd}")).map_err(|_| Errno::BADF)?;
     let field = |name: &str, radix| {
@@ -202,9 +203,9 @@ fn writable_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
     if !table.iter().any(|entry| u64::from(entry.id) == mount && entry.device == device) {
         return Err(Errno::XDEV);
     }
-    match OFlags::from_bits_retain(flags as u32) & OFlags::ACCMODE {
-        OFlags::WRONLY | OFlags::RDWR => Ok(Ino(field("ino:", 10)?)),
-        _ => Err(Errno::BADF),
+    match OFlags::from_bits_retain(flags as u32).contains(OFlags::PATH) {
+        true => Err(Errno::BADF),
+        false => Ok(Ino(field("ino:", 10)?)),
     }
 }
 
