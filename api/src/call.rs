@@ -14,6 +14,7 @@
 //!   only to callers with that capability.
 
 use outrider_core::client::op::archive::{ByteRange, Restored};
+use outrider_core::client::op::query::Link;
 use outrider_core::client::op::tags::{Cursor, TagQuery};
 use outrider_core::client::op::{XattrMode, XattrNameBuf};
 use outrider_core::format::item::Time;
@@ -88,6 +89,8 @@ pub enum Call<'a> {
     Waiters { from: WaiterKey },
     Refuse(Refusal),
     AwaitWaiters { seen: u64, timeout_ms: u32 },
+    Names { ino: Ino, from: Link },
+    Children { from: Link },
     Tags { query: TagQuery, from: Option<Cursor> },
 }
 
@@ -128,6 +131,8 @@ impl<'a> Call<'a> {
                 (15, vec![ino.0, *first, *last, (*kinds).into(), (*errno).into()])
             }
             Call::AwaitWaiters { seen, timeout_ms } => (16, vec![*seen, (*timeout_ms).into()]),
+            Call::Names { ino, from } => (17, vec![ino.0, from.dir.0, from.pos]),
+            Call::Children { from } => (18, vec![from.dir.0, from.pos]),
         }
     }
 
@@ -181,6 +186,8 @@ impl<'a> Call<'a> {
                 Call::Refuse(Some(refusal).filter(Refusal::is_valid).ok_or(Errno::INVAL)?)
             }
             16 => Call::AwaitWaiters { seen: n[0], timeout_ms: n[1] as u32 },
+            17 => Call::Names { ino, from: Link { dir: Ino(n[1]), pos: n[2] } },
+            18 => Call::Children { from: Link { dir: ino, pos: n[1] } },
             32..=35 => {
                 let [has_cursor, x, y, z, bounds @ .., _, _] = n;
                 let (first, last) = (&bounds[..3], &bounds[3..]);

@@ -59,7 +59,8 @@ impl Volume {
         Ok(self.links(ino)?.into_iter().map(|link| link.path).collect())
     }
 
-    /// The same, each with its directory and name.
+    /// The same, each with its directory and name. Both fail with E2BIG for a path of over 64 KiB,
+    /// unlike [`names`](Self::names).
     pub fn links(&self, ino: Ino) -> Result<Vec<Link>> {
         let mut links = Vec::new();
         let mut from = Some(query::Link::FIRST);

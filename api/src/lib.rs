@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | follow changes | [`Volume::changes`], [`Volume::paths`], [`Volume::links`] | `CAP_DAC_READ_SEARCH` |
 //! | open by number | [`Volume::open_inode`] | `CAP_DAC_READ_SEARCH` |
-//! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`] | `CAP_SYS_ADMIN` |
+//! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`], [`Volume::names`], [`Volume::children`] | `CAP_SYS_ADMIN` |
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
@@ -26,6 +26,7 @@ pub mod call;
 mod error;
 mod feed;
 mod inode;
+mod names;
 mod offline;
 mod sys;
 mod tags;

@@ -125,7 +125,7 @@ impl Volume for Mounted {
     }
 
     fn sync(&self) -> Result<()> {
-        // Feeds and links are read by path, which must still lead to this mount.
+        // Feeds are read by path, which must still lead to this mount.
         self.api.ino_at(self.api.path()).call("find the mount")?;
         // An fsync covers all changes of its mount, and fails after an eviction took the lock.
         self.lock.sync_all().during("sync the volume")
@@ -173,15 +173,13 @@ impl Volume for Mounted {
     }
 
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>> {
-        let links = self.api.links(api::Ino(ino)).call("find names")?;
-        Ok(links.into_iter().map(|link| (link.dir.0, link.name.into_vec())).collect())
+        let names = self.api.names(api::Ino(ino)).call("find names")?;
+        Ok(names.into_iter().map(|(dir, name)| (dir.0, name.into_vec())).collect())
     }
 
     fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
-        let dir = self.api.open_inode(api::Ino(dir), flags).call("open a directory")?;
-        let entries = rustix::fs::Dir::new(dir).during("list a directory")?;
-        entries.map(|entry| entry.map(|entry| entry.ino()).during("list a directory")).collect()
+        let children = self.api.children(api::Ino(dir)).call("list a directory")?;
+        Ok(children.into_iter().map(|(ino, _)| ino.0).collect())
     }
 
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {

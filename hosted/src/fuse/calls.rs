@@ -133,6 +133,8 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
         Call::Punch { ino, range, version } => change(ArchiveOp::Punch { ino, range, version }),
         Call::Restore(to) => change(ArchiveOp::Restore { ino: own, to }),
         Call::Move { range, ino, to } => change(ArchiveOp::Move { source: own, range, ino, to }),
+        Call::Names { ino, from } => (Op::Query(Query::Names { ino, from }), output(PAGE_BYTES)),
+        Call::Children { from } => (Op::Query(Query::Children { from }), output(PAGE_BYTES)),
         Call::Waiters { from } => (Op::Query(Query::Waiters { from }), output(PAGE_BYTES)),
         Call::Refuse(refusal) => (Op::Query(Query::Refuse(refusal)), None),
         Call::AwaitWaiters { seen, timeout_ms } => {

@@ -17,6 +17,7 @@ use crate::storage::repair::disk::{Disk, differences, spoiled};
 use outrider_api::call::{Call, Token};
 use outrider_api::{ByteRange, Ino, Restored, Time, XattrMode};
 use outrider_core::client::op::XattrNameBuf;
+use outrider_core::client::op::query::Link;
 use outrider_core::client::op::tags::{Cursor, TagQuery};
 use outrider_core::format::block::{header, seal};
 use outrider_core::format::btree::{self, Node};
@@ -578,6 +579,8 @@ fn calls() {
         Call::Tags { query: TagQuery::Hidden(ino), from: None },
         Call::Waiters { from: WaiterKey::FIRST },
         Call::AwaitWaiters { seen: 9, timeout_ms: 1000 },
+        Call::Names { ino, from: Link { dir: ino, pos: 2 } },
+        Call::Children { from: Link { dir: ino, pos: 2 } },
         Call::Refuse(Refusal { ino, first: 1, last: 2, kinds: 5, errno: 5 }),
     ];
     let seeds = calls.map(|call| {

@@ -1,12 +1,13 @@
-//! Queries by inode number: path and extended stat.
+//! Queries by inode number: path, names, children and extended stat.
 //!
 //! A path is built from its last component upwards, by following back references. Inodes are read
 //! one at a time, so concurrent renames can yield a path in which each component has the name that
 //! it had when it was read.
 
+use super::offline::named;
 use super::read::value_buf;
 use super::{OpAttempt, ROOT, Stop};
-use crate::client::op::query::{Link, PathWriter, Query, StatRecord};
+use crate::client::op::query::{Link, NameRecord, PathWriter, Query, StatRecord};
 use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
 use crate::format::item::Dirent;
@@ -23,6 +24,19 @@ impl OpAttempt<'_, '_, '_, '_> {
             | Query::Refuse(_)
             | Query::AwaitWaiters { .. } => Err(OpError::NotSupported.into()),
             Query::Path { ino, from } => self.path(*ino, *from),
+            Query::Names { .. } | Query::Children { .. } if !self.is_root() => {
+                Err(OpError::NotPermitted.into())
+            }
+            Query::Names { ino, from } => {
+                self.lock_inodes(&[(named(*ino)?, Mode::Read)])?;
+                let last = Key::backref(*ino, Ino(u64::MAX), u64::MAX);
+                self.list_names(Key::backref(*ino, from.dir, from.pos), last)
+            }
+            Query::Children { from: Link { dir, pos } } => {
+                self.lock_inodes(&[(named(*dir)?, Mode::Read)])?;
+                self.directory(*dir)?;
+                self.list_names(Key::readdir(*dir, *pos), Key::readdir(*dir, u64::MAX))
+            }
             Query::Stat { ino } => self.stat(*ino),
         }
     }
@@ -40,6 +54,40 @@ impl OpAttempt<'_, '_, '_, '_> {
         let buffer = self.buffer.as_mut().ok_or(OpError::Invalid)?;
         record.write_to_prefix(buffer.buf).map_err(|_| OpError::Range)?;
         buffer.len = size_of::<StatRecord>();
+        Ok(Reply::Bytes)
+    }
+
+    /// Lists the entries in a range of keys. If one needs a wait, replies with those before it, if
+    /// there are any.
+    fn list_names(&mut self, first: Key, last: Key) -> Result<Reply, Stop> {
+        let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+        let (mut next, mut value) = (Some(first), value_buf());
+        buffer.len = 0;
+        while let Some(first) = next.filter(|next| *next <= last) {
+            let item = match self.next(first, last, &mut value) {
+                Ok(Some(item)) => item,
+                Err(stop) if buffer.len == 0 => return Err(stop),
+                Ok(None) | Err(_) => break,
+            };
+            let entry = Dirent::parse(item.value)?;
+            let (ino, pos) = match item.key {
+                ItemKey::Backref { ino: _, dir, pos } => (dir, pos),
+                ItemKey::Readdir { pos, .. } => (entry.ino, pos),
+                _ => return Err(OpError::Io.into()),
+            };
+            let name = entry.name.bytes();
+            let len = (name.len() as u64).into();
+            let record = NameRecord { ino: ino.0.into(), pos: pos.into(), len };
+            let end = buffer.len + size_of::<NameRecord>() + name.len();
+            let room = match buffer.buf.get_mut(buffer.len..end) {
+                Some(room) => room.split_at_mut(size_of::<NameRecord>()),
+                None if buffer.len == 0 => return Err(OpError::Range.into()),
+                None => break,
+            };
+            room.0.copy_from_slice(record.as_bytes());
+            room.1.copy_from_slice(name);
+            (buffer.len, next) = (end, item.key.key().next());
+        }
         Ok(Reply::Bytes)
     }
 

@@ -47,6 +47,16 @@ crate::record! {
         pos: U64,
     }
 
+    /// The header of a name in a listing. The name follows.
+    pub struct NameRecord [24] {
+        /// The directory of a link, or the inode of a child.
+        ino: U64,
+        /// The entry's position in its directory.
+        pos: U64,
+        /// Bytes of the name.
+        len: U64,
+    }
+
     /// The attributes of an inode that stat(2) does not report.
     pub struct StatRecord [40] {
         /// The transaction that last changed it.
@@ -141,6 +151,19 @@ pub enum Query {
         /// The inode.
         ino: Ino,
         /// The first link to consider.
+        from: Link,
+    },
+    /// A [`NameRecord`] for each link of an inode, in order. It may list fewer than fit, and lists
+    /// none only at the end. Root only.
+    Names {
+        /// The inode.
+        ino: Ino,
+        /// The first link to consider.
+        from: Link,
+    },
+    /// The same for each entry of a directory, without `.` and `..`.
+    Children {
+        /// The directory, and the first position to consider.
         from: Link,
     },
     /// A [`StatRecord`].

@@ -1,0 +1,74 @@
+//! Directory entries by inode number, at any depth.
+//!
+//! They are read a page at a time, so an entry that is renamed meanwhile may be missing, or listed
+//! twice.
+
+use crate::call::Call;
+use crate::error::{Error, Result};
+use crate::volume::Volume;
+use outrider_core::client::op::query::{Link, NameRecord};
+use outrider_core::format::Ino;
+use rustix::fs::{Dir, OFlags};
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use zerocopy::FromBytes;
+
+impl Volume {
+    /// The directory and the name of each link of an inode. The root and a deleted inode have none.
+    /// A mount of version 0.2 serves this by [`links`](Self::links).
+    pub fn names(&self, ino: Ino) -> Result<Vec<(Ino, OsString)>> {
+        match self.entries(Link::FIRST, |from| Call::Names { ino, from }, |dir| dir) {
+            Err(Error::OldMount) => {
+                Ok(self.links(ino)?.into_iter().map(|link| (link.dir, link.name)).collect())
+            }
+            result => result,
+        }
+    }
+
+    /// The inode and the name of each entry of a directory, without `.` and `..`. A mount of
+    /// version 0.2 serves this by [`open_inode`](Self::open_inode).
+    pub fn children(&self, dir: Ino) -> Result<Vec<(Ino, OsString)>> {
+        match self.entries(Link { dir, pos: 0 }, |from| Call::Children { from }, |_| dir) {
+            Err(Error::OldMount) => self.read_dir(dir),
+            result => result,
+        }
+    }
+
+    /// Fetches all pages of a listing. `dir_of` gives an entry's directory, from its number.
+    fn entries(
+        &self,
+        first: Link,
+        call: impl Fn(Link) -> Call<'static>,
+        dir_of: impl Fn(Ino) -> Ino,
+    ) -> Result<Vec<(Ino, OsString)>> {
+        let (mut entries, mut next) = (Vec::new(), Some(first));
+        while let Some(from) = next.take() {
+            let page = self.call(&call(from))?;
+            let mut rest = &page[..];
+            while !rest.is_empty() {
+                let (record, tail) =
+                    NameRecord::ref_from_prefix(rest).map_err(|_| Error::Malformed)?;
+                let ino = Ino(record.ino.get());
+                let link = Link { dir: dir_of(ino), pos: record.pos.get() };
+                let split = tail.split_at_checked(record.len.get() as usize);
+                let (name, tail) = split.filter(|_| link >= from).ok_or(Error::Malformed)?;
+                entries.push((ino, OsStr::from_bytes(name).to_owned()));
+                (rest, next) = (tail, link.next().filter(|next| next.dir == dir_of(next.dir)));
+            }
+        }
+        Ok(entries)
+    }
+
+    fn read_dir(&self, dir: Ino) -> Result<Vec<(Ino, OsString)>> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME;
+        let mut entries = Vec::new();
+        for entry in Dir::new(self.open_inode(dir, flags)?)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                entries.push((Ino(entry.ino()), name.to_owned()));
+            }
+        }
+        Ok(entries)
+    }
+}
