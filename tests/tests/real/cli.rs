@@ -1,5 +1,6 @@
 //! The commands of the program.
 
+mod agent_calls;
 pub(crate) mod archiver;
 pub(crate) mod bad_blocks;
 pub(crate) mod check_live;

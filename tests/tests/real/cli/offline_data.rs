@@ -20,12 +20,12 @@ use std::process::{Command, Output};
 const BLOCK: usize = 4096;
 /// The contents of an [`Offline`] file.
 const DATA: [u8; 2 * BLOCK] = [b'x'; 2 * BLOCK];
-const READ: &str = "import sys; assert open(sys.argv[1], 'rb').read() == b'x' * 8192";
+pub(super) const READ: &str = "import sys; assert open(sys.argv[1], 'rb').read() == b'x' * 8192";
 const MAP: &str = "
 import mmap, os, sys
 assert mmap.mmap(os.open(sys.argv[1], 0), 0, mmap.MAP_PRIVATE, mmap.PROT_READ)[0] == ord('x')";
 const OPEN: &str = "import sys; open(sys.argv[1], 'ab')";
-const WRITE: &str = "
+pub(super) const WRITE: &str = "
 import os, sys
 os.write(os.open(sys.argv[1], os.O_WRONLY | os.O_NONBLOCK), b'x')";
 
@@ -51,13 +51,13 @@ pub(crate) fn assert_fails(dir: &Path, script: &str, message: &str) {
 }
 
 /// A file whose [`DATA`] is offline, and an agent's mount.
-struct Offline {
-    agent: api::Volume,
-    ino: Ino,
+pub(super) struct Offline {
+    pub(super) agent: api::Volume,
+    pub(super) ino: Ino,
 }
 
 impl Offline {
-    fn new(at: &Path, name: &str) -> Offline {
+    pub(super) fn new(at: &Path, name: &str) -> Offline {
         let (agent, file) = (api::Volume::open(at).unwrap(), File::create(at.join(name)).unwrap());
         let size = DATA.len() as u64;
         let to =
@@ -68,7 +68,7 @@ impl Offline {
     }
 
     /// Waits until exactly these kinds of waiters are listed for the file.
-    fn expect(&self, kinds: &[WaitKind]) {
+    pub(super) fn expect(&self, kinds: &[WaitKind]) {
         until(&format!("the waiters are {kinds:?}"), || {
             let waiters = self.agent.waiters().unwrap().into_iter();
             let listed = waiters.filter(|waiter| waiter.ino == self.ino).map(|waiter| waiter.kind);
@@ -76,19 +76,19 @@ impl Offline {
         });
     }
 
-    fn stage(&self) {
+    pub(super) fn stage(&self) {
         let mut source = self.agent.stage_file().unwrap();
         source.write_all(&DATA).unwrap();
         assert_eq!(self.agent.stage(&source, 0, self.ino, ByteRange::ALL, 7), Ok(2));
     }
 }
 
-fn start(script: &str, file: &Path) -> Process {
+pub(super) fn start(script: &str, file: &Path) -> Process {
     Process::start(&mut python(script, file))
 }
 
 #[track_caller]
-fn assert_succeeds(mut process: Process) {
+pub(super) fn assert_succeeds(mut process: Process) {
     assert!(process.wait().success(), "{:#?}", process.take_lines());
 }
 
