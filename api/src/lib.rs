@@ -8,9 +8,9 @@
 //! |---|---|---|
 //! | follow changes | [`Volume::changes`], [`Volume::paths`], [`Volume::links`] | `CAP_DAC_READ_SEARCH` |
 //! | open by number | [`Volume::open_inode`] | `CAP_DAC_READ_SEARCH` |
-//! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`] | `CAP_SYS_ADMIN` |
+//! | read by number | [`Volume::stat`], [`Volume::extents`], [`Volume::getxattr`], [`Volume::names`], [`Volume::children`] | `CAP_SYS_ADMIN` |
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
-//! | bring it back | [`Volume::waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
+//! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
 //! | pin a file, or ask for its release | [`owner`] | to own it |
 //!
@@ -19,12 +19,15 @@
 //! * A call that takes an inode number, except [`Volume::open_inode`], takes none of the kernel's
 //!   locks on that inode. A program that waits for offline data may hold those, so a thread that
 //!   stages must use only such calls on the target.
+//! * Those calls also reach a file without a name, until it is deleted after its last close on any
+//!   host. They do not delay that.
 //! * No reply of a mount causes a panic.
 
 pub mod call;
 mod error;
 mod feed;
 mod inode;
+mod names;
 mod offline;
 pub mod owner;
 mod sys;
@@ -38,7 +41,7 @@ pub use feed::{Changes, Link};
 pub use inode::{BLOCK_BYTES, Extent, ExtentKind, Stat, Versions, versions};
 pub use outrider_core::client::fs::ROOT;
 pub use outrider_core::client::op::XattrMode;
-pub use outrider_core::client::op::archive::{ByteRange, Restored, VERSION_MAX};
+pub use outrider_core::client::op::archive::{AGENT_FILE_MODE, ByteRange, Restored, VERSION_MAX};
 pub use outrider_core::client::op::query::{Feed, Position};
 pub use outrider_core::format::item::{FileKind, Protection, Time};
 pub use outrider_core::format::tag_key::{IndexEntry, TotalName};
@@ -48,4 +51,4 @@ pub use rustix::fs::OFlags;
 pub use rustix::io::Errno;
 pub use tags::{Matches, XattrTotal};
 pub use volume::{Identity, Space, Volume};
-pub use waiters::Waiter;
+pub use waiters::{Waiter, WaiterCursor};

@@ -47,6 +47,18 @@ crate::record! {
         pos: U64,
     }
 
+    /// The header of a name in a listing. The name follows.
+    pub struct NameRecord [25] {
+        /// The directory of a link, or the inode of a child.
+        ino: U64,
+        /// The entry's position in its directory.
+        pos: U64,
+        /// Bytes of the name.
+        len: U64,
+        /// Type of the inode that the entry refers to.
+        kind: u8,
+    }
+
     /// The attributes of an inode that stat(2) does not report.
     pub struct StatRecord [40] {
         /// The transaction that last changed it.
@@ -143,6 +155,19 @@ pub enum Query {
         /// The first link to consider.
         from: Link,
     },
+    /// A [`NameRecord`] for each link of an inode, in order. It may list fewer than fit, and lists
+    /// none only at the end. Root only.
+    Names {
+        /// The inode.
+        ino: Ino,
+        /// The first link to consider.
+        from: Link,
+    },
+    /// The same for each entry of a directory, without `.` and `..`.
+    Children {
+        /// The directory, and the first position to consider.
+        from: Link,
+    },
     /// A [`StatRecord`].
     Stat {
         /// The inode.
@@ -157,6 +182,16 @@ pub enum Query {
     /// Has the leader refuse waiters, and answers with their number as
     /// [`Reply::Offset`](super::Reply::Offset). It needs no buffer. Otherwise as the listing.
     Refuse(Refusal),
+    /// Waits until a listing may show a new waiter, or for the timeout, and answers with the
+    /// mount's *generation* as [`Reply::Offset`](super::Reply::Offset). That number rises whenever a
+    /// waiter may have appeared since the last listing, and is never 0. An unmount and a handover
+    /// end the wait. It needs no buffer. Otherwise as the listing.
+    AwaitWaiters {
+        /// The answer before the caller's last listing, or 0.
+        seen: u64,
+        /// The longest wait.
+        timeout_ms: u32,
+    },
 }
 
 /// Part of a feed.
