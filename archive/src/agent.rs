@@ -52,6 +52,8 @@ pub(crate) struct Agent<'a> {
     /// Everything that was done before its start is in transactions up to this one.
     barrier: u64,
     sync_request: u64,
+    /// The request for which its own changes are recorded, and a barrier from after their start.
+    syncing: (u64, u64),
     sweep_request: u64,
     catalog_due_ms: u64,
     retries_due_ms: u64,
@@ -104,6 +106,7 @@ impl<'a> Agent<'a> {
             pending,
             barrier: state::barrier(volume)?,
             sync_request: 0,
+            syncing: (0, 0),
             sweep_request: 0,
             catalog_due_ms: 0,
             retries_due_ms: 0,
@@ -161,6 +164,7 @@ impl<'a> Agent<'a> {
             // The fault is the file's only if the mount works.
             Err(error) => cx.volume.sync().and_then(|()| {
                 cx.report().add_problem(now_ms, ino, &error);
+                self.pending.insert(ino);
                 self.retry_at(ino, now_ms.saturating_add(cx.policy.retry_file_ms).max(now_ms + 1))
             }),
         };
@@ -199,10 +203,17 @@ impl<'a> Agent<'a> {
         if !is_due {
             return Ok(false);
         }
+        if self.sync_request > self.state.synced.max(self.syncing.0) {
+            cx.own_changes.record();
+            self.syncing = (self.sync_request, state::barrier(cx.volume)?);
+        }
         let (mut batch, mut state) = (Batch::default(), self.state.clone());
         let from = Source { cx, inventory: &self.inventory, now_ms, adopted: state.adopted };
         self.begin_sweep(from, &mut batch, &mut state)?;
         let mut has_more = add_feed(from, &mut batch, &mut state.meta, Position::end_of(u64::MAX))?;
+        if !Mutant::SyncMissesOwnChanges.is_active() {
+            self.pending.extend(cx.own_changes.take());
+        }
         let is_pending_left = self.add_pending(from, &mut batch)?;
         has_more |= is_pending_left;
         // The feed misses the directories that keep changing.
@@ -221,7 +232,8 @@ impl<'a> Agent<'a> {
         if !is_pending_left {
             state.data = self.backlog.done();
         }
-        let is_synced = state.data.min(state.meta) >= Position::end_of(self.sync_request);
+        let is_synced = state.data >= Position::end_of(self.sync_request)
+            && state.meta >= Position::end_of(self.syncing.1);
         if is_synced && !is_pending_left && state.is_complete() {
             state.synced = state.synced.max(self.sync_request);
         }
@@ -237,6 +249,9 @@ impl<'a> Agent<'a> {
             self.term.commit(cx.volume, &state)?;
         }
         (self.state, self.is_behind) = (state, false);
+        if self.state.synced >= self.sync_request {
+            cx.own_changes.stop();
+        }
         batch.apply(name, &mut self.inventory);
         self.pending.retain(|ino| is_pending_left && !batch.has_read(*ino));
         let unmarked = batch.lines().into_iter().filter(|line| line.unmarked.is_some());

@@ -132,7 +132,10 @@ impl Backlog {
         {
             let entries = cx.volume.index(RETRY, after)?;
             for (_, ino) in entries.iter().take_while(|(time_ms, _)| *time_ms <= due_ms) {
-                self.schedule(*ino, resume, begun);
+                // A job that outlasts the pause between retries would otherwise never end.
+                if !self.jobs.contains_key(ino) {
+                    self.schedule(*ino, resume, begun);
+                }
             }
             let last = entries.last().filter(|(time_ms, _)| *time_ms <= due_ms);
             self.retrying = last.map(|last| (*last, due_ms));

@@ -1,5 +1,6 @@
 //! What the activities of one agent share.
 
+use crate::own_changes::OwnChanges;
 use crate::parallel::{Semaphore, lock};
 use crate::record::WINDOW_BYTES_MAX;
 use crate::report::Report;
@@ -66,6 +67,7 @@ pub(crate) struct Context<'a> {
     pub(crate) in_use: Mutex<BTreeMap<Ino, u64>>,
     /// Staged files. The next catalog takes them without waiting for the feed.
     pub(crate) staged: Mutex<BTreeSet<Ino>>,
+    pub(crate) own_changes: OwnChanges,
     report: Mutex<Report>,
 }
 
@@ -81,6 +83,7 @@ impl<'a> Context<'a> {
             is_starved: AtomicBool::new(false),
             in_use: Mutex::default(),
             staged: Mutex::default(),
+            own_changes: OwnChanges::default(),
             report: Mutex::default(),
         }
     }

@@ -56,7 +56,7 @@ pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
         attributes.remove_retries(volume, ino)?;
         Ok(has_data && version.is_some())
     };
-    Ok(unless_stale(attempt())?.unwrap_or(false))
+    Ok(unless_stale(cx.own_changes.during(ino, attempt))?.unwrap_or(false))
 }
 
 fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {

@@ -35,6 +35,7 @@ mod mounted;
 mod mutant;
 mod names;
 mod objects;
+mod own_changes;
 mod owner;
 mod parallel;
 mod prune;

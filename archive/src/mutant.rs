@@ -16,6 +16,8 @@ pub(crate) enum Mutant {
     LossCountsAsDeletion,
     /// A directory is not searched for deleted inodes.
     DeletionUnnoticed,
+    /// A sync misses the files that the agent itself has moved to the end of the feed.
+    SyncMissesOwnChanges,
     /// A rebuild takes the highest catalog, whichever volume wrote it.
     RebuildIgnoresOwner,
     /// Old content is rebuilt with the newest owner and mode.

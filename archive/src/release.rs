@@ -41,7 +41,8 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
             if has_enough() {
                 return Ok(());
             }
-            match unless_stale(release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted)) {
+            let attempt = || release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted);
+            match unless_stale(cx.own_changes.during(*ino, attempt)) {
                 Err(error @ (Error::Store(_) | Error::Deposed)) => Err(error),
                 Err(error) if !error.is(Errno::BUSY) => {
                     // The fault is the file's only if the mount works.

@@ -227,7 +227,7 @@ impl Stager {
         if !lock(&self.queue).running.insert((file.ino, index)) {
             return Ok(());
         }
-        let result = stage_span(cx, file, index);
+        let result = cx.own_changes.during(file.ino, || stage_span(cx, file, index));
         lock(&cx.in_use).insert(file.ino, clock());
         lock(&self.queue).running.remove(&(file.ino, index));
         result

@@ -6,7 +6,7 @@
 //! * The copy of a file that was lost stays until it is restored, and then has the file's content.
 //! * Without a loss, `prune` leaves nothing but the copies of the present files.
 
-use super::model::{self, Block, DIRECTORY, LOCK_INO, Process, World, planned, round};
+use super::model::{self, Block, DIRECTORY, Inode, LOCK_INO, Process, World, planned, round};
 use crate::agent::Agent;
 use crate::catalog::Entry;
 use crate::context::Context;
@@ -479,8 +479,9 @@ impl History<'_> {
 }
 
 fn remove_tree(world: &mut World, top: Ino) {
-    let inside = world.inodes.iter().filter(|(_, it)| it.links.iter().any(|link| link.0 == top));
-    for (ino, mut links) in inside.map(|(ino, it)| (*ino, it.links.clone())).collect::<Vec<_>>() {
+    let is_inside = |it: &Inode| it.links.iter().any(|link| link.0 == top);
+    while let Some((&ino, inode)) = world.inodes.iter().find(|(_, it)| is_inside(it)) {
+        let mut links = inode.links.clone();
         links.retain(|link| link.0 != top);
         if links.is_empty() { remove_tree(world, ino) } else { world.set_links(ino, links) }
     }
@@ -544,6 +545,11 @@ fn caught(mutant: Mutant, violation: &str) {
 #[test]
 fn deletion_unnoticed_caught() {
     caught(Mutant::DeletionUnnoticed, "the rebuild differs");
+}
+
+#[test]
+fn sync_misses_own_changes_caught() {
+    caught(Mutant::SyncMissesOwnChanges, "the rebuild differs");
 }
 
 #[test]
