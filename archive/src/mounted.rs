@@ -1,6 +1,7 @@
 //! A real mount as the policy's volume.
 
 use crate::error::{During, Error, Result};
+use crate::parallel::lock;
 use crate::volume::{
     BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
 };
@@ -13,6 +14,8 @@ use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::Mutex;
+use std::time::Duration;
 
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
@@ -34,6 +37,7 @@ pub(crate) struct Mounted {
     fsid: String,
     lock: File,
     lock_ino: Ino,
+    told: Mutex<api::WaiterCursor>,
 }
 
 impl Mounted {
@@ -51,7 +55,8 @@ impl Mounted {
         api.stat(api::ROOT).map_err(|error| refused(&error))?;
         let create = if may_create { OFlags::CREATE } else { OFlags::empty() };
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | create;
-        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, Mode::from(0o600)) {
+        let mode = Mode::from_raw_mode(api::AGENT_FILE_MODE.into());
+        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, mode) {
             Ok(lock) => File::from(lock),
             Err(Errno::NOENT) => {
                 return Err(refused(&"it has no archive yet; start outrider archive run"));
@@ -67,7 +72,14 @@ impl Mounted {
         let hash =
             blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
-        Ok(Mounted { api, identity: hash.to_hex().to_string(), fsid, lock, lock_ino: found.ino() })
+        Ok(Mounted {
+            api,
+            identity: hash.to_hex().to_string(),
+            fsid,
+            lock,
+            lock_ino: found.ino(),
+            told: Mutex::default(),
+        })
     }
 
     /// Takes the agents' lock if it is free, and holds it until this is dropped.
@@ -113,7 +125,7 @@ impl Volume for Mounted {
     }
 
     fn sync(&self) -> Result<()> {
-        // Feeds and links are read by path, which must still lead to this mount.
+        // Feeds are read by path, which must still lead to this mount.
         self.api.ino_at(self.api.path()).call("find the mount")?;
         // An fsync covers all changes of its mount, and fails after an eviction took the lock.
         self.lock.sync_all().during("sync the volume")
@@ -161,15 +173,13 @@ impl Volume for Mounted {
     }
 
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>> {
-        let links = self.api.links(api::Ino(ino)).call("find names")?;
-        Ok(links.into_iter().map(|link| (link.dir.0, link.name.into_vec())).collect())
+        let names = self.api.names(api::Ino(ino)).call("find names")?;
+        Ok(names.into_iter().map(|(dir, name)| (dir.0, name.into_vec())).collect())
     }
 
     fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
-        let dir = self.api.open_inode(api::Ino(dir), flags).call("open a directory")?;
-        let entries = rustix::fs::Dir::new(dir).during("list a directory")?;
-        entries.map(|entry| entry.map(|entry| entry.ino()).during("list a directory")).collect()
+        let children = self.api.children(api::Ino(dir)).call("list a directory")?;
+        Ok(children.into_iter().map(|(ino, _)| ino.0).collect())
     }
 
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
@@ -279,14 +289,24 @@ impl Volume for Mounted {
     }
 
     fn waiters(&self) -> Result<Vec<(Ino, u64)>> {
-        let waiters = self.api.waiters().call("list waiters")?;
-        Ok(waiters.iter().map(|each| (each.ino.0, each.block.saturating_mul(BLOCK))).collect())
+        self.api.waiters().map(awaited).call("list waiters")
+    }
+
+    fn await_waiters(&self, timeout: Duration) -> Result<Vec<(Ino, u64)>> {
+        match self.api.await_waiters(&mut lock(&self.told), timeout) {
+            Err(api::Error::Os(Errno::INTR)) => self.waiters(),
+            result => result.map(awaited).call("wait for waiters"),
+        }
     }
 
     fn refuse(&self, ino: Ino, offset: u64, errno: Errno) -> Result<()> {
         let range = ByteRange { at: offset, len: BLOCK };
         self.api.refuse(api::Ino(ino), range, &WaitKind::ALL, errno).map(drop).call("refuse")
     }
+}
+
+fn awaited(waiters: Vec<api::Waiter>) -> Vec<(Ino, u64)> {
+    waiters.into_iter().map(|each| (each.ino.0, each.block.saturating_mul(BLOCK))).collect()
 }
 
 const SET_XATTR: &str = "set an extended attribute";
