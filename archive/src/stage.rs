@@ -298,7 +298,7 @@ impl Stager {
         if !lock(&self.state).running.insert((file.ino, index)) {
             return Ok(());
         }
-        let result = file.stage(cx, index);
+        let result = cx.own_changes.during(file.ino, || file.stage(cx, index));
         lock(&cx.in_use).insert(file.ino, clock());
         lock(&self.state).running.remove(&(file.ino, index));
         result
