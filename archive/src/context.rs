@@ -15,6 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 pub(crate) struct Policy {
     pub(crate) high: u8,
     pub(crate) low: u8,
+    pub(crate) pin_limit: u8,
     pub(crate) settle_ms: u64,
     pub(crate) catalog_ms: u64,
     pub(crate) sweep_ms: u64,
@@ -36,6 +37,7 @@ impl Policy {
         Policy {
             high: 100,
             low: 100,
+            pin_limit: 100,
             settle_ms: 0,
             catalog_ms: 0,
             sweep_ms: u64::MAX,

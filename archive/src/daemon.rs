@@ -28,6 +28,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Condvar, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
+/// How long after the last waiter the agent expects more.
+const BUSY_TIME: Duration = Duration::from_secs(10);
+
 pub(crate) struct Daemon {
     pub(crate) path: PathBuf,
     pub(crate) target: Target,
@@ -108,7 +111,7 @@ impl Session<'_> {
                 if std::mem::replace(&mut is_staging, true) {
                     return;
                 }
-                scope.spawn(|| self.every(daemon.stage_poll, || self.find_waiters(stager)));
+                scope.spawn(|| self.find_waiters(stager));
                 for _ in 0..stage::threads(cx) {
                     let work = || stager.work(cx, &now_ms, daemon.poll).map(drop);
                     scope.spawn(move || self.every(Duration::ZERO, work));
@@ -178,10 +181,19 @@ impl Session<'_> {
         }
     }
 
-    fn find_waiters(&self, stager: &Stager) -> Result<()> {
-        let waiters = self.cx.volume.waiters()?;
-        stager.poll(self.cx, now_ms(), waiters);
-        Ok(())
+    /// The timeouts serve to try again, and are all that wakes it under a leader of version 0.2.
+    fn find_waiters(&self, stager: &Stager) {
+        let (daemon, mut busy_until) = (self.daemon, Instant::now());
+        self.every(Duration::ZERO, || {
+            let is_busy = Instant::now() < busy_until;
+            let timeout = if is_busy { daemon.stage_poll.min(daemon.poll) } else { daemon.poll };
+            let waiters = self.cx.volume.await_waiters(timeout)?;
+            if !waiters.is_empty() {
+                busy_until = Instant::now() + BUSY_TIME;
+            }
+            stager.poll(self.cx, now_ms(), waiters);
+            Ok(())
+        });
     }
 
     fn guess(&self, stager: &Stager) {

@@ -8,6 +8,8 @@ pub(crate) enum Mutant {
     PinIgnored,
     /// A file that is pinned during its release stays offline.
     LatePinIgnored,
+    /// The pins of one user can keep the volume full.
+    PinsUnlimited,
     /// A copy is recorded without being read back.
     CopyUnverified,
     /// Data is staged without comparing its hash.

@@ -4,13 +4,14 @@
 //!
 //! * Only the version that a mark names is released, and only while the volume owns the archive,
 //!   its chain of catalogs is complete, and each object of the copy exists with its size.
-//! * No pinned file is released. One that is pinned during its release is staged again at once.
+//! * No pinned file is released, unless its owner's pins exceed their limit. One that is pinned
+//!   during its release is staged again at once.
 //! * All of that is read from the volume and the target, so a deposed agent may still release.
 
 mod pins;
 mod requests;
 
-pub(crate) use pins::Review;
+pub(crate) use pins::{PIN_DEPTH_MAX, PIN_NAMES_MAX, Review};
 pub(crate) use requests::Requests;
 
 use crate::context::Context;
@@ -55,11 +56,8 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
             }
             let attempt = || release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted);
             match unless_stale(cx.own_changes.during(*ino, attempt)) {
-                Err(error @ (Error::Store(_) | Error::Deposed)) => Err(error),
-                Err(error) if !error.is(Errno::BUSY) => {
-                    // The fault is the file's only if the mount works.
-                    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, *ino, &error))
-                }
+                Err(error @ Error::Store(_)) => Err(error),
+                Err(error) if !error.is(Errno::BUSY) => blame(cx, now_ms, *ino, error),
                 Ok(_) | Err(_) => Ok(()),
             }
         })?;
@@ -70,6 +68,19 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
     }
     // Freed blocks are usable only when that is durable.
     cx.volume.sync().map(|()| freed.load(Ordering::Relaxed))
+}
+
+/// Reports an error as a file's problem. The fault is the file's only if the mount works.
+fn blame(cx: &Context<'_>, now_ms: u64, ino: Ino, error: Error) -> Result<()> {
+    if error == Error::Deposed {
+        return Err(error);
+    }
+    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, ino, &error))
+}
+
+fn is_in_use(cx: &Context<'_>, now_ms: u64, ino: Ino) -> bool {
+    let used_ms = lock(&cx.in_use).get(&ino).copied();
+    used_ms.is_some_and(|used_ms| now_ms < used_ms.saturating_add(cx.policy.min_resident_ms))
 }
 
 fn may_release(cx: &Context<'_>) -> Result<bool> {
@@ -92,8 +103,7 @@ fn release_file(
     wanted: u64,
 ) -> Result<()> {
     let volume = cx.volume;
-    let used_ms = lock(&cx.in_use).get(&ino).copied();
-    if used_ms.is_some_and(|used_ms| now_ms < used_ms.saturating_add(cx.policy.min_resident_ms)) {
+    if is_in_use(cx, now_ms, ino) {
         return Ok(());
     }
     let marks = Attributes::list(volume, ino)?.marks;
@@ -113,7 +123,7 @@ fn release_file(
     if freed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
         return Ok(());
     }
-    let result = release_marked(cx, ino, &stat, mark, record);
+    let result = release_unless_pinned(cx, ino, &stat, mark, record);
     if result != Ok(true) {
         freed.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -129,8 +139,8 @@ fn releasable(volume: &dyn Volume, ino: Ino, stat: &Stat, mark: Mark) -> Result<
     }
 }
 
-/// Releases a file that is [releasable]. Returns false if it is pinned.
-fn release_marked(
+/// Releases a file that is [releasable], and returns true, or parks its mark.
+fn release_unless_pinned(
     cx: &Context<'_>,
     ino: Ino,
     stat: &Stat,
@@ -147,11 +157,15 @@ fn release_marked(
     if pins::is_pinned(volume, ino, stat.uid)? && !Mutant::LatePinIgnored.is_active() {
         return stage_whole(cx, ino, record).map(|()| false);
     }
+    end_release(cx, ino, stat, mark).map(|()| true)
+}
+
+fn end_release(cx: &Context<'_>, ino: Ino, stat: &Stat, mark: Mark) -> Result<()> {
     let mut report = cx.report();
     report.counters.released_files += 1;
     report.counters.released_bytes += stat.online_blocks * BLOCK;
     drop(report);
-    volume.remove_xattr(ino, &mark.attribute()).map(|()| true)
+    cx.volume.remove_xattr(ino, &mark.attribute())
 }
 
 /// Gives a file another place in the order of release.
@@ -164,10 +178,10 @@ fn move_mark(volume: &dyn Volume, ino: Ino, mark: Mark, time_ms: u64) -> Result<
 }
 
 /// Makes a file that is being read the last to be released, to within a second.
-pub(crate) fn postpone(volume: &dyn Volume, ino: Ino, now_ms: u64) -> Result<()> {
-    let marks = Attributes::list(volume, ino)?.marks.into_iter();
+pub(crate) fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
+    let marks = Attributes::list(cx.volume, ino)?.marks.into_iter();
     let mut old = marks.filter(|mark| mark.time_ms.saturating_add(1000) <= now_ms);
-    old.try_for_each(|mark| move_mark(volume, ino, mark, now_ms))
+    old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
 }
 
 /// Makes sure that all objects of a copy exist, and rewrites those that do not.

@@ -4,8 +4,8 @@
 //!
 //! * Only bytes with the recorded hash are staged, and only into the recorded version.
 //! * A waiter is refused only for a window that it waits for.
-//! * The target file is never opened or looked up: a waiter may hold its kernel locks. Listing a
-//!   directory can wait for those too, so only [`Stager::guess`] does it, on a thread of its own.
+//! * The target file is never opened or looked up: a waiter may hold its kernel locks.
+//! * Only [`Stager::guess`] reads directories, on a thread of its own, so no tree delays a want.
 
 mod file;
 mod queue;
@@ -43,7 +43,7 @@ fn is_small(cx: &Context<'_>, stat: &Stat) -> bool {
     stat.size <= SMALL_BYTES_MAX.min(cx.policy.window_bytes)
 }
 
-/// Stages all of a file on this thread.
+/// Stages all of a file on this thread. The caller records that as its own change.
 pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<()> {
     let file = File::read(cx, ino, record)?;
     (0..file.spans()).try_for_each(|index| file.stage(cx, index))
@@ -146,12 +146,8 @@ impl Stager {
             }
             Task::Window(file, index) => {
                 self.has_work.notify_one();
-                self.conclude_ahead(
-                    cx,
-                    clock(),
-                    file.ino,
-                    self.stage_window(cx, clock, file, *index),
-                );
+                let result = self.stage_window(cx, clock, file, *index);
+                self.conclude_ahead(cx, clock(), file.ino, result);
                 Ok(())
             }
             Task::Guess(ino) => {
@@ -197,7 +193,7 @@ impl Stager {
             return Ok(());
         }
         // Its first window may have got it a mark long ago.
-        let renewed = release::postpone(cx.volume, ino, clock());
+        let renewed = release::postpone(cx, ino, clock());
         renewed.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 

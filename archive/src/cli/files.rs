@@ -140,10 +140,11 @@ pub(super) fn pin(Options { selection, timeout }: &Options) -> Result<u8> {
     let (mut outcome, mut pins) = (Outcome::default(), Pins::default());
     let mut nodes = outcome.find(selection);
     nodes.retain(|node| {
-        let mut attempt = || match node.is_argument || pins.covering(node)?.is_none() {
-            true => owner::set(node.open()?, PIN).map(|()| pins.forget(node)),
-            false => Ok(()),
-        };
+        let mut attempt =
+            || match node.is_argument || node.needs_own_pin || pins.covering(node)?.is_none() {
+                true => owner::set(node.open()?, PIN).map(|()| pins.forget(node)),
+                false => Ok(()),
+            };
         attempt().map_err(|error| outcome.failed.push(Failure::of(&node.shown, error))).is_ok()
     });
     waits::recall(files(nodes), *timeout, &progress(BYTES_BAR), &mut outcome);

@@ -20,6 +20,10 @@ pub(super) struct Options {
     #[arg(long, value_name = "PERCENT", default_value = "70")]
     #[arg(value_parser = value_parser!(u8).range(..=100))]
     low: u8,
+    /// When space is short, let the pins of one user keep at most this part of the volume online.
+    #[arg(long, value_name = "PERCENT", default_value = "10")]
+    #[arg(value_parser = value_parser!(u8).range(..=100))]
+    pin_limit: u8,
     /// Copy a file when it has not changed for this long, or at once if space is short.
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
     settle: Duration,
@@ -32,7 +36,7 @@ pub(super) struct Options {
     /// Look at the feed, the free space and the lock this often.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     poll_interval: Duration,
-    /// Look at the waiting programs this often, besides when one begins to wait.
+    /// While programs wait, look at them this often, besides when one begins to wait.
     #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = parse_interval)]
     stage_interval: Duration,
     /// Try again this often while the target is unavailable or the volume is full.
@@ -78,6 +82,7 @@ impl Options {
         Ok(Policy {
             high: self.high,
             low: self.low,
+            pin_limit: self.pin_limit,
             settle_ms: millis(self.settle),
             catalog_ms: millis(self.catalog_interval),
             sweep_ms: millis(self.sweep_interval),

@@ -6,8 +6,10 @@
 //! # Invariants
 //!
 //! * A pinned file keeps its mark, but *parked* behind all others, so no pass reads it again.
+//! * No tree makes the search for a file's pins long.
+//! * When space is short, a user's pins keep at most `pin_limit` online. Root's have no limit.
 
-use super::move_mark;
+use super::{blame, check_objects, end_release, is_in_use, may_release, move_mark, releasable};
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
 use crate::mutant::Mutant;
@@ -15,31 +17,32 @@ use crate::record::{Attributes, RELEASABLE};
 use crate::volume::{BLOCK, Ino, Volume, ancestors};
 use outrider_api::owner::PIN;
 use rustix::io::Errno;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+/// The levels that a directory's pin reaches down, and the names of a file by which it does.
+pub(crate) const PIN_DEPTH_MAX: usize = 32;
+pub(crate) const PIN_NAMES_MAX: usize = 8;
 /// The bit in the time of a parked mark.
 pub(super) const PARKED: u64 = 1 << 62;
 /// The pause between two pages of a review while there is enough space.
 const REVIEW_PAUSE_MS: u64 = 10_000;
 
-/// Whether a file with this owner has a pin, or a directory's pin covers it by any of its names.
+fn has_pin(volume: &dyn Volume, ino: Ino) -> Result<bool> {
+    Ok(volume.xattr(ino, PIN.as_bytes())?.is_some() && !Mutant::PinIgnored.is_active())
+}
+
+/// Whether a file with this owner has a pin, or a directory's pin covers it.
 pub(super) fn is_pinned(volume: &dyn Volume, ino: Ino, uid: u32) -> Result<bool> {
-    let has_pin = |ino| volume.xattr(ino, PIN.as_bytes()).map(|pin| pin.is_some());
-    if Mutant::PinIgnored.is_active() {
-        return Ok(false);
-    }
-    if has_pin(ino)? {
-        return Ok(true);
-    }
-    let mut seen = BTreeSet::new();
-    for (parent, _) in volume.links(ino)? {
-        for dir in ancestors(volume, parent) {
+    Ok(has_pin(volume, ino)? || is_covered(volume, ino, uid)?)
+}
+
+/// Whether a file is below a pinned directory of root or of this user.
+fn is_covered(volume: &dyn Volume, ino: Ino, uid: u32) -> Result<bool> {
+    for (parent, _) in volume.links(ino)?.into_iter().take(PIN_NAMES_MAX) {
+        for dir in ancestors(volume, parent).take(PIN_DEPTH_MAX) {
             let dir = dir?;
-            if !seen.insert(dir) {
-                break;
-            }
-            if has_pin(dir)? && [0, uid].contains(&volume.stat(dir)?.uid) {
+            if has_pin(volume, dir)? && [0, uid].contains(&volume.stat(dir)?.uid) {
                 return Ok(true);
             }
         }
@@ -47,32 +50,40 @@ pub(super) fn is_pinned(volume: &dyn Volume, ino: Ino, uid: u32) -> Result<bool>
     Ok(false)
 }
 
-/// An endless pass over the parked marks. It counts their files for the report, and gives those
-/// that are no longer pinned their places back.
+/// An endless pass over the parked marks. It counts their files for the report, gives those that
+/// are no longer pinned their places back, and releases those beyond a user's limit.
 #[derive(Debug, Default)]
 pub(crate) struct Review {
     after: Option<(u64, Ino)>,
     files: u64,
     bytes: u64,
+    /// The part of `bytes` that counts against each user's limit.
+    charged: BTreeMap<u32, u64>,
     due_ms: u64,
 }
 
 impl Review {
     /// Reviews one page, if that is due.
     pub(crate) fn step(&mut self, cx: &Context<'_>, now_ms: u64) -> Result<()> {
-        if now_ms < self.due_ms && !cx.is_pressed.load(Ordering::Relaxed) {
+        let is_pressed = cx.is_pressed.load(Ordering::Relaxed);
+        if now_ms < self.due_ms && !is_pressed {
             return Ok(());
         }
         self.due_ms = now_ms.saturating_add(REVIEW_PAUSE_MS);
         let entries = cx.volume.index(RELEASABLE, self.after.unwrap_or((PARKED, 0)))?;
-        for (time_ms, ino) in &entries {
-            match unless_stale(review_file(cx.volume, *time_ms, *ino)).map(Option::flatten) {
-                Ok(Some(bytes)) => (self.files, self.bytes) = (self.files + 1, self.bytes + bytes),
-                // The fault is the file's only if the mount works.
+        // The release reports why it may not.
+        let is_limited = is_pressed
+            && !entries.is_empty()
+            && may_release(cx) == Ok(true)
+            && !Mutant::PinsUnlimited.is_active();
+        let limit = is_limited.then_some(cx.volume.space()?.percent(cx.policy.pin_limit));
+        for entry in &entries {
+            match unless_stale(self.review_file(cx, now_ms, *entry, limit)) {
                 Err(error) if !error.is_transient() && !error.is(Errno::BUSY) => {
-                    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, *ino, &error))?;
+                    blame(cx, now_ms, entry.1, error)?;
                 }
-                Ok(None) | Err(_) => {}
+                // The next pass tries again.
+                Ok(_) | Err(_) => {}
             }
         }
         self.after = entries.last().copied();
@@ -82,18 +93,39 @@ impl Review {
             (report.pinned_files, report.pinned_bytes) = (self.files, self.bytes);
         }
         if rest.is_empty() {
-            (self.after, self.files, self.bytes) = (None, 0, 0);
+            *self = Review { due_ms: self.due_ms, ..Review::default() };
         }
         Ok(())
     }
-}
 
-/// Returns the file's online bytes if it is still pinned.
-fn review_file(volume: &dyn Volume, time_ms: u64, ino: Ino) -> Result<Option<u64>> {
-    let (stat, marks) = (volume.stat(ino)?, Attributes::list(volume, ino)?.marks);
-    let Some(mark) = marks.into_iter().find(|it| it.time_ms == time_ms) else { return Ok(None) };
-    match is_pinned(volume, ino, stat.uid)? {
-        true => Ok(Some(stat.online_blocks * BLOCK)),
-        false => move_mark(volume, ino, mark, time_ms & !PARKED).map(|()| None),
+    fn review_file(
+        &mut self,
+        cx: &Context<'_>,
+        now_ms: u64,
+        (time_ms, ino): (u64, Ino),
+        limit: Option<u64>,
+    ) -> Result<()> {
+        let volume = cx.volume;
+        let (stat, marks) = (volume.stat(ino)?, Attributes::list(volume, ino)?.marks);
+        let Some(mark) = marks.into_iter().find(|it| it.time_ms == time_ms) else { return Ok(()) };
+        let record = releasable(volume, ino, &stat, mark)?;
+        let is_kept = record.is_some() && is_pinned(volume, ino, stat.uid)?;
+        let Some(record) = record.filter(|_| is_kept) else {
+            return cx.own_changes.during(ino, || move_mark(volume, ino, mark, time_ms & !PARKED));
+        };
+        let bytes = stat.online_blocks * BLOCK;
+        if stat.uid != 0 && !is_covered(volume, ino, 0)? {
+            let charged = self.charged.entry(stat.uid).or_default();
+            if limit.is_some_and(|limit| *charged + bytes > limit) && !is_in_use(cx, now_ms, ino) {
+                check_objects(cx, ino, &record)?;
+                return cx.own_changes.during(ino, || {
+                    volume.release(ino, mark.version)?;
+                    end_release(cx, ino, &stat, mark)
+                });
+            }
+            *charged += bytes;
+        }
+        (self.files, self.bytes) = (self.files + 1, self.bytes + bytes);
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@
 //! * An answer is a fixed text, so it tells a user nothing about the target or other files.
 //! * Requests are served a page at a time, on threads that stage nothing.
 
-use super::{may_release, pins, releasable, release_marked};
+use super::{blame, may_release, pins, releasable, release_unless_pinned};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel;
@@ -63,19 +63,22 @@ impl Requests {
         let may_wait =
             self.waiting.is_none_or(|(_, since_ms)| now_ms.abs_diff(since_ms) < CATALOG_TIMEOUT_MS);
         let serve = |ino: &Ino| {
-            let reason =
-                match if is_allowed { attempt(cx, *ino) } else { Ok(Outcome::Kept(HELD_UP)) } {
-                    Ok(Outcome::Released) => None,
-                    Ok(Outcome::AwaitsCatalog) if may_wait => return Ok(Some(*ino)),
-                    Ok(Outcome::AwaitsCatalog) => Some(UNCATALOGUED),
-                    Ok(Outcome::Kept(reason)) => Some(reason),
-                    Err(error) if error.is_stale() => Some(UNCOPIED),
-                    Err(error) if error.is(Errno::BUSY) => Some(OPEN),
-                    Err(error) => note(cx, now_ms, *ino, error).map(|()| Some(HELD_UP))?,
-                };
-            let answered = unless_stale(answer(cx, *ino, reason));
-            answered.map_or_else(|error| note(cx, now_ms, *ino, error), |_| Ok(())).map(|()| None)
+            let outcome = if is_allowed { attempt(cx, *ino) } else { Ok(Outcome::Kept(HELD_UP)) };
+            let reason = match outcome {
+                Ok(Outcome::Released) => None,
+                Ok(Outcome::AwaitsCatalog) if may_wait => return Ok(Some(*ino)),
+                Ok(Outcome::AwaitsCatalog) => Some(UNCATALOGUED),
+                Ok(Outcome::Kept(reason)) => Some(reason),
+                Err(error) if error.is_stale() => Some(UNCOPIED),
+                Err(error) if error.is(Errno::BUSY) => Some(OPEN),
+                Err(error) => blame(cx, now_ms, *ino, error).map(|()| Some(HELD_UP))?,
+            };
+            match unless_stale(answer(cx, *ino, reason)) {
+                Ok(_) => Ok(None),
+                Err(error) => blame(cx, now_ms, *ino, error).map(|()| None),
+            }
         };
+        let serve = |ino: &Ino| cx.own_changes.during(*ino, || serve(ino));
         let waiting = parallel::map(cx.policy.threads, &inos, serve)?;
         self.first_waiting = self.first_waiting.or(waiting.into_iter().flatten().next());
         // Freed blocks are usable only when that is durable.
@@ -103,7 +106,7 @@ fn attempt(cx: &Context<'_>, ino: Ino) -> Result<Outcome> {
     let Some(record) = releasable(volume, ino, &stat, mark)? else {
         return Ok(Outcome::Kept(UNCOPIED));
     };
-    let is_released = release_marked(cx, ino, &stat, mark, record)?;
+    let is_released = release_unless_pinned(cx, ino, &stat, mark, record)?;
     Ok(if is_released { Outcome::Released } else { Outcome::Kept(PINNED) })
 }
 
@@ -112,12 +115,4 @@ fn answer(cx: &Context<'_>, ino: Ino, reason: Option<&str>) -> Result<()> {
         reason.map_or(Ok(()), |it| cx.volume.set_xattr(ino, RELEASE_ANSWER, it.as_bytes()));
     // Also on a volume that is too full for the answer.
     cx.volume.remove_xattr(ino, RELEASE_REQUEST).and(answered)
-}
-
-/// Reports a file's error. The fault is the file's only if the mount works.
-fn note(cx: &Context<'_>, now_ms: u64, ino: Ino, error: Error) -> Result<()> {
-    if error == Error::Deposed {
-        return Err(error);
-    }
-    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, ino, &error))
 }

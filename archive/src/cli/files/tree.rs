@@ -6,6 +6,7 @@
 //! * [`Node::open`] gives the inode that was found or fails, whatever was renamed meanwhile.
 
 use super::Failure;
+use crate::release::{PIN_DEPTH_MAX, PIN_NAMES_MAX};
 use indicatif::ProgressBar;
 use outrider_api::{self as api, owner};
 use rustix::fs::{
@@ -30,6 +31,8 @@ pub(super) struct Node {
     pub(super) size: u64,
     pub(super) is_dir: bool,
     pub(super) is_argument: bool,
+    /// It has more names than the agent follows to find a directory's pin.
+    pub(super) needs_own_pin: bool,
 }
 
 fn examine(dir: impl AsFd, name: &Path, flags: AtFlags) -> api::Result<Statx> {
@@ -49,6 +52,7 @@ impl Node {
             size: stat.stx_size,
             is_dir: kind.is_dir(),
             is_argument: false,
+            needs_own_pin: kind.is_file() && stat.stx_nlink as usize > PIN_NAMES_MAX,
         })
     }
 
@@ -117,9 +121,9 @@ pub(super) fn find(paths: &[PathBuf], bar: &ProgressBar, failed: &mut Vec<Failur
 pub(super) struct Pins(HashMap<PathBuf, Option<u32>>);
 
 impl Pins {
-    /// The directory above a node whose pin covers it.
+    /// The directory above a node whose pin covers it, and if it is a directory, its files.
     pub(super) fn covering<'n>(&mut self, node: &'n Node) -> api::Result<Option<&'n Path>> {
-        for dir in node.path.ancestors().skip(1) {
+        for dir in node.path.ancestors().skip(1).take(PIN_DEPTH_MAX - usize::from(node.is_dir)) {
             let uid = match self.0.get(dir) {
                 Some(uid) => *uid,
                 None => *self.0.entry(dir.into()).or_insert(pinned_by(dir, node.id.0)?),

@@ -13,6 +13,7 @@ use outrider_api::{self as api, OFlags};
 use rustix::fs::{Mode, SeekFrom};
 use rustix::io::Errno;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -65,38 +66,42 @@ fn offline_bytes(file: &OwnedFd) -> api::Result<u64> {
     Ok(owner::versions(file)?.offline_blocks * BLOCK)
 }
 
+/// Reads a block of data after every `step` bytes. Returns the offset of the last.
+fn touch(file: &OwnedFd, range: Range<u64>, step: u64, advance: &dyn Fn(u64)) -> api::Result<u64> {
+    let (mut from, mut last) = (range.start, range.start);
+    while from < range.end {
+        last = match rustix::fs::seek(file, SeekFrom::Data(from)) {
+            Err(Errno::NXIO) => break,
+            at => at? / BLOCK * BLOCK,
+        };
+        rustix::io::pread(file, &mut [0; BLOCK as usize], last)?;
+        let next = range.end.min(last.saturating_add(step)).max(from + 1);
+        advance(next - from);
+        from = next;
+    }
+    Ok(last)
+}
+
 /// Reads a block of each window, so that the agent stages it. Returns the bytes that were offline.
 fn recall_file(node: &Node, advance: &dyn Fn(u64)) -> api::Result<u64> {
     let path = node.open()?;
-    let bytes = offline_bytes(&path)?;
-    if bytes == 0 {
+    let before = owner::versions(&path)?;
+    if before.offline_blocks == 0 {
         return Ok(0);
     }
     // The page cache can outlast a release.
     let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = rustix::fs::open(owner::path_of(&path), flags, Mode::empty())?;
-    let read = |at: u64| rustix::io::pread(&file, &mut [0; BLOCK as usize], at / BLOCK * BLOCK);
-    // The second pass is for a last window that ends before a hole.
-    for step in [WINDOW_BYTES_MAX, BLOCK] {
-        let mut from = 0;
-        while from < node.size {
-            let at = match rustix::fs::seek(&file, SeekFrom::Data(from)) {
-                Err(Errno::NXIO) => break,
-                at => at?,
-            };
-            read(at)?;
-            let next = node.size.min(at.saturating_add(step)).max(from + 1);
-            advance(if step == BLOCK { 0 } else { next - from });
-            from = next;
-        }
-        if node.size > WINDOW_BYTES_MAX {
-            read(node.size - 1)?;
-        }
-        if offline_bytes(&path)? == 0 {
-            break;
-        }
+    let last = touch(&file, 0..node.size, WINDOW_BYTES_MAX, advance)?;
+    // The last window can be shorter than a step.
+    if node.size > WINDOW_BYTES_MAX && offline_bytes(&path)? > 0 {
+        touch(&file, last..node.size, BLOCK, &|_| advance(0))?;
     }
-    Ok(bytes)
+    // A part of a window was online.
+    if before.online_blocks > 0 && offline_bytes(&path)? > 0 {
+        touch(&file, 0..node.size, BLOCK, &|_| advance(0))?;
+    }
+    Ok(before.offline_blocks * BLOCK)
 }
 
 enum Event {
