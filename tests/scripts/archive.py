@@ -4,7 +4,9 @@ tutorial            runs the commands of docs/archive.md
 kills SECONDS       writes and reads while agents, mounts, servers and the S3 server are killed
 rates [MIB FILES]   measures the first byte of an offline file, and copying against cp -a
 rebuild N           measures the rate and the peak memory of a rebuild of N inodes
+recall [FILES]      measures how fast a released tree of small files comes back
 directory, s3       the gate's short tests
+owners, readers     those of recalling, releasing and pinning
 
 The program is $OUTRIDER, with outrider-archive beside it. The S3 server is $RCLONE, or rclone.
 Everything is created below $TMPDIR.
@@ -17,9 +19,11 @@ import json
 import os
 import random
 import re
+import select
 import shutil
 import signal
 import socket
+import socketserver
 import stat
 import statistics
 import struct
@@ -316,6 +320,120 @@ def s3():
         site.check("volume", [second, mount, *servers])
 
 
+def online_mib(path):
+    return int(run(OUTRIDER, "stat", "-s", "online_blocks", path)) / 256
+
+
+def readers():
+    """With all intervals at an hour, only the blocking call can tell the agent of a waiter."""
+    with Site("directory") as site:
+        (here, there), servers = site.volume("volume", 384, mounts=2)
+        tree, data = there.at / "tree", random.randbytes(80 * MIB)
+        small = [tree / str(number // 10) / str(number) for number in range(60)]
+        for path in small:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(path.name)
+        large, sparse = there.at / "large", there.at / "sparse"
+        large.write_bytes(data)
+        with sparse.open("wb") as file:
+            # Its second window is shorter than the hole before it, and a hole follows.
+            os.pwrite(file.fileno(), data[: 16 * MIB], 0)
+            os.pwrite(file.fileno(), data[:MIB], 40 * MIB)
+            file.truncate(1 << 40)
+        agent = site.agent(here, *FAST)
+        until("the agent has begun", lambda: "archiving" in agent.log.read_text())
+        site.sync(there)
+        assert site.archive("release", "--json", tree, large, sparse)["moved_files"] == 62
+        agent.end()
+        agent = site.agent(there, "--poll-interval=1h", "--stage-interval=1h")
+        large = here.at / "large"
+
+        def read(path, mib):
+            words = ["dd", f"if={path}", "iflag=direct", "bs=1M", f"count={mib}", "status=none"]
+            return subprocess.run(words, capture_output=True, timeout=120, check=True).stdout
+
+        assert read(large, 1) == data[:MIB]
+        for path in small[:12]:
+            assert read(path, 1).decode() == path.name
+        until("later files are staged", lambda: not is_offline(small[12]))
+        assert online_mib(large) == 16 and is_offline(small[-1])
+        assert read(large, 17) == data[: 17 * MIB]
+        until("two windows are staged ahead", lambda: online_mib(large) == 64)
+        site.archive("recall", tree, sparse, there.at / "large")
+        assert (online_mib(large), online_mib(sparse)) == (80, 17) and large.read_bytes() == data
+        site.check("volume", [agent, here, there, *servers])
+
+
+def owners():
+    """Users without privilege use the commands on files, on another mount than the agent's."""
+    with Site("directory") as site:
+        (here, there), servers = site.volume("old", 128, mounts=2)
+        site.dir.chmod(0o755)
+        # The users may not be able to reach the build directory.
+        program = shutil.copy(Path(shutil.which(OUTRIDER)).with_name("outrider-archive"), site.dir)
+        home = there.at / "home"
+        (home / "sub").mkdir(parents=True)
+        for name in ["a", "sub/b", "sub/c", "foreign"]:
+            (home / name).write_text(name)
+        (home / "link").symlink_to("foreign")
+        run("chown", "-Rh", "5001:5001", home)
+        os.chown(home / "foreign", 5002, 5002)
+
+        def user(uid, *words, code=0):
+            done = subprocess.run([program, *words, "--json"], user=uid, group=uid, extra_groups=[],
+                                  cwd=home, text=True, capture_output=True, timeout=300)
+            assert done.returncode == code, done
+            return json.loads(done.stdout)
+
+        def refusals(uid, *words):
+            return {it["path"]: it["reason"] for it in user(uid, *words, code=3)["failed"]}
+
+        def listed(uid, path):
+            found = user(uid, "ls", path)["files"]
+            return {it["path"]: (it["state"], it["copied"], it["pinned"]) for it in found}
+
+        assert listed(5001, "a") == {"a": ("online", False, False)}
+        agent = site.agent(here, *FAST)
+        until("the agent has begun", lambda: "archiving" in agent.log.read_text())
+        site.sync(there)
+        assert list(refusals(5001, "release", ".")) == ["./foreign"]
+        assert listed(5001, ".") == {
+            "./foreign": ("online", None, None),
+            **{name: ("offline", True, False) for name in ["./a", "./sub/b", "./sub/c"]}}
+        assert "regular file" in refusals(5001, "release", "link")["link"]
+        assert user(5001, "pin", "sub")["moved_files"] == 2
+        for command in ["pin", "unpin", "release"]:
+            assert "not permitted" in refusals(5002, command, "sub/b")["sub/b"]
+        assert "not permitted" in refusals(5002, "unpin", "sub")["sub"]
+        assert listed(5002, "sub/b") == {"sub/b": ("online", None, None)}
+        assert "is pinned" in refusals(5001, "release", "sub/b")["sub/b"]
+        assert "covers it" in refusals(5001, "unpin", "sub/b")["sub/b"]
+        (home / "a").chmod(0o600)
+        assert list(refusals(5002, "recall", "a")) == ["a"] and is_offline(home / "a")
+        assert user(5001, "recall", "a")["moved_files"] == 1 and not is_offline(home / "a")
+        site.sync(there)
+
+        agent.end()
+        assert user(5001, "release", "--timeout=200ms", "a", code=4)["stopped"]
+        assert "no agent is running" in site.archive("release", home / "a", codes=(4,))
+        agent = site.agent(here, *FAST, *RELEASE_ALL)
+        until("the pins are counted", lambda: site.status(there)["pinned_files"] == 2)
+        until("the others are released", lambda: is_offline(home / "a"))
+        assert listed(5001, "sub/b") == {"sub/b": ("online", True, True)}
+        site.check("old", [agent, here, there, *servers])
+
+        (new,), servers = site.volume("new", 128)
+        site.archive("rebuild", new.at, site.target)
+        agent, home = site.agent(new, *FAST), new.at / "home"
+        assert listed(5001, "sub/b") == {"sub/b": ("offline", True, True)}
+        assert user(5001, "recall", "sub")["moved_files"] == 2
+        assert (home / "sub/b").read_text() == "sub/b"
+        user(5001, "unpin", "sub")
+        site.sync(new)
+        assert user(5001, "release", "sub")["moved_files"] == 2
+        site.check("new", [agent, new, *servers])
+
+
 def content(number):
     """The data of the file with this number: mostly small, some of several windows."""
     chance = random.Random(number)
@@ -476,6 +594,70 @@ def rates(mib=1024, files=3000):
         site.check("volume", [agent, here, there, *servers])
 
 
+def delay_requests(site, seconds):
+    """Puts a proxy before the S3 server, for the processes that start later."""
+    port = int(site.env["AWS_ENDPOINT_URL"].rsplit(":", 1)[1])
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self):
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)) as s3:
+                ends, last = {self.request: s3, s3: self.request}, s3
+                for end in ends:
+                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                while data := (source := select.select(ends, [], [])[0][0]).recv(MIB):
+                    if last is s3 and source is not s3:
+                        time.sleep(seconds)
+                    ends[source].sendall(data)
+                    last = source
+
+    class Proxy(socketserver.ThreadingTCPServer):
+        daemon_threads, request_queue_size = True, 128
+
+    proxy = site.enter_context(Proxy(("127.0.0.1", 0), Relay))
+    threading.Thread(target=proxy.serve_forever, daemon=True).start()
+    site.callback(proxy.shutdown)
+    site.env["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{proxy.server_address[1]}"
+
+
+def recall_rates(kind, files):
+    with Site(kind) as site:
+        (here, there), servers = site.volume("volume", 512 + files // 50, mounts=2)
+        plain, tree = site.dir / "store/plain", there.at / "tree"
+        for number in range(files):
+            path = plain / str(number // 100) / str(number)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(random.randbytes(4000))
+        cp = timed(lambda: (run("cp", "-a", plain, tree), run("sync", "-f", tree)))
+        agent = site.agent(here, *FAST, "--threads=32")
+        until("the agent has begun", lambda: "archiving" in agent.log.read_text())
+        site.sync(there)
+        if kind == "s3":
+            delay_requests(site, 0.02)
+        agent.end()
+        agent = site.agent(here)
+
+        def seconds(work):
+            site.sync(there)
+            assert site.archive("release", "--json", tree)["moved_files"] == files
+            # Nothing of the tree stays in the kernel's cache.
+            there.end(signal.SIGTERM)
+            there.start()
+            return timed(work)
+
+        diff = seconds(lambda: run("diff", "-r", plain, tree))
+        print(f"{kind}: diff -r reads {files / diff:.0f} files a second", flush=True)
+        recalled = seconds(lambda: site.archive("recall", tree))
+        print(f"{kind}: archive recall brings back {files / recalled:.0f} files a second, "
+              f"{cp / recalled:.2f} of cp -a into the volume with a sync", flush=True)
+        site.check("volume", [agent, here, there, *servers])
+
+
+def recall(files=5000):
+    """The agent has the other mount. Each request to S3 takes 20 ms longer."""
+    recall_rates("directory", files)
+    recall_rates("s3", files)
+
+
 def rebuild(inodes):
     with Site("directory") as site:
         (old,), servers = site.volume("old", 512 + inodes // 100)
@@ -508,6 +690,7 @@ def rebuild(inodes):
 
 if __name__ == "__main__":
     commands = {each.__name__: each for each in (tutorial, kills, rates, rebuild, directory, s3)}
+    commands.update(recall=recall, owners=owners, readers=readers)
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

@@ -22,7 +22,7 @@ fn world_with(shape: &str) -> Mutex<World> {
 }
 
 /// Starts an agent, and lets it work for some seconds.
-fn work(world: &Mutex<World>, cx: &Context<'_>, seconds: usize) {
+pub(super) fn work(world: &Mutex<World>, cx: &Context<'_>, seconds: usize) {
     let mut agent = Agent::start(cx).unwrap().unwrap();
     for _ in 0..seconds {
         lock(world).tick();

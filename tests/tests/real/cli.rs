@@ -19,6 +19,7 @@ pub(crate) mod offline_data;
 pub(crate) mod online;
 pub(crate) mod quota;
 pub(crate) mod read_errors;
+mod recall;
 pub(crate) mod remount;
 pub(crate) mod repair;
 mod repair_faults;

@@ -9,7 +9,7 @@ use crate::volume::Volume;
 use std::path::Path;
 use std::process::Command;
 
-fn run_script(test: &str) {
+pub(super) fn run_script(test: &str) {
     let Some(_can_mount) = Volume::empty() else { return };
     build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());

@@ -1,0 +1,15 @@
+//! Recalling, releasing and pinning with `outrider archive`. The steps are in `scripts/archive.py`.
+//!
+//! Needs root and /dev/fuse.
+
+use super::archiver::run_script;
+
+#[test]
+fn users_recall_release_and_pin_only_their_own_files() {
+    run_script("owners");
+}
+
+#[test]
+fn agent_stages_without_polling_and_ahead_of_readers_but_not_of_glances() {
+    run_script("readers");
+}
