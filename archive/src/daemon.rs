@@ -30,6 +30,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// How long after the last waiter the agent expects more.
 const BUSY_TIME: Duration = Duration::from_secs(10);
+/// The pause after a listing, for each waiter in it. Otherwise each new one would cost a listing.
+const LISTING_PAUSE: Duration = Duration::from_micros(100);
 
 pub(crate) struct Daemon {
     pub(crate) path: PathBuf,
@@ -191,7 +193,9 @@ impl Session<'_> {
             if !waiters.is_empty() {
                 busy_until = Instant::now() + BUSY_TIME;
             }
+            let pause = LISTING_PAUSE.saturating_mul(waiters.len() as u32).min(timeout);
             stager.poll(self.cx, now_ms(), waiters);
+            self.sleep(pause);
             Ok(())
         });
     }

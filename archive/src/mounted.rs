@@ -19,6 +19,7 @@ use std::time::Duration;
 
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
+const SMALL_STAGE_BYTES: usize = 256 << 10;
 
 /// Names the call that an error of the API came from.
 pub(crate) trait Call<T> {
@@ -38,6 +39,8 @@ pub(crate) struct Mounted {
     lock: File,
     lock_ino: Ino,
     told: Mutex<api::WaiterCursor>,
+    /// Files to stage from, all of whose blocks were moved out.
+    sources: Mutex<Vec<File>>,
 }
 
 impl Mounted {
@@ -79,6 +82,7 @@ impl Mounted {
             lock,
             lock_ino: found.ino(),
             told: Mutex::default(),
+            sources: Mutex::default(),
         })
     }
 
@@ -98,6 +102,18 @@ impl Mounted {
             Err(Errno::WOULDBLOCK) => Ok(false),
             result => result.map(|()| true).during("lock the volume"),
         }
+    }
+
+    /// Stages the start of a file. A new source would cost more than its few blocks do.
+    fn stage_small(&self, ino: Ino, version: u64, data: &[u8]) -> Result<()> {
+        let used = lock(&self.sources).pop();
+        let source = used.map_or_else(|| self.api.stage_file(), Ok).call(CREATE_SOURCE)?;
+        let (range, mut blocks) = (ByteRange { at: 0, len: data.len() as u64 }, data.to_vec());
+        blocks.resize(data.len().next_multiple_of(BLOCK as usize), 0);
+        source.write_all_at(&blocks, 0).during(WRITE_SOURCE)?;
+        let moved = self.api.stage(&source, 0, api::Ino(ino), range, version).call("stage")?;
+        lock(&self.sources).extend((moved * BLOCK == blocks.len() as u64).then_some(source));
+        Ok(())
     }
 
     /// Whether an existing path is in this mount.
@@ -277,10 +293,15 @@ impl Volume for Mounted {
     }
 
     fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()> {
-        let source = self.api.stage_file().call("create a file to stage from")?;
+        if let [(0, data)] = pieces
+            && data.len() <= SMALL_STAGE_BYTES
+        {
+            return self.stage_small(ino, version, data);
+        }
+        let source = self.api.stage_file().call(CREATE_SOURCE)?;
         // At the target's offsets, so that both files end in the same place of their last block.
         for (at, data) in pieces {
-            source.write_all_at(data, *at).during("write data to stage")?;
+            source.write_all_at(data, *at).during(WRITE_SOURCE)?;
         }
         pieces.iter().try_for_each(|(at, data)| {
             let range = ByteRange { at: *at, len: data.len() as u64 };
@@ -315,3 +336,5 @@ fn awaited(waiters: Vec<api::Waiter>) -> Vec<(Ino, u64)> {
 }
 
 const SET_XATTR: &str = "set an extended attribute";
+const CREATE_SOURCE: &str = "create a file to stage from";
+const WRITE_SOURCE: &str = "write data to stage";

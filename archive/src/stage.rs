@@ -173,9 +173,12 @@ impl Stager {
     fn stage_wanted(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, want: Want) -> Result<()> {
         let (ino, offset) = want;
         // The version first: if the block is offline afterwards, that version was released too.
-        let version = cx.volume.stat(ino)?.version;
+        let Stat { version, online_blocks, offline_blocks, .. } = cx.volume.stat(ino)?;
         // A want outlasts its wait by a moment.
-        if data_ranges(cx.volume, ino, &(offset..offset.saturating_add(BLOCK)), true)?.is_empty() {
+        let block = offset..offset.saturating_add(BLOCK);
+        if offline_blocks == 0
+            || online_blocks > 0 && data_ranges(cx.volume, ino, &block, true)?.is_empty()
+        {
             return Ok(());
         }
         let file = match self.file(cx, ino, version)? {

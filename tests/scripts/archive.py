@@ -619,6 +619,14 @@ def delay_requests(site, seconds):
     site.env["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{proxy.server_address[1]}"
 
 
+def drop_cache(folder):
+    """Makes the next reads of its files go to the disk."""
+    run("sync", "-f", folder)
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def recall_rates(kind, files):
     with Site(kind) as site:
         (here, there), servers = site.volume("volume", 512 + files // 50, mounts=2)
@@ -627,6 +635,7 @@ def recall_rates(kind, files):
             path = plain / str(number // 100) / str(number)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(random.randbytes(4000))
+        drop_cache(plain)
         cp = timed(lambda: (run("cp", "-a", plain, tree), run("sync", "-f", tree)))
         agent = site.agent(here, *FAST, "--threads=32")
         until("the agent has begun", lambda: "archiving" in agent.log.read_text())
@@ -642,6 +651,7 @@ def recall_rates(kind, files):
             # Nothing of the tree stays in the kernel's cache.
             there.end(signal.SIGTERM)
             there.start()
+            drop_cache(site.objects)
             return timed(work)
 
         diff = seconds(lambda: run("diff", "-r", plain, tree))

@@ -9,7 +9,7 @@
 //! * An answer is a fixed text, so it tells a user nothing about the target or other files.
 //! * Requests are served a page at a time, on threads that stage nothing.
 
-use super::{blame, may_release, pins, releasable, release_unless_pinned};
+use super::{blame, may_release, releasable, release_unless_pinned};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel;
@@ -90,9 +90,6 @@ fn attempt(cx: &Context<'_>, ino: Ino) -> Result<Outcome> {
     let (volume, stat) = (cx.volume, cx.volume.stat(ino)?);
     if stat.online_blocks == 0 {
         return Ok(Outcome::Released);
-    }
-    if pins::is_pinned(volume, ino, stat.uid)? {
-        return Ok(Outcome::Kept(PINNED));
     }
     let found = Attributes::list(volume, ino)?;
     if !found.records.contains(&stat.version) || stat.nlink == 0 {
