@@ -19,7 +19,7 @@ use crate::release;
 use crate::report::Activity;
 use crate::volume::{BLOCK, Ino, Stat, data_ranges};
 use file::File;
-use queue::{Class, Queue, Task, Want};
+use queue::{Class, Guess, Queue, Task, Want};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -27,7 +27,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use trails::Trails;
 
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+/// The largest file that is staged before a program waits for it.
+pub(crate) const SMALL_BYTES_MAX: u64 = 1 << 20;
 /// The files whose lists are kept, and the windows in those, unless the latest alone has more.
 const LISTS_MAX: usize = 64;
 const LISTED_WINDOWS_MAX: usize = 1 << 20;
@@ -115,8 +116,8 @@ impl Stager {
             missed.is_none()
         }));
         let Some(ino) = missed else { return false };
-        let add = |ino, size| {
-            lock(&self.state).queue.add_guess(ino, size);
+        let add = |guess| {
+            lock(&self.state).queue.add_guess(guess);
             self.has_work.notify_one();
         };
         if cx.room.load(Ordering::Relaxed) > 0 {
@@ -150,8 +151,8 @@ impl Stager {
                 self.conclude_ahead(cx, clock(), file.ino, result);
                 Ok(())
             }
-            Task::Guess(ino) => {
-                self.conclude_ahead(cx, clock(), *ino, self.stage_guess(cx, clock, *ino));
+            Task::Guess(guess) => {
+                self.conclude_ahead(cx, clock(), guess.ino, self.stage_guess(cx, clock, *guess));
                 Ok(())
             }
         };
@@ -200,12 +201,8 @@ impl Stager {
         renewed.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 
-    fn stage_guess(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, ino: Ino) -> Result<()> {
-        let stat = cx.volume.stat(ino)?;
-        if stat.offline_blocks == 0 || !is_small(cx, &stat) {
-            return Ok(());
-        }
-        let Some(file) = self.file(cx, ino, stat.version)? else { return Ok(()) };
+    fn stage_guess(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, guess: Guess) -> Result<()> {
+        let Some(file) = self.file(cx, guess.ino, guess.version)? else { return Ok(()) };
         (0..file.spans()).try_for_each(|index| self.stage_window(cx, clock, &file, index))
     }
 

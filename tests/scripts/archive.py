@@ -359,6 +359,7 @@ def readers():
         assert online_mib(large) == 16 and is_offline(small[-1])
         assert read(large, 17) == data[: 17 * MIB]
         until("two windows are staged ahead", lambda: online_mib(large) == 64)
+        assert site.archive("recall", "--json", small[-1].parent)["moved_files"] == 10
         site.archive("recall", tree, sparse, there.at / "large")
         assert (online_mib(large), online_mib(sparse)) == (80, 17) and large.read_bytes() == data
         site.check("volume", [agent, here, there, *servers])
@@ -655,15 +656,16 @@ def recall_rates(kind, files):
             return timed(work)
 
         diff = seconds(lambda: run("diff", "-r", plain, tree))
-        print(f"{kind}: diff -r reads {files / diff:.0f} files a second", flush=True)
-        recalled = seconds(lambda: site.archive("recall", tree))
-        print(f"{kind}: archive recall brings back {files / recalled:.0f} files a second, "
-              f"{cp / recalled:.2f} of cp -a into the volume with a sync", flush=True)
+        print(f"{kind}: diff -r on another mount: {files / diff:.0f} files a second", flush=True)
+        for mount, which in [(there, "another"), (here, "the agent's")]:
+            recalled = seconds(lambda: site.archive("recall", mount.at / "tree"))
+            print(f"{kind}: archive recall on {which} mount: {files / recalled:.0f} files a "
+                  f"second, {cp / recalled:.2f} of cp -a into the volume with a sync", flush=True)
         site.check("volume", [agent, here, there, *servers])
 
 
 def recall(files=5000):
-    """The agent has the other mount. Each request to S3 takes 20 ms longer."""
+    """Each request to S3 takes 20 ms longer. Both cp and the agent read from the disk."""
     recall_rates("directory", files)
     recall_rates("s3", files)
 

@@ -27,6 +27,14 @@ pub(super) struct Class {
     pub(super) is_large: bool,
 }
 
+/// A small file that a program will probably read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Guess {
+    pub(super) ino: Ino,
+    pub(super) version: u64,
+    pub(super) size: u64,
+}
+
 #[derive(Debug)]
 pub(super) enum Task {
     /// Find the class of a new want.
@@ -34,8 +42,7 @@ pub(super) enum Task {
     Wanted(Want, Class),
     /// A window ahead of a reader.
     Window(Arc<File>, usize),
-    /// A small file that a program will probably read.
-    Guess(Ino),
+    Guess(Guess),
 }
 
 impl Task {
@@ -51,8 +58,7 @@ pub(super) struct Queue {
     turns: VecDeque<(Class, VecDeque<Want>)>,
     /// No range is empty.
     windows: VecDeque<(Arc<File>, Range<usize>)>,
-    /// Each with its size.
-    guesses: VecDeque<(Ino, u64)>,
+    guesses: VecDeque<Guess>,
     /// The tasks in progress: large ones, windows ahead, and guesses.
     large: usize,
     ahead: usize,
@@ -85,8 +91,8 @@ impl Queue {
         }
     }
 
-    pub(super) fn add_guess(&mut self, ino: Ino, size: u64) {
-        self.guesses.extend((self.guesses.len() < GUESSES_MAX).then_some((ino, size)));
+    pub(super) fn add_guess(&mut self, guess: Guess) {
+        self.guesses.extend((self.guesses.len() < GUESSES_MAX).then_some(guess));
     }
 
     /// Drops all work ahead.
@@ -139,7 +145,7 @@ impl Queue {
             let bytes = file.windows[index].bytes();
             (Task::Window(file, index), bytes)
         } else {
-            self.guesses.pop_front().map(|(ino, size)| (Task::Guess(ino), size))?
+            self.guesses.pop_front().map(|guess| (Task::Guess(guess), guess.size))?
         };
         if !cx.take_room(bytes) {
             self.stop_ahead();

@@ -11,6 +11,7 @@
 //! * Each wait costs a bounded number of steps.
 
 use super::is_small;
+use super::queue::Guess;
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
 use crate::volume::{Child, Ino, Volume, ancestors};
@@ -20,8 +21,11 @@ use std::sync::Arc;
 /// A file costs 1 for each part of this size.
 const COST_BYTES: u64 = 256 << 10;
 const AHEAD_MAX: u64 = 512;
-/// The offline files that a program may leave out between two that it reads.
+const BEHIND_MAX: usize = 64;
+/// The offline files that a program may leave out between two that it waits for, and all files that
+/// may lie between those besides the guessed ones.
 const SKIPPED_MAX: usize = 3;
+const BETWEEN_MAX: usize = 128;
 /// The entries that one search or one round of guesses looks at.
 const STEPS_MAX: usize = 4096;
 /// The programs that are followed, and for how long after their last wait.
@@ -98,10 +102,11 @@ impl Tree<'_> {
         self.listings.get(self.cx.volume, self.now_ms, dir, order)
     }
 
-    /// The size of a file that is worth a guess.
-    fn offline_size(&self, ino: Ino) -> Result<Option<u64>> {
+    /// `None` unless the file is small and offline.
+    fn guess(&self, ino: Ino) -> Result<Option<Guess>> {
         let stat = unless_stale(self.cx.volume.stat(ino))?;
-        Ok(stat.filter(|it| it.offline_blocks > 0 && is_small(self.cx, it)).map(|it| it.size))
+        let stat = stat.filter(|it| it.offline_blocks > 0 && is_small(self.cx, it));
+        Ok(stat.map(|it| Guess { ino, version: it.version, size: it.size }))
     }
 }
 
@@ -114,7 +119,9 @@ struct Walk {
     stack: Vec<(Entries, usize)>,
     /// The files ahead of the program, each with its cost.
     guessed: VecDeque<(Ino, u64)>,
-    /// The cost of those behind it.
+    /// The last of those behind it, for which its other threads may still wait.
+    behind: VecDeque<Ino>,
+    /// The cost of all behind it.
     passed: u64,
 }
 
@@ -128,7 +135,14 @@ impl Walk {
             let next = at.map_or(entries.len(), |at| at + 1);
             stack.push((entries, next));
         }
-        Ok(Walk { order, depth, stack, guessed: VecDeque::new(), passed: 0 })
+        Ok(Walk {
+            order,
+            depth,
+            stack,
+            guessed: VecDeque::new(),
+            behind: VecDeque::new(),
+            passed: 0,
+        })
     }
 
     /// The next entry that is no directory. Each entry uses up a step.
@@ -154,9 +168,10 @@ impl Walk {
         goal: Ino,
         old: Option<&Walk>,
     ) -> Result<Option<usize>> {
-        let (mut steps, mut skipped) = (STEPS_MAX, 0);
+        let (mut steps, mut skipped, mut between) = (STEPS_MAX, 0, 0);
         self.passed = old.map_or(1, |old| old.passed) + 1;
         while skipped <= SKIPPED_MAX
+            && between <= BETWEEN_MAX
             && let Some(ino) = self.next(tree, &mut steps)?
         {
             if ino == goal {
@@ -164,7 +179,10 @@ impl Walk {
             }
             match old.and_then(|old| old.guessed.iter().find(|(other, _)| *other == ino)) {
                 Some((_, cost)) => self.passed += cost,
-                None => skipped += usize::from(tree.offline_size(ino)?.is_some()),
+                None => {
+                    skipped += usize::from(tree.guess(ino)?.is_some());
+                    between += 1;
+                }
             }
         }
         Ok(None)
@@ -173,22 +191,25 @@ impl Walk {
     /// Moves the program to a file, if that was guessed.
     fn confirm(&mut self, ino: Ino) -> bool {
         let at = self.guessed.iter().position(|(other, _)| *other == ino);
-        let passed = self.guessed.drain(..at.map_or(0, |at| at + 1));
-        self.passed += passed.map(|(_, cost)| cost).sum::<u64>();
-        at.is_some()
+        for (passed, cost) in self.guessed.drain(..at.map_or(0, |at| at + 1)) {
+            self.passed += cost;
+            self.behind.push_front(passed);
+        }
+        self.behind.truncate(BEHIND_MAX);
+        self.behind.contains(&ino)
     }
 
-    fn guess(&mut self, tree: &mut Tree<'_>, each: &dyn Fn(Ino, u64)) -> Result<()> {
+    fn guess(&mut self, tree: &mut Tree<'_>, each: &dyn Fn(Guess)) -> Result<()> {
         let mut ahead: u64 = self.guessed.iter().map(|(_, cost)| cost).sum();
         let mut steps = STEPS_MAX;
         while ahead < AHEAD_MAX.min(2 * self.passed)
             && let Some(ino) = self.next(tree, &mut steps)?
         {
-            let Some(size) = tree.offline_size(ino)? else { continue };
-            let cost = size.div_ceil(COST_BYTES);
+            let Some(guess) = tree.guess(ino)? else { continue };
+            let cost = guess.size.div_ceil(COST_BYTES);
             self.guessed.push_back((ino, cost));
             ahead += cost;
-            each(ino, size);
+            each(guess);
         }
         Ok(())
     }
@@ -232,13 +253,13 @@ pub(super) struct Trails {
 }
 
 impl Trails {
-    /// Notes that a program waits for a file, and calls `each` with new guesses and their sizes.
+    /// Notes that a program waits for a file, and calls `each` with new guesses.
     pub(super) fn follow(
         &mut self,
         cx: &Context<'_>,
         now_ms: u64,
         ino: Ino,
-        each: &dyn Fn(Ino, u64),
+        each: &dyn Fn(Guess),
     ) -> Result<()> {
         let (trails, tree) =
             (&mut self.trails, &mut Tree { cx, listings: &mut self.listings, now_ms });

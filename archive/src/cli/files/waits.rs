@@ -3,25 +3,32 @@
 use super::tree::Node;
 use super::{Failure, Outcome};
 use crate::mounted::Mounted;
-use crate::parallel;
 use crate::record::WINDOW_BYTES_MAX;
 use crate::report::log;
+use crate::stage::SMALL_BYTES_MAX;
 use crate::volume::BLOCK;
 use indicatif::ProgressBar;
 use outrider_api::owner::{self, RELEASE_ANSWER, RELEASE_REQUEST};
 use outrider_api::{self as api, OFlags};
 use rustix::fs::{Mode, SeekFrom};
 use rustix::io::Errno;
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::mem::replace;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// The files that are recalled at a time, and the requests that one round looks at in vain.
+/// The most files that are recalled at a time, and the requests that one round looks at in vain.
 const FILES_AT_A_TIME: usize = 64;
-const PAUSE: Duration = Duration::from_millis(50);
+const MISSES_MAX: usize = 32;
+const READER_PAUSE: Duration = Duration::from_millis(5);
+/// Each round takes the files' cluster locks from the agent.
+const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// The time without progress after which a command asks for the reason, or says that it waits.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 const RELEASED_AGAIN: &str = "it was released again; recall less at a time, or pin it";
@@ -47,9 +54,7 @@ impl<'a> Watch<'a> {
     /// The reason to stop waiting for this file, if there is one.
     fn check(&mut self, path: &Path) -> Option<&'static str> {
         let idle = self.progress_at.elapsed();
-        if idle >= EXPLAIN_AFTER.min(self.timeout)
-            && !std::mem::replace(&mut self.has_explained, true)
-        {
+        if idle >= EXPLAIN_AFTER.min(self.timeout) && !replace(&mut self.has_explained, true) {
             // Only root can look at the agents' lock.
             if Mounted::open(path, false).and_then(|volume| volume.is_locked()) == Ok(false) {
                 return Some("no agent is running; start outrider archive run");
@@ -82,12 +87,12 @@ fn touch(file: &OwnedFd, range: Range<u64>, step: u64, advance: &dyn Fn(u64)) ->
     Ok(last)
 }
 
-/// Reads a block of each window, so that the agent stages it. Returns the bytes that were offline.
-fn recall_file(node: &Node, advance: &dyn Fn(u64)) -> api::Result<u64> {
+/// Reads a block of each window, so that the agent stages it. Returns whether any was offline.
+fn recall_file(node: &Node, advance: &dyn Fn(u64)) -> api::Result<bool> {
     let path = node.open()?;
     let before = owner::versions(&path)?;
     if before.offline_blocks == 0 {
-        return Ok(0);
+        return Ok(false);
     }
     // The page cache can outlast a release.
     let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
@@ -101,60 +106,113 @@ fn recall_file(node: &Node, advance: &dyn Fn(u64)) -> api::Result<u64> {
     if before.online_blocks > 0 && offline_bytes(&path)? > 0 {
         touch(&file, 0..node.size, BLOCK, &|_| advance(0))?;
     }
-    Ok(before.offline_blocks * BLOCK)
+    Ok(true)
 }
 
-enum Event {
-    Advanced(u64),
-    Ended(usize, api::Result<u64>),
+/// The files of a recall, which threads take in order.
+///
+/// One reader of small files is the fastest, since the agent stages ahead of it. More are added for
+/// large files, and if the agent does not do that.
+#[derive(Default)]
+struct Readers {
+    /// Each with its offline bytes, and then its result.
+    files: Vec<(Node, u64, OnceLock<api::Result<()>>)>,
+    next: AtomicUsize,
+    threads: AtomicUsize,
+    /// The large files in progress.
+    large: AtomicUsize,
+    /// The small files in a row that were not staged ahead.
+    misses: AtomicUsize,
+    /// The reads that have returned.
+    steps: AtomicU64,
+}
+
+impl Readers {
+    fn threads_wanted(&self) -> usize {
+        match self.misses.load(SeqCst) {
+            ..MISSES_MAX => FILES_AT_A_TIME.min(1 + self.large.load(SeqCst)),
+            MISSES_MAX.. => FILES_AT_A_TIME,
+        }
+    }
+
+    fn read(&self, bar: &ProgressBar) {
+        while let Some((node, _, result)) = self.files.get(self.next.fetch_add(1, SeqCst)) {
+            let (shown, is_large) = (Cell::new(0), node.size > SMALL_BYTES_MAX);
+            let advance = |bytes| {
+                shown.set(shown.get() + bytes);
+                bar.inc(bytes);
+                self.steps.fetch_add(1, SeqCst);
+            };
+            self.large.fetch_add(is_large.into(), SeqCst);
+            let was_offline = recall_file(node, &advance);
+            match was_offline {
+                _ if is_large => self.large.fetch_sub(1, SeqCst),
+                Ok(false) => self.misses.swap(0, SeqCst),
+                Ok(true) | Err(_) => self.misses.fetch_add(1, SeqCst),
+            };
+            advance(node.size.saturating_sub(shown.get()));
+            result.get_or_init(|| was_offline.map(drop));
+            let leave = |threads: usize| (threads > self.threads_wanted()).then(|| threads - 1);
+            if self.threads.fetch_update(SeqCst, SeqCst, leave).is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Returns when all files are read, or with the reason for giving up.
+    fn run(self: &Arc<Self>, mut watch: Watch<'_>) -> Option<&'static str> {
+        let (mut steps, mut done) = (0, 0);
+        loop {
+            done += self.files[done..].iter().take_while(|file| file.2.get().is_some()).count();
+            let (waiting, ..) = self.files.get(done)?;
+            let is_left = self.next.load(SeqCst) < self.files.len();
+            if is_left && self.threads.load(SeqCst) < self.threads_wanted() {
+                let (this, bar) = (self.clone(), watch.bar.clone());
+                self.threads.fetch_add(1, SeqCst);
+                // Not scoped: a read that waits ends only with the process.
+                std::thread::spawn(move || this.read(&bar));
+            }
+            if replace(&mut steps, self.steps.load(SeqCst)) != steps {
+                watch.advance(0);
+            } else if let Some(reason) = watch.check(&waiting.path) {
+                return Some(reason);
+            }
+            std::thread::sleep(READER_PAUSE);
+        }
+    }
 }
 
 /// Brings the files online by reading them, which every user with read access may do.
 pub(super) fn recall(
-    files: Vec<Node>,
+    nodes: Vec<Node>,
     timeout: Duration,
     bar: &ProgressBar,
     outcome: &mut Outcome,
 ) {
-    bar.set_length(files.iter().fold(0, |sum, node| node.size.saturating_add(sum)));
-    let (files, (send, events)) = (Arc::new(files), mpsc::channel());
-    let (shared, indices) = (files.clone(), (0..files.len()).collect::<Vec<_>>());
-    // Not scoped: a read that waits ends only with the process.
-    std::thread::spawn(move || {
-        parallel::map(FILES_AT_A_TIME, &indices, |index| {
-            let (node, shown) = (&shared[*index], std::cell::Cell::new(0));
-            // Sending fails only after the command has given up.
-            let advance = |bytes| {
-                shown.set(shown.get() + bytes);
-                drop(send.send(Event::Advanced(bytes)));
-            };
-            let result = recall_file(node, &advance);
-            advance(node.size.saturating_sub(shown.get()));
-            drop(send.send(Event::Ended(*index, result)));
-            Ok(())
-        })
-    });
-    let (mut watch, mut results) = (Watch::new(bar, timeout), vec![None; files.len()]);
-    while outcome.stopped.is_none() {
-        match events.recv_timeout(PAUSE) {
-            Ok(Event::Advanced(bytes)) => watch.advance(bytes),
-            Ok(Event::Ended(index, result)) => results[index] = Some(result),
-            Err(mpsc::RecvTimeoutError::Disconnected) => break,
-            Err(mpsc::RecvTimeoutError::Timeout) => {
-                let waiting = results.iter().position(Option::is_none);
-                outcome.stopped = waiting.and_then(|at| watch.check(&files[at].path));
+    let mut files = Vec::new();
+    bar.set_length(0);
+    for node in nodes {
+        match node.open().and_then(|file| offline_bytes(&file)) {
+            Ok(0) => {}
+            Ok(bytes) => {
+                bar.inc_length(node.size);
+                files.push((node, bytes, OnceLock::new()));
             }
+            Err(error) => outcome.failed.push(Failure::of(&node.shown, error)),
         }
     }
-    for (node, result) in files.iter().zip(results) {
+    let readers = Arc::new(Readers { files, ..Readers::default() });
+    outcome.stopped = readers.run(Watch::new(bar, timeout));
+    for (node, bytes, result) in &readers.files {
         // The later files may have taken the space of the earlier ones.
-        match result.map(|result| Ok((result?, offline_bytes(&node.open()?)?))) {
-            Some(Ok((bytes, 0))) => outcome.add_moved(bytes),
+        match result.get().map(|result| result.and_then(|()| offline_bytes(&node.open()?))) {
+            Some(Ok(0)) => outcome.add_moved(*bytes),
             Some(Ok(_)) => outcome.failed.push(Failure::new(&node.shown, RELEASED_AGAIN)),
             Some(Err(error)) => outcome.failed.push(Failure::of(&node.shown, error)),
             None => {}
         }
     }
+    bar.finish_and_clear();
 }
 
 /// Asks for a release. Returns the bytes that are online.
@@ -205,6 +263,7 @@ pub(super) fn release(
     let mut watch = Watch::new(bar, timeout);
     watch.advance((files.len() - asked.len()) as u64);
     while outcome.stopped.is_none() && !asked.is_empty() {
+        std::thread::sleep(ROUND_PAUSE);
         let mut at = 0;
         while let Some((node, bytes)) = asked.get(at).filter(|_| at < FILES_AT_A_TIME) {
             match answer(node) {
@@ -220,7 +279,6 @@ pub(super) fn release(
             watch.advance(1);
         }
         outcome.stopped = asked.front().and_then(|(node, _)| watch.check(&node.path));
-        std::thread::sleep(PAUSE);
     }
     // Lest a later agent release what the user was told is not released.
     for (node, _) in asked {
