@@ -10,6 +10,7 @@ use outrider_api::call::{Call, IOCTL, Token};
 use outrider_api::{self as api, ByteRange, Errno, Error, Ino, OFlags, WaitKind};
 use outrider_api::{Waiter, WaiterCursor, XattrMode};
 use rustix::fs::{Mode, XattrFlags};
+use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
@@ -36,11 +37,11 @@ fn watch(at: &Path, count: usize) -> mpsc::Receiver<api::Result<Vec<Waiter>>> {
 }
 
 #[test]
-fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
+fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount() {
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let ((reader, here), (mut agent, there)) = (volume.mount("one"), volume.mount("two"));
-    let files = ["0", "1", "2"].map(|name| Offline::new(&there, name));
+    let files = ["0", "1", "2", "3"].map(|name| Offline::new(&there, name));
     let mut cursor = WaiterCursor::default();
     for timeout in [DAY, Duration::ZERO, Duration::from_millis(50)] {
         assert_eq!(files[0].agent.await_waiters(&mut cursor, timeout), Ok(Vec::new()));
@@ -51,6 +52,7 @@ fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
         match round {
             0 => {}
             1 => drop(sh(&here, &format!("$O reload {}", there.display()))),
+            2 => drop(sh(&here, "$O freeze . -- true")),
             _ => {
                 server.kill();
                 server = volume.serve();
@@ -71,6 +73,32 @@ fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
     reader.stop();
     server.stop();
     volume.check();
+}
+
+#[test]
+fn blocked_call_does_not_keep_an_evicted_mount_from_rejoining() {
+    let Some(volume) = Volume::make("128M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount("one");
+    drop(Offline::new(&at, "f"));
+    let watching = watch(&at, 1);
+    let client = sh(&at, "sync .; $O statfs -s client .");
+    server.kill();
+    mount.process.signal(Signal::STOP);
+    let _server = volume.serve();
+    let fence = format!("$O fenced {} {client}", volume.device().display());
+    until("it is fenced", || try_sh(Path::new("/"), &fence).status.success().then_some(()));
+    mount.process.signal(Signal::CONT);
+    mount.process.expect_line("rejoined the volume as client");
+    let mut reader = start(READ, &at.join("f"));
+    // The first call may have failed with the eviction.
+    let waiters = until("the call ends", || watching.try_recv().ok()).or_else(|_| {
+        let (agent, mut cursor) = (api::Volume::open(&at)?, WaiterCursor::default());
+        let mut calls = std::iter::repeat_with(|| agent.await_waiters(&mut cursor, DAY));
+        calls.find(|it| !it.as_ref().is_ok_and(Vec::is_empty)).unwrap()
+    });
+    assert_eq!(waiters.map(|waiters| waiters.len()), Ok(1));
+    reader.kill();
 }
 
 #[test]
