@@ -133,7 +133,7 @@ fn incomplete(quotas: &Quotas, is_complete: bool) -> String {
 }
 
 fn set_from(quotas: &Quotas, file: &Path, rules: Rules) -> Result<(), Failure> {
-    let text = std::fs::read(file).map_err(|error| system_error(file, "read", &error))?;
+    let text = limits_file::read(file).map_err(|error| system_error(file, "read", &error))?;
     let (shown, dirs) = (plain(file.display()), RefCell::new(BTreeMap::new()));
     let project = |path: &str| {
         let dir = Directory::find(quotas, Path::new(path)).map_err(|failure| failure.what)?;

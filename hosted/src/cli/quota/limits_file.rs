@@ -12,10 +12,21 @@
 //! * A file reads the same with any line endings, a byte order mark, UTF-16, blank lines, a header,
 //!   or fields separated by tabs, commas or semicolons, as spreadsheets save them.
 //! * A line that has any other form is an error, never a guess.
+//! * No file, not even an endless one, takes unbounded memory or gives a long message.
 
 use super::names::{check_limitable, parse_account, parse_blocks, parse_inodes};
 use outrider_core::format::account::{Account, AccountKind};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+const FILE_BYTES_MAX: usize = 64 << 20;
+/// A line has room for the longest path.
+const LINE_BYTES_MAX: usize = 8 << 10;
+/// The characters that are kept at each end of a long message.
+const MESSAGE_END_CHARS: usize = 120;
 
 /// The limits that a line gives an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,18 +41,36 @@ pub(super) struct Line {
 /// Finds the project whose top directory has this path.
 pub(super) type FindProject<'a> = &'a dyn Fn(&str) -> Result<Account, String>;
 
+/// Reads a file, unless it is too large to be a list of limits.
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file)?;
+    if file.len() > FILE_BYTES_MAX {
+        let mib = FILE_BYTES_MAX >> 20;
+        return Err(io::Error::other(format!("it has over {mib} MiB; name a list of limits")));
+    }
+    Ok(file)
+}
+
 /// Parses a file. An error has the number of the first bad line.
 pub(super) fn parse(file: &[u8], project: FindProject<'_>) -> Result<Vec<Line>, (usize, String)> {
-    let text = decode(file).replace("\r\n", "\n");
+    let text = decode(file);
     let (mut lines, mut seen) = (Vec::new(), BTreeMap::new());
-    for (line, number) in text.split(['\n', '\r']).zip(1..) {
+    for (line, number) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
         let line = line.trim_start_matches('\u{feff}').trim();
-        let fields = split(line);
-        let is_header = fields.first().is_some_and(|first| first.eq_ignore_ascii_case("kind"));
-        if line.starts_with('#') || is_header || fields.iter().all(|field| field.is_empty()) {
+        if line.starts_with('#') {
             continue;
         }
-        let line = parse_line(number, &fields, project).map_err(|why| (number, why))?;
+        if line.len() > LINE_BYTES_MAX {
+            let kib = LINE_BYTES_MAX >> 10;
+            return Err((number, format!("it has over {kib} KiB; write one account per line")));
+        }
+        let fields = split(line);
+        let is_header = fields.first().is_some_and(|first| first.eq_ignore_ascii_case("kind"));
+        if is_header || fields.iter().all(|field| field.is_empty()) {
+            continue;
+        }
+        let line = parse_line(number, &fields, project).map_err(|why| (number, shorten(why)))?;
         if let Some(first) = seen.insert(line.account, number) {
             return Err((number, format!("{} is also in line {first}; remove one", line.account)));
         }
@@ -50,15 +79,24 @@ pub(super) fn parse(file: &[u8], project: FindProject<'_>) -> Result<Vec<Line>, 
     Ok(lines)
 }
 
-fn decode(file: &[u8]) -> String {
+/// Cuts the middle out of a message that quotes a long field. The remedy is at its end.
+fn shorten(message: String) -> String {
+    let starts = || message.char_indices().map(|(at, _)| at);
+    match (starts().nth(MESSAGE_END_CHARS), starts().nth_back(MESSAGE_END_CHARS)) {
+        (Some(from), Some(to)) if from < to => format!("{}...{}", &message[..from], &message[to..]),
+        _ => message,
+    }
+}
+
+fn decode(file: &[u8]) -> Cow<'_, str> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = rest.chunks_exact(2).map(|two| unit([two[0], two[1]])).collect();
-        String::from_utf16_lossy(&units)
+        String::from_utf16_lossy(&units).into()
     };
     match file {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file).into_owned(),
+        _ => String::from_utf8_lossy(file),
     }
 }
 

@@ -116,6 +116,13 @@ fn limits_file_is_applied_whole_or_not_at_all() {
         let before = limits();
         let refusal = set("user 1001 8K 10\n\nuser 1002 lots 10\n", 1);
         assert!(refusal.contains("line 3") && refusal.contains("nothing was changed"), "{refusal}");
+        for (refusal, why) in [
+            (quota(here, "set --from /dev/zero", 1), "over 64 MiB"),
+            (set(&format!("user 1001 8K 10\n{}", ",".repeat(1 << 20)), 1), "line 2: it has over"),
+            (set(&format!("{} 1001 8K 10", "\u{e4}\x01".repeat(2000)), 1), "is not user, group"),
+        ] {
+            assert!(refusal.contains(why) && refusal.len() < 1000, "{refusal}");
+        }
         assert_eq!(limits(), before);
         set("user 1001 8K 10\ngroup 1002 none 7\n", 0);
         let clean = limits();
