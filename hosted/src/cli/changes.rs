@@ -6,6 +6,7 @@
 //!   last line it processed misses nothing, on any host and after any delay.
 //! * Its only state is its position.
 
+use super::ino_path::with_paths;
 use super::output;
 use super::walk_inodes::parse_last;
 use crate::admin::virtual_xattr::{query_failure, volume_of};
@@ -61,11 +62,5 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 fn line(volume: &Volume, Position { seq, ino }: Position) -> Result<Value, Failure> {
     let paths = if ino == ROOT { Ok(vec![".".into()]) } else { volume.paths(ino) };
     let paths = paths.map_err(query_failure(volume.path()))?;
-    let paths: Vec<_> = paths.iter().map(|path| path.as_os_str().as_encoded_bytes()).collect();
-    let shown: Vec<_> = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
-    let mut line = json!({ "at": format!("{}.0.{}", seq.0, ino.0), "ino": ino.0, "paths": shown });
-    if paths.iter().any(|path| str::from_utf8(path).is_err()) {
-        line["path_bytes"] = json!(paths);
-    }
-    Ok(line)
+    Ok(with_paths(json!({ "at": format!("{}.0.{}", seq.0, ino.0), "ino": ino.0 }), &paths))
 }

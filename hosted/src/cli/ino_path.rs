@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_hosted::sys::escape::plain;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -16,6 +16,12 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
+    /// End each path with NUL, not with a newline, which a name may contain.
+    #[arg(short = '0', long, conflicts_with = "json")]
+    null: bool,
+    /// Do not fail if the inode has no path.
+    #[arg(long)]
+    ignore_missing: bool,
     /// The inode number.
     ino: u64,
     /// A path in the mount.
@@ -25,15 +31,14 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (volume, ino) = (volume_of(&options.path)?, options.ino);
     let paths = volume.paths(Ino(ino)).map_err(query_failure(volume.path()))?;
-    if paths.is_empty() {
+    if paths.is_empty() && !options.ignore_missing {
         let at = volume.path().display();
         return Err(Failure::new(format!(
             "inode {ino} has no path in {at}; it may have been deleted"
         )));
     }
     if options.json {
-        let shown: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
-        return output::show(&json!({ "ino": ino, "paths": shown }), true);
+        return output::show(&with_paths(json!({ "ino": ino }), &paths), true);
     }
     for path in paths {
         let mut path = path.into_os_string().into_encoded_bytes();
@@ -41,8 +46,18 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         if std::io::stdout().is_terminal() {
             path = plain(String::from_utf8_lossy(&path)).into_bytes();
         }
-        path.push(b'\n');
+        path.push(if options.null { 0 } else { b'\n' });
         output::put_verbatim(&path)?;
     }
     Ok(())
+}
+
+/// Adds `paths` to an object, and their exact bytes if one is not UTF-8.
+pub(super) fn with_paths(mut object: Value, paths: &[PathBuf]) -> Value {
+    let paths: Vec<_> = paths.iter().map(|path| path.as_os_str().as_encoded_bytes()).collect();
+    object["paths"] = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+    if paths.iter().any(|path| str::from_utf8(path).is_err()) {
+        object["path_bytes"] = json!(paths);
+    }
+    object
 }

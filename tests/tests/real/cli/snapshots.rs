@@ -45,7 +45,7 @@ fn snapshot(volume: &Volume, name: &str) -> PathBuf {
 }
 
 /// Mounts a copy with `-o snapshot`.
-fn read(copy: &Path, at: PathBuf) -> Mount {
+pub(super) fn read(copy: &Path, at: PathBuf) -> Mount {
     let begun = Instant::now();
     let mut command = Command::new(program());
     command.args(["mount", "-f", "-o", "snapshot"]).arg(copy).arg(&at);
