@@ -16,6 +16,7 @@ use super::locking::{Wanted, want};
 use super::read::value_buf;
 use super::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::fs::pools::admission::Effect;
+use crate::client::op::archive::AGENT_FILE_MODE;
 use crate::client::op::quota::{
     LIMITS_PER_CHANGE, NewLimitsRecord, ProgressRecord, ProjectRecord, QuotaOp,
 };
@@ -146,7 +147,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.reply_progress(0, 0)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
-        if inode.project != project && (dir == Ino(0) || self.has_name_in(ino, dir)?) {
+        let is_agents = (dir, inode.kind, inode.permissions)
+            == (ROOT, FileKind::Regular, AGENT_FILE_MODE)
+            && [inode.uid, inode.gid, inode.project] == [0; 3];
+        if inode.project != project
+            && !is_agents
+            && (dir == Ino(0) || self.has_name_in(ino, dir)?)
+        {
             self.lock_indices(&[(Some(&inode), false)])?;
             self.fs.changes.clear();
             self.rewrite_inode(ino, &inode, Inode { project, ..inode }, false);

@@ -82,8 +82,9 @@ pub enum QuotaOp {
     /// If they include a [generation](Account::GENERATION) other than 0, it must follow the current
     /// one. Otherwise nothing changes ([`Again`](super::OpError::Again)).
     SetLimits,
-    /// Sets the project of an inode, unless it has no name in `dir`. No limit refuses it, and no
-    /// time changes. A [`ProgressRecord`] in the buffer.
+    /// Sets the project of an inode, unless it has no name in `dir`, or is an
+    /// [agent's file](super::archive::AGENT_FILE_MODE) there. No limit refuses it, and no time
+    /// changes. A [`ProgressRecord`] in the buffer.
     Assign {
         /// The inode.
         ino: Ino,

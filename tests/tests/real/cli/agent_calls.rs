@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::offline_data::{Offline, READ, WRITE, assert_succeeds, sh, start, try_sh};
+use super::quota::report;
 use crate::process::until;
 use crate::volume::Volume;
 use outrider_api::call::{Call, IOCTL, Token};
@@ -14,7 +15,7 @@ use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -229,6 +230,8 @@ fn used_up_quotas_refuse_no_file_of_an_agent() {
     sh(&at, "$O enable quotas .; $O quota scan .; chgrp 7 .; chmod 2777 .");
     let file = Offline::new(&at, "f");
     sh(&at, "chown 7 f");
+    let mode = api::AGENT_FILE_MODE.into();
+    File::options().write(true).create_new(true).mode(mode).open(at.join("early")).unwrap();
     for account in ["--user 7 .", "--group 7 .", "."] {
         sh(&at, &format!("$O quota set --force --bytes 4K --inodes 1 {account}"));
     }
@@ -241,6 +244,7 @@ fn used_up_quotas_refuse_no_file_of_an_agent() {
         assert!(String::from_utf8_lossy(&refused.stderr).contains("quota"), "{refused:?}");
     }
     let usage = sh(&at, "$O quota du .");
+    assert_eq!(report(&at, "du")["inodes"], 2);
     assert!(create("", own).status.success());
     file.stage();
     assert_succeeds(start(READ, &at.join("f")));
