@@ -7,6 +7,8 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod archive;
+
 use crate::cli::online;
 use crate::cli::quota::{quota, report};
 use crate::failure::journals::has_journal;
