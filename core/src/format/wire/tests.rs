@@ -325,7 +325,7 @@ fn health_and_freeze() -> [(&'static str, Vec<u8>); 10] {
     ]
 }
 
-fn waiter_messages() -> [(&'static str, Vec<u8>); 6] {
+fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
     use super::message::waiter_samples::{KEY, LIST, REFUSAL};
     [
         ("request reportwaiters", payload(&ClientRequest::ReportWaiters(LIST))),
