@@ -12,6 +12,7 @@
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
+//! | back up and restore quotas | [`Volume::limits`], [`Volume::set_limits`], [`Volume::set_project`] | `CAP_SYS_ADMIN` |
 //!
 //! # Invariants
 //!
@@ -28,6 +29,7 @@ mod feed;
 mod inode;
 mod names;
 mod offline;
+pub mod quota;
 mod sys;
 mod tags;
 mod volume;

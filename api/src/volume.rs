@@ -8,7 +8,7 @@ use crate::xattr::{
 };
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::Ino;
-use outrider_core::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_CLOSED};
+use outrider_core::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_CLOSED, INCOMPAT_QUOTAS};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxAttributes, StatxFlags, statx};
 use rustix::io::Errno;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -44,6 +44,8 @@ pub struct Identity {
     pub key_hash: [u8; 32],
     /// The volume has the feature `archive`.
     pub has_archive: bool,
+    /// The volume has the feature `quotas`.
+    pub has_quotas: bool,
     /// The volume is closed: any file may show the data of another, and must not replace a copy.
     pub is_closed: bool,
 }
@@ -99,9 +101,10 @@ impl Volume {
         })?;
         let (record, _) = IdentityRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
         let IdentityRecord { uuid, fsid, features, key_hash } = record;
-        let has_archive = features.get() & INCOMPAT_ARCHIVE != 0;
-        let is_closed = features.get() & INCOMPAT_CLOSED != 0;
-        Ok(Identity { uuid, fsid: fsid.get(), key_hash, has_archive, is_closed })
+        let [has_archive, has_quotas, is_closed] =
+            [INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_CLOSED]
+                .map(|bit| features.get() & bit != 0);
+        Ok(Identity { uuid, fsid: fsid.get(), key_hash, has_archive, has_quotas, is_closed })
     }
 
     /// The volume's size and free space, as statfs(2) reports them for the mount point.

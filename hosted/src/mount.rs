@@ -82,7 +82,6 @@ pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
 pub use client::{Client, NewCore};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
-pub use control::quotas;
 pub use control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,
     SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, VolumeStatus,

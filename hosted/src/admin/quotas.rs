@@ -5,33 +5,23 @@ pub(crate) mod tree;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_api::xattr::TRUSTED;
-use outrider_core::client::op::quota::{NewLimitsRecord, ProgressRecord, ProjectRecord};
+use outrider_api::quota::{
+    AccountState, COUNT_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr, read_progress,
+    write_limits,
+};
+use outrider_core::client::op::quota::{ProgressRecord, ProjectRecord};
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
-use outrider_hosted::mount::quotas::{
-    AccountState, COUNT_XATTR, LIMITS_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr,
-};
 use outrider_hosted::sys::mountinfo::status_xattr_name;
-use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
 /// The quotas of a mounted volume.
 pub(crate) struct Quotas {
     /// The mount point.
     pub(crate) at: PathBuf,
-}
-
-/// Makes a call with an attribute's name, under the prefix for which the kernel checks this
-/// process's capabilities. In a user namespace only the mount can do that, under the bare name.
-fn privileged<T>(name: &str, mut call: impl FnMut(&str) -> Result<T, Errno>) -> Result<T, Errno> {
-    match call(&format!("{TRUSTED}{name}")) {
-        Err(Errno::PERM | Errno::NODATA) => call(name),
-        result => result,
-    }
 }
 
 impl Quotas {
@@ -106,22 +96,13 @@ impl Quotas {
 
     /// Atomically sets the limits of as many accounts as one change takes.
     pub(crate) fn set_limits(&self, new: &[(Account, Limits)]) -> Result<(), Failure> {
-        let record = |(account, limits): &(Account, Limits)| NewLimitsRecord::new(*account, limits);
-        let records: Vec<_> = new.iter().map(record).collect();
-        let set = |name: &str| lsetxattr(&self.at, name, records.as_bytes(), XattrFlags::empty());
-        privileged(LIMITS_XATTR, set).map_err(|error| self.failure(error))
-    }
-
-    fn progress(&self, name: &str) -> Result<ProgressRecord, Errno> {
-        let mut bytes = [0; size_of::<ProgressRecord>()];
-        privileged(name, |name| lgetxattr(&self.at, name, &mut bytes[..]))?;
-        Ok(zerocopy::transmute!(bytes))
+        write_limits(&self.at, new).map_err(|error| self.failure(error))
     }
 
     /// Sets the project of an inode that was found in `dir`, or anywhere if that is 0. Returns
     /// whether it has changed: it may have that project already, or have been moved or deleted.
     pub(crate) fn assign(&self, ino: Ino, dir: Ino, project: u32) -> Result<bool, Failure> {
-        match self.progress(&assign_xattr(ino, dir, project)) {
+        match read_progress(&self.at, &assign_xattr(ino, dir, project)) {
             Ok(progress) => Ok(progress.changed.get() > 0),
             Err(Errno::STALE) => Ok(false),
             Err(error) => Err(self.failure(error)),
@@ -130,6 +111,6 @@ impl Quotas {
 
     /// Counts the next inodes.
     pub(crate) fn count(&self) -> Result<ProgressRecord, Failure> {
-        self.progress(COUNT_XATTR).map_err(|error| self.failure(error))
+        read_progress(&self.at, COUNT_XATTR).map_err(|error| self.failure(error))
     }
 }

@@ -2,5 +2,5 @@
 
 pub(super) mod latency;
 pub(super) mod queries;
-pub mod quotas;
+pub(super) mod quotas;
 pub(super) mod status;

@@ -9,7 +9,7 @@ use super::page::Page;
 use super::quota_metrics;
 use crate::admin::virtual_xattr::{text, try_value};
 use crate::failure::Failure;
-use outrider_hosted::mount::quotas::Listing;
+use outrider_api::quota::Listing;
 use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, LATENCY_BUCKETS};
 use outrider_hosted::sys::mountinfo::status_xattr_name;
 use rustix::io::Errno;

@@ -7,7 +7,7 @@
 use super::page::Page;
 use super::{bytes, float};
 use crate::admin::quotas::Quotas;
-use outrider_hosted::mount::quotas::{AccountState, Listing};
+use outrider_api::quota::{AccountState, Listing};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;

@@ -9,10 +9,10 @@
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use outrider_api::quota::PROJECT_XATTR;
 use outrider_core::client::op::quota::ProjectRecord;
 use outrider_core::format::quota::Usage;
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use outrider_hosted::mount::quotas::PROJECT_XATTR;
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, fgetxattr, fstat, openat2, statat,

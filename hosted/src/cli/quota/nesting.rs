@@ -13,29 +13,18 @@
 
 use super::names::{amount, bytes};
 use crate::size;
+use outrider_api::quota::AccountState;
+use outrider_api::quota::place::{
+    self, IS_PLACE, KEPT, NOTHING_LEFT, SEPARATE, UNFINISHED, usual_id,
+};
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::{Limits, Usage};
-use outrider_hosted::mount::quotas::AccountState;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks and inodes. As a limit, 0 means none.
 pub(super) type Amounts = [u64; 2];
 const RESOURCES: [usize; 2] = [0, 1];
-
-// A project's place is stored in `top` of the group with the same ID: its parent in the lower half,
-// and these flags. The first keeps the value apart from inode numbers.
-const IS_PLACE: u64 = 1 << 63;
-const SEPARATE: u64 = 1 << 32;
-const KEPT: u64 = 1 << 33;
-const UNFINISHED: u64 = 1 << 34;
-/// An own limit of 1 stands for 0, which would mean none.
-const NOTHING_LEFT: [u64; 2] = [1 << 35, 1 << 36];
-
-/// The ID that a directory gets unless it is in use.
-pub(super) fn usual_id(top: Ino) -> u32 {
-    top.0 as u32 ^ (top.0 >> 32) as u32
-}
 
 /// A project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,14 +72,8 @@ impl Project {
         (whole > 0).then(|| i128::from(whole) - i128::from(self.taken[resource]))
     }
 
-    /// The place of a project for which none is stored.
-    fn usual_place(id: u32, top: Ino) -> u64 {
-        IS_PLACE | if usual_id(top) == id { 0 } else { KEPT }
-    }
-
     fn parse(id: u32, limits: &Limits, usage: Usage, place: u64) -> Project {
-        let place =
-            if place & IS_PLACE == 0 { Project::usual_place(id, limits.top) } else { place };
+        let place = if place & IS_PLACE == 0 { place::usual(id, limits.top) } else { place };
         Project {
             whole: [limits.blocks, limits.inodes],
             taken: RESOURCES.map(|at| {
@@ -117,7 +100,7 @@ impl Project {
         ];
         let flags: u64 = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum();
         let place = IS_PLACE | flags | u64::from(self.parent);
-        let place = if place == Project::usual_place(id, self.top) { 0 } else { place };
+        let place = if place == place::usual(id, self.top) { 0 } else { place };
         (Limits { blocks, inodes, top: self.top }, Ino(place))
     }
 }

@@ -1,15 +1,4 @@
-//! Quota operations as extended attributes. The name encodes the operation.
-//!
-//! | call | name | operation |
-//! |---|---|---|
-//! | getxattr | `outrider.quota.project` | the project of the inode that it is read from |
-//! | getxattr | `outrider.quota.list.FIRST.LAST` | the accounts between two account numbers |
-//! | getxattr | `outrider.quota.assign.INO.DIR.PROJECT` | sets the project of an inode |
-//! | getxattr | `outrider.quota.count` | counts the next inodes |
-//! | setxattr | `outrider.quota.limits` | sets the limits in the value |
-//!
-//! Two changes use getxattr(2) because they wait for the cluster locks of other inodes. During a
-//! setxattr(2) the kernel would hold an inode lock that a revoke may need.
+//! Turning the attributes of [`outrider_api::quota`] into quota operations.
 //!
 //! # Invariants
 //!
@@ -20,34 +9,12 @@
 use super::queries::parse_numbers;
 use crate::fuse::verdict;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
+use outrider_api::quota::{ASSIGN, COUNT_XATTR, LIMITS_XATTR, LIST, PROJECT_XATTR};
 use outrider_api::xattr::TRUSTED;
-use outrider_core::client::op::quota::{AccountRecord, QuotaOp};
+use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{Caller, Capability, Op, OpError, Question, Request, Verdict};
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
-use outrider_core::format::quota::{Limits, Usage};
-use zerocopy::{FromBytes, IntoBytes};
-
-/// The attribute with the project of an inode.
-pub const PROJECT_XATTR: &str = "outrider.quota.project";
-/// The attribute that counts the next inodes when it is read.
-pub const COUNT_XATTR: &str = "outrider.quota.count";
-/// The attribute to which new limits are written.
-pub const LIMITS_XATTR: &str = "outrider.quota.limits";
-const LIST: &str = "outrider.quota.list.";
-const ASSIGN: &str = "outrider.quota.assign.";
-
-/// The attribute with the accounts that have these numbers, and those between them.
-#[must_use]
-pub fn list_xattr(first: u64, last: u64) -> String {
-    format!("{LIST}{first}.{last}")
-}
-
-/// The attribute that sets the project of an inode in `dir`, or anywhere if that is 0.
-#[must_use]
-pub fn assign_xattr(ino: Ino, dir: Ino, project: u32) -> String {
-    format!("{ASSIGN}{}.{}.{project}", ino.0, dir.0)
-}
 
 /// Turns a request for one of these attributes into its operation, as root's, if the caller may
 /// make it. Returns whether it was one.
@@ -109,79 +76,10 @@ fn is_allowed(caller: &Caller, op: &QuotaOp) -> bool {
     }
 }
 
-/// The limits and the usage of an account.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AccountState {
-    /// The account.
-    pub account: Account,
-    /// Its limits.
-    pub limits: Limits,
-    /// Its usage.
-    pub usage: Usage,
-}
-
-impl AccountState {
-    /// Whether it has a limit.
-    #[must_use]
-    pub fn has_limits(&self) -> bool {
-        self.limits.blocks > 0 || self.limits.inodes > 0
-    }
-
-    /// Whether it has a limit or usage, and not only a value in `top`.
-    #[must_use]
-    pub fn is_in_use(&self) -> bool {
-        self.has_limits() || self.usage != Usage::ZERO
-    }
-}
-
-/// The accounts in a range that have limits or usage.
-#[derive(Debug, Clone, Default)]
-pub struct Listing {
-    /// Every inode is counted. False if the range does not begin at 0.
-    pub is_complete: bool,
-    /// The accounts, in order.
-    pub accounts: Vec<AccountState>,
-}
-
-impl Listing {
-    /// Reads the accounts with these numbers and those between them. `page` returns the reply to a
-    /// [`QuotaOp::list`] from the given number on.
-    ///
-    /// # Errors
-    ///
-    /// That of `page`, or `malformed` if a reply cannot be parsed.
-    pub fn read<E>(
-        (first, last): (u64, u64),
-        mut page: impl FnMut(u64) -> Result<Vec<u8>, E>,
-        malformed: impl Fn() -> E,
-    ) -> Result<Listing, E> {
-        let (mut listing, mut from) = (Listing::default(), first);
-        loop {
-            let bytes = page(from)?;
-            let records = <[AccountRecord]>::ref_from_bytes(&bytes).map_err(|_| malformed())?;
-            for record in records {
-                if record.account.get() == 0 {
-                    listing.is_complete = true;
-                    continue;
-                }
-                let account = Account::parse(record.account.get()).map_err(|_| malformed())?;
-                let limits = Limits::parse(record.limits.as_bytes()).map_err(|_| malformed())?;
-                let usage = Usage::from(&record.usage);
-                if (limits, usage) != (Limits::default(), Usage::ZERO) {
-                    listing.accounts.push(AccountState { account, limits, usage });
-                }
-            }
-            match records.last().map(|record| record.account.get()) {
-                Some(reached) if (from..last).contains(&reached) => from = reached + 1,
-                Some(_) | None => return Ok(listing),
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrider_api::quota::{assign_xattr, list_xattr};
     use outrider_core::client::op::XattrNameBuf;
     use outrider_core::format::item::Time;
 

@@ -3,8 +3,8 @@
 use super::{CoreHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
-use crate::mount::control::quotas::Listing;
 use crate::sync::locked;
+use outrider_api::quota::Listing;
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{Caller, Op, OpBuffer, OpError, Reply, Request, RequestId};
