@@ -119,6 +119,11 @@ impl<'a> Agent<'a> {
         self.cx.is_pressed.load(Ordering::Relaxed) || self.sync_request > self.state.synced
     }
 
+    /// Whether the chain of this state needs no sweep to describe the volume.
+    fn is_exact(&self, state: &State) -> bool {
+        state.is_complete() && self.inventory.is_exact(state.base)
+    }
+
     /// Schedules copies. Returns whether more are waiting for room in the backlog.
     pub(crate) fn follow(&mut self, now_ms: u64) -> Result<bool> {
         let cx = self.cx;
@@ -199,7 +204,7 @@ impl<'a> Agent<'a> {
             || self.is_urgent()
             || self.pending.len() >= cx.policy.catalog_inodes
             || self.sweep_request > self.state.swept
-            || !self.state.is_complete();
+            || !self.is_exact(&self.state);
         if !is_due {
             return Ok(false);
         }
@@ -221,7 +226,9 @@ impl<'a> Agent<'a> {
             has_more = has_more || !batch.add(from, dir)?;
         }
         has_more |= self.sweep(from, &mut batch, &mut state)?;
-        let changes = batch.changes(from);
+        let first = state.sweep.as_ref().map(|sweep| sweep.first).or(state.base);
+        let limits = Some(cx.volume.limits()?).filter(|it| !self.inventory.has_limits(first, it));
+        let changes = Changes { limits, ..batch.changes(from) };
         if batch.unreadable.len() > UNREADABLE_MAX {
             return Err(Error::Refused(
                 "too many inodes are unreadable; run outrider check".into(),
@@ -234,14 +241,15 @@ impl<'a> Agent<'a> {
         }
         let is_synced = state.data >= Position::end_of(self.sync_request)
             && state.meta >= Position::end_of(self.syncing.1);
-        if is_synced && !is_pending_left && state.is_complete() {
+        if is_synced && !is_pending_left && self.is_exact(&state) {
             state.synced = state.synced.max(self.sync_request);
         }
         if Mutant::ReleaseBeforeCatalog.is_active() {
             self.mark(now_ms, &batch)?;
         }
         let name = self.next;
-        if !batch.is_empty() || state.base != self.state.base || self.is_behind {
+        let has_news = !batch.is_empty() || changes.limits.is_some();
+        if has_news || state.base != self.state.base || self.is_behind {
             self.store(now_ms, &batch, &changes, &mut state)?;
         }
         let news = |state: &State| (state.head, state.synced, state.unreadable.len());
@@ -253,6 +261,7 @@ impl<'a> Agent<'a> {
             cx.own_changes.stop();
         }
         batch.apply(name, &mut self.inventory);
+        self.inventory.note_limits(name, &changes);
         self.pending.retain(|ino| is_pending_left && !batch.has_read(*ino));
         let unmarked = batch.lines().into_iter().filter(|line| line.unmarked.is_some());
         self.pending.extend(unmarked.map(|line| line.entry.ino));
@@ -284,7 +293,7 @@ impl<'a> Agent<'a> {
     }
 
     fn begin_sweep(&self, from: Source<'_>, batch: &mut Batch, state: &mut State) -> Result<()> {
-        let is_due = !state.is_complete()
+        let is_due = !self.is_exact(state)
             || self.sweep_request > state.swept
             || from.now_ms.saturating_sub(state.swept_ms) >= self.cx.policy.sweep_ms;
         if state.sweep.is_some() || !is_due {

@@ -15,7 +15,8 @@ use crate::names::{self, CATALOGS, CopyKey, Hash, Serial, Text};
 use crate::objects::{self, FORMAT, OBJECT_BYTES_MAX};
 use crate::record::{self, Record};
 use crate::store::Store;
-use crate::volume::{Ino, LOCK_FILE, ROOT, Time};
+use crate::volume::{Ino, LOCK_FILE, Limit, ROOT, Time};
+use outrider_api::quota::{Account, LIMIT_MAX};
 use rustix::fs::FileType;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,9 @@ pub(crate) struct Changes {
     pub(crate) retired: Vec<CopyKey>,
     /// Those that have lost their files in another way, or may have.
     pub(crate) lost: Vec<CopyKey>,
+    /// All quota limits, if they have changed or a sweep begins. A chain without any has none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) limits: Option<Vec<Limit>>,
 }
 
 /// The last line.
@@ -191,6 +195,9 @@ impl Catalog {
             Some((number, line)) => parse_line(line).map_err(|what| at(number, &what))?,
             None => Changes::default(),
         };
+        if !changes.limits.as_deref().is_none_or(are_valid) {
+            return Err(at(2, "invalid quota limits"));
+        }
         let mut inos: std::collections::HashSet<Ino> = changes.removed.iter().copied().collect();
         let mut entries = Vec::new();
         while let Some((number, line)) = lines.next() {
@@ -218,6 +225,14 @@ impl Catalog {
         let bytes = store.get(&name.object(), OBJECT_BYTES_MAX)?;
         Catalog::parse(name, &bytes.ok_or_else(|| objects::missing(store, &name.object()))?)
     }
+}
+
+fn are_valid(limits: &[Limit]) -> bool {
+    let is_valid = |(number, [blocks, inodes, _]): &Limit| {
+        Account::parse(*number).is_ok_and(|it| it.id != 0 && it != Account::GENERATION)
+            && *blocks.max(inodes) <= LIMIT_MAX
+    };
+    limits.iter().all(is_valid) && limits.is_sorted_by(|one, next| one.0 < next.0)
 }
 
 const TRUNCATED: &str = "the catalog is truncated here";

@@ -6,11 +6,11 @@
 //! * It has exactly the inodes whose newest mention in the chain is a line.
 //! * It has the links of those lines. It may have older ones, until their directory is next read.
 
-use crate::catalog::{self, Catalog, Entry};
+use crate::catalog::{self, Catalog, Changes, Entry, Header};
 use crate::error::Result;
 use crate::names::{CopyKey, Serial};
 use crate::store::Store;
-use crate::volume::Ino;
+use crate::volume::{Ino, Limit};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// An inode's newest line.
@@ -40,6 +40,10 @@ impl Links {
 pub(crate) struct Inventory {
     inodes: BTreeMap<Ino, Known>,
     links: Links,
+    /// The newest quota limits, and their catalog.
+    limits: Option<(Serial, Vec<Limit>)>,
+    /// The highest catalog of format 1, which records no deletions and no projects.
+    last_of_format_1: Option<Serial>,
 }
 
 impl Inventory {
@@ -55,6 +59,13 @@ impl Inventory {
                 if !removed.contains(&entry.ino) && !inventory.inodes.contains_key(&entry.ino) {
                     inventory.add(catalog.header.name, entry);
                 }
+            }
+            let Header { name, outrider_catalog, .. } = catalog.header;
+            if inventory.limits.is_none() {
+                inventory.note_limits(name, &catalog.changes);
+            }
+            if outrider_catalog == 1 {
+                inventory.last_of_format_1.get_or_insert(name);
             }
             removed.extend(catalog.changes.removed.iter().copied());
             each(&catalog)
@@ -74,6 +85,24 @@ impl Inventory {
     pub(crate) fn older_than(&self, first: Serial, after: Ino) -> impl Iterator<Item = Ino> {
         let later = self.inodes.range(after.saturating_add(1)..);
         later.filter(move |(_, known)| known.catalog < first).map(|(ino, _)| *ino)
+    }
+
+    /// Whether the chain from this base on says all that the present format does.
+    pub(crate) fn is_exact(&self, base: Option<Serial>) -> bool {
+        base > self.last_of_format_1
+    }
+
+    /// Whether the catalogs from `first` on give these limits.
+    pub(crate) fn has_limits(&self, first: Option<Serial>, limits: &[Limit]) -> bool {
+        self.limits.as_ref().map_or(limits.is_empty(), |(catalog, known)| {
+            known == limits && (limits.is_empty() || Some(*catalog) >= first)
+        })
+    }
+
+    pub(crate) fn note_limits(&mut self, catalog: Serial, changes: &Changes) {
+        if let Some(limits) = &changes.limits {
+            self.limits = Some((catalog, limits.clone()));
+        }
     }
 
     pub(crate) fn add(&mut self, catalog: Serial, entry: &Entry) {

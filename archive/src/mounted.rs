@@ -3,7 +3,7 @@
 use crate::error::{During, Error, Result};
 use crate::parallel::lock;
 use crate::volume::{
-    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
+    BLOCK, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -122,6 +122,13 @@ impl Volume for Mounted {
     fn space(&self) -> Result<Space> {
         let space = self.api.space().call("get the free space")?;
         Ok(Space { total: space.bytes, used: space.bytes.saturating_sub(space.bytes_free) })
+    }
+
+    fn limits(&self) -> Result<Vec<Limit>> {
+        let limits = self.api.limits().call("read the quota limits")?.into_iter();
+        Ok(limits
+            .map(|(account, it)| (account.number(), [it.blocks, it.inodes, it.top.0]))
+            .collect())
     }
 
     fn sync(&self) -> Result<()> {

@@ -5,6 +5,7 @@
 //! * The volume is not changed before the whole chain has been read and checked.
 //! * Only root can enter the tree until it is complete: the root's attributes come last.
 //! * Progress is recorded after each catalog. Repeating the step in progress does no harm.
+//! * Quota limits are set after the last inode is created, so they refuse none.
 //! * No agent starts while the rebuild's attribute exists.
 
 pub(crate) mod create;
@@ -13,7 +14,7 @@ pub(crate) mod plan;
 use crate::catalog::{Catalog, Entry, Header};
 use crate::error::{During, Error, Result};
 use crate::history;
-use crate::mounted::Mounted;
+use crate::mounted::{Call, Mounted};
 use crate::names::{Hash, Serial};
 use crate::objects;
 use crate::owner::{self, Owner};
@@ -21,12 +22,17 @@ use crate::parallel;
 use crate::report::log;
 use crate::state::{self, REBUILD, State};
 use crate::store::Store;
-use crate::volume::{LOCK_FILE, Volume};
+use crate::volume::{LOCK_FILE, Limit, Volume};
 use create::Tree;
 use indicatif::ProgressBar;
+use outrider_api as api;
+use outrider_api::quota::{Account, Limits, place};
 use plan::{DISPLACED, Plan, displaced_name, is_uncopied};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+
+pub(crate) const LACKS_QUOTAS: &str = "the quota limits and projects are left out; to get them, \
+    rebuild into a volume from outrider mkfs -O quotas";
 
 /// A state of the volume.
 #[derive(Debug, clap::Args)]
@@ -86,6 +92,8 @@ pub(crate) struct Rebuilt {
     pub(crate) displaced: u64,
     /// Inodes that the volume has refused, in whole or in part.
     pub(crate) failed: u64,
+    /// The archive has quota limits or projects, but the volume lacks that feature.
+    pub(crate) lacks_quotas: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -93,6 +101,9 @@ struct Progress {
     head: Serial,
     hash: Hash,
     keep_owner: bool,
+    /// The volume had quotas when the rebuild began.
+    #[serde(default)]
+    has_quotas: bool,
     /// The catalogs whose files exist.
     done: usize,
     failed: u64,
@@ -109,8 +120,9 @@ pub(crate) fn rebuild(
     bar.set_message("reading catalogs");
     let mut plan = Plan::new(store, &head, bar)?;
     let (hash, keep_owner) = (plan.catalogs[0].1, options.keep_owner);
-    let mut progress =
-        resumed.unwrap_or(Progress { head: head.name, hash, keep_owner, done: 0, failed: 0 });
+    let has_quotas = volume.api.identity().call("identify the volume")?.has_quotas;
+    let begun = Progress { head: head.name, hash, keep_owner, has_quotas, done: 0, failed: 0 };
+    let mut progress = resumed.unwrap_or(begun);
     if progress.hash != hash {
         return Err(Error::Refused("the rebuild began with another target; specify that".into()));
     }
@@ -121,6 +133,15 @@ pub(crate) fn rebuild(
     bar.set_length(plan.inodes);
     let mut tree = Tree::at_root(volume, store, displaced_name(&head))?;
     let mut rebuilt = Rebuilt { catalog: head.name, time_ms: head.time_ms, ..Rebuilt::default() };
+    let limits = plan.limits.take().unwrap_or_default();
+    let has_quotas = progress.has_quotas;
+    if has_quotas {
+        tree.keep_projects(plan.root.as_ref().map_or(0, |root| root.project))?;
+    }
+    rebuilt.lacks_quotas = !has_quotas && (plan.has_projects || !limits.is_empty());
+    if rebuilt.lacks_quotas {
+        log(LACKS_QUOTAS);
+    }
     let directories = std::mem::take(&mut plan.directories);
     let path = plan::paths(&directories, displaced_name(&head));
     for entry in &directories {
@@ -148,12 +169,26 @@ pub(crate) fn rebuild(
         state::write(volume, REBUILD, &progress)?;
     }
     volume.sync()?;
+    if has_quotas {
+        set_limits(volume, &tree, &limits)?;
+    }
     let finish = |entry: &Entry| count_refusal(tree.finish_directory(entry), || path(entry));
     let failed: u64 = parallel::map(threads, &directories, finish)?.iter().sum();
     rebuilt.failed = progress.failed + failed + plan.root.as_ref().map_or(Ok(0), finish)?;
     volume.sync()?;
     volume.remove_xattr(volume.lock_file(), REBUILD)?;
     volume.sync().map(|()| rebuilt)
+}
+
+fn set_limits(volume: &Mounted, tree: &Tree<'_>, limits: &[Limit]) -> Result<()> {
+    // The catalog's parser has checked the accounts.
+    let parse = |(number, [blocks, inodes, top]): &Limit| {
+        let limits = Limits { blocks: *blocks, inodes: *inodes, top: api::Ino(*top) };
+        Some((Account::parse(*number).ok()?, limits))
+    };
+    let old: Vec<_> = limits.iter().filter_map(parse).collect();
+    let new = place::renumber(&old, |top| api::Ino(tree.number(top.0)));
+    volume.api.set_limits(&new).call("set the quota limits")
 }
 
 /// Ties a new volume to the archive of `head`, and makes it the owner unless told otherwise.

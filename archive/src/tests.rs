@@ -5,4 +5,5 @@ mod faults;
 mod formats;
 mod histories;
 mod model;
+mod recovery;
 mod stories;

@@ -86,6 +86,10 @@ impl Space {
     }
 }
 
+/// The number of a quota account, and its stored values: the limits on blocks and inodes, and the
+/// top directory or the place of a project.
+pub(crate) type Limit = (u64, [u64; 3]);
+
 /// An open file. Fills the buffer from an offset; a file that is too short is stale.
 pub(crate) type Reader<'v> = Box<dyn Fn(u64, &mut [u8]) -> Result<()> + Sync + 'v>;
 
@@ -100,6 +104,8 @@ pub(crate) trait Volume: Sync {
     fn space(&self) -> Result<Space>;
     /// Makes all changes through this mount durable. Fails if any may have been lost.
     fn sync(&self) -> Result<()>;
+    /// The stored quota limits.
+    fn limits(&self) -> Result<Vec<Limit>>;
     /// Stable entries after a position.
     fn changes(&self, feed: Feed, after: Position) -> Result<Page>;
     fn stat(&self, ino: Ino) -> Result<Stat>;

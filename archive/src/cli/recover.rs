@@ -178,7 +178,8 @@ fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
     ];
     let notes = notes.iter().filter(|(count, _)| *count > 0);
     let notes = notes.map(|(count, what)| format!("{count} files {what}"));
-    let lines: Vec<String> = std::iter::once(first).chain(notes).collect();
+    let quotas = done.lacks_quotas.then(|| rebuild::LACKS_QUOTAS.into());
+    let lines: Vec<String> = std::iter::once(first).chain(notes).chain(quotas).collect();
     show(json, done, &lines).map(|()| code(done.uncopied + done.failed == 0))
 }
 

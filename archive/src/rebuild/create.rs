@@ -42,6 +42,8 @@ pub(crate) struct Tree<'a> {
     displaced_name: String,
     /// That directory, once it is needed.
     displaced: Mutex<Option<Directory>>,
+    /// The project of each directory that has one. `None` if inodes keep the one that they inherit.
+    projects: Option<HashMap<Ino, u32>>,
 }
 
 /// The way to a new directory.
@@ -62,7 +64,8 @@ impl<'a> Tree<'a> {
         displaced_name: String,
     ) -> Tree<'a> {
         let directories = HashMap::from([(old, Directory::Top)]);
-        Tree { volume, store, top, directories, displaced_name, displaced: Mutex::new(None) }
+        let (displaced, projects) = (Mutex::new(None), None);
+        Tree { volume, store, top, directories, displaced_name, displaced, projects }
     }
 
     /// A tree in the volume's root, which it closes to other users.
@@ -77,6 +80,32 @@ impl<'a> Tree<'a> {
         fs::fchown(&root, Some(Uid::ROOT), Some(Gid::ROOT)).during("set the owner")?;
         fs::fchmod(&root, PRIVATE).during("set the mode")?;
         Ok(Tree::new(Some(volume), store, (ROOT, root), name))
+    }
+
+    /// From now on inodes get the projects of their lines. The root gets this one.
+    pub(super) fn keep_projects(&mut self, of_root: u32) -> Result<()> {
+        self.projects = Some(HashMap::from([(ROOT, of_root), (DISPLACED, of_root)]));
+        self.set_project(&self.top, of_root)
+    }
+
+    fn set_project(&self, file: &File, project: u32) -> Result<()> {
+        let Some(Mounted { api, .. }) = self.volume else { return Ok(()) };
+        api.ino_of(file).and_then(|ino| api.set_project(ino, project)).call("set a project")
+    }
+
+    /// Whether a new inode has inherited another project than that of its line.
+    fn needs_project(&self, entry: &Entry) -> bool {
+        let inherited = |projects: &HashMap<_, _>| projects.get(&entry.links[0].0).copied();
+        self.projects.as_ref().is_some_and(|it| inherited(it).unwrap_or(0) != entry.project)
+    }
+
+    /// The new number of a directory, or 0 if it was not created.
+    pub(super) fn number(&self, old: Ino) -> Ino {
+        match self.directories.get(&old) {
+            Some(Directory::Top) => ROOT,
+            Some(Directory::Number(new)) => *new,
+            Some(Directory::Name(..)) | None => 0,
+        }
     }
 
     /// Opens a directory by its old number.
@@ -129,6 +158,12 @@ impl<'a> Tree<'a> {
         let (parent, name) = &entry.links[0];
         let made = self.mkdir(*parent, &name.0)?;
         self.directories.insert(entry.ino, made);
+        if self.needs_project(entry) {
+            self.set_project(&self.open_directory(entry.ino, OFlags::PATH)?, entry.project)?;
+        }
+        if let Some(projects) = self.projects.as_mut().filter(|_| entry.project != 0) {
+            projects.insert(entry.ino, entry.project);
+        }
         Ok(())
     }
 
@@ -158,6 +193,9 @@ impl<'a> Tree<'a> {
             }
             open(parent, name, OFlags::PATH)
         })?;
+        if self.needs_project(entry) {
+            self.set_project(&file, entry.project)?;
+        }
         let offline = match (&entry.copy, self.volume) {
             (None, _) => None,
             (Some(copy), Some(volume)) => Some((volume, make_offline(volume, &file, entry, copy)?)),

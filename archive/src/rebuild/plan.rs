@@ -19,7 +19,7 @@ use crate::mutant::Mutant;
 use crate::names::{Hash, Serial, Text};
 use crate::record::{ACCESS_ACL, Access};
 use crate::store::Store;
-use crate::volume::{Ino, ROOT};
+use crate::volume::{Ino, Limit, ROOT};
 use indicatif::ProgressBar;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -37,6 +37,9 @@ pub(crate) struct Plan {
     pub(crate) directories: Vec<Entry>,
     /// All inodes.
     pub(crate) inodes: u64,
+    pub(crate) limits: Option<Vec<Limit>>,
+    /// Some inode is in a quota project.
+    pub(crate) has_projects: bool,
     is_directory: HashSet<Ino>,
     /// The links that lost their name, by inode and index.
     lost: HashSet<(Ino, usize)>,
@@ -73,6 +76,7 @@ impl Plan {
                     continue;
                 }
                 plan.inodes += 1;
+                plan.has_projects |= entry.project != 0;
                 if is_uncopied(&entry) {
                     vacant.extend(names);
                     continue;
@@ -85,6 +89,7 @@ impl Plan {
             }
             removed
                 .extend(catalog.changes.removed.into_iter().filter(|ino| plan.seen.insert(*ino)));
+            plan.limits = plan.limits.take().or(catalog.changes.limits);
             plan.catalogs.push((catalog.header.name, catalog.hash));
             Ok(())
         })?;

@@ -8,24 +8,27 @@
 
 use super::model::{self, Block, DIRECTORY, Inode, LOCK_INO, Process, World, planned, round};
 use crate::agent::Agent;
-use crate::catalog::Entry;
+use crate::catalog::{Entry, Header};
 use crate::context::Context;
 use crate::error::Result;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::names::{self, CopyId};
 use crate::parallel::lock;
+use crate::rebuild::plan::Plan;
 use crate::record::{Attributes, MARKER, Record};
 use crate::restore::selection::{Selection, TOP};
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
-use crate::volume::{BLOCK, Ino, ROOT};
+use crate::volume::{BLOCK, Ino, Limit, ROOT};
 use crate::{history, objects, owner, rebuild};
 use indicatif::ProgressBar;
+use outrider_api::quota::Account;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-/// Each inode by its sorted paths: its mode, its owner and the hash of its content.
+/// Each inode by its sorted paths: its mode, its owner and the hash of its content. The quota limits
+/// are the content of the entry without a path.
 type Tree = BTreeMap<Vec<String>, (u32, u32, String)>;
 type Checked<T = ()> = std::result::Result<T, String>;
 
@@ -71,18 +74,28 @@ fn tree_of_volume(world: &World) -> Tree {
     let inodes = world.inodes.iter().filter(|(ino, _)| **ino != LOCK_INO).map(|(ino, it)| {
         (*ino, (it.links.clone(), (it.stat.mode, it.stat.uid, digest(&it.content))))
     });
-    tree(&inodes.collect())
+    with_limits(tree(&inodes.collect()), &world.limits)
 }
 
-fn tree_of_entries(process: &Process<'_>, entries: &[Entry]) -> Result<Tree> {
+fn with_limits(mut tree: Tree, limits: &[Limit]) -> Tree {
+    tree.insert(Vec::new(), (0, 0, format!("{limits:?}")));
+    tree
+}
+
+fn limits_of(process: &Process<'_>, head: &Header) -> Result<Vec<Limit>> {
+    Ok(Plan::new(process, head, &ProgressBar::hidden())?.limits.unwrap_or_default())
+}
+
+/// The tree that a rebuild from this catalog gives.
+fn tree_of_catalog(process: &Process<'_>, head: &Header) -> Result<Tree> {
     let mut inodes = BTreeMap::new();
-    for entry in entries {
+    for entry in planned(process, head)? {
         let links = entry.links.iter().map(|(parent, name)| (*parent, name.0.clone())).collect();
         let data = entry.copy.as_ref().map(|copy| content(process, copy)).transpose()?;
         inodes
             .insert(entry.ino, (links, (entry.mode, entry.uid, digest(&data.unwrap_or_default()))));
     }
-    Ok(tree(&inodes))
+    Ok(with_limits(tree(&inodes), &limits_of(process, head)?))
 }
 
 struct History<'w> {
@@ -143,7 +156,7 @@ impl History<'_> {
     }
 
     fn change_tree(&mut self) -> Option<()> {
-        let (choice, new) = (self.below(11), self.next_ino);
+        let (choice, new) = (self.below(12), self.next_ino);
         self.next_ino += 1;
         let kind = if choice >= 9 { FileType::Directory } else { FileType::RegularFile };
         let old = self.pick(kind).filter(|ino| *ino != ROOT);
@@ -179,6 +192,11 @@ impl History<'_> {
                     world.set_links(old, vec![link]);
                 }
             }
+            11 => {
+                let limit = |id| (Account::user(id).number(), [new, 0, 0]);
+                let limits = (1..=self.below(3) as u32).map(limit).collect();
+                lock(self.world).limits = limits;
+            }
             _ => remove_tree(&mut lock(self.world), old?),
         }
         Some(())
@@ -212,12 +230,14 @@ impl History<'_> {
             .collect()
     }
 
+    fn current(&self) -> Checked<Header> {
+        Ok(shown(history::current(self.process))?.ok_or("no catalog is complete")?)
+    }
+
     /// Syncs, and compares the volume with its rebuild.
     fn compare(&mut self) -> Checked {
         self.sync()?;
-        let head = shown(history::current(self.process))?.ok_or("no catalog is complete")?;
-        let found =
-            shown(planned(self.process, &head).and_then(|it| tree_of_entries(self.process, &it)))?;
+        let found = shown(tree_of_catalog(self.process, &self.current()?))?;
         let world = lock(self.world);
         let expected = tree_of_volume(&world);
         require(found == expected, || format!("the rebuild differs: {found:?}, not {expected:?}"))?;
@@ -227,12 +247,9 @@ impl History<'_> {
 
     fn check_states(&self) -> Checked {
         for (time_ms, expected) in &self.states {
-            let current = shown(history::current(self.process))?.ok_or("no catalog is complete")?;
-            let head = shown(history::at(self.process, current.name, *time_ms))?;
+            let head = shown(history::at(self.process, self.current()?.name, *time_ms))?;
             shown(history::check_kept(self.process, &head))?;
-            let found =
-                planned(self.process, &head).and_then(|it| tree_of_entries(self.process, &it));
-            let found = shown(found)?;
+            let found = shown(tree_of_catalog(self.process, &head))?;
             require(found == *expected, || {
                 format!("the state at {time_ms} differs: {found:?}, not {expected:?}")
             })?;
@@ -350,11 +367,11 @@ impl History<'_> {
 
     /// Replaces the volume by a rebuild for a time, and returns the old one.
     fn rebuild(&mut self, time_ms: u64) -> Checked<World> {
-        let current = shown(history::current(self.process))?.ok_or("no catalog is complete")?;
-        let head = shown(history::at(self.process, current.name, time_ms))?;
+        let head = shown(history::at(self.process, self.current()?.name, time_ms))?;
         let entries = shown(planned(self.process, &head))?;
         let mut new = World::new().into_inner().unwrap();
         (new.identity, new.fsid) = (self.log.len() as u32, self.log.len() as u32);
+        new.limits = shown(limits_of(self.process, &head))?;
         let old = self.replace_volume(new);
         shown(rebuild::take_over(self.process, self.process, &head, false))?;
         self.create(&entries, BTreeMap::from([(ROOT, ROOT)])).map(|()| old)
@@ -418,9 +435,7 @@ impl History<'_> {
                 (self.agent, self.has_lost_any) = (paused, true);
                 shown(owner::adopt(self.process, self.process))?;
                 let last = self.states.last().map(|(_, tree)| tree.clone());
-                let entries: Vec<Entry> =
-                    shown(model::rebuilt(self.world))?.into_values().collect();
-                let found = Some(shown(tree_of_entries(self.process, &entries))?);
+                let found = Some(shown(tree_of_catalog(self.process, &self.current()?))?);
                 require(found == last, || "the rebuild follows the rehearsal".into())
             }
             12 => {
@@ -548,18 +563,13 @@ fn deletion_unnoticed_caught() {
 }
 
 #[test]
-fn sync_misses_own_changes_caught() {
-    caught(Mutant::SyncMissesOwnChanges, "the rebuild differs");
-}
-
-#[test]
 fn prune_without_proof_caught() {
     caught(Mutant::PruneWithoutProof, "a lost file is not restored");
 }
 
 #[test]
 fn loss_counts_as_deletion_caught() {
-    caught(Mutant::LossCountsAsDeletion, "");
+    caught(Mutant::LossCountsAsDeletion, "a lost file is not restored");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::rebuild::plan::Plan;
 use crate::stage::Stager;
 use crate::store::{Listed, Store};
 use crate::volume::{
-    BLOCK, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
+    BLOCK, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, ROOT, Reader, Space, Stat, Volume,
 };
 use crate::{copy, history, release};
 use bytes::Bytes;
@@ -64,6 +64,7 @@ pub(super) struct World {
     pub(super) corrupts_next_put: bool,
     pub(super) identity: u32,
     pub(super) fsid: u32,
+    pub(super) limits: Vec<Limit>,
     pub(super) waiters: BTreeSet<(Ino, u64)>,
     pub(super) refused: Vec<(Ino, Errno)>,
     pub(super) violations: Vec<String>,
@@ -348,6 +349,10 @@ impl Volume for Process<'_> {
         let blocks = world.inodes.values().flat_map(|inode| &inode.blocks);
         let online = blocks.filter(|block| **block == Block::Online).count();
         Ok(Space { total: 100 * BLOCK, used: online as u64 * BLOCK })
+    }
+
+    fn limits(&self) -> Result<Vec<Limit>> {
+        Ok(self.call()?.limits.clone())
     }
 
     fn sync(&self) -> Result<()> {

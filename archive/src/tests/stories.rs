@@ -12,9 +12,9 @@ use indicatif::ProgressBar;
 use rustix::io::Errno;
 use std::sync::Mutex;
 
-const FILE: u64 = 10;
+pub(super) const FILE: u64 = 10;
 
-fn world_with(shape: &str) -> Mutex<World> {
+pub(super) fn world_with(shape: &str) -> Mutex<World> {
     let world = World::new();
     lock(&world).write(FILE, shape);
     lock(&world).link(FILE, ROOT, "file");
@@ -22,7 +22,7 @@ fn world_with(shape: &str) -> Mutex<World> {
 }
 
 /// Starts an agent, and lets it work for some seconds.
-fn work(world: &Mutex<World>, cx: &Context<'_>, seconds: usize) {
+pub(super) fn work(world: &Mutex<World>, cx: &Context<'_>, seconds: usize) {
     let mut agent = Agent::start(cx).unwrap().unwrap();
     for _ in 0..seconds {
         lock(world).tick();
@@ -30,11 +30,11 @@ fn work(world: &Mutex<World>, cx: &Context<'_>, seconds: usize) {
     }
 }
 
-fn object(world: &Mutex<World>, end: &str) -> String {
+pub(super) fn object(world: &Mutex<World>, end: &str) -> String {
     lock(world).objects.keys().rfind(|name| name.ends_with(end)).unwrap().clone()
 }
 
-fn corrupt(world: &Mutex<World>, name: &str) {
+pub(super) fn corrupt(world: &Mutex<World>, name: &str) {
     let mut world = lock(world);
     let (bytes, _) = world.objects.get_mut(name).unwrap();
     *bytes = flipped(bytes);

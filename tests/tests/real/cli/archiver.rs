@@ -1,5 +1,5 @@
 //! `outrider archive`, with a directory and with an S3 server. The steps are in
-//! `scripts/archive.py`.
+//! `scripts/archive.py` and `scripts/archive_recovery.py`.
 //!
 //! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -10,10 +10,14 @@ use std::path::Path;
 use std::process::Command;
 
 fn run_script(test: &str) {
+    run_test_of("archive.py", test);
+}
+
+fn run_test_of(script: &str, test: &str) {
     let Some(_can_mount) = Volume::empty() else { return };
     build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());
-    python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/archive.py"));
+    python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script));
     let output = python.arg(test).env("OUTRIDER", program()).env("TMPDIR", dir.path()).output();
     let output = output.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -32,4 +36,14 @@ fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
         return println!("skipped: needs rclone 1.65 or later");
     }
     run_script("s3");
+}
+
+#[test]
+fn earlier_states_and_quotas_come_back() {
+    run_test_of("archive_recovery.py", "states");
+}
+
+#[test]
+fn files_that_a_repair_loses_survive_prune_and_come_back() {
+    run_test_of("archive_recovery.py", "repair");
 }

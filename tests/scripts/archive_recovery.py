@@ -1,0 +1,158 @@
+"""Getting files back from an archive, on real mounts. The setup is that of archive.py.
+
+states    a deleted tree comes back by restore and by rebuild --at; quotas come back too
+repair    the files that a repair loses survive prune, and come back by restore --lost
+"""
+
+import errno
+import json
+import os
+import random
+import shutil
+import signal
+import sys
+import time
+
+from archive import (FAST, RELEASE_ALL, Site, assert_same, describe, is_offline, make_odd_tree,
+                     until)
+from hosts import OUTRIDER, run
+
+
+def quotas(mount):
+    """The limits and the usage, with each project's path in place of its top's number."""
+    run("sync", "-f", mount.at)
+    listing = run(OUTRIDER, "quota", "list", "--json", mount.at).replace(str(mount.at), "")
+    return [each for each in json.loads(listing)["accounts"] if each["id"] != 0]
+
+
+def subtree(root):
+    """What describe() says of a tree that is no mount."""
+    (root / ".outrider-archive").touch()
+    found = describe(root)
+    (root / ".outrider-archive").unlink()
+    del found["."]
+    return found
+
+
+def states():
+    with Site("directory") as site:
+        (old,), servers = site.volume("old", 192)
+        run(OUTRIDER, "enable", "quotas", old.at)
+        agent = site.agent(old, *FAST)
+        tree, team, elsewhere = old.at / "tree", old.at / "team", site.dir / "elsewhere"
+        for folder in (tree, team / "alice", elsewhere):
+            folder.mkdir(parents=True)
+        until("the agent has begun", lambda: "archiving" in agent.log.read_text())
+        make_odd_tree(tree, site.dir)
+        (team / "alice/file").write_text("of alice")
+        run(OUTRIDER, "quota", "set", team, "--inodes=10")
+        run(OUTRIDER, "quota", "set", team / "alice", "--inodes=2")
+        run(OUTRIDER, "quota", "set", "--user=1234", "--bytes=1G", old.at)
+        run(OUTRIDER, "quota", "scan", old.at)
+        wanted, limits = subtree(tree), quotas(old)
+        site.sync(old)
+        at = f"--at=@{time.time():.3f}"
+        time.sleep(0.01)
+        run("chattr", "-i", tree / "sparse", tree / "dir/empty")
+        shutil.rmtree(tree)
+        site.sync(old)
+
+        assert "is not in catalog" in site.archive("restore", tree, "--to", old.at, codes=(1,))
+        try:
+            site.archive("restore", tree, at, "--to", elsewhere)
+            found = subtree(elsewhere / "tree")
+        finally:
+            run("sh", "-c", 'chattr -f -i "$0"/*/sparse "$0"/*/dir/empty; true', elsewhere)
+        data = lambda tree: {name: (*of[:-1], of[-1].get("data")) for name, of in tree.items()}
+        assert_same(data(found), data(wanted))
+        site.archive("restore", tree / "link", at, "--to", elsewhere)
+        assert (elsewhere / "link").read_bytes() == b"dir/plain" * 1000
+        assert "exists" in site.archive("restore", tree, at, "--to", elsewhere, codes=(1,))
+
+        for name, options, has_quotas in [("last", [], False), ("earlier", [at], True)]:
+            (new,), others = site.volume(name, 192)
+            if has_quotas:
+                run(OUTRIDER, "enable", "quotas", new.at)
+            # The top directories get other inode numbers.
+            (new.at / "spent").touch()
+            (new.at / "spent").unlink()
+            done = site.archive("rebuild", "--json", "--keep-owner", *options, new.at, site.target)
+            assert done["lacks_quotas"] != has_quotas and (new.at / "tree").exists() == has_quotas
+            if has_quotas:
+                others.insert(0, site.agent(new, *FAST))
+                run(OUTRIDER, "quota", "scan", new.at)
+                assert quotas(new) == limits, (quotas(new), limits)
+                assert_same(subtree(new.at / "tree"), wanted)
+                try:
+                    raise AssertionError((new.at / "team/alice/more").touch())
+                except OSError as error:
+                    assert error.errno == errno.EDQUOT, error
+                # The limit of a deleted tree still ends with it.
+                shutil.rmtree(new.at / "team")
+                run(OUTRIDER, "quota", "set", "--user=1234", "--bytes=2G", new.at)
+                assert all(each["kind"] != "project" for each in quotas(new)), quotas(new)
+                others.pop(0).end()
+            site.check(name, [new, *others])
+
+        site.archive("restore", tree, at, "--to", old.at)
+        assert is_offline(tree / "dir/large")
+        site.sync(old, "--sweep")
+        site.archive("prune", "--keep=0s", old.at, site.target)
+        assert_same(subtree(tree), wanted)
+        assert "later one" in site.archive("restore", team, at, "--to", elsewhere, codes=(1,))
+        site.check("old", [agent, old, *servers])
+
+
+def destroy_item_block(device):
+    """Overwrites a block of the largest run, and its parity."""
+    lines = run(OUTRIDER, "print", device, "manifest").replace(",", "").splitlines()
+    runs = [line.split() for line in lines if line.split()[:1] == ["run"]]
+    first, items, index, bloom = max(([int(it[at]) for at in (7, 9, 11, 13)] for it in runs),
+                                     key=lambda it: it[1])
+    with open(device, "r+b") as file:
+        for block in (first + items * 2 // 3, first + items + index + bloom):
+            os.pwrite(file.fileno(), random.randbytes(4096), block * 4096)
+
+
+def repair():
+    with Site("directory") as site:
+        (mount,), servers = site.volume("volume", 192)
+        wanted = {f"content {number}" for number in range(300)}
+        (mount.at / "dir").mkdir()
+        for content in wanted:
+            (mount.at / "dir" / content).write_text(content)
+        agent = site.agent(mount, *FAST, *RELEASE_ALL)
+        until("all is released", lambda: site.status(mount)["counters"]["released_files"] >= 300)
+        site.sync(mount)
+        site.check("volume", [agent, mount, *servers])
+        destroy_item_block(site.dir / "volume")
+        report = run("sh", "-c", '"$0" repair --no-undo --json "$1"; [ $? = 1 ]', OUTRIDER,
+                     site.dir / "volume")
+        assert any(each["outcome"] != "corrected" for each in json.loads(report)["files"]), report
+
+        for service in (*servers, mount):
+            service.start()
+        site.archive("adopt", mount.at, site.target)
+        agent = site.agent(mount, *FAST)
+        for _ in range(2):
+            site.archive("sync", "--sweep", "--timeout=2m", mount.at, codes=(0, 1))
+        pruned = site.archive("prune", "--json", "--keep=0s", mount.at, site.target)
+        assert pruned["deleted_objects"] == 0, pruned
+        restored = site.archive("restore", "--json", "--lost", mount.at, "--to", mount.at)
+        assert restored["files"] == pruned["lost_files"], (restored, pruned)
+        for bad in site.archive("verify", "--json", mount.at, site.target, codes=(0, 3))["bad"]:
+            (mount.at / bad["path"]).unlink()
+        site.sync(mount)
+        found = {path.read_text() for path in mount.at.rglob("*") if path.is_file()}
+        assert found >= wanted, wanted - found
+        assert site.archive("prune", "--json", mount.at, site.target)["lost_files"] == 0
+        site.check("volume", [agent, mount, *servers])
+        print(f"{restored['files']} files were lost, and have come back")
+
+
+if __name__ == "__main__":
+    commands = {each.__name__: each for each in (states, repair)}
+    if len(sys.argv) != 2 or sys.argv[1] not in commands:
+        sys.exit(__doc__)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    commands[sys.argv[1]]()
