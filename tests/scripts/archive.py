@@ -3,7 +3,6 @@
 tutorial            runs the commands of docs/archive.md
 kills SECONDS       writes and reads while agents, mounts, servers and the S3 server are killed
 rates [MIB FILES]   measures the first byte of an offline file, and copying against cp -a
-rebuild N           measures the rate and the peak memory of a rebuild of N inodes
 directory, s3       the gate's short tests
 
 The program is $OUTRIDER, with outrider-archive beside it. The S3 server is $RCLONE, or rclone.
@@ -476,38 +475,8 @@ def rates(mib=1024, files=3000):
         site.check("volume", [agent, here, there, *servers])
 
 
-def rebuild(inodes):
-    with Site("directory") as site:
-        (old,), servers = site.volume("old", 512 + inodes // 100)
-        for number in range(inodes):
-            path = old.at / str(number // 100) / f"file-{number}"
-            path.parent.mkdir() if number % 100 == 0 else path.write_text(str(number))
-        agent = site.agent(old, "--threads=32")
-        site.sync(old, "--sweep")
-        site.check("old", [agent, old, *servers])
-        words = [OUTRIDER, "archive", "rebuild"]
-        for name in ("whole", "resumed"):
-            (new,), servers = site.volume(name, 512 + inodes // 500)
-            if name == "resumed":
-                first = Service(site, "rebuild", [*words, new.at, site.target])
-                hosts.until("it has made files", lambda: any(new.at.glob("*/file-*")), 900)
-                first.end()
-                if "rebuilt" in first.log.read_text():
-                    sys.exit("too few inodes to interrupt the rebuild")
-            start = time.monotonic()
-            process = Service(site, "rebuild", [*words, new.at, site.target]).process
-            _, code, usage = os.wait4(process.pid, 0)
-            seconds = time.monotonic() - start
-            assert code == 0 and sum(1 for _ in new.at.rglob("*")) == inodes + 1
-            print(f"{name}: {inodes / seconds:.0f} inodes a second, "
-                  f"peak memory {usage.ru_maxrss // 1024} MiB")
-            agent = site.agent(new)
-            assert (new.at / "0/file-1").read_text() == "1"
-            site.check(name, [agent, new, *servers])
-
-
 if __name__ == "__main__":
-    commands = {each.__name__: each for each in (tutorial, kills, rates, rebuild, directory, s3)}
+    commands = {each.__name__: each for each in (tutorial, kills, rates, directory, s3)}
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

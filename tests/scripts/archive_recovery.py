@@ -1,7 +1,8 @@
 """Getting files back from an archive, on real mounts. The setup is that of archive.py.
 
-states    a deleted tree comes back by restore and by rebuild --at; quotas come back too
-repair    the files that a repair loses survive prune, and come back by restore --lost
+rebuild N   measures the rate and the peak memory of a rebuild of N inodes, a multiple of 5,000
+states      a deleted tree comes back by restore and by rebuild --at; quotas come back too
+repair      the files that a repair loses survive prune, and come back by restore --lost
 """
 
 import errno
@@ -13,8 +14,9 @@ import signal
 import sys
 import time
 
-from archive import (FAST, RELEASE_ALL, Site, assert_same, describe, is_offline, make_odd_tree,
-                     until)
+import hosts
+from archive import (FAST, RELEASE_ALL, Service, Site, assert_same, describe, is_offline,
+                     make_odd_tree, until)
 from hosts import OUTRIDER, run
 
 
@@ -150,9 +152,53 @@ def repair():
         print(f"{restored['files']} files were lost, and have come back")
 
 
+def rebuild(inodes):
+    with Site("directory") as site:
+        (old,), servers = site.volume("old", 512 + inodes // 200)
+        tree = old.at / "0/tree"
+        for number in range(4998):
+            path = tree / str(number // 100) / f"file-{number}"
+            path.parent.mkdir(parents=True) if number % 100 == 0 else path.write_text(str(number))
+        agent = site.agent(old, "--threads=32")
+        site.sync(old, "--sweep")
+        # Restored trees share their copies, which spares copying each file.
+        state = f"--at=@{time.time():.3f}"
+        for number in range(1, inodes // 5000):
+            (old.at / str(number)).mkdir()
+            site.archive("restore", tree, state, "--to", old.at / str(number))
+        site.archive("sync", old.at)
+        print(f"the agent's peak memory: {peak_mib(agent.process.pid)} MiB", flush=True)
+        site.check("old", [agent, old, *servers])
+        words = [OUTRIDER, "archive", "rebuild"]
+        for name in ("whole", "resumed")[: 2 if inodes <= 100_000 else 1]:
+            (new,), servers = site.volume(name, 512 + inodes // 200)
+            if name == "resumed":
+                first = Service(site, "rebuild", [*words, new.at, site.target])
+                hosts.until("it has made files", lambda: any(new.at.glob("*/*/*/file-*")), 900)
+                first.end()
+                if "rebuilt" in first.log.read_text():
+                    sys.exit("too few inodes to interrupt the rebuild")
+            start = time.monotonic()
+            process = Service(site, "rebuild", [*words, new.at, site.target]).process
+            _, code, usage = os.wait4(process.pid, 0)
+            seconds = time.monotonic() - start
+            found = sum(len(dirs) + len(files) for _, dirs, files in os.walk(new.at))
+            assert (code, found) == (0, inodes + 1), (code, found)
+            print(f"{name}: {seconds:.1f} s, {inodes / seconds:.0f} inodes a second, "
+                  f"peak memory {usage.ru_maxrss // 1024} MiB", flush=True)
+            agent = site.agent(new)
+            assert (new.at / "0/tree/0/file-1").read_text() == "1"
+            site.check(name, [agent, new, *servers])
+
+
+def peak_mib(pid):
+    with open(f"/proc/{pid}/status") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("VmHWM")) // 1024
+
+
 if __name__ == "__main__":
-    commands = {each.__name__: each for each in (states, repair)}
-    if len(sys.argv) != 2 or sys.argv[1] not in commands:
+    commands = {each.__name__: each for each in (rebuild, states, repair)}
+    if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    commands[sys.argv[1]]()
+    commands[sys.argv[1]](*map(int, sys.argv[2:]))
