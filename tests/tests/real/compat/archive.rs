@@ -98,8 +98,8 @@ fn with_archive(work: impl FnOnce(&Target, &Path)) {
     volume.check();
 }
 
-/// Only a sweep of version 0.2 shows that a file was deleted or changed. Of the six old copies,
-/// three have none after them: two files come back, and the overwritten one counts as lost.
+/// In version 0.2 only a sweep shows that a copy is obsolete. Three of the six became so after the
+/// last sweep: the deleted and the replaced file come back, and the overwritten one counts as lost.
 #[test]
 fn old_archive_is_verified_pruned_and_rebuilt() {
     with_archive(|target, at| {
