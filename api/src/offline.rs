@@ -32,8 +32,8 @@ impl Volume {
         number(&self.call(&Call::Release { ino, range, version })?)
     }
 
-    /// A new file without a name, to be filled and passed to [`stage`](Self::stage). No quota limits
-    /// it: see [`AGENT_FILE_MODE`].
+    /// A new file without a name, to be filled and passed to [`stage`](Self::stage). No quota
+    /// limits it: see [`AGENT_FILE_MODE`].
     pub fn stage_file(&self) -> Result<File> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         Ok(rustix::fs::openat(self.fd()?, ".", flags, Mode::from_raw_mode(AGENT_FILE_MODE.into()))?

@@ -50,7 +50,8 @@ impl Volume {
     }
 
     /// Blocks until a program on any host has begun to wait since the last call with this cursor,
-    /// or for `timeout`. Then returns all [`waiters`](Self::waiters). The first call does not block.
+    /// or for `timeout`. Then returns all [`waiters`](Self::waiters). The first call returns
+    /// at once.
     ///
     /// It can return early with nothing new, as after a reload or a change of leader. Like other
     /// calls it waits while the mount has no leader. If the mount or the leader is of version 0.2,

@@ -44,7 +44,7 @@ pub const VERSION_MAX: u64 = i64::MAX as u64;
 
 /// The mode of an agent's own files: `rw-------` with the sticky bit, which Linux ignores on files.
 /// A regular file that a caller with `CAP_SYS_ADMIN` creates with it in the root directory gets
-/// user 0, group 0 and no project. No quota limits those.
+/// root as its user and group, and no project. No quota limits those.
 pub const AGENT_FILE_MODE: u16 = 0o1600;
 
 /// In [`InodeStatRecord::flags`]: the file is sealed. The seal may not be durable yet.

@@ -181,8 +181,8 @@ pub enum Query {
     /// [`Reply::Offset`](super::Reply::Offset). It needs no buffer. Otherwise as the listing.
     Refuse(Refusal),
     /// Waits until a listing may show a new waiter, or for the timeout, and answers with the
-    /// mount's *generation* as [`Reply::Offset`](super::Reply::Offset). That number rises whenever a
-    /// waiter may have appeared since the last listing, and is never 0. An unmount and a handover
+    /// mount's *generation* as [`Reply::Offset`](super::Reply::Offset). That number rises whenever
+    /// a waiter may have appeared since the last listing, and is never 0. An unmount and a handover
     /// end the wait. It needs no buffer. Otherwise as the listing.
     AwaitWaiters {
         /// The answer before the caller's last listing, or 0.

@@ -24,7 +24,7 @@ impl Target {
         let mut tar = Command::new("python3");
         tar.args(["-m", "tarfile", "-e"]).arg(volumes().join("archive.tar.xz")).arg(&dir);
         assert!(tar.status().unwrap().success());
-        // `prune` goes by the objects' times, which must not be in the future.
+        // `prune` compares the objects' times, which must not be in the future.
         sh(&dir, "find . -type f | sort | xargs touch");
         Target(dir)
     }

@@ -262,7 +262,8 @@ impl Mount<'_> {
         if !self.link.leader.session.has_features(FEATURE_WATCH) {
             return;
         }
-        let (may_watch, Ops { waiters, slots, .. }) = (self.may_watch(), &mut self.ops);
+        let (may_watch, can_report) = (self.may_watch(), self.can_report());
+        let Ops { waiters, slots, .. } = &mut self.ops;
         let is_watching = !self.link.can_send(Kind::WatchWaiters);
         let is_wanted = waiters.entries.first(due_by(Instant(u64::MAX))).is_some()
             || slots.waits(|park| matches!(park, Park::Watch { .. }));
@@ -270,12 +271,20 @@ impl Mount<'_> {
             self.link.send(&ClientRequest::WatchWaiters);
         }
         let has_report = if may_watch { waiters.watch.has_report() } else { is_watching };
-        if has_report && self.link.can_send(Kind::ReportWaiters) {
+        if has_report && can_report {
             let staged = core::iter::from_fn(|| waiters.watch.take_record());
             let records: Vec<_, WAITERS_MAX> = staged.filter(|_| may_watch).collect();
-            let report = WaiterList::new(&records).expect("the mount built this list");
-            self.link.send(&ClientRequest::ReportWaiters(report));
+            self.send_report(&records);
         }
+    }
+
+    fn can_report(&self) -> bool {
+        self.link.can_send(Kind::ReportWaiters)
+    }
+
+    fn send_report(&mut self, records: &[WaiterRecord]) -> bool {
+        let report = WaiterList::new(records).expect("the mount built this list");
+        self.link.send(&ClientRequest::ReportWaiters(report))
     }
 
     /// The time of the next report, if one could be sent.
@@ -284,15 +293,14 @@ impl Mount<'_> {
         let due = entries[entries.first(due_by(Instant(u64::MAX)))?].due;
         let is_served = self.lifecycle == Lifecycle::Mounted && self.link.is_up();
         let may_send = is_served && self.config.volume.has_archive();
-        due.filter(|_| may_send && self.link.can_send(Kind::ReportWaiters))
+        due.filter(|_| may_send && self.can_report())
     }
 
     /// Sends the report that is due, and then the oldest query.
     pub(in crate::client::mount) fn send_waiter_requests(&mut self, now: Instant) {
         if self.waiter_timeout().is_some_and(|due| due <= now) {
             let records = self.ops.waiters.take_report(now);
-            let report = WaiterList::new(&records).expect("the mount built this list");
-            let is_sent = self.link.send(&ClientRequest::ReportWaiters(report));
+            let is_sent = self.send_report(&records);
             assert!(is_sent, "can_request was checked");
         }
         if self.ops.waiters.asked.is_none()
