@@ -15,6 +15,7 @@
 //! * The base moves only when the catalogs since the new base describe every file with a record,
 //!   and describe or remove every inode of the older ones.
 
+use crate::adoption;
 use crate::backlog::Backlog;
 use crate::batch::{Batch, Source};
 use crate::catalog::{self, Catalog, Changes, Header};
@@ -26,7 +27,7 @@ use crate::inventory::Inventory;
 use crate::mutant::Mutant;
 use crate::names::Serial;
 use crate::objects::{self, FORMAT};
-use crate::owner::{self, Owner};
+use crate::owner::Owner;
 use crate::parallel::lock;
 use crate::record::{Attributes, MARKER, Mark, retry_attribute};
 use crate::report::{Activity, log};
@@ -77,7 +78,7 @@ impl<'a> Agent<'a> {
         if !found.owns(volume, store)? {
             return Ok(None);
         }
-        let (term, mut state) = owner::claim_term(volume, store)?;
+        let (term, mut state) = adoption::claim_term(volume, store)?;
         if owner.outrider_archive < FORMAT {
             Owner::new(owner.archive.clone(), volume).write(store)?;
         }

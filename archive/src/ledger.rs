@@ -129,8 +129,7 @@ impl Ledger {
             walk.next_own = parent.filter(|parent| state.base.is_none_or(|base| base <= *parent));
         }
         // Format 1 retires a copy by leaving it out of a later sweep.
-        let own_base = base.filter(|_| catalog.header.outrider_catalog == 1);
-        let swept = walk.later_bases.remove(&name).flatten().max(own_base);
+        let swept = walk.later_bases.remove(&name).flatten().max(base);
         if let Some(parent) = parent {
             let inherited = walk.later_bases.entry(parent).or_default();
             *inherited = swept.max(*inherited);
@@ -138,7 +137,7 @@ impl Ledger {
         for entry in &catalog.entries {
             let is_newest = is_own && walk.described.insert(entry.ino);
             let Some(copy) = &entry.copy else { continue };
-            let is_retired = swept > Some(name);
+            let is_retired = catalog.header.outrider_catalog == 1 && swept > Some(name);
             let facts = self
                 .copies
                 .entry(copy.id.key())
@@ -222,6 +221,6 @@ struct Walk {
     next_own: Option<Serial>,
     /// The inodes that this chain has mentioned so far.
     described: HashSet<Ino>,
-    /// For catalogs that are still to come, the highest base of their descendants in format 1.
+    /// For catalogs that are still to come, the highest base of their descendants.
     later_bases: HashMap<Serial, Option<Serial>>,
 }

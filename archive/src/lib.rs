@@ -18,6 +18,7 @@
 //! * A copy is deleted only on proof that a user has deleted or changed its file.
 //! * All state is in the volume and the target. A process may be killed at any point.
 
+mod adoption;
 mod agent;
 mod backend;
 mod backlog;

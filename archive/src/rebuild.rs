@@ -8,21 +8,24 @@
 //! * Quota limits are set after the last inode is created, so they refuse none.
 //! * No agent starts while the rebuild's attribute exists.
 
+pub(crate) mod choice;
 pub(crate) mod create;
 pub(crate) mod plan;
 
+use crate::adoption;
 use crate::catalog::{Catalog, Entry, Header};
 use crate::error::{During, Error, Result};
 use crate::history;
 use crate::mounted::{Call, Mounted};
 use crate::names::{Hash, Serial};
 use crate::objects;
-use crate::owner::{self, Owner};
+use crate::owner::Owner;
 use crate::parallel;
 use crate::report::log;
 use crate::state::{self, REBUILD, State};
 use crate::store::Store;
 use crate::volume::{LOCK_FILE, Limit, Volume};
+use choice::Choice;
 use create::Tree;
 use indicatif::ProgressBar;
 use outrider_api as api;
@@ -33,34 +36,6 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const LACKS_QUOTAS: &str = "the quota limits and projects are left out; to get them, \
     rebuild into a volume from outrider mkfs -O quotas";
-
-/// A state of the volume.
-#[derive(Debug, clap::Args)]
-#[group(id = "choice", multiple = false)]
-pub(crate) struct Choice {
-    /// The state at this time, such as '2026-03-01 14:30' or '2h ago' [default: the last]
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::parse_time)]
-    at: Option<u64>,
-    /// The state of this catalog.
-    #[arg(long, value_name = "NAME")]
-    catalog: Option<Serial>,
-}
-
-impl Choice {
-    pub(crate) fn head(&self, store: &dyn Store) -> Result<Header> {
-        let current = || {
-            let none =
-                || Error::Refused("the target has no complete catalog; check its name".into());
-            history::current(store)?.ok_or_else(none)
-        };
-        let head = match (self.catalog, self.at) {
-            (Some(name), _) => Catalog::read(store, name)?.header,
-            (None, Some(time_ms)) => history::at(store, current()?.name, time_ms)?,
-            (None, None) => current()?,
-        };
-        history::check_kept(store, &head).map(|()| head)
-    }
-}
 
 #[derive(Debug, clap::Args)]
 #[group(id = "rebuild")]
@@ -198,7 +173,7 @@ pub(crate) fn take_over(
     head: &Header,
     keep_owner: bool,
 ) -> Result<()> {
-    let (term, _) = owner::claim_term(volume, store)?;
+    let (term, _) = adoption::claim_term(volume, store)?;
     term.commit(volume, &State { archive: Some(head.archive.clone()), ..State::default() })?;
     if !keep_owner {
         // Until the volume has catalogs, another rebuild has the same choice.

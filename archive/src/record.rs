@@ -45,12 +45,12 @@ pub(crate) struct Record {
     pub(crate) list: bool,
     /// The hash of that list, or of the only window.
     pub(crate) blake3: Hash,
-    /// Who could read the file when it was copied. Version 0.2 did not record that.
+    /// The rights to the file when it was copied. Version 0.2 did not record that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) access: Option<Access>,
 }
 
-/// What decides who may use a file.
+/// What decides the rights to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Access {

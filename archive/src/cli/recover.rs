@@ -3,16 +3,15 @@
 use super::{Place, code, progress, show};
 use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
-use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::mounted::{Call, Mounted};
 use crate::names::Text;
-use crate::rebuild::{self, Choice, Rebuilt};
+use crate::rebuild::choice::Choice;
+use crate::rebuild::{self, Rebuilt};
 use crate::report::Report;
 use crate::restore::selection::{LOST, Selection};
 use crate::state::{self, STATUS};
-use crate::{owner, restore};
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime};
+use crate::{adoption, restore};
 use indicatif::HumanBytes;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -45,26 +44,6 @@ pub(super) struct Restore {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-}
-
-/// Parses a point in time into milliseconds since the Unix epoch.
-pub(crate) fn parse_time(text: &str) -> std::result::Result<u64, String> {
-    if let Ok(age) = humantime::parse_duration(text.trim_end_matches(" ago")) {
-        return Ok(now_ms().saturating_sub(super::run::millis(age)));
-    }
-    let spaced = text.replacen('T', " ", 1);
-    let local = |format| NaiveDateTime::parse_from_str(&spaced, format).ok();
-    let midnight = || NaiveDate::parse_from_str(text, "%F").ok()?.and_hms_opt(0, 0, 0);
-    let local = local("%F %T%.f").or_else(|| local("%F %R")).or_else(midnight);
-    let local = local.and_then(|time| time.and_local_timezone(Local).earliest());
-    let zoned =
-        DateTime::parse_from_rfc3339(text).or_else(|_| DateTime::parse_from_str(text, "@%s%.f"));
-    let millis =
-        local.map(|it| it.timestamp_millis()).or(zoned.ok().map(|it| it.timestamp_millis()));
-    millis.and_then(|millis| millis.try_into().ok()).ok_or_else(|| {
-        "give a time such as '2026-03-01 14:30', 2026-03-01T13:30:00Z, @1772371800 or '2h ago'"
-            .into()
-    })
 }
 
 pub(super) fn rebuild(place: &Place, options: &rebuild::Options, json: bool) -> Result<u8> {
@@ -153,7 +132,7 @@ pub(super) fn adopt(place: &Place) -> Result<()> {
                     them, and run outrider tune --reopen first";
         return Err(Error::Refused(text.into()));
     }
-    owner::adopt(&volume, &target)
+    adoption::adopt(&volume, &target)
 }
 
 fn with_remedy(error: Error) -> Error {
@@ -181,25 +160,4 @@ fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
     let quotas = done.lacks_quotas.then(|| rebuild::LACKS_QUOTAS.into());
     let lines: Vec<String> = std::iter::once(first).chain(notes).chain(quotas).collect();
     show(json, done, &lines).map(|()| code(done.uncopied + done.failed == 0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{now_ms, parse_time};
-
-    #[test]
-    fn time_has_several_forms() {
-        for text in ["2026-03-01T13:30:00Z", "2026-03-01 14:30:00+01:00", "@1772371800"] {
-            assert_eq!(parse_time(text), Ok(1_772_371_800_000), "{text}");
-        }
-        assert_eq!(parse_time("@1772371800.25"), Ok(1_772_371_800_250));
-        let midnight = parse_time("2026-03-01").unwrap();
-        for text in ["2026-03-01 00:01", "2026-03-01T00:01:00"] {
-            assert_eq!(parse_time(text), Ok(midnight + 60_000), "{text}");
-        }
-        assert!(parse_time("2h ago").unwrap() <= now_ms() - 7_200_000);
-        for text in ["", "yesterday", "1772371800", "2026-13-01", "1960-01-01"] {
-            assert!(parse_time(text).is_err(), "{text}");
-        }
-    }
 }

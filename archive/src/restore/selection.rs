@@ -41,7 +41,8 @@ impl Selection {
         let mut selection =
             Selection { displaced_name: displaced_name(&head), ..Selection::default() };
         let missing = Error::Refused(format!(
-            "that path is not in catalog {}, the last of that time; check it, or choose another time",
+            "that path is not in catalog {}, the last of that time; check it, or choose another \
+             time",
             head.name
         ));
         let find = |parent: Ino, name: &Text| {

@@ -20,15 +20,15 @@ use crate::restore::selection::{Selection, TOP};
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
 use crate::volume::{BLOCK, Ino, Limit, ROOT};
-use crate::{history, objects, owner, rebuild};
+use crate::{adoption, history, objects, rebuild};
 use indicatif::ProgressBar;
 use outrider_api::quota::Account;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-/// Each inode by its sorted paths: its mode, its owner and the hash of its content. The quota limits
-/// are the content of the entry without a path.
+/// Each inode by its sorted paths: its mode, its owner and the hash of its content. The quota
+/// limits are the content of the entry without a path.
 type Tree = BTreeMap<Vec<String>, (u32, u32, String)>;
 type Checked<T = ()> = std::result::Result<T, String>;
 
@@ -107,7 +107,7 @@ struct History<'w> {
     next_ino: Ino,
     /// The tree at each sync that `prune` must have kept.
     states: Vec<(u64, Tree)>,
-    /// The contents that only the archive has, because of a repair or of a return to an older state.
+    /// The contents that only the archive has, after a repair or a return to an older state.
     lost: BTreeMap<String, String>,
     has_lost_any: bool,
     /// An older copy of the device, and its time.
@@ -314,7 +314,7 @@ impl History<'_> {
         let bad = shown(verify(self.cx, true, &ProgressBar::hidden()))?.bad;
         let bad: BTreeSet<Ino> = bad.iter().filter_map(|bad| bad.ino).collect();
         require(bad == self.stranded(), || format!("verify names {bad:?}"))?;
-        shown(owner::adopt(self.process, self.process))?;
+        shown(adoption::adopt(self.process, self.process))?;
         self.sync()?;
         for stranded in self.stranded() {
             require(damage == 3, || format!("inode {stranded} has not got its record back"))?;
@@ -433,7 +433,7 @@ impl History<'_> {
                 self.sync()?;
                 self.replace_volume(original);
                 (self.agent, self.has_lost_any) = (paused, true);
-                shown(owner::adopt(self.process, self.process))?;
+                shown(adoption::adopt(self.process, self.process))?;
                 let last = self.states.last().map(|(_, tree)| tree.clone());
                 let found = Some(shown(tree_of_catalog(self.process, &self.current()?))?);
                 require(found == last, || "the rebuild follows the rehearsal".into())
@@ -454,7 +454,7 @@ impl History<'_> {
                     history.replace_volume(copy);
                     lock(history.world).tick();
                     match is_tuned {
-                        true => shown(owner::adopt(history.process, history.process)),
+                        true => shown(adoption::adopt(history.process, history.process)),
                         false => Ok(()),
                     }
                 })?;

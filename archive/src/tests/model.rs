@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Unlinks an inode that nobody has open. No feed has it afterwards.
+    /// Unlinks an inode that is not open. No feed has it afterwards.
     pub(super) fn delete(&mut self, ino: Ino) {
         self.set_links(ino, Vec::new());
         self.inodes.remove(&ino);

@@ -120,11 +120,10 @@ fn old_archive_is_staged_from_and_continued() {
         let mut agent = target.agent(at);
         assert_eq!(differences(at), [""; 0]);
         sync(at, "");
-        assert_eq!(target.prune("", at), (6, 1));
+        assert_eq!(target.prune("", at), (6, 0));
         assert_eq!(target.rehearse(), [""; 0]);
         sync(at, "--sweep");
-        assert_eq!(target.prune("--keep 0s", at), (1, 1));
-        assert_eq!(target.prune("--keep 0s --discard-lost", at), (0, 0));
+        assert_eq!(target.prune("--keep 0s", at), (0, 0));
         assert_eq!(target.rehearse(), [""; 0]);
         sh(at, "$O archive status .");
         agent.kill();
