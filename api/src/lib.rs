@@ -13,6 +13,7 @@
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
 //! | pin a file, or ask for its release | [`owner`] | to own it |
+//! | back up and restore quotas | [`Volume::limits`], [`Volume::set_limits`], [`Volume::set_project`] | `CAP_SYS_ADMIN` |
 //!
 //! # Invariants
 //!
@@ -30,6 +31,7 @@ mod inode;
 mod names;
 mod offline;
 pub mod owner;
+pub mod quota;
 mod sys;
 mod tags;
 mod volume;

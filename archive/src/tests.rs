@@ -6,4 +6,5 @@ mod formats;
 mod histories;
 mod model;
 mod recall;
+mod recovery;
 mod stories;

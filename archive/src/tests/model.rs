@@ -11,7 +11,8 @@ use crate::rebuild::plan::Plan;
 use crate::stage::Stager;
 use crate::store::{Listed, Store};
 use crate::volume::{
-    BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Page, Position, ROOT, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, ROOT, Reader, Space, Stat,
+    Volume,
 };
 use crate::{copy, history, release};
 use bytes::Bytes;
@@ -64,6 +65,7 @@ pub(super) struct World {
     pub(super) corrupts_next_put: bool,
     pub(super) identity: u32,
     pub(super) fsid: u32,
+    pub(super) limits: Vec<Limit>,
     pub(super) waiters: BTreeSet<(Ino, u64)>,
     pub(super) refused: Vec<(Ino, Errno)>,
     pub(super) violations: Vec<String>,
@@ -111,7 +113,7 @@ impl World {
         }
     }
 
-    /// Unlinks an inode that nobody has open. No feed has it afterwards.
+    /// Unlinks an inode that is not open. No feed has it afterwards.
     pub(super) fn delete(&mut self, ino: Ino) {
         self.set_links(ino, Vec::new());
         self.inodes.remove(&ino);
@@ -368,6 +370,10 @@ impl Volume for Process<'_> {
         let blocks = world.inodes.values().flat_map(|inode| &inode.blocks);
         let online = blocks.filter(|block| **block == Block::Online).count();
         Ok(Space { total: 100 * BLOCK, used: online as u64 * BLOCK })
+    }
+
+    fn limits(&self) -> Result<Vec<Limit>> {
+        Ok(self.call()?.limits.clone())
     }
 
     fn sync(&self) -> Result<()> {

@@ -13,8 +13,8 @@ use crate::cli::progress::Progress;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_api::quota::AccountState;
 use outrider_core::format::account::{Account, AccountKind};
-use outrider_hosted::mount::quotas::AccountState;
 use outrider_hosted::sys::escape::plain;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -133,7 +133,7 @@ fn incomplete(quotas: &Quotas, is_complete: bool) -> String {
 }
 
 fn set_from(quotas: &Quotas, file: &Path, rules: Rules) -> Result<(), Failure> {
-    let text = std::fs::read(file).map_err(|error| system_error(file, "read", &error))?;
+    let text = limits_file::read(file).map_err(|error| system_error(file, "read", &error))?;
     let (shown, dirs) = (plain(file.display()), RefCell::new(BTreeMap::new()));
     let project = |path: &str| {
         let dir = Directory::find(quotas, Path::new(path)).map_err(|failure| failure.what)?;
