@@ -3,19 +3,26 @@
 //! # Invariants
 //!
 //! * No error contains a credential: of a server's reply only the error code is kept.
-//! * A read of a directory's object after its put comes from the device, not from the page cache.
+//! * Before each put, `owner` is read, and must name the volume that the target is bound to. Only
+//!   that object itself is exempt.
 
+mod directory;
 mod s3;
 
 use crate::error::{Error, Result};
+use crate::names::{DATA, OWNER};
+use crate::owner::Owner;
+use crate::parallel::lock;
 use crate::store::{Listed, Store};
 use bytes::Bytes;
+use directory::Directory;
 use futures_util::StreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Name;
 use object_store::{ObjectStore, ObjectStoreExt};
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -48,8 +55,10 @@ pub(crate) struct Target {
     runtime: tokio::runtime::Runtime,
     /// Empty, or ends with a slash.
     prefix: String,
-    directory: Option<PathBuf>,
+    directory: Option<Directory>,
     secrets: Vec<String>,
+    /// The identity of the volume for which it writes.
+    volume: Mutex<String>,
 }
 
 impl Target {
@@ -59,6 +68,7 @@ impl Target {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
         let runtime = runtime.map_err(|error| refused(&error.to_string()))?;
+        let volume = Mutex::default();
         if let Some(rest) = shown.strip_prefix("s3://") {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -69,19 +79,37 @@ impl Target {
             let prefix = prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
             let (store, secrets) =
                 s3::open(bucket, &options.server).map_err(|what| refused(&what))?;
-            return Ok(Target { store, runtime, prefix, directory: None, secrets });
+            return Ok(Target { store, runtime, prefix, directory: None, secrets, volume });
         }
         let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());
         let directory =
             directory.ok_or_else(|| refused("specify an existing directory or s3://BUCKET"))?;
         let store = LocalFileSystem::new_with_prefix(&directory);
-        let store = Box::new(store.map_err(|error| refused(&error.to_string()))?.with_fsync(true));
+        let store = Box::new(store.map_err(|error| refused(&error.to_string()))?);
         let (prefix, secrets) = Default::default();
-        Ok(Target { store, runtime, prefix, directory: Some(directory), secrets })
+        Ok(Target {
+            store,
+            runtime,
+            prefix,
+            directory: Some(Directory::new(directory)),
+            secrets,
+            volume,
+        })
     }
 
     pub(crate) fn directory(&self) -> Option<&Path> {
-        self.directory.as_deref()
+        self.directory.as_ref().map(Directory::path)
+    }
+
+    /// Lets it write for the volume with this identity. Fails if it is in that volume.
+    pub(crate) fn bind(&self, volume: &str) -> Result<()> {
+        self.directory.iter().try_for_each(|directory| directory.check_outside(volume))?;
+        volume.clone_into(&mut lock(&self.volume));
+        Ok(())
+    }
+
+    fn volume(&self) -> String {
+        lock(&self.volume).clone()
     }
 
     fn name(&self, name: &str) -> Result<Name> {
@@ -119,15 +147,14 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
 
 impl Store for Target {
     fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
-        let location = self.name(name)?;
-        let put = self.runtime.block_on(self.store.put(&location, bytes.into()));
-        put.map_err(|error| self.failure(&error))?;
-        let Some(directory) = &self.directory else { return Ok(()) };
-        let drop_pages = || {
-            let file = std::fs::File::open(directory.join(name))?;
-            Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
-        };
-        drop_pages().map_err(|error: std::io::Error| Error::Store(format!("{name}: {error}")))
+        if let Some(directory) = &self.directory {
+            return directory.put(&self.volume(), name, &bytes);
+        }
+        if name != OWNER {
+            Owner::expect(Owner::read(self), &self.volume())?;
+        }
+        let put = self.runtime.block_on(self.store.put(&self.name(name)?, bytes.into()));
+        put.map(drop).map_err(|error| self.failure(&error))
     }
 
     fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
@@ -162,6 +189,13 @@ impl Store for Target {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
+        if let Some(directory) = &self.directory {
+            return directory.delete(&self.volume(), name);
+        }
+        // No other archive has the random name of a copy.
+        if !name.starts_with(DATA) {
+            Owner::expect(Owner::read(self), &self.volume())?;
+        }
         self.found(self.runtime.block_on(self.store.delete(&self.name(name)?))).map(drop)
     }
 }

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::report::one_line;
 use crate::status::Status;
+use crate::volume::Volume;
 use crate::{prune, rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
@@ -162,9 +163,7 @@ impl Place {
     fn open(&self, may_create: bool) -> Result<(Mounted, Target)> {
         let target = Target::open(&self.target)?;
         let volume = Mounted::open(&self.path, may_create)?;
-        if target.directory().is_some_and(|directory| volume.contains(directory)) {
-            return Err(Error::Refused("the target is in the volume; specify another".into()));
-        }
+        target.bind(&volume.identity())?;
         Ok((volume, target))
     }
 }

@@ -63,6 +63,8 @@ impl Daemon {
 
     /// Works for as long as it can. Returns the reason if it cannot begin.
     fn try_session(&self, mounted: &Mounted) -> Result<&'static str> {
+        // A repair or a tune may have changed the identity since the last session.
+        self.target.bind(&mounted.identity())?;
         // A rebuild holds the lock too, and must get it back after an interruption.
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
             return Ok("the volume's rebuild is not complete");

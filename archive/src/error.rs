@@ -13,7 +13,7 @@ pub(crate) enum Error {
     Store(String),
     /// The target works, but an object is missing or corrupt.
     Object { name: String, problem: String },
-    /// Another agent has taken over, or this one is stopping.
+    /// Another agent or volume has taken over, or this agent is stopping.
     Deposed,
     /// The operator must act. The text says how.
     Refused(String),

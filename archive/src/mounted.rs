@@ -5,17 +5,20 @@ use crate::parallel::lock;
 use crate::volume::{
     BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Page, Position, Reader, Space, Stat, Volume,
 };
+use outrider_api::xattr::IdentityRecord;
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
+use zerocopy::FromBytes;
 
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
@@ -69,12 +72,10 @@ impl Mounted {
         if !found.is_file() || found.uid() != 0 || found.nlink() != 1 {
             return Err(refused(&format!("{LOCK_FILE} is not the archiver's file; remove it")));
         }
-        let hash =
-            blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
         Ok(Mounted {
             api,
-            identity: hash.to_hex().to_string(),
+            identity: hash(&identity.uuid, &identity.key_hash),
             fsid,
             lock,
             lock_ino: found.ino(),
@@ -99,11 +100,26 @@ impl Mounted {
             result => result.map(|()| true).during("lock the volume"),
         }
     }
+}
 
-    /// Whether an existing path is in this mount.
-    pub(crate) fn contains(&self, path: &Path) -> bool {
-        self.api.ino_at(path).is_ok()
+/// The [identity](Volume::identity) of the volume that a directory is in, if that is Outrider's.
+pub(crate) fn identity_of(dir: impl AsFd) -> std::io::Result<Option<String>> {
+    let path = Path::new(&api::owner::path_of(&dir)).join(".");
+    match api::xattr::try_value(&path, api::xattr::IDENTITY_XATTR) {
+        Ok(value) => {
+            let record = IdentityRecord::read_from_prefix(&value).ok();
+            Ok(record.map(|(record, _)| hash(&record.uuid, &record.key_hash)))
+        }
+        // The ways in which file systems refuse a name that they do not know.
+        Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
+            Ok(None)
+        }
+        Err(errno) => Err(errno.into()),
     }
+}
+
+fn hash(uuid: &[u8], key_hash: &[u8]) -> String {
+    blake3::Hasher::new().update(uuid).update(key_hash).finalize().to_hex().to_string()
 }
 
 impl Volume for Mounted {

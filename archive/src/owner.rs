@@ -19,6 +19,8 @@ use crate::store::Store;
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
 
+pub(crate) const OWNER_BYTES_MAX: u64 = 4096;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) outrider_archive: u32,
@@ -45,9 +47,12 @@ impl Owner {
     }
 
     pub(crate) fn read(store: &dyn Store) -> Result<Option<Owner>> {
-        let Some(bytes) = store.get(OWNER, 4096)? else { return Ok(None) };
-        match serde_json::from_slice::<Owner>(&bytes) {
-            Ok(owner) if (1..=FORMAT).contains(&owner.outrider_archive) => Ok(Some(owner)),
+        store.get(OWNER, OWNER_BYTES_MAX)?.map(|bytes| Owner::parse(&bytes)).transpose()
+    }
+
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Owner> {
+        match serde_json::from_slice::<Owner>(bytes) {
+            Ok(owner) if (1..=FORMAT).contains(&owner.outrider_archive) => Ok(owner),
             Ok(_) => Err(Error::Refused(
                 "the archive has a newer format; upgrade outrider-archive".into(),
             )),
@@ -55,7 +60,21 @@ impl Owner {
         }
     }
 
-    /// The same, for a command that can do without an object that is corrupt.
+    /// Fails unless what was read names the volume with this identity.
+    pub(crate) fn expect(found: Result<Option<Owner>>, volume: &str) -> Result<()> {
+        match found {
+            Ok(Some(owner)) if owner.volume == volume => Ok(()),
+            Ok(Some(_)) => Err(Error::Deposed),
+            Ok(None) => Err(objects::no_owner()),
+            // It is no fault of the file at hand.
+            Err(error @ (Error::Object { .. } | Error::Refused(_))) => {
+                Err(Error::Store(error.to_string()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads it for a command that can do without an object that is corrupt.
     pub(crate) fn read_if_valid(store: &dyn Store) -> Result<Option<Owner>> {
         match Owner::read(store) {
             Err(Error::Object { .. }) => Ok(None),

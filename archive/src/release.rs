@@ -18,6 +18,7 @@ use crate::copy;
 use crate::error::{Error, Result, unless_stale};
 use crate::mutant::Mutant;
 use crate::objects;
+use crate::owner::Owner;
 use crate::parallel::{self, lock};
 use crate::record::{Attributes, Mark, RELEASABLE, Record, Window};
 use crate::stage::stage_whole;
@@ -139,6 +140,7 @@ fn release_marked(
 ) -> Result<bool> {
     let volume = cx.volume;
     check_objects(cx, ino, &record)?;
+    Owner::expect(Owner::read(cx.store), &volume.identity())?;
     if pins::is_pinned(volume, ino, stat.uid)? {
         return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| false);
     }
