@@ -25,6 +25,7 @@
 
 pub mod call;
 mod error;
+pub mod escape;
 mod feed;
 mod inode;
 mod names;

@@ -13,12 +13,12 @@ use crate::context::{Context, Policy};
 use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
-use crate::report::one_line;
 use crate::status::Status;
 use crate::volume::Volume;
 use crate::{prune, rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use outrider_api::escape::plain;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -285,8 +285,8 @@ fn progress(template: &str) -> ProgressBar {
 
 fn show(json: bool, report: &impl serde::Serialize, lines: &[String]) -> Result<()> {
     match json {
-        true => put(&(String::from_utf8_lossy(&crate::names::json(report)) + "\n")),
-        false => put(&lines.iter().map(|line| one_line(line) + "\n").collect::<String>()),
+        true => put(&(plain(String::from_utf8_lossy(&crate::names::json(report))) + "\n")),
+        false => put(&lines.iter().map(|line| plain(line) + "\n").collect::<String>()),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::volume::Ino;
+use outrider_api::escape::plain;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
@@ -88,7 +89,7 @@ impl Report {
             (Some(_), None) => log(&format!("{what} is no longer held up")),
             (None, None) | (Some(_), Some(_)) => {}
         }
-        let text = error.map(|error| one_line(&error.to_string()));
+        let text = error.map(plain);
         *slot = text.map(|text| text[..text.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
         let is_target = matches!(error, Some(Error::Store(_)));
         match activity {
@@ -134,20 +135,11 @@ impl Report {
     }
 }
 
-/// The text with its control characters escaped, so that it is one line on any terminal.
-pub(crate) fn one_line(text: &str) -> String {
-    let escape = |c: char| match c.is_control() {
-        true => format!("\\u{:04x}", u32::from(c)),
-        false => c.to_string(),
-    };
-    text.chars().map(escape).collect()
-}
-
 pub(crate) fn log(text: &str) {
     if cfg!(test) {
         return;
     }
     // A closed log must not stop the agent.
-    let line = format!("outrider-archive: {}\n", one_line(text));
+    let line = format!("outrider-archive: {}\n", plain(text));
     let _ = std::io::stderr().write_all(line.as_bytes());
 }

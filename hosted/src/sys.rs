@@ -1,7 +1,6 @@
 //! Linux interfaces: logging, signals, `/proc`, the mount table and the identity of this host.
 
 pub mod calls;
-pub mod escape;
 pub mod fitrim;
 pub mod host;
 pub mod link;
@@ -15,3 +14,5 @@ pub mod reload_channel;
 pub mod sd_notify;
 pub mod signals;
 pub mod unix_diag;
+
+pub use outrider_api::escape;
