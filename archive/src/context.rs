@@ -1,5 +1,6 @@
 //! What the activities of one agent share.
 
+use crate::copy::Partials;
 use crate::own_changes::OwnChanges;
 use crate::parallel::{Semaphore, lock};
 use crate::record::WINDOW_BYTES_MAX;
@@ -72,6 +73,7 @@ pub(crate) struct Context<'a> {
     /// Staged files. The next catalog takes them without waiting for the feed.
     pub(crate) staged: Mutex<BTreeSet<Ino>>,
     pub(crate) own_changes: OwnChanges,
+    pub(crate) partials: Partials,
     report: Mutex<Report>,
 }
 
@@ -90,6 +92,7 @@ impl<'a> Context<'a> {
             in_use: Mutex::default(),
             staged: Mutex::default(),
             own_changes: OwnChanges::default(),
+            partials: Partials::default(),
             report: Mutex::default(),
         }
     }

@@ -6,19 +6,24 @@
 //!   sealed version after its last byte was read.
 //! * An object is rewritten only with bytes that have the recorded hash.
 
+mod partial;
+
+pub(crate) use partial::Partials;
+
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
-use crate::names::{self, CopyId, Hash, Serial};
+use crate::names::{self, Hash, Serial};
 use crate::objects::put_verified;
-use crate::parallel::{self, lock};
+use crate::parallel;
 use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window, bytes_of};
+use crate::report::Activity;
 use crate::state::Term;
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
+use partial::Partial;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 /// Windows of one file that are transferred at a time.
@@ -32,10 +37,24 @@ pub(crate) struct Job {
 }
 
 /// Copies a file unless its version has a copy. Returns whether it has one now. A file that changes
-/// meanwhile is left for its next entry in the feed.
+/// meanwhile is left for its next entry in the feed. After a transient error, the same job goes on
+/// where it was.
 pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
+    let mut partial = cx.partials.take(job);
+    let result = cx.own_changes.during(job.ino, || {
+        let has_copy = update(cx, job, &mut partial)?;
+        partial.iter().try_for_each(|partial| partial.discard(cx)).map(|()| has_copy)
+    });
+    if let Some(partial) = partial.filter(|_| result.as_ref().is_err_and(Error::is_transient)) {
+        cx.partials.keep(partial);
+    }
+    result
+}
+
+/// Leaves in `partial` a copy that has got no record.
+fn update(cx: &Context<'_>, job: Job, partial: &mut Option<Partial>) -> Result<bool> {
     let (volume, ino) = (cx.volume, job.ino);
-    let attempt = || {
+    let mut attempt = || {
         let (stat, attributes) = (volume.stat(ino)?, Attributes::list(volume, ino)?);
         let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
         let version = match has_data {
@@ -47,7 +66,7 @@ pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
                 if !attributes.has_marker {
                     volume.create_xattr(ino, MARKER, &[])?;
                 }
-                Some(copy_version(cx, job)?)
+                Some(copy_version(cx, job, &attributes, partial)?)
             }
             true => None,
             false => Some(stat.version),
@@ -56,10 +75,15 @@ pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
         attributes.remove_retries(volume, ino)?;
         Ok(has_data && version.is_some())
     };
-    Ok(unless_stale(cx.own_changes.during(ino, attempt))?.unwrap_or(false))
+    Ok(unless_stale(attempt())?.unwrap_or(false))
 }
 
-fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
+fn copy_version(
+    cx: &Context<'_>,
+    job: Job,
+    attributes: &Attributes,
+    slot: &mut Option<Partial>,
+) -> Result<u64> {
     let (volume, ino) = (cx.volume, job.ino);
     let version = volume.seal(ino)?;
     let stat = stat_of_version(cx, ino, version)?;
@@ -67,24 +91,18 @@ fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
         return Err(CHANGED);
     }
     let access = Some(Access::read(volume, ino, &stat)?);
-    let id = CopyId { random: names::random()?, begun: job.begun };
-    let (reader, written) = (volume.open(ino)?, Mutex::new(Vec::new()));
-    let put_window = |ranges: &Vec<Range<u64>>| {
-        let data = read(cx, &reader, ranges)?;
-        stat_of_version(cx, ino, version)?;
-        let name = id.object(ranges[0].start);
-        put_verified(cx.store, &name, &data)?;
-        lock(&written).push(name);
-        Ok(Window { ranges: ranges.clone(), blake3: Hash::of(&data) })
-    };
-    let windows = parallel::map(STREAMS.min(cx.policy.threads), &layout(cx, ino, &stat)?, |each| {
-        cx.transfers.with_permit(|| put_window(each))
-    });
-    drop(reader);
-    if windows.as_ref().is_err_and(Error::is_stale) {
-        lock(&written).iter().try_for_each(|name| cx.store.delete(name))?;
+    if let Some(old) = slot.as_ref().filter(|old| old.version() != version) {
+        old.discard(cx)?;
+        *slot = None;
     }
-    let windows = windows?;
+    let partial = match slot {
+        Some(partial) => partial,
+        None => {
+            slot.insert(Partial::open(cx, job, (version, layout(cx, ino, &stat)?), attributes)?)
+        }
+    };
+    put_windows(cx, ino, partial)?;
+    let (id, windows) = (partial.id(), partial.windows());
     // A file that is all holes has had no check yet.
     stat_of_version(cx, ino, version)?;
     let bytes = windows.iter().map(Window::bytes).sum();
@@ -92,7 +110,7 @@ fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
         [only] if bytes == stat.size => (false, only.blake3),
         _ => {
             let list = Bytes::from(names::json(&windows));
-            put_verified(cx.store, &id.object("list"), &list)?;
+            partial.put(cx, &id.object("list"), &list)?;
             (true, Hash::of(&list))
         }
     };
@@ -101,11 +119,32 @@ fn copy_version(cx: &Context<'_>, job: Job) -> Result<u64> {
     // A successor may take this copy for abandoned.
     Term(job.begun.term).check(volume)?;
     if volume.create_xattr(ino, &Record::attribute(version), &names::json(&record))? {
-        let counters = &mut cx.report().counters;
-        counters.copied_files += 1;
-        counters.copied_bytes += bytes;
+        let mut report = cx.report();
+        report.counters.copied_files += 1;
+        report.counters.copied_bytes += bytes;
+        drop(report);
+        slot.take().map_or(Ok(()), |recorded| recorded.remove_attribute(cx))?;
     }
     Ok(version)
+}
+
+fn put_windows(cx: &Context<'_>, ino: Ino, partial: &Partial) -> Result<()> {
+    let reader = cx.volume.open(ino)?;
+    let put = |(index, ranges): &(usize, &[Range<u64>])| {
+        cx.transfers.with_permit(|| {
+            let data = read(cx, &reader, ranges)?;
+            stat_of_version(cx, ino, partial.version())?;
+            partial.put_window(cx, *index, &data)
+        })
+    };
+    let mut remaining = &partial.remaining()[..];
+    // After an error, one window shows whether the target works again.
+    if let Some((first, rest)) = remaining.split_first().filter(|_| partial.is_begun()) {
+        put(first)?;
+        cx.report().set_error(Activity::Copy, None);
+        remaining = rest;
+    }
+    parallel::map(STREAMS.min(cx.policy.threads), remaining, put).map(drop)
 }
 
 fn stat_of_version(cx: &Context<'_>, ino: Ino, version: u64) -> Result<Stat> {

@@ -235,9 +235,13 @@ impl Session<'_> {
             let job = lock(jobs).recv().ok().filter(|_| !self.is_over());
             let Some(job) = job else { return };
             let result = copy::copy(self.cx, job);
-            let must_pause = result.as_ref().is_err_and(Error::is_transient);
-            if done.send((job, result)).is_err() || must_pause {
+            // Before the job returns, lest another thread repeat it at once.
+            if let Some(error) = result.as_ref().err().filter(|error| error.is_transient()) {
+                self.cx.report().set_error(Activity::Copy, Some(error));
                 self.sleep(Duration::from_millis(self.cx.policy.retry_ms));
+            }
+            if done.send((job, result)).is_err() {
+                return;
             }
         }
     }

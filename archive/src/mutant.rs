@@ -10,6 +10,10 @@ pub(crate) enum Mutant {
     LatePinIgnored,
     /// A copy is recorded without being read back.
     CopyUnverified,
+    /// A copy that goes on takes an object of the right size for good.
+    ResumeUnverified,
+    /// The objects of a partial copy are deleted although another agent knows its id.
+    SharedPartsDeleted,
     /// Data is staged without comparing its hash.
     StageUnverified,
     /// Pruning deletes every copy that no catalog names yet.

@@ -18,15 +18,17 @@ pub(crate) fn put_verified(store: &dyn Store, name: &str, bytes: &Bytes) -> Resu
         return Err(Error::object(name, "would be too large to read"));
     }
     store.put(name, bytes.clone())?;
-    if Mutant::CopyUnverified.is_active() {
-        return Ok(());
+    match Mutant::CopyUnverified.is_active() || holds(store, name, bytes)? {
+        true => Ok(()),
+        false => Err(Error::Store(format!("{name} differs from what was just written"))),
     }
+}
+
+/// Whether an object has these bytes.
+pub(crate) fn holds(store: &dyn Store, name: &str, bytes: &Bytes) -> Result<bool> {
     match store.get(name, bytes.len() as u64) {
-        Ok(read) if read.as_ref() == Some(bytes) => Ok(()),
-        Ok(_) | Err(Error::Object { .. }) => {
-            Err(Error::Store(format!("{name} differs from what was just written")))
-        }
-        Err(error) => Err(error),
+        Err(Error::Object { .. }) => Ok(false),
+        read => Ok(read?.as_ref() == Some(bytes)),
     }
 }
 

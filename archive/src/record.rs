@@ -166,6 +166,11 @@ pub(crate) fn retry_attribute(time_ms: u64) -> String {
     format!("{INDEXED}retry.{RETRY}.{time_ms}")
 }
 
+/// Names a copy of a version that has no record yet.
+pub(crate) fn partial_attribute(version: u64, id: CopyId) -> String {
+    format!("{PLAIN}partial.{id}.{version}")
+}
+
 /// The entry of a version in the index [`BAD`].
 pub(crate) fn bad_attribute(version: u64) -> String {
     format!("{INDEXED}bad.{BAD}.{version}")
@@ -183,6 +188,8 @@ pub(crate) struct Attributes {
     pub(crate) has_marker: bool,
     /// The versions that have a record.
     pub(crate) records: Vec<u64>,
+    /// The copies that are in progress, each with its version.
+    pub(crate) partials: Vec<(u64, CopyId)>,
     pub(crate) marks: Vec<Mark>,
     pub(crate) retries: Vec<u64>,
     /// The versions whose copy is bad.
@@ -214,6 +221,9 @@ impl Attributes {
             self.retries.push(last);
         } else if name == bad_attribute(last) {
             self.bad.push(last);
+        } else if let Some(id) = stem.strip_prefix(PLAIN).and_then(|it| it.strip_prefix("partial."))
+        {
+            self.partials.push((last, id.parse().ok()?));
         } else {
             let version = stem.strip_prefix(INDEXED)?.strip_prefix('v')?.split_once('.')?.0;
             self.marks.push(Mark { version: version.parse().ok()?, time_ms: last });
@@ -226,9 +236,10 @@ impl Attributes {
         self.records.iter().max().map_or(Ok(None), |version| Record::read(volume, ino, *version))
     }
 
-    /// The copies that a file names, each with its version.
+    /// The copies that a file names, also partial ones, each with its version.
     pub(crate) fn copies(volume: &dyn Volume, ino: Ino) -> Result<Vec<(u64, CopyId)>> {
-        let mut copies = Vec::new();
+        // A record is created before its partial copy is removed. One listing could miss both.
+        let mut copies = Attributes::list(volume, ino)?.partials;
         for version in Attributes::list(volume, ino)?.records {
             copies.extend(Record::read(volume, ino, version)?.map(|record| (version, record.id)));
         }
@@ -246,13 +257,15 @@ impl Attributes {
         Ok(unless_stale(attempt())?.unwrap_or(false))
     }
 
-    /// Removes the records and marks of versions below `version`.
+    /// Removes the records and marks of versions below `version`, and the partial copies up to it.
     pub(crate) fn remove_older(&self, volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
         let records = self.records.iter().filter(|old| **old < version);
         let marks = self.marks.iter().filter(|mark| mark.version < version);
         let names = records.map(|old| Record::attribute(*old));
         let bad = self.bad.iter().filter(|old| **old < version).map(|old| bad_attribute(*old));
+        let partials = self.partials.iter().filter(|(old, _)| *old <= version);
         names
+            .chain(partials.map(|(old, id)| partial_attribute(*old, *id)))
             .chain(bad)
             .chain(marks.map(|mark| mark.attribute()))
             .try_for_each(|name| volume.remove_xattr(ino, &name))

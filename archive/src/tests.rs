@@ -6,3 +6,4 @@ mod formats;
 mod histories;
 mod model;
 mod stories;
+mod transfers;
