@@ -8,9 +8,11 @@
 
 mod directory;
 mod s3;
+mod uploads;
 
 use crate::error::{Error, Result};
-use crate::names::{DATA, OWNER};
+use crate::names::{CATALOGS, DATA, OWNER};
+use crate::objects;
 use crate::owner::Owner;
 use crate::parallel::lock;
 use crate::store::{Listed, Store};
@@ -24,6 +26,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
+use uploads::Uploads;
 
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "store")]
@@ -44,7 +47,7 @@ pub(crate) struct Server {
     /// Without keys, ask the cloud's instance or container metadata service for credentials.
     #[arg(long)]
     instance_credentials: bool,
-    /// Give up a request to the S3 server after this time.
+    /// Give up a request to the S3 server that makes no progress for this time.
     #[arg(long, value_name = "TIME", default_value = "2m")]
     #[arg(value_parser = humantime::parse_duration)]
     request_timeout: Duration,
@@ -52,6 +55,7 @@ pub(crate) struct Server {
 
 pub(crate) struct Target {
     store: Box<dyn ObjectStore>,
+    uploads: Option<Uploads>,
     runtime: tokio::runtime::Runtime,
     /// Empty, or ends with a slash.
     prefix: String,
@@ -77,24 +81,27 @@ impl Target {
             }
             let prefix = Name::parse(prefix).map_err(|_| refused("the prefix is invalid"))?;
             let prefix = prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
-            let (store, secrets) =
+            let (store, uploads, secrets) =
                 s3::open(bucket, &options.server).map_err(|what| refused(&what))?;
-            return Ok(Target { store, runtime, prefix, directory: None, secrets, volume });
+            let uploads = Some(uploads);
+            return Ok(Target {
+                store,
+                uploads,
+                runtime,
+                prefix,
+                directory: None,
+                secrets,
+                volume,
+            });
         }
         let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());
         let directory =
             directory.ok_or_else(|| refused("specify an existing directory or s3://BUCKET"))?;
         let store = LocalFileSystem::new_with_prefix(&directory);
         let store = Box::new(store.map_err(|error| refused(&error.to_string()))?);
-        let (prefix, secrets) = Default::default();
-        Ok(Target {
-            store,
-            runtime,
-            prefix,
-            directory: Some(Directory::new(directory)),
-            secrets,
-            volume,
-        })
+        let (uploads, prefix, secrets) = Default::default();
+        let directory = Some(Directory::new(directory));
+        Ok(Target { store, uploads, runtime, prefix, directory, secrets, volume })
     }
 
     pub(crate) fn directory(&self) -> Option<&Path> {
@@ -121,10 +128,27 @@ impl Target {
         while let Some(next) = cause.source() {
             cause = next;
         }
-        if !text.contains(&cause.to_string()) {
+        // The library's text for a request has its duration, so it would be news each time.
+        if let Some(server) = server_in(&text) {
+            text = format!("{server}: {cause}");
+        } else if !text.contains(&cause.to_string()) {
             text = format!("{text}: {cause}");
         }
-        Error::Store(without_secrets(&text, &self.secrets))
+        let text = without_secrets(&text, &self.secrets);
+        let remedy =
+            REMEDIES.iter().find(|(sign, _)| self.directory.is_none() && text.contains(sign));
+        Error::Store(remedy.map_or(text.clone(), |(_, remedy)| format!("{text}; {remedy}")))
+    }
+
+    /// One attempt to read an object. The outer error is the library's.
+    fn fetch(&self, name: &str, bytes_max: u64) -> object_store::Result<Result<Bytes>> {
+        self.runtime.block_on(async {
+            let object = self.store.get(&Name::parse(format!("{}{name}", self.prefix))?).await?;
+            match object.meta.size > bytes_max {
+                true => Ok(Err(Error::object(name, "is corrupt: it is too large"))),
+                false => object.bytes().await.map(Ok),
+            }
+        })
     }
 
     fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>> {
@@ -133,6 +157,20 @@ impl Target {
             result => result.map(Some).map_err(|error| self.failure(&error)),
         }
     }
+}
+
+/// The remedy for each part of an error's text.
+const REMEDIES: [(&str, &str); 4] = [
+    ("not valid for name", "use a name in the server's certificate as the endpoint"),
+    ("certificate expired", "renew the server's certificate, or correct this host's clock"),
+    ("invalid peer certificate", "set AWS_CA_BUNDLE to the file of the authority that signed it"),
+    ("timed out", "if the link is slow, lower --threads or raise --request-timeout"),
+];
+
+/// The scheme, host and port of the first URL in a text.
+fn server_in(text: &str) -> Option<String> {
+    let url = text.split(' ').find(|it| it.starts_with("http://") || it.starts_with("https://"))?;
+    Some(reqwest::Url::parse(url).ok()?.origin().ascii_serialization())
 }
 
 /// The text of an error without the server's reply, which can quote the request's headers.
@@ -153,21 +191,27 @@ impl Store for Target {
         if name != OWNER {
             Owner::expect(Owner::read(self), &self.volume())?;
         }
-        let put = self.runtime.block_on(self.store.put(&self.name(name)?, bytes.into()));
-        put.map(drop).map_err(|error| self.failure(&error))
+        let location = self.name(name)?;
+        let put = match self.uploads.as_ref().filter(|_| bytes.len() >= uploads::BYTES_MIN) {
+            Some(uploads) => self.runtime.block_on(uploads.put(&location, bytes)),
+            None => self.runtime.block_on(self.store.put(&location, bytes.into())).map(drop),
+        };
+        put.map_err(|error| self.failure(&error))
     }
 
     fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
-        let location = self.name(name)?;
-        self.runtime.block_on(async {
-            let Some(object) = self.found(self.store.get(&location).await)? else {
-                return Ok(None);
-            };
-            if object.meta.size > bytes_max {
-                return Err(Error::object(name, "is corrupt: it is too large"));
-            }
-            self.found(object.bytes().await)
-        })
+        let judge = |fetched| self.found(fetched).and_then(Option::transpose);
+        let first = self.fetch(name, bytes_max);
+        // A bad sector or a cold storage class. A server's other errors may pass.
+        let may_be_its_fault = match &first {
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => false,
+            Err(object_store::Error::PermissionDenied { .. }) => true,
+            Err(_) => self.directory.is_some(),
+        };
+        match may_be_its_fault && [DATA, CATALOGS].iter().any(|folder| name.starts_with(folder)) {
+            true => objects::or_unreadable(self, name, || judge(self.fetch(name, bytes_max))),
+            false => judge(first),
+        }
     }
 
     fn size(&self, name: &str) -> Result<Option<u64>> {

@@ -11,7 +11,7 @@ pub(crate) enum Error {
     Volume { call: &'static str, errno: Errno },
     /// The target is down, full or refuses the credentials. A later attempt may succeed.
     Store(String),
-    /// The target works, but an object is missing or corrupt.
+    /// The target works, but an object is missing, corrupt or unreadable.
     Object { name: String, problem: String },
     /// Another agent or volume has taken over, or this agent is stopping.
     Deposed,

@@ -26,7 +26,7 @@ pub(crate) struct Verified {
     pub(crate) bad: Vec<Bad>,
 }
 
-/// A missing or corrupt object.
+/// A missing, corrupt or unreadable object.
 #[derive(Debug, Serialize)]
 pub(crate) struct Bad {
     pub(crate) object: Option<String>,
@@ -129,7 +129,8 @@ impl Verifier<'_> {
     /// Returns whether the copy is good now.
     fn copy(&self, ino: Ino, record: &Record) -> Result<bool> {
         let (cx, mut windows) = (self.cx, Vec::new());
-        match objects::windows(cx.store, record) {
+        let list = || objects::windows(cx.store, record);
+        match objects::or_unreadable(cx.store, &record.id.object("list"), list) {
             Ok(found) => windows = found,
             Err(error) => {
                 let rewrite =
@@ -140,7 +141,8 @@ impl Verifier<'_> {
             }
         }
         let are_good = parallel::map(cx.policy.threads, &windows, |window| {
-            let read = || objects::window_data(cx.store, record, window).map(drop);
+            let get = || objects::window_data(cx.store, record, window).map(drop);
+            let read = || objects::or_unreadable(cx.store, &record.id.object(window.start()), get);
             let rewrite = || copy::rewrite_window(cx, ino, record, window);
             self.progress.inc(window.bytes());
             cx.transfers
@@ -158,12 +160,19 @@ impl Verifier<'_> {
         error: Error,
         repair: impl FnOnce() -> Result<bool>,
     ) -> Result<bool> {
-        let (object, problem) = match error {
+        let (object, mut problem) = match error {
             Error::Object { name, problem } => (Some(name), problem),
             Error::Refused(problem) => (None, problem),
             Error::Volume { .. } | Error::Store(_) | Error::Deposed => return Err(error),
         };
-        let repaired = self.may_repair && repair()?;
+        let repaired = match self.may_repair.then(repair).transpose() {
+            Err(Error::Store(cause)) => {
+                objects::check_readable(self.cx.store)?;
+                problem = format!("{problem}; cannot rewrite it: {cause}");
+                false
+            }
+            result => result? == Some(true),
+        };
         let path = ino.and_then(|ino| path_of(self.cx.volume, ino));
         lock(&self.found).bad.push(Bad { object, problem, ino, path, repaired });
         Ok(repaired)

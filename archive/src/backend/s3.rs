@@ -7,8 +7,9 @@
 //! * Plain HTTP is used only for an endpoint that begins with `http://`.
 
 use super::Server;
+use super::uploads::Uploads;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
-use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,23 +17,28 @@ use std::time::Duration;
 type Settings = BTreeMap<String, String>;
 
 const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+/// The first that is set counts.
+const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
-/// Returns the client, and the strings that no message may contain.
+/// Returns the clients, and the strings that no message may contain.
 pub(super) fn open(
     bucket: &str,
     options: &Server,
-) -> Result<(Box<dyn ObjectStore>, Vec<String>), String> {
+) -> Result<(Box<dyn ObjectStore>, Uploads, Vec<String>), String> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let settings = with_profile(environment.collect(), &|path| std::fs::read_to_string(path))?;
+    let mut settings: Settings = environment.collect();
+    settings.extend(options.endpoint.clone().map(|url| (ENDPOINTS[0].into(), url)));
+    let settings = with_profile(settings, &|path| std::fs::read_to_string(path))?;
     let endpoint = check(&settings, options)?;
-    let mut client = ClientOptions::new().with_timeout(options.request_timeout);
+    let mut client = ClientOptions::new().with_timeout_disabled();
     if let Some(path) = settings.get("AWS_CA_BUNDLE") {
         let pem = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
         let found = Certificate::from_pem_bundle(&pem).map_err(|error| format!("{path}: {error}"));
         client = found?.into_iter().fold(client, ClientOptions::with_root_certificate);
     }
-    let mut builder = AmazonS3Builder::new().with_client_options(client);
+    let mut builder =
+        AmazonS3Builder::new().with_client_options(client).with_disable_bulk_delete(true);
     for (name, value) in &settings {
         match name.to_ascii_lowercase().parse() {
             Ok(Key::Endpoint | Key::S3Endpoint) | Err(_) => {}
@@ -47,10 +53,17 @@ pub(super) fn open(
         ..Default::default()
     };
     builder = endpoint.into_iter().fold(builder, AmazonS3Builder::with_endpoint);
-    let store = builder.with_bucket_name(bucket).with_retry(retry).build();
+    builder = builder.with_bucket_name(bucket);
     let secrets: Vec<String> = KEYS.iter().filter_map(|key| settings.get(*key).cloned()).collect();
-    let store = store.map_err(|error| super::without_secrets(&error.to_string(), &secrets))?;
-    Ok((Box::new(store), secrets))
+    let build = |builder: AmazonS3Builder| {
+        let store = builder.build().map(Box::new);
+        store.map_err(|error| super::without_secrets(&error.to_string(), &secrets))
+    };
+    let once = build(builder.clone().with_retry(RetryConfig { max_retries: 0, ..retry.clone() }))?;
+    // It covers the time until a reply begins, and then each pause in it.
+    let timeout = humantime::format_duration(options.request_timeout).to_string();
+    let builder = builder.with_config(Key::Client(ClientConfigKey::ReadTimeout), timeout);
+    Ok((build(builder.with_retry(retry))?, Uploads::new(once, options.request_timeout), secrets))
 }
 
 /// Checks that there are credentials, and returns the endpoint.
@@ -67,8 +80,8 @@ fn check<'s>(settings: &'s Settings, options: &'s Server) -> Result<Option<&'s S
     if let Some(name) = in_headers.iter().find(|name| !settings.get(**name).is_none_or(is_token)) {
         return Err(format!("{name} has a space or a special character; correct it"));
     }
-    let named = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-    let endpoint = options.endpoint.as_ref().or(named.iter().find_map(|name| settings.get(*name)));
+    let endpoint =
+        options.endpoint.as_ref().or(ENDPOINTS.iter().find_map(|name| settings.get(*name)));
     let is_url = |url: &String| {
         (url.starts_with("http://") || url.starts_with("https://"))
             && is_token(url)
@@ -90,6 +103,8 @@ fn with_profile(
     settings.retain(|name, value| name.starts_with("AWS_") && !value.is_empty());
     let profile = settings.get("AWS_PROFILE").cloned().unwrap_or_else(|| "default".into());
     let files = [("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")];
+    let has_endpoint = ENDPOINTS.iter().any(|name| settings.contains_key(*name));
+    let mut is_known = profile == "default";
     for (variable, file) in files {
         let named = settings.get(variable).cloned();
         let path = named.clone().unwrap_or_else(|| format!("{home}/.aws/{file}"));
@@ -102,7 +117,21 @@ fn with_profile(
         // The parts of a credential must come from one place.
         let has_keys = KEYS[..2].iter().any(|key| settings.contains_key(*key));
         let has_region = settings.contains_key("AWS_DEFAULT_REGION");
-        for (name, value) in section(&text, &profile) {
+        let pairs = section(&text, &profile);
+        is_known |= !pairs.is_empty();
+        if let Some((_, name)) = pairs.iter().find(|(name, _)| *name == "services" && !has_endpoint)
+        {
+            let services = section(&text, &format!("services {name}"));
+            if services.is_empty() {
+                return Err(format!("{path} has no section [services {name}]; correct it"));
+            }
+            // A name without a value begins the settings of a service.
+            let after = services.iter().skip_while(|pair| **pair != ("s3", "")).skip(1);
+            let mut own = after.take_while(|(_, value)| !value.is_empty());
+            let url = own.find(|(name, _)| *name == "endpoint_url");
+            settings.extend(url.map(|(_, url)| (ENDPOINTS[0].into(), (*url).into())));
+        }
+        for (name, value) in pairs {
             let name = format!("AWS_{}", name.trim_start_matches("aws_").to_ascii_uppercase());
             let is_wanted = match name.as_str() {
                 "AWS_REGION" => !has_region,
@@ -114,7 +143,11 @@ fn with_profile(
             }
         }
     }
-    Ok(settings)
+    // Otherwise the data would go to Amazon by mistake.
+    match is_known || has_endpoint {
+        true => Ok(settings),
+        false => Err(format!("no AWS file has the profile {profile}; correct AWS_PROFILE")),
+    }
 }
 
 /// The names and values of a profile in an AWS configuration file.
@@ -155,6 +188,21 @@ mod tests {
         let found = with_profile(settings(&own), &read).unwrap();
         assert_eq!(found["AWS_ACCESS_KEY_ID"], "mine");
         assert!(!found.contains_key("AWS_SESSION_TOKEN"));
+    }
+
+    #[test]
+    fn services_give_the_endpoint_and_unknown_sections_are_refused() {
+        let read = |_: &str| {
+            Ok("[profile a]\nservices = own\n[profile b]\nservices = none\n[services own]\n\
+                sts =\n  endpoint_url = http://127.0.0.1:1\ns3 =\n  endpoint_url = http://127.0.0.1:2"
+                .to_owned())
+        };
+        let found = |profile| with_profile(settings(&[("AWS_PROFILE", profile)]), &read);
+        assert_eq!(found("a").unwrap()["AWS_ENDPOINT_URL_S3"], "http://127.0.0.1:2");
+        assert!(found("b").unwrap_err().contains("[services none]"));
+        assert!(found("c").unwrap_err().contains("correct AWS_PROFILE"));
+        let named = [("AWS_PROFILE", "c"), ("AWS_ENDPOINT_URL", "http://127.0.0.1:3")];
+        assert!(with_profile(settings(&named), &read).is_ok());
     }
 
     /// Only the settings are checked. No client is built.

@@ -7,6 +7,7 @@ use crate::report::{Report, log};
 use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
 use crate::status::{Status, failing_files};
 use crate::volume::Volume;
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -24,13 +25,13 @@ pub(super) struct Options {
     timeout: Option<Duration>,
 }
 
-/// Polls until a condition holds, and logs what is in its way.
+/// Polls until a condition holds, and logs each obstacle once.
 fn until(
     options: &Options,
     volume: &Mounted,
     mut holds: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
-    let (start, mut explained, mut said) = (Instant::now(), Instant::now(), None);
+    let (start, mut explained, mut said) = (Instant::now(), Instant::now(), HashSet::new());
     loop {
         match holds() {
             Ok(true) => return Ok(()),
@@ -44,10 +45,12 @@ fn until(
                 let reason = reason.as_deref().unwrap_or("the agent is working; wait longer");
                 return Err(Error::Refused(format!("timed out: {reason}")));
             }
-            if let Some(reason) = reason.as_ref().filter(|_| reason != said) {
+            // Other numbers make no other obstacle.
+            let is_new = |reason: &String| said.insert(reason.replace(char::is_numeric, ""));
+            if let Some(reason) = reason.filter(is_new) {
                 log(&format!("waiting: {reason}"));
             }
-            (explained, said) = (Instant::now(), reason);
+            explained = Instant::now();
         }
         std::thread::sleep(PAUSE);
     }
