@@ -5,5 +5,6 @@ mod faults;
 mod formats;
 mod histories;
 mod model;
+mod recovery;
 mod stories;
 mod transfers;
