@@ -72,7 +72,7 @@ impl Daemon {
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
             return Ok("the volume's rebuild is not complete");
         }
-        if !mounted.try_lock()? {
+        if !mounted.acquire()? {
             return Ok("another agent is active");
         }
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
@@ -88,7 +88,7 @@ impl Daemon {
         drop(report);
         let session =
             Session { daemon: self, cx: &cx, end: Mutex::new(None), ended: Condvar::new() };
-        Err(session.run())
+        Err(session.run(mounted))
     }
 }
 
@@ -101,7 +101,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn run(&self) -> Error {
+    fn run(&self, mounted: &Mounted) -> Error {
         let (cx, daemon, stager) = (self.cx, self.daemon, &Stager::default());
         let (to_copy, jobs) = mpsc::channel();
         let (to_finish, results) = mpsc::channel();
@@ -123,6 +123,7 @@ impl Session<'_> {
                 scope.spawn(|| self.serve_requests());
             };
             scope.spawn(|| self.every(daemon.poll, || self.publish()));
+            scope.spawn(|| self.every(daemon.poll, || mounted.maintain_lock()));
             for _ in 0..cx.policy.threads {
                 let to_finish = to_finish.clone();
                 scope.spawn(move || self.copy_jobs(jobs, &to_finish));

@@ -1,20 +1,22 @@
 //! A real mount as the policy's volume.
 
+mod lock_file;
+
 use crate::error::{During, Error, Result};
 use crate::parallel::lock;
 use crate::volume::{
-    BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
+use lock_file::LockFile;
 use outrider_api::xattr::IdentityRecord;
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
-use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -38,13 +40,13 @@ pub(crate) struct Mounted {
     pub(crate) api: api::Volume,
     identity: String,
     fsid: String,
-    lock: File,
-    lock_ino: Ino,
+    lock: LockFile,
     told: Mutex<api::WaiterCursor>,
 }
 
 impl Mounted {
-    /// Opens the mount that contains `path`, and its lock file, which it creates if told to.
+    /// Opens the mount that contains `path`, and its lock file, which it creates or takes back if
+    /// told to.
     pub(crate) fn open(path: &Path, may_create: bool) -> Result<Mounted> {
         let refused = |what: &dyn std::fmt::Display| {
             Error::Refused(format!("cannot use {}: {what}", path.display()))
@@ -56,49 +58,35 @@ impl Mounted {
         }
         // This fails on a mount of a subdirectory, which must not get a lock file.
         api.stat(api::ROOT).map_err(|error| refused(&error))?;
-        let create = if may_create { OFlags::CREATE } else { OFlags::empty() };
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | create;
-        let mode = Mode::from_raw_mode(api::AGENT_FILE_MODE.into());
-        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, mode) {
-            Ok(lock) => File::from(lock),
-            Err(Errno::NOENT) => {
-                return Err(refused(&"it has no archive yet; start outrider archive run"));
-            }
-            Err(errno) => {
-                return Err(refused(&format!("{LOCK_FILE}: {}", api::Error::from(errno))));
-            }
-        };
-        let found = lock.metadata().during("examine the lock file")?;
-        if !found.is_file() || found.uid() != 0 || found.nlink() != 1 {
-            return Err(refused(&format!("{LOCK_FILE} is not the archiver's file; remove it")));
-        }
+        let lock = LockFile::open(&api, may_create).map_err(|error| refused(&error))?;
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
         Ok(Mounted {
             api,
             identity: hash(&identity.uuid, &identity.key_hash),
             fsid,
             lock,
-            lock_ino: found.ino(),
             told: Mutex::default(),
         })
     }
 
     /// Takes the agents' lock if it is free, and holds it until this is dropped.
     pub(crate) fn try_lock(&self) -> Result<bool> {
-        self.flock(FlockOperation::NonBlockingLockExclusive)
+        self.lock.try_lock(&self.api)
     }
 
-    /// Whether a process on any host holds that lock.
+    /// The same for an agent, which no other program can keep from working.
+    pub(crate) fn acquire(&self) -> Result<bool> {
+        self.lock.acquire(&self.api)
+    }
+
+    /// What the active agent must do regularly for its lock.
+    pub(crate) fn maintain_lock(&self) -> Result<()> {
+        self.lock.maintain(&self.api)
+    }
+
+    /// Whether an agent or a rebuild on any host holds that lock.
     pub(crate) fn is_locked(&self) -> Result<bool> {
-        let is_free = self.flock(FlockOperation::NonBlockingLockShared)?;
-        self.flock(FlockOperation::Unlock).map(|_| !is_free)
-    }
-
-    fn flock(&self, operation: FlockOperation) -> Result<bool> {
-        match rustix::fs::flock(&self.lock, operation) {
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            result => result.map(|()| true).during("lock the volume"),
-        }
+        self.lock.is_held(&self.api)
     }
 }
 
@@ -132,7 +120,7 @@ impl Volume for Mounted {
     }
 
     fn lock_file(&self) -> Ino {
-        self.lock_ino
+        self.lock.ino()
     }
 
     fn space(&self) -> Result<Space> {
@@ -151,7 +139,7 @@ impl Volume for Mounted {
         // Feeds are read by path, which must still lead to this mount.
         self.api.ino_at(self.api.path()).call("find the mount")?;
         // An fsync covers all changes of its mount, and fails after an eviction took the lock.
-        self.lock.sync_all().during("sync the volume")
+        self.lock.sync()
     }
 
     fn changes(&self, feed: Feed, after: Position) -> Result<Page> {

@@ -20,7 +20,7 @@ pub(crate) const MARKER: &str = "scoutfs.hide.srch.archive";
 pub(crate) const RELEASABLE: u8 = 250;
 /// The index of files whose copy failed, by the time of the next attempt.
 pub(crate) const RETRY: u8 = 251;
-/// The index of offline files in whose copy `verify` has found a bad object.
+/// The index of offline files that `verify` or a stage has found without a good copy.
 pub(crate) const BAD: u8 = 252;
 pub(crate) const ACCESS_ACL: &str = "system.posix_acl_access";
 pub(crate) const DEFAULT_ACL: &str = "system.posix_acl_default";
@@ -174,6 +174,16 @@ pub(crate) fn partial_attribute(version: u64, id: CopyId) -> String {
 /// The entry of a version in the index [`BAD`].
 pub(crate) fn bad_attribute(version: u64) -> String {
     format!("{INDEXED}bad.{BAD}.{version}")
+}
+
+/// Enters a file in that index, if it has offline data.
+pub(crate) fn mark_bad(volume: &dyn Volume, ino: Ino) -> Result<()> {
+    let attempt = || {
+        let stat = volume.stat(ino)?;
+        Ok(stat.offline_blocks > 0
+            && volume.create_xattr(ino, &bad_attribute(stat.version), &[])?)
+    };
+    unless_stale(attempt()).map(drop)
 }
 
 /// Whether an attribute is the archiver's own.

@@ -14,7 +14,7 @@ mod trails;
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel::lock;
-use crate::record::{Record, STRANDED};
+use crate::record::{Record, STRANDED, mark_bad};
 use crate::release;
 use crate::report::Activity;
 use crate::volume::{BLOCK, Ino, Stat, data_ranges};
@@ -280,7 +280,13 @@ impl Stager {
         report.add_problem(now_ms, ino, &error);
         report.counters.refusals += 1;
         drop(report);
-        unless_stale(cx.volume.refuse(ino, offset, errno)).map(drop)
+        unless_stale(cx.volume.refuse(ino, offset, errno))?;
+        // The report forgets a problem after a day. It must do if the file takes no attribute.
+        let mark = || cx.own_changes.during(ino, || mark_bad(cx.volume, ino));
+        match matches!(error, Error::Object { .. } | Error::Refused(_)).then(mark) {
+            Some(Err(error)) if !error.is_transient() => cx.volume.sync(),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Stages what is offline in a window's span, unless another thread is doing so.

@@ -15,11 +15,11 @@ use crate::names::{self, Serial};
 use crate::objects;
 use crate::owner::Owner;
 use crate::store::Store;
-use crate::volume::{Feed, Ino, Position, Volume};
+use crate::volume::{Feed, Ino, LOCK_FILE, Position, ROOT, Volume};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const STATE: &str = "scoutfs.hide.archive.state.";
+pub(crate) const STATE: &str = "scoutfs.hide.archive.state.";
 const BARRIER: &str = "scoutfs.hide.archive.barrier";
 /// A transaction up to which a user wants everything archived.
 pub(crate) const SYNC_REQUEST: &str = "scoutfs.hide.archive.sync";
@@ -142,10 +142,10 @@ impl Term {
         self.check(volume)
     }
 
-    /// Fails if another agent has claimed a higher term, or the lock file was deleted.
+    /// Fails if another agent has claimed a higher term, or the lock file was deleted or renamed.
     pub(crate) fn check(self, volume: &dyn Volume) -> Result<()> {
-        let is_current =
-            terms(volume)?.last() == Some(&self.0) && volume.stat(volume.lock_file())?.nlink > 0;
+        let is_current = terms(volume)?.last() == Some(&self.0)
+            && volume.links(volume.lock_file())?.contains(&(ROOT, LOCK_FILE.into()));
         match is_current || Mutant::DeposedAgentCommits.is_active() {
             true => Ok(()),
             false => Err(Error::Deposed),

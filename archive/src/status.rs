@@ -12,6 +12,7 @@ use indicatif::HumanBytes;
 use outrider_api::owner::PIN;
 use prometheus::{Counter, Gauge, Registry, TextEncoder};
 use serde::Serialize;
+use std::collections::HashSet;
 
 /// The waiters that are listed, longest wait first.
 const WAITERS_SHOWN: usize = 20;
@@ -67,16 +68,17 @@ struct Located {
 
 /// The number of files whose copy has failed or is bad, and inodes that cannot be read.
 pub(crate) fn failing_files(volume: &Mounted, state: &State) -> Result<u64> {
-    let mut count = state.unreadable.len() as u64;
+    let mut failing: HashSet<Ino> = state.unreadable.iter().copied().collect();
     for index in [RETRY, BAD] {
         let mut after = (0, 0);
         while let entries = volume.index(index, after)?
             && let Some(last) = entries.last()
         {
-            (count, after) = (count + entries.len() as u64, *last);
+            after = *last;
+            failing.extend(entries.iter().map(|(_, ino)| *ino));
         }
     }
-    Ok(count)
+    Ok(failing.len() as u64)
 }
 
 impl Status {

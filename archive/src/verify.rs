@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Every file with offline data is found, also if it has lost all its attributes.
-//! * An offline file with a bad copy is entered in an index, so that `status` fails until it is good.
+//! * An offline file without a good copy is entered in an index, so that `status` fails too.
 
 use crate::catalog::{self, Catalog};
 use crate::context::Context;
@@ -11,7 +11,7 @@ use crate::copy;
 use crate::error::{Error, Result, unless_stale};
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, MARKER, Record, STRANDED, bad_attribute};
+use crate::record::{Attributes, MARKER, Record, STRANDED, bad_attribute, mark_bad};
 use crate::state::{self, SWEEP_REQUEST, State};
 use crate::volume::{Feed, Ino, Position, path_of};
 use indicatif::ProgressBar;
@@ -47,14 +47,9 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
         let inos = cx.volume.search(MARKER, after)?;
         let Some(last) = inos.last() else { break };
         after = *last;
-        parallel::map(cx.policy.threads, &inos, |ino| match unless_stale(verifier.file(*ino)) {
-            Err(error @ Error::Refused(_)) => {
-                verifier.note(Some(*ino), error, || Ok(false)).map(drop)
-            }
-            result => result.map(drop),
-        })?;
+        parallel::map(cx.policy.threads, &inos, |ino| verifier.file(*ino))?;
     }
-    verifier.stranded_files()?;
+    verifier.offline_files()?;
     let mut found = std::mem::take(&mut *lock(&verifier.found));
     found.bad.sort_by_key(|bad| bad.ino);
     Ok(found)
@@ -85,8 +80,8 @@ impl Verifier<'_> {
         walk.or_else(|error| self.note(None, error, request_sweep).map(drop))
     }
 
-    /// Reports the files that have offline data without a copy. The data feed has every file.
-    fn stranded_files(&self) -> Result<()> {
+    /// Checks the offline files that the search has missed. The data feed has every file.
+    fn offline_files(&self) -> Result<()> {
         let (volume, mut after) = (self.cx.volume, Position::default());
         let end = Position::end_of(volume.changes(Feed::Data, after)?.stable);
         while let page = volume.changes(Feed::Data, after)?
@@ -94,35 +89,48 @@ impl Verifier<'_> {
         {
             after = *last;
             parallel::map(self.cx.policy.threads, &page.entries, |Position(_, ino)| {
-                match Attributes::is_stranded(volume, *ino) {
-                    Ok(true) => {
-                        self.note(Some(*ino), Error::Refused(STRANDED.into()), || Ok(false))
-                    }
-                    // A corrupt record is reported already.
-                    Err(Error::Refused(_)) => Ok(false),
-                    result => result,
-                }
+                unless_stale(self.offline_file(*ino))
             })?;
         }
         Ok(())
     }
 
+    fn offline_file(&self, ino: Ino) -> Result<()> {
+        let volume = self.cx.volume;
+        if volume.stat(ino)?.offline_blocks == 0 {
+            return Ok(());
+        }
+        if !Attributes::list(volume, ino)?.has_marker {
+            self.file(ino)?;
+        }
+        match Attributes::is_stranded(volume, ino) {
+            Ok(true) => {
+                self.note(Some(ino), Error::Refused(STRANDED.into()), || Ok(false)).map(drop)
+            }
+            // A corrupt record is reported already.
+            Ok(false) | Err(Error::Refused(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     fn file(&self, ino: Ino) -> Result<()> {
         let volume = self.cx.volume;
-        let attributes = Attributes::list(volume, ino)?;
-        let Some(record) = attributes.newest(volume, ino)? else { return Ok(()) };
-        let (is_good, name) = (self.copy(ino, &record)?, bad_attribute(record.version));
-        let mut found = lock(&self.found);
-        found.files += 1;
-        found.bytes += record.bytes;
-        drop(found);
-        match (is_good, attributes.bad.contains(&record.version)) {
-            _ if self.dry_run => Ok(()),
-            (true, true) => volume.remove_xattr(ino, &name),
-            (false, false) if volume.stat(ino)?.offline_blocks > 0 => {
-                volume.create_xattr(ino, &name, &[]).map(drop)
+        let attempt = || {
+            let attributes = Attributes::list(volume, ino)?;
+            let Some(record) = attributes.newest(volume, ino)? else { return Ok(()) };
+            let is_good = self.copy(ino, &record)?;
+            let mut found = lock(&self.found);
+            found.files += 1;
+            found.bytes += record.bytes;
+            drop(found);
+            match is_good && attributes.bad.contains(&record.version) && !self.dry_run {
+                true => volume.remove_xattr(ino, &bad_attribute(record.version)),
+                false => Ok(()),
             }
-            _ => Ok(()),
+        };
+        match unless_stale(attempt()) {
+            Err(error @ Error::Refused(_)) => self.note(Some(ino), error, || Ok(false)).map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -173,6 +181,9 @@ impl Verifier<'_> {
             }
             result => result? == Some(true),
         };
+        if let Some(ino) = ino.filter(|_| !repaired && !self.dry_run) {
+            mark_bad(self.cx.volume, ino)?;
+        }
         let path = ino.and_then(|ino| path_of(self.cx.volume, ino));
         lock(&self.found).bad.push(Bad { object, problem, ino, path, repaired });
         Ok(repaired)

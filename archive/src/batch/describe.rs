@@ -9,7 +9,7 @@ use super::{Line, Source};
 use crate::catalog::{Catalog, Entry};
 use crate::error::{Error, Result};
 use crate::names::{self, Text};
-use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, Record};
+use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, Record, bad_attribute};
 use crate::report::log;
 use crate::volume::{Ino, LOCK_FILE, Position, ROOT, Stat, Volume};
 use rustix::fs::FileType;
@@ -126,6 +126,7 @@ impl Describer {
         {
             cx.volume.create_xattr(ino, &Record::attribute(stat.version), &names::json(record))?;
             attributes.remove_retries(cx.volume, ino)?;
+            cx.volume.remove_xattr(ino, &bad_attribute(stat.version))?;
             cx.report().problems.retain(|old| old.ino != ino || old.object.is_some());
             log(&format!("inode {ino}: its record was lost; took it from {}", known.catalog));
         }

@@ -8,9 +8,11 @@ use crate::error::Error;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::names::{CopyId, DATA, OWNER};
 use crate::parallel::lock;
-use crate::record::Attributes;
+use crate::record::{Attributes, BAD, MARKER, Record};
 use crate::release::release;
-use crate::volume::{Ino, ROOT};
+use crate::verify::verify;
+use crate::volume::{Ino, ROOT, Volume};
+use indicatif::ProgressBar;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -219,4 +221,45 @@ fn release_pass_ends_when_the_target_loses_its_owner() {
     let process = Process { before: &before, ..Process::new(world) };
     assert!(matches!(release(&process.context(), u64::MAX), Err(Error::Store(_))));
     assert_eq!([FILE, FILE + 1].map(|ino| lock(world).offline(ino)), [Some(0), None]);
+}
+
+#[test]
+fn every_offline_file_without_a_good_copy_is_entered_in_the_index() {
+    let damages: [fn(&mut World); 4] = [
+        |it| it.objects.retain(|name, _| !name.starts_with(DATA)),
+        |it| it.change(FILE).xattrs.clear(),
+        |it| drop(it.change(FILE).xattrs.insert(Record::attribute(1), "{".into())),
+        |it| {
+            it.change(FILE).xattrs.remove(MARKER);
+            it.objects.retain(|name, _| !name.starts_with(DATA));
+        },
+    ];
+    for (damage, by_reader) in damages.iter().flat_map(|it| [(it, false), (it, true)]) {
+        let world = &world_with(1);
+        work(world, 0);
+        let (whole, process) = (lock(world).clone(), Process::new(world));
+        let cx = process.context();
+        let bad = || verify(&cx, false, &ProgressBar::hidden()).unwrap().bad.len();
+        damage(&mut lock(world));
+        if by_reader {
+            lock(world).waiters.insert((FILE, 0));
+            model::stage(world, &cx).unwrap();
+        } else {
+            assert_eq!(bad(), 1);
+        }
+        assert_eq!(process.index(BAD, (0, 0)).unwrap(), [(1, FILE)]);
+        lock(world).change(FILE).xattrs.extend(whole.inodes[&FILE].xattrs.clone());
+        lock(world).objects = whole.objects;
+        assert_eq!((bad(), process.index(BAD, (0, 0)).unwrap().len()), (0, 0));
+    }
+}
+
+#[test]
+fn agent_is_deposed_when_its_lock_file_is_renamed() {
+    let world = &world_with(1);
+    let process = Process::new(world);
+    let cx = process.context();
+    let (mut agent, _) = start(world, &cx);
+    lock(world).link(model::LOCK_INO, ROOT, "renamed");
+    assert_eq!(agent.follow(0), Err(Error::Deposed));
 }
