@@ -2,11 +2,13 @@
 
 tutorial            runs the commands of docs/archive.md
 kills SECONDS       writes and reads while agents, mounts, servers and the S3 server are killed
+resume [MIB MS]     measures what is sent for one file, with an outage every MS and one restart
 rates [MIB FILES]   measures the first byte of an offline file, and copying against cp -a
 rebuild N           measures the rate and the peak memory of a rebuild of N inodes
 directory, s3       the gate's short tests
 
 The program is $OUTRIDER, with outrider-archive beside it. The S3 server is $RCLONE, or rclone.
+If $MINIO names that program, kills uses it instead, over HTTPS; that needs openssl and curl.
 Everything is created below $TMPDIR.
 """
 
@@ -31,9 +33,11 @@ import time
 from pathlib import Path
 
 import hosts
+from faulty_s3 import FaultyS3
 from hosts import OUTRIDER, family, run, send
 
 RCLONE = os.environ.get("RCLONE", "rclone")
+MINIO = os.environ.get("MINIO")
 KEY, SECRET = "archive-test-key", "archive-test-secret"
 MIB = 1 << 20
 FAST = ["--settle=0s", "--catalog-interval=200ms", "--poll-interval=100ms",
@@ -97,21 +101,51 @@ class Service:
 class Site(contextlib.ExitStack):
     """A target, and the volumes and processes around it."""
 
-    def __init__(self, kind):
+    def __init__(self, kind, is_tls=False):
         super().__init__()
         self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="outrider-")))
         self.push(self.tell_failure)
         self.env, self.objects = environment(self.dir), self.dir / "store/bucket/prefix"
         self.objects.mkdir(parents=True)
         self.target, self.s3 = self.objects, None
-        if kind == "s3":
-            address = f"127.0.0.1:{free_port()}"
-            self.env.update(AWS_ENDPOINT_URL=f"http://{address}", AWS_ACCESS_KEY_ID=KEY,
-                            AWS_SECRET_ACCESS_KEY=SECRET)
-            self.target = "s3://bucket/prefix"
+        if kind == "directory":
+            return
+        self.target, address = "s3://bucket/prefix", f"127.0.0.1:{free_port()}"
+        self.env.update(AWS_ENDPOINT_URL=f"http://{address}", AWS_ACCESS_KEY_ID=KEY,
+                        AWS_SECRET_ACCESS_KEY=SECRET)
+        if kind == "faulty":
+            self.s3 = FaultyS3(self, self.dir / "store", is_tls and self.certificate())
+            self.env["AWS_ENDPOINT_URL"] = self.s3.url
+        elif kind == "minio":
+            self.start_minio(address)
+        else:
             self.s3 = Service(self, "s3", [
                 RCLONE, "serve", "s3", "--addr", address, "--auth-key", f"{KEY},{SECRET}",
                 "--etag-hash=", self.dir / "store"])
+
+    def certificate(self):
+        """Creates a certificate for 127.0.0.1 that agents trust. Returns it and its key."""
+        folder = self.dir / "certs"
+        folder.mkdir()
+        new = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes"]
+        run(*new, "-subj", "/CN=authority", "-keyout", "ca.key", "-out", "ca.crt", cwd=folder)
+        run(*new, "-subj", "/CN=server", "-keyout", "private.key", "-out", "public.crt",
+            "-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1",
+            "-addext", "basicConstraints=CA:FALSE", cwd=folder)
+        self.env["AWS_CA_BUNDLE"] = str(folder / "ca.crt")
+        return folder / "public.crt", folder / "private.key"
+
+    def start_minio(self, address):
+        folder, url = self.certificate()[0].parent, f"https://{address}"
+        self.env.update(AWS_ENDPOINT_URL=url, MINIO_ROOT_USER=KEY, MINIO_ROOT_PASSWORD=SECRET,
+                        MINIO_BROWSER="off", MINIO_UPDATE="off")
+        self.s3 = Service(self, "s3", [
+            MINIO, "server", "--quiet", "--address", address, "--certs-dir", folder,
+            self.dir / "minio"])
+        create = ["curl", "--fail", "--cacert", folder / "ca.crt", "--user", f"{KEY}:{SECRET}",
+                  "--aws-sigv4", "aws:amz:us-east-1:s3", "-X", "PUT", f"{url}/bucket"]
+        until("the bucket exists",
+              lambda: subprocess.run(create, env=self.env, capture_output=True).returncode == 0)
 
     def tell_failure(self, failure, *_):
         for log in sorted(self.dir.glob("*.log")) if failure else []:
@@ -377,7 +411,7 @@ class Load:
 
 
 def kills(seconds):
-    with Site("s3") as site:
+    with Site("minio" if MINIO else "s3") as site:
         mounts, servers = site.volume("old", 256, mounts=3, servers=2)
         (mounts[0].at / "data").mkdir()
         options = [*FAST, "--high=60", "--low=30", "--sweep-interval=30s"]
@@ -415,6 +449,38 @@ def kills(seconds):
               f"released {released // MIB} MiB; {load.reads} reads, {load.errors} errors meanwhile")
         print("all files are intact, also after a prune and after a rebuild")
         assert released > 0
+
+
+def resume(mib=4096, period_ms=10_000):
+    """The server takes each body before it refuses, which wastes the most."""
+    with Site("faulty") as site:
+        (mount,), servers = site.volume("volume", mib + mib // 8 + 256)
+        with (mount.at / "file").open("wb") as file:
+            file.writelines(random.randbytes(MIB) for _ in range(mib))
+        start, outages = time.monotonic(), set()
+
+        def fault(_, path):
+            number, phase = divmod((time.monotonic() - start) * 1000 / period_ms, 1)
+            if "/data/" in path and phase > 0.7:
+                outages.add(number)
+                return 503, "SlowDown"
+
+        site.s3.fault = fault
+        options = ["--settle=0s", "--high=100", f"--retry-interval={period_ms // 5}ms"]
+        agent = site.agent(mount, *options)
+        until("half is sent", lambda: site.s3.received > mib * MIB // 2, 3000)
+        agent.end()
+        assert "archive.copy" not in run(OUTRIDER, "list-hidden-xattrs", mount.at / "file")
+        agent.start()
+        site.archive("sync", "--timeout=50m", mount.at)
+        ratio, site.s3.fault = site.s3.received / (mib * MIB), lambda *_: None
+        print(f"sent {ratio:.3f} times {mib} MiB in {time.monotonic() - start:.0f} s, "
+              f"through {len(outages)} outages and one restart")
+        assert site.archive("verify", "--json", "-n", mount.at, site.target)["bytes"] == mib * MIB
+        assert len(list(site.objects.glob("data/*/*"))) == -(-mib // 16) + 1, "garbage is left"
+        assert outages, "the copy ended before the first outage; choose a shorter period"
+        assert ratio <= 1.2
+        site.check("volume", [agent, mount, *servers])
 
 
 def timed(work):
@@ -507,7 +573,8 @@ def rebuild(inodes):
 
 
 if __name__ == "__main__":
-    commands = {each.__name__: each for each in (tutorial, kills, rates, rebuild, directory, s3)}
+    commands = (tutorial, kills, resume, rates, rebuild, directory, s3)
+    commands = {each.__name__: each for each in commands}
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

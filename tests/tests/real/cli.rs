@@ -2,6 +2,7 @@
 
 mod agent_calls;
 pub(crate) mod archiver;
+pub(crate) mod archiver_transfers;
 pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
 pub(crate) mod closed;

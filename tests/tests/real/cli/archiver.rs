@@ -13,7 +13,7 @@ fn run_script(test: &str) {
     run_test_of("archive.py", test);
 }
 
-fn run_test_of(script: &str, test: &str) {
+pub(super) fn run_test_of(script: &str, test: &str) {
     let Some(_can_mount) = Volume::empty() else { return };
     build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());
