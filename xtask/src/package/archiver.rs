@@ -1,4 +1,4 @@
-//! The archiver as a Debian package of its own, with its unit, manual pages and licences.
+//! The archiver as a Debian package of its own, with its unit, generator, manual pages and licences.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@ use std::process::Command;
 
 const NAME: &str = "outrider-archive";
 const UNIT: &str = "outrider-archive@.service";
+const GENERATOR: &str = "outrider-archive-generator";
 /// The installed path.
 const PROGRAM: &str = "/usr/bin/outrider-archive";
 
@@ -30,6 +31,8 @@ pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, F
     chmod(&program, "755")?;
     write(&whole.join("usr/lib/systemd/system").join(UNIT), &unit, 0o644)?;
     verify(&dir.join("units"), UNIT, &unit.replace(PROGRAM, &program.display().to_string()))?;
+    let generator = whole.join("usr/lib/systemd/system-generators").join(GENERATOR);
+    write(&generator, read(&packaging.join(GENERATOR))?, 0o755)?;
     let tree = Tree::at(&whole);
     tree.put_manuals(&built)?;
     write(&whole.join("usr/share/doc").join(NAME).join("copyright"), licences::of(NAME)?, 0o644)?;
@@ -40,8 +43,10 @@ pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, F
         .replace("@LIBRARIES@", &libraries(dir, &program)?)
         .replace("@KIB@", &tree.kib()?.to_string());
     write(&whole.join("DEBIAN/control"), &control, 0o644)?;
-    let postinst = read(&packaging.join("debian/archive-postinst"))?;
-    write(&whole.join("DEBIAN/postinst"), &postinst, 0o755)?;
+    for script in ["postinst", "prerm", "postrm"] {
+        let text = read(&packaging.join(format!("debian/archive-{script}")))?;
+        write(&whole.join("DEBIAN").join(script), &text, 0o755)?;
+    }
     let path = dir.join(format!("{NAME}_{VERSION}_{architecture}.deb"));
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "-Z", compression, "--build"]).arg(&whole).arg(&path);

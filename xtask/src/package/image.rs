@@ -55,6 +55,7 @@ pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
     write(&whole.join("DEBIAN/control"), &control, 0o644)?;
     let postinst = read(&packaging.join("debian/postinst"))?;
     write(&whole.join("DEBIAN/postinst"), &postinst, 0o755)?;
+    write(&whole.join("DEBIAN/postrm"), read(&packaging.join("debian/image-postrm"))?, 0o755)?;
     let path = dir.join(format!("outrider-image_{VERSION}_amd64.deb"));
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build"]).arg(&whole).arg(&path);
