@@ -26,6 +26,7 @@
 
 pub mod call;
 mod error;
+pub mod escape;
 mod feed;
 mod inode;
 mod names;

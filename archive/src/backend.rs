@@ -3,20 +3,30 @@
 //! # Invariants
 //!
 //! * No error contains a credential: of a server's reply only the error code is kept.
-//! * A read of a directory's object after its put comes from the device, not from the page cache.
+//! * Before each put, `owner` is read, and must name the volume that the target is bound to. Only
+//!   that object itself is exempt.
 
+mod directory;
 mod s3;
+mod uploads;
 
 use crate::error::{Error, Result};
+use crate::names::{CATALOGS, DATA, OWNER};
+use crate::objects;
+use crate::owner::Owner;
+use crate::parallel::lock;
 use crate::store::{Listed, Store};
 use bytes::Bytes;
+use directory::Directory;
 use futures_util::StreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Name;
 use object_store::{ObjectStore, ObjectStoreExt};
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
+use uploads::Uploads;
 
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "store")]
@@ -37,7 +47,7 @@ pub(crate) struct Server {
     /// Without keys, ask the cloud's instance or container metadata service for credentials.
     #[arg(long)]
     instance_credentials: bool,
-    /// Give up a request to the S3 server after this time.
+    /// Give up a request to the S3 server that makes no progress for this time.
     #[arg(long, value_name = "TIME", default_value = "2m")]
     #[arg(value_parser = humantime::parse_duration)]
     request_timeout: Duration,
@@ -45,11 +55,14 @@ pub(crate) struct Server {
 
 pub(crate) struct Target {
     store: Box<dyn ObjectStore>,
+    uploads: Option<Uploads>,
     runtime: tokio::runtime::Runtime,
     /// Empty, or ends with a slash.
     prefix: String,
-    directory: Option<PathBuf>,
+    directory: Option<Directory>,
     secrets: Vec<String>,
+    /// The identity of the volume for which it writes.
+    volume: Mutex<String>,
 }
 
 impl Target {
@@ -59,6 +72,7 @@ impl Target {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
         let runtime = runtime.map_err(|error| refused(&error.to_string()))?;
+        let volume = Mutex::default();
         if let Some(rest) = shown.strip_prefix("s3://") {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -67,21 +81,42 @@ impl Target {
             }
             let prefix = Name::parse(prefix).map_err(|_| refused("the prefix is invalid"))?;
             let prefix = prefix.parts().map(|part| format!("{}/", part.as_ref())).collect();
-            let (store, secrets) =
+            let (store, uploads, secrets) =
                 s3::open(bucket, &options.server).map_err(|what| refused(&what))?;
-            return Ok(Target { store, runtime, prefix, directory: None, secrets });
+            let uploads = Some(uploads);
+            return Ok(Target {
+                store,
+                uploads,
+                runtime,
+                prefix,
+                directory: None,
+                secrets,
+                volume,
+            });
         }
         let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());
         let directory =
             directory.ok_or_else(|| refused("specify an existing directory or s3://BUCKET"))?;
         let store = LocalFileSystem::new_with_prefix(&directory);
-        let store = Box::new(store.map_err(|error| refused(&error.to_string()))?.with_fsync(true));
-        let (prefix, secrets) = Default::default();
-        Ok(Target { store, runtime, prefix, directory: Some(directory), secrets })
+        let store = Box::new(store.map_err(|error| refused(&error.to_string()))?);
+        let (uploads, prefix, secrets) = Default::default();
+        let directory = Some(Directory::new(directory));
+        Ok(Target { store, uploads, runtime, prefix, directory, secrets, volume })
     }
 
     pub(crate) fn directory(&self) -> Option<&Path> {
-        self.directory.as_deref()
+        self.directory.as_ref().map(Directory::path)
+    }
+
+    /// Lets it write for the volume with this identity. Fails if it is in that volume.
+    pub(crate) fn bind(&self, volume: &str) -> Result<()> {
+        self.directory.iter().try_for_each(|directory| directory.check_outside(volume))?;
+        volume.clone_into(&mut lock(&self.volume));
+        Ok(())
+    }
+
+    fn volume(&self) -> String {
+        lock(&self.volume).clone()
     }
 
     fn name(&self, name: &str) -> Result<Name> {
@@ -93,10 +128,27 @@ impl Target {
         while let Some(next) = cause.source() {
             cause = next;
         }
-        if !text.contains(&cause.to_string()) {
+        // The library's text for a request has its duration, so it would be news each time.
+        if let Some(server) = server_in(&text) {
+            text = format!("{server}: {cause}");
+        } else if !text.contains(&cause.to_string()) {
             text = format!("{text}: {cause}");
         }
-        Error::Store(without_secrets(&text, &self.secrets))
+        let text = without_secrets(&text, &self.secrets);
+        let remedy =
+            REMEDIES.iter().find(|(sign, _)| self.directory.is_none() && text.contains(sign));
+        Error::Store(remedy.map_or(text.clone(), |(_, remedy)| format!("{text}; {remedy}")))
+    }
+
+    /// One attempt to read an object. The outer error is the library's.
+    fn fetch(&self, name: &str, bytes_max: u64) -> object_store::Result<Result<Bytes>> {
+        self.runtime.block_on(async {
+            let object = self.store.get(&Name::parse(format!("{}{name}", self.prefix))?).await?;
+            match object.meta.size > bytes_max {
+                true => Ok(Err(Error::object(name, "is corrupt: it is too large"))),
+                false => object.bytes().await.map(Ok),
+            }
+        })
     }
 
     fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>> {
@@ -105,6 +157,20 @@ impl Target {
             result => result.map(Some).map_err(|error| self.failure(&error)),
         }
     }
+}
+
+/// The remedy for each part of an error's text.
+const REMEDIES: [(&str, &str); 4] = [
+    ("not valid for name", "use a name in the server's certificate as the endpoint"),
+    ("certificate expired", "renew the server's certificate, or correct this host's clock"),
+    ("invalid peer certificate", "set AWS_CA_BUNDLE to the file of the authority that signed it"),
+    ("timed out", "if the link is slow, lower --threads or raise --request-timeout"),
+];
+
+/// The scheme, host and port of the first URL in a text.
+fn server_in(text: &str) -> Option<String> {
+    let url = text.split(' ').find(|it| it.starts_with("http://") || it.starts_with("https://"))?;
+    Some(reqwest::Url::parse(url).ok()?.origin().ascii_serialization())
 }
 
 /// The text of an error without the server's reply, which can quote the request's headers.
@@ -119,28 +185,33 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
 
 impl Store for Target {
     fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        if let Some(directory) = &self.directory {
+            return directory.put(&self.volume(), name, &bytes);
+        }
+        if name != OWNER {
+            Owner::expect(Owner::read(self), &self.volume())?;
+        }
         let location = self.name(name)?;
-        let put = self.runtime.block_on(self.store.put(&location, bytes.into()));
-        put.map_err(|error| self.failure(&error))?;
-        let Some(directory) = &self.directory else { return Ok(()) };
-        let drop_pages = || {
-            let file = std::fs::File::open(directory.join(name))?;
-            Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
+        let put = match self.uploads.as_ref().filter(|_| bytes.len() >= uploads::BYTES_MIN) {
+            Some(uploads) => self.runtime.block_on(uploads.put(&location, bytes)),
+            None => self.runtime.block_on(self.store.put(&location, bytes.into())).map(drop),
         };
-        drop_pages().map_err(|error: std::io::Error| Error::Store(format!("{name}: {error}")))
+        put.map_err(|error| self.failure(&error))
     }
 
     fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
-        let location = self.name(name)?;
-        self.runtime.block_on(async {
-            let Some(object) = self.found(self.store.get(&location).await)? else {
-                return Ok(None);
-            };
-            if object.meta.size > bytes_max {
-                return Err(Error::object(name, "is corrupt: it is too large"));
-            }
-            self.found(object.bytes().await)
-        })
+        let judge = |fetched| self.found(fetched).and_then(Option::transpose);
+        let first = self.fetch(name, bytes_max);
+        // A bad sector or a cold storage class. A server's other errors may pass.
+        let may_be_its_fault = match &first {
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => false,
+            Err(object_store::Error::PermissionDenied { .. }) => true,
+            Err(_) => self.directory.is_some(),
+        };
+        match may_be_its_fault && [DATA, CATALOGS].iter().any(|folder| name.starts_with(folder)) {
+            true => objects::or_unreadable(self, name, || judge(self.fetch(name, bytes_max))),
+            false => judge(first),
+        }
     }
 
     fn size(&self, name: &str) -> Result<Option<u64>> {
@@ -162,6 +233,13 @@ impl Store for Target {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
+        if let Some(directory) = &self.directory {
+            return directory.delete(&self.volume(), name);
+        }
+        // No other archive has the random name of a copy.
+        if !name.starts_with(DATA) {
+            Owner::expect(Owner::read(self), &self.volume())?;
+        }
         self.found(self.runtime.block_on(self.store.delete(&self.name(name)?))).map(drop)
     }
 }

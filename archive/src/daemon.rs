@@ -68,11 +68,13 @@ impl Daemon {
 
     /// Works for as long as it can. Returns the reason if it cannot begin.
     fn try_session(&self, mounted: &Mounted) -> Result<&'static str> {
+        // A repair or a tune may have changed the identity since the last session.
+        self.target.bind(&mounted.identity())?;
         // A rebuild holds the lock too, and must get it back after an interruption.
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
             return Ok("the volume's rebuild is not complete");
         }
-        if !mounted.try_lock()? {
+        if !mounted.acquire()? {
             return Ok("another agent is active");
         }
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
@@ -88,7 +90,7 @@ impl Daemon {
         drop(report);
         let session =
             Session { daemon: self, cx: &cx, end: Mutex::new(None), ended: Condvar::new() };
-        Err(session.run())
+        Err(session.run(mounted))
     }
 }
 
@@ -101,7 +103,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn run(&self) -> Error {
+    fn run(&self, mounted: &Mounted) -> Error {
         let (cx, daemon, stager) = (self.cx, self.daemon, &Stager::default());
         let (to_copy, jobs) = mpsc::channel();
         let (to_finish, results) = mpsc::channel();
@@ -123,6 +125,7 @@ impl Session<'_> {
                 scope.spawn(|| self.serve_requests());
             };
             scope.spawn(|| self.every(daemon.poll, || self.publish()));
+            scope.spawn(|| self.every(daemon.poll, || mounted.maintain_lock()));
             for _ in 0..cx.policy.threads {
                 let to_finish = to_finish.clone();
                 scope.spawn(move || self.copy_jobs(jobs, &to_finish));
@@ -249,9 +252,13 @@ impl Session<'_> {
             let job = lock(jobs).recv().ok().filter(|_| !self.is_over());
             let Some(job) = job else { return };
             let result = copy::copy(self.cx, job);
-            let must_pause = result.as_ref().is_err_and(Error::is_transient);
-            if done.send((job, result)).is_err() || must_pause {
+            // Before the job returns, lest another thread repeat it at once.
+            if let Some(error) = result.as_ref().err().filter(|error| error.is_transient()) {
+                self.cx.report().set_error(Activity::Copy, Some(error));
                 self.sleep(Duration::from_millis(self.cx.policy.retry_ms));
+            }
+            if done.send((job, result)).is_err() {
+                return;
             }
         }
     }

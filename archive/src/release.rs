@@ -19,6 +19,7 @@ use crate::copy;
 use crate::error::{Error, Result, unless_stale};
 use crate::mutant::Mutant;
 use crate::objects;
+use crate::owner::Owner;
 use crate::parallel::{self, lock};
 use crate::record::{Attributes, Mark, RELEASABLE, Record, Window};
 use crate::stage::stage_whole;
@@ -184,7 +185,8 @@ pub(crate) fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
     old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
 }
 
-/// Makes sure that all objects of a copy exist, and rewrites those that do not.
+/// Makes sure that all objects of a copy exist in the volume's own archive, and rewrites those that
+/// do not.
 fn check_objects(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
     let windows = match objects::windows(cx.store, record) {
         Err(error @ Error::Object { .. }) => copy::rewrite_list(cx, ino, record)?.ok_or(error)?,
@@ -201,5 +203,6 @@ fn check_objects(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
         }
         Ok(())
     };
-    parallel::map(cx.policy.threads, &windows, check).map(drop)
+    parallel::map(cx.policy.threads, &windows, check)?;
+    Owner::expect(Owner::read(cx.store), &cx.volume.identity())
 }

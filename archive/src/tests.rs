@@ -8,3 +8,4 @@ mod model;
 mod recall;
 mod recovery;
 mod stories;
+mod transfers;
