@@ -6,8 +6,6 @@ mod recover;
 mod requests;
 mod run;
 
-pub(crate) use recover::parse_time;
-
 use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
 use crate::daemon::now_ms;

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::names::{self, OWNER, Serial};
-use crate::objects::{FORMAT, put_verified};
+use crate::objects::{self, FORMAT, put_verified};
 use crate::store::Store;
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
