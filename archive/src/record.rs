@@ -162,6 +162,15 @@ impl Mark {
     }
 }
 
+/// Gives a file another place in the order of release.
+pub(crate) fn move_mark(volume: &dyn Volume, ino: Ino, mark: Mark, time_ms: u64) -> Result<()> {
+    if time_ms == mark.time_ms {
+        return Ok(());
+    }
+    volume.create_xattr(ino, &Mark { time_ms, ..mark }.attribute(), &[])?;
+    volume.remove_xattr(ino, &mark.attribute())
+}
+
 pub(crate) fn retry_attribute(time_ms: u64) -> String {
     format!("{INDEXED}retry.{RETRY}.{time_ms}")
 }

@@ -21,7 +21,7 @@ use crate::mutant::Mutant;
 use crate::objects;
 use crate::owner::Owner;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, Mark, RELEASABLE, Record, Window};
+use crate::record::{Attributes, Mark, RELEASABLE, Record, Window, move_mark};
 use crate::stage::stage_whole;
 use crate::state::State;
 use crate::volume::{BLOCK, Ino, Stat, Volume};
@@ -167,22 +167,6 @@ fn end_release(cx: &Context<'_>, ino: Ino, stat: &Stat, mark: Mark) -> Result<()
     report.counters.released_bytes += stat.online_blocks * BLOCK;
     drop(report);
     cx.volume.remove_xattr(ino, &mark.attribute())
-}
-
-/// Gives a file another place in the order of release.
-fn move_mark(volume: &dyn Volume, ino: Ino, mark: Mark, time_ms: u64) -> Result<()> {
-    if time_ms == mark.time_ms {
-        return Ok(());
-    }
-    volume.create_xattr(ino, &Mark { time_ms, ..mark }.attribute(), &[])?;
-    volume.remove_xattr(ino, &mark.attribute())
-}
-
-/// Makes a file that is being read the last to be released, to within a second.
-pub(crate) fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
-    let marks = Attributes::list(cx.volume, ino)?.marks.into_iter();
-    let mut old = marks.filter(|mark| mark.time_ms.saturating_add(1000) <= now_ms);
-    old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
 }
 
 /// Makes sure that all objects of a copy exist in the volume's own archive, and rewrites those that

@@ -14,8 +14,7 @@ mod trails;
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel::lock;
-use crate::record::{Record, STRANDED, mark_bad};
-use crate::release;
+use crate::record::{Attributes, Record, STRANDED, mark_bad, move_mark};
 use crate::report::Activity;
 use crate::volume::{BLOCK, Ino, Stat, data_ranges};
 use file::File;
@@ -48,6 +47,13 @@ fn is_small(cx: &Context<'_>, stat: &Stat) -> bool {
 pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<()> {
     let file = File::read(cx, ino, record)?;
     (0..file.spans()).try_for_each(|index| file.stage(cx, index))
+}
+
+/// Makes a file that is being read the last to be released, to within a second.
+fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
+    let marks = Attributes::list(cx.volume, ino)?.marks.into_iter();
+    let mut old = marks.filter(|mark| mark.time_ms.saturating_add(1000) <= now_ms);
+    old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
 }
 
 #[derive(Debug, Default)]
@@ -197,7 +203,7 @@ impl Stager {
             return Ok(());
         }
         // Its first window may have got it a mark long ago.
-        let renewed = release::postpone(cx, ino, clock());
+        let renewed = postpone(cx, ino, clock());
         renewed.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 

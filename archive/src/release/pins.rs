@@ -9,11 +9,11 @@
 //! * No tree makes the search for a file's pins long.
 //! * When space is short, a user's pins keep at most `pin_limit` online. Root's have no limit.
 
-use super::{blame, check_objects, end_release, is_in_use, may_release, move_mark, releasable};
+use super::{blame, check_objects, end_release, is_in_use, may_release, releasable};
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
 use crate::mutant::Mutant;
-use crate::record::{Attributes, RELEASABLE};
+use crate::record::{Attributes, RELEASABLE, move_mark};
 use crate::volume::{BLOCK, Ino, Volume, ancestors};
 use outrider_api::owner::PIN;
 use rustix::io::Errno;

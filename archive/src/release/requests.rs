@@ -8,6 +8,7 @@
 //! * A request lifts no rule of a release but the watermarks and the time since the last stage.
 //! * An answer is a fixed text, so it tells a user nothing about the target or other files.
 //! * Requests are served a page at a time, on threads that stage nothing.
+//! * A pass takes one page beyond `highest`, so no stream of new files keeps it from ending.
 
 use super::{blame, may_release, releasable, release_unless_pinned};
 use crate::context::Context;
@@ -39,6 +40,7 @@ enum Outcome {
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     after: Ino,
+    highest: Ino,
     /// The first request that waits for a catalog, and since when.
     waiting: Option<(Ino, u64)>,
     /// The same for this pass.
@@ -46,15 +48,14 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Serves one page. Returns whether the pass goes on.
+    /// Serves one page. Returns false if there was none.
     pub(crate) fn step(&mut self, cx: &Context<'_>, now_ms: u64) -> Result<bool> {
         let inos = cx.volume.search(RELEASE_REQUEST, self.after)?;
-        self.after = inos.last().copied().unwrap_or(0);
-        if inos.is_empty() {
-            let since = |ino| self.waiting.filter(|old| old.0 == ino).unwrap_or((ino, now_ms));
-            self.waiting = self.first_waiting.take().map(since);
+        let Some(last) = inos.last().copied() else {
+            self.end_pass(now_ms);
             return Ok(false);
-        }
+        };
+        self.after = last;
         let is_allowed = match may_release(cx) {
             Err(error @ Error::Volume { .. }) => return Err(error),
             // The other activities report what is wrong with the target.
@@ -81,8 +82,17 @@ impl Requests {
         let serve = |ino: &Ino| cx.own_changes.during(*ino, || serve(ino));
         let waiting = parallel::map(cx.policy.threads, &inos, serve)?;
         self.first_waiting = self.first_waiting.or(waiting.into_iter().flatten().next());
+        if last > self.highest {
+            self.highest = last;
+            self.end_pass(now_ms);
+        }
         // Freed blocks are usable only when that is durable.
         cx.volume.sync().map(|()| true)
+    }
+
+    fn end_pass(&mut self, now_ms: u64) {
+        let since = |ino| self.waiting.filter(|old| old.0 == ino).unwrap_or((ino, now_ms));
+        (self.after, self.waiting) = (0, self.first_waiting.take().map(since));
     }
 }
 

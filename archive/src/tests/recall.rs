@@ -320,3 +320,19 @@ fn requests_release_only_what_may_be_released() {
     assert_eq!(offline(&world), [plain, unmarked]);
     assert_eq!(lock(&world).violations, [""; 0]);
 }
+
+#[test]
+fn stream_of_new_requests_holds_up_no_other() {
+    let world = world_with(FILE..FILE + 1, "a");
+    let process = Process::new(&world);
+    let (cx, mut requests) = (marked(&process), Requests::default());
+    for ino in FILE + 1..FILE + 5 {
+        add(&world, ino, DIR, "a");
+        process.set_xattr(ino, RELEASE_REQUEST, &[]).unwrap();
+        if ino == FILE + 2 {
+            process.set_xattr(FILE, RELEASE_REQUEST, &[]).unwrap();
+        }
+        requests.step(&cx, 0).unwrap();
+    }
+    assert_eq!(offline(&world), [FILE]);
+}
