@@ -126,6 +126,10 @@ impl Stager {
             lock(&self.state).queue.add_guess(guess);
             self.has_work.notify_one();
         };
+        // Otherwise a program would wait for each of those files in turn.
+        if lock(&self.state).queue.take_dropped() {
+            lock(&self.trails).forget();
+        }
         if cx.room.load(Ordering::Relaxed) > 0 {
             // Without a guess the program only waits, and its want meets any error that matters.
             drop(lock(&self.trails).follow(cx, clock(), ino, &add));

@@ -59,6 +59,7 @@ pub(super) struct Queue {
     /// No range is empty.
     windows: VecDeque<(Arc<File>, Range<usize>)>,
     guesses: VecDeque<Guess>,
+    has_dropped_guesses: bool,
     /// The tasks in progress: large ones, windows ahead, and guesses.
     large: usize,
     ahead: usize,
@@ -98,7 +99,13 @@ impl Queue {
     /// Drops all work ahead.
     pub(super) fn stop_ahead(&mut self) {
         self.windows.clear();
+        self.has_dropped_guesses = true;
         self.guesses.clear();
+    }
+
+    /// Whether the work ahead was dropped since the last call.
+    pub(super) fn take_dropped(&mut self) -> bool {
+        std::mem::take(&mut self.has_dropped_guesses)
     }
 
     /// The next task, for which the caller must call [`end`](Self::end).

@@ -253,6 +253,11 @@ pub(super) struct Trails {
 }
 
 impl Trails {
+    /// Makes all programs begin new walks.
+    pub(super) fn forget(&mut self) {
+        self.trails.clear();
+    }
+
     /// Notes that a program waits for a file, and calls `each` with new guesses.
     pub(super) fn follow(
         &mut self,

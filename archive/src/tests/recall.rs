@@ -11,6 +11,7 @@ use crate::volume::{BLOCK, Ino, ROOT, Volume};
 use outrider_api::owner::{PIN, RELEASE_ANSWER, RELEASE_REQUEST};
 use std::ops::Range;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const DIR: Ino = 10;
@@ -119,6 +120,19 @@ fn walks_through_a_tree_wait_seldom() {
         assert!(waits <= 6, "{waits} waits");
         assert_eq!(offline(&world), [FILE - 1, FILE + 60]);
     }
+}
+
+#[test]
+fn walk_begins_again_after_its_guesses_were_dropped() {
+    let world = world_with(FILE..FILE + 80, "a");
+    let process = Process::new(&world);
+    let cx = released(&process);
+    let files = (FILE..FILE + 80).map(|ino| (ino, 0)).inspect(|(ino, _)| {
+        let is_short = (FILE + 10..=FILE + 22).contains(ino);
+        cx.room.store(if is_short { 1 } else { u64::MAX }, Ordering::Relaxed);
+    });
+    let waits = read(&process, &cx, files);
+    assert!(waits <= 10, "{waits} waits");
 }
 
 #[test]
