@@ -173,7 +173,7 @@ def rebuild(inodes):
         for name in ("whole", "resumed")[: 2 if inodes <= 100_000 else 1]:
             (new,), servers = site.volume(name, 512 + inodes // 200)
             if name == "resumed":
-                first = Service(site, "rebuild", [*words, new.at, site.target])
+                first = Service(site, "interrupted", [*words, new.at, site.target])
                 hosts.until("it has made files", lambda: any(new.at.glob("*/*/*/file-*")), 900)
                 first.end()
                 if "rebuilt" in first.log.read_text():
