@@ -4,16 +4,18 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::offline_data::{Offline, READ, WRITE, assert_succeeds, sh, start, try_sh};
+use super::quota::report;
 use crate::process::until;
 use crate::volume::Volume;
 use outrider_api::call::{Call, IOCTL, Token};
 use outrider_api::{self as api, ByteRange, Errno, Error, Ino, OFlags, WaitKind};
 use outrider_api::{Waiter, WaiterCursor, XattrMode};
 use rustix::fs::{Mode, XattrFlags};
+use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -36,11 +38,11 @@ fn watch(at: &Path, count: usize) -> mpsc::Receiver<api::Result<Vec<Waiter>>> {
 }
 
 #[test]
-fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
+fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount() {
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let ((reader, here), (mut agent, there)) = (volume.mount("one"), volume.mount("two"));
-    let files = ["0", "1", "2"].map(|name| Offline::new(&there, name));
+    let files = ["0", "1", "2", "3"].map(|name| Offline::new(&there, name));
     let mut cursor = WaiterCursor::default();
     for timeout in [DAY, Duration::ZERO, Duration::from_millis(50)] {
         assert_eq!(files[0].agent.await_waiters(&mut cursor, timeout), Ok(Vec::new()));
@@ -51,6 +53,7 @@ fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
         match round {
             0 => {}
             1 => drop(sh(&here, &format!("$O reload {}", there.display()))),
+            2 => drop(sh(&here, "$O freeze . -- true")),
             _ => {
                 server.kill();
                 server = volume.serve();
@@ -71,6 +74,32 @@ fn blocked_call_outlasts_a_reload_and_a_leader_and_ends_with_its_mount() {
     reader.stop();
     server.stop();
     volume.check();
+}
+
+#[test]
+fn blocked_call_does_not_keep_an_evicted_mount_from_rejoining() {
+    let Some(volume) = Volume::make("128M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount("one");
+    drop(Offline::new(&at, "f"));
+    let watching = watch(&at, 1);
+    let client = sh(&at, "sync .; $O statfs -s client .");
+    server.kill();
+    mount.process.signal(Signal::STOP);
+    let _server = volume.serve();
+    let fence = format!("$O fenced {} {client}", volume.device().display());
+    until("it is fenced", || try_sh(Path::new("/"), &fence).status.success().then_some(()));
+    mount.process.signal(Signal::CONT);
+    mount.process.expect_line("rejoined the volume as client");
+    let mut reader = start(READ, &at.join("f"));
+    // The first call may have failed with the eviction.
+    let waiters = until("the call ends", || watching.try_recv().ok()).or_else(|_| {
+        let (agent, mut cursor) = (api::Volume::open(&at)?, WaiterCursor::default());
+        let mut calls = std::iter::repeat_with(|| agent.await_waiters(&mut cursor, DAY));
+        calls.find(|it| !it.as_ref().is_ok_and(Vec::is_empty)).unwrap()
+    });
+    assert_eq!(waiters.map(|waiters| waiters.len()), Ok(1));
+    reader.kill();
 }
 
 #[test]
@@ -203,6 +232,8 @@ fn used_up_quotas_refuse_no_file_of_an_agent() {
     sh(&at, "$O enable quotas .; $O quota scan .; chgrp 7 .; chmod 2777 .");
     let file = Offline::new(&at, "f");
     sh(&at, "chown 7 f");
+    let mode = api::AGENT_FILE_MODE.into();
+    File::options().write(true).create_new(true).mode(mode).open(at.join("early")).unwrap();
     for account in ["--user 7 .", "--group 7 .", "."] {
         sh(&at, &format!("$O quota set --force --bytes 4K --inodes 1 {account}"));
     }
@@ -215,6 +246,7 @@ fn used_up_quotas_refuse_no_file_of_an_agent() {
         assert!(String::from_utf8_lossy(&refused.stderr).contains("quota"), "{refused:?}");
     }
     let usage = sh(&at, "$O quota du .");
+    assert_eq!(report(&at, "du")["inodes"], 2);
     assert!(create("", own).status.success());
     file.stage();
     assert_succeeds(start(READ, &at.join("f")));
