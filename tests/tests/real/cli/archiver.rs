@@ -9,7 +9,7 @@ use crate::volume::Volume;
 use std::path::Path;
 use std::process::Command;
 
-fn run_script(test: &str) {
+pub(super) fn run_script(test: &str) {
     run_test_of("archive.py", test);
 }
 
