@@ -1,8 +1,8 @@
 //! What the activities of one agent share.
 
-use crate::copy::Partials;
 use crate::own_changes::OwnChanges;
 use crate::parallel::{Semaphore, lock};
+use crate::partial::Partials;
 use crate::record::WINDOW_BYTES_MAX;
 use crate::report::Report;
 use crate::store::Store;

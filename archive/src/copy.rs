@@ -6,21 +6,17 @@
 //!   sealed version after its last byte was read.
 //! * An object is rewritten only with bytes that have the recorded hash.
 
-mod partial;
-
-pub(crate) use partial::Partials;
-
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::names::{self, Hash, Serial};
 use crate::objects::put_verified;
 use crate::parallel;
+use crate::partial::Partial;
 use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window, bytes_of};
 use crate::report::Activity;
 use crate::state::Term;
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
-use partial::Partial;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::ops::Range;
@@ -40,10 +36,13 @@ pub(crate) struct Job {
 /// meanwhile is left for its next entry in the feed. After a transient error, the same job goes on
 /// where it was.
 pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
-    let mut partial = cx.partials.take(job);
+    let mut partial = cx.partials.take(job.ino, job.begun);
     let result = cx.own_changes.during(job.ino, || {
         let has_copy = update(cx, job, &mut partial)?;
-        partial.iter().try_for_each(|partial| partial.discard(cx)).map(|()| has_copy)
+        if let Some(abandoned) = &partial {
+            abandoned.discard(cx.volume, cx.store, cx.policy.threads)?;
+        }
+        Ok(has_copy)
     });
     if let Some(partial) = partial.filter(|_| result.as_ref().is_err_and(Error::is_transient)) {
         cx.partials.keep(partial);
@@ -92,13 +91,14 @@ fn copy_version(
     }
     let access = Some(Access::read(volume, ino, &stat)?);
     if let Some(old) = slot.as_ref().filter(|old| old.version() != version) {
-        old.discard(cx)?;
+        old.discard(cx.volume, cx.store, cx.policy.threads)?;
         *slot = None;
     }
     let partial = match slot {
         Some(partial) => partial,
         None => {
-            slot.insert(Partial::open(cx, job, (version, layout(cx, ino, &stat)?), attributes)?)
+            let content = (version, layout(cx, ino, &stat)?);
+            slot.insert(Partial::open(volume, (ino, job.begun), content, attributes)?)
         }
     };
     put_windows(cx, ino, partial)?;
@@ -110,7 +110,7 @@ fn copy_version(
         [only] if bytes == stat.size => (false, only.blake3),
         _ => {
             let list = Bytes::from(names::json(&windows));
-            partial.put(cx, &id.object("list"), &list)?;
+            partial.put(cx.store, &id.object("list"), &list)?;
             (true, Hash::of(&list))
         }
     };
@@ -123,7 +123,7 @@ fn copy_version(
         report.counters.copied_files += 1;
         report.counters.copied_bytes += bytes;
         drop(report);
-        slot.take().map_or(Ok(()), |recorded| recorded.remove_attribute(cx))?;
+        slot.take().map_or(Ok(()), |recorded| recorded.remove_attribute(volume))?;
     }
     Ok(version)
 }
@@ -134,7 +134,7 @@ fn put_windows(cx: &Context<'_>, ino: Ino, partial: &Partial) -> Result<()> {
         cx.transfers.with_permit(|| {
             let data = read(cx, &reader, ranges)?;
             stat_of_version(cx, ino, partial.version())?;
-            partial.put_window(cx, *index, &data)
+            partial.put_window(cx.volume, cx.store, *index, &data)
         })
     };
     let mut remaining = &partial.remaining()[..];

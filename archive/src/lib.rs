@@ -7,7 +7,7 @@
 //! | `mounted`, `backend` | their real implementations |
 //! | `names`, `record`, `objects`, `catalog`, `state`, `owner` | the formats |
 //! | `inventory`, `history`, `ledger` | what the catalogs say about inodes, times and copies |
-//! | `copy`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps without threads |
+//! | `copy`, `partial`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps |
 //! | `daemon` | the threads that run those steps |
 //! | `verify`, `prune`, `rebuild`, `restore`, `status`, `cli` | the other commands |
 //!
@@ -39,6 +39,7 @@ mod objects;
 mod own_changes;
 mod owner;
 mod parallel;
+mod partial;
 mod prune;
 mod rebuild;
 mod record;

@@ -3,13 +3,13 @@
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{Hash, OWNER};
-use crate::owner::OWNER_BYTES_MAX;
 use crate::record::{Record, Window};
 use crate::store::Store;
 use bytes::Bytes;
 
 /// The largest catalog or list that is read into memory.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const OWNER_BYTES_MAX: u64 = 4096;
 /// The version of the formats of all objects. Those of version 1 are read too.
 pub(crate) const FORMAT: u32 = 2;
 

@@ -2,12 +2,10 @@
 
 use crate::error::{Error, Result};
 use crate::names::{self, OWNER, Serial};
-use crate::objects::{FORMAT, put_verified};
+use crate::objects::{self, FORMAT, OWNER_BYTES_MAX, put_verified};
 use crate::store::Store;
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
-
-pub(crate) const OWNER_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {

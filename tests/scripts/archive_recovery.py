@@ -124,6 +124,7 @@ def repair():
         for content in wanted:
             (mount.at / "dir" / content).write_text(content)
         agent = site.agent(mount, *FAST, *RELEASE_ALL)
+        site.sync(mount)
         until("all is released", lambda: site.status(mount)["counters"]["released_files"] >= 300)
         site.sync(mount)
         site.check("volume", [agent, mount, *servers])

@@ -17,7 +17,7 @@ import time
 from archive import FAST, MIB, RELEASE_ALL, Service, Site, is_offline, until
 from hosts import OUTRIDER, run
 
-NOBODY = 65534
+USER = 65534
 
 
 def files_in(folder):
@@ -141,7 +141,7 @@ def lock():
         file, name = here.at / "file", here.at / ".outrider-archive"
         file.write_text("data")
         name.write_text("a user's")
-        os.chown(name, NOBODY, NOBODY)
+        os.chown(name, USER, USER)
 
         def is_private():
             return name.stat().st_uid == 0 and name.stat().st_mode & 0o077 == 0
@@ -152,12 +152,12 @@ def lock():
         agent = site.agent(here, *FAST, *RELEASE_ALL)
         until("the file is released", lambda: is_offline(file))
         (aside,) = here.at.glob(".outrider-archive.*")
-        assert aside.read_text() == "a user's" and aside.stat().st_uid == NOBODY
+        assert aside.read_text() == "a user's" and aside.stat().st_uid == USER
         name.chmod(0o644)
         until("the agent has protected the file", is_private)
         agent.end()
 
-        run("chown", "-R", NOBODY, here.at)
+        run("chown", "-R", USER, here.at)
         inode = name.stat().st_ino
         for kind in ("--exclusive", "--shared"):
             holder = Service(site, "holder", ["flock", "--no-fork", kind, name, "sleep", "1000"])

@@ -11,7 +11,8 @@
 use crate::error::{Error, Result};
 use crate::mounted::identity_of;
 use crate::names::{self, CATALOGS, DATA, OWNER};
-use crate::owner::{OWNER_BYTES_MAX, Owner};
+use crate::objects::OWNER_BYTES_MAX;
+use crate::owner::Owner;
 use crate::parallel::lock;
 use rustix::fs::{self, AtFlags, CWD, Mode, OFlags};
 use rustix::io::Errno;

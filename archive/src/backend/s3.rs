@@ -194,7 +194,8 @@ mod tests {
     fn services_give_the_endpoint_and_unknown_sections_are_refused() {
         let read = |_: &str| {
             Ok("[profile a]\nservices = own\n[profile b]\nservices = none\n[services own]\n\
-                sts =\n  endpoint_url = http://127.0.0.1:1\ns3 =\n  endpoint_url = http://127.0.0.1:2"
+                sts =\n  endpoint_url = http://127.0.0.1:1\n\
+                s3 =\n  endpoint_url = http://127.0.0.1:2"
                 .to_owned())
         };
         let found = |profile| with_profile(settings(&[("AWS_PROFILE", profile)]), &read);

@@ -1,8 +1,8 @@
 //! The file that agents lock, and whether its lock is an agent's.
 //!
-//! Whoever could once open the file can hold its lock. So a holder also keeps a file without a name
-//! open, and puts its number into the attribute [`HOLDER`], which only root can set. That file ends
-//! with the process.
+//! Any user that could once open the file can hold its lock. So an agent keeps a file without a
+//! name open, and puts its number into the attribute [`HOLDER`], which only root can set. That file
+//! ends with the process.
 //!
 //! # Invariants
 //!

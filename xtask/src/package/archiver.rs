@@ -1,4 +1,4 @@
-//! The archiver as a Debian package of its own, with its unit, generator, manual pages and licences.
+//! The archiver as a Debian package of its own, with its systemd files, manuals and licences.
 //!
 //! # Invariants
 //!

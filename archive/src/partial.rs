@@ -10,16 +10,15 @@
 //!   attribute is durably gone, and no successor existed after that. An inherited id may be in a
 //!   record or a catalog, so those objects are left to `prune`.
 
-use crate::context::Context;
-use crate::copy::Job;
 use crate::error::{Result, unless_stale};
 use crate::mutant::Mutant;
-use crate::names::{self, CopyId, Hash};
+use crate::names::{self, CopyId, Hash, Serial};
 use crate::objects::{holds, put_verified};
 use crate::parallel::{self, lock};
 use crate::record::{Attributes, Window, partial_attribute};
 use crate::state::{State, Term};
-use crate::volume::Ino;
+use crate::store::Store;
+use crate::volume::{Ino, Volume};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -33,18 +32,20 @@ const CHECKPOINT_WINDOWS: usize = 16;
 pub(crate) struct Partials(Mutex<BTreeMap<Ino, Partial>>);
 
 impl Partials {
-    pub(super) fn take(&self, job: Job) -> Option<Partial> {
-        lock(&self.0).remove(&job.ino).filter(|partial| partial.job.begun == job.begun)
+    pub(crate) fn take(&self, ino: Ino, begun: Serial) -> Option<Partial> {
+        lock(&self.0).remove(&ino).filter(|partial| partial.begun == begun)
     }
 
-    pub(super) fn keep(&self, partial: Partial) {
-        lock(&self.0).insert(partial.job.ino, partial);
+    pub(crate) fn keep(&self, partial: Partial) {
+        lock(&self.0).insert(partial.ino, partial);
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Partial {
-    job: Job,
+pub(crate) struct Partial {
+    ino: Ino,
+    /// That of its job.
+    begun: Serial,
     id: CopyId,
     version: u64,
     /// The ranges of each window.
@@ -66,13 +67,13 @@ struct Progress {
 
 impl Partial {
     /// Continues the copy that the file names for this version, or else begins one.
-    pub(super) fn open(
-        cx: &Context<'_>,
-        job: Job,
+    pub(crate) fn open(
+        volume: &dyn Volume,
+        (ino, begun): (Ino, Serial),
         (version, layout): (u64, Vec<Vec<Range<u64>>>),
         attributes: &Attributes,
     ) -> Result<Partial> {
-        let (volume, ino, mut found) = (cx.volume, job.ino, None);
+        let mut found = None;
         for (of, id) in attributes.partials.iter().copied() {
             let name = partial_attribute(of, id);
             if of < version {
@@ -84,36 +85,36 @@ impl Partial {
                 found = offset.map(|offset| (id, offset)).or(found);
             }
         }
-        let id = found.map_or(CopyId { random: names::random()?, begun: job.begun }, |(id, _)| id);
+        let id = found.map_or(CopyId { random: names::random()?, begun }, |(id, _)| id);
         let inherited = found.map(|(_, offset)| offset);
         if inherited.is_none() && layout.len() > 1 {
             volume.create_xattr(ino, &partial_attribute(version, id), b"0")?;
         }
-        Ok(Partial { job, id, version, layout, inherited, progress: Mutex::default() })
+        Ok(Partial { ino, begun, id, version, layout, inherited, progress: Mutex::default() })
     }
 
-    pub(super) fn id(&self) -> CopyId {
+    pub(crate) fn id(&self) -> CopyId {
         self.id
     }
 
-    pub(super) fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
     /// Whether an attempt of this job has written anything.
-    pub(super) fn is_begun(&self) -> bool {
+    pub(crate) fn is_begun(&self) -> bool {
         !lock(&self.progress).attempted.is_empty()
     }
 
     /// The windows that are still to be stored, each with its index.
-    pub(super) fn remaining(&self) -> Vec<(usize, &[Range<u64>])> {
+    pub(crate) fn remaining(&self) -> Vec<(usize, &[Range<u64>])> {
         let progress = lock(&self.progress);
         let all = self.layout.iter().map(Vec::as_slice).enumerate();
         all.filter(|(index, _)| !progress.hashes.contains_key(index)).collect()
     }
 
     /// The windows that are stored, in order.
-    pub(super) fn windows(&self) -> Vec<Window> {
+    pub(crate) fn windows(&self) -> Vec<Window> {
         let window = |(index, hash): (&usize, &Hash)| Window {
             ranges: self.layout[*index].clone(),
             blake3: *hash,
@@ -121,13 +122,19 @@ impl Partial {
         lock(&self.progress).hashes.iter().map(window).collect()
     }
 
-    pub(super) fn put_window(&self, cx: &Context<'_>, index: usize, data: &Bytes) -> Result<()> {
+    pub(crate) fn put_window(
+        &self,
+        volume: &dyn Volume,
+        store: &dyn Store,
+        index: usize,
+        data: &Bytes,
+    ) -> Result<()> {
         let start = self.layout[index][0].start;
         let name = self.id.object(start);
         let was_read_back =
             self.inherited.is_some_and(|end| start < end) || Mutant::ResumeUnverified.is_active();
-        if !was_read_back || cx.store.size(&name)? != Some(data.len() as u64) {
-            self.put(cx, &name, data)?;
+        if !was_read_back || store.size(&name)? != Some(data.len() as u64) {
+            self.put(store, &name, data)?;
         }
         let (hash, mut progress) = (Hash::of(data), lock(&self.progress));
         progress.hashes.insert(index, hash);
@@ -138,31 +145,36 @@ impl Partial {
         let is_due = progress.leading / CHECKPOINT_WINDOWS > before / CHECKPOINT_WINDOWS;
         match self.layout.get(progress.leading).map(|ranges| ranges[0].start) {
             Some(next) if is_due && Some(next) > self.inherited => {
-                cx.volume.set_xattr(self.job.ino, &self.attribute(), &names::json(&next))
+                volume.set_xattr(self.ino, &self.attribute(), &names::json(&next))
             }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Stores an object and reads it back. One that an earlier attempt has stored is only read.
-    pub(super) fn put(&self, cx: &Context<'_>, name: &str, data: &Bytes) -> Result<()> {
+    pub(crate) fn put(&self, store: &dyn Store, name: &str, data: &Bytes) -> Result<()> {
         let is_first = lock(&self.progress).attempted.insert(name.to_owned());
-        match is_first && self.inherited.is_none() || !holds(cx.store, name, data)? {
-            true => put_verified(cx.store, name, data),
+        match is_first && self.inherited.is_none() || !holds(store, name, data)? {
+            true => put_verified(store, name, data),
             false => Ok(()),
         }
     }
 
-    pub(super) fn remove_attribute(&self, cx: &Context<'_>) -> Result<()> {
+    pub(crate) fn remove_attribute(&self, volume: &dyn Volume) -> Result<()> {
         match self.layout.len() > 1 {
-            true => unless_stale(cx.volume.remove_xattr(self.job.ino, &self.attribute())).map(drop),
+            true => unless_stale(volume.remove_xattr(self.ino, &self.attribute())).map(drop),
             false => Ok(()),
         }
     }
 
     /// Gives the copy up. After an error it can be called again.
-    pub(super) fn discard(&self, cx: &Context<'_>) -> Result<()> {
-        self.remove_attribute(cx)?;
+    pub(crate) fn discard(
+        &self,
+        volume: &dyn Volume,
+        store: &dyn Store,
+        threads: usize,
+    ) -> Result<()> {
+        self.remove_attribute(volume)?;
         let mut progress = lock(&self.progress);
         (progress.hashes, progress.leading) = Default::default();
         let names: Vec<String> = progress.attempted.iter().cloned().collect();
@@ -171,13 +183,13 @@ impl Partial {
             if names.is_empty() || self.inherited.is_some() {
                 return Ok(());
             }
-            cx.volume.sync()?;
-            Term(self.job.begun.term).check(cx.volume)?;
+            volume.sync()?;
+            Term(self.begun.term).check(volume)?;
         }
         let delete = |name: &String| {
-            cx.store.delete(name).map(|()| lock(&self.progress).attempted.remove(name))
+            store.delete(name).map(|()| lock(&self.progress).attempted.remove(name))
         };
-        parallel::map(cx.policy.threads, &names, delete).map(drop)
+        parallel::map(threads, &names, delete).map(drop)
     }
 
     fn attribute(&self) -> String {
