@@ -132,8 +132,8 @@ impl Status {
             }
             None => reasons.push("no agent is running; start outrider archive run".into()),
             Some(agent) if agent.stage_only => reasons.push(
-                "another volume owns the archive, so nothing is copied or released; if that is this \
-                 one before a repair or a tune, or if it is gone, run outrider archive adopt"
+                "another volume owns the archive, so nothing is copied or released; if that is \
+                 this one before a repair or a tune, or is gone, run outrider archive adopt"
                     .into(),
             ),
             Some(_) => {}
