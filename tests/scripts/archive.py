@@ -579,7 +579,7 @@ def resume(mib=4096, period_ms=10_000):
 
         def fault(_, path):
             number, phase = divmod((time.monotonic() - start) * 1000 / period_ms, 1)
-            if "/data/" in path and phase > 0.7:
+            if "/data/" in path and 0.2 < phase < 0.5:
                 outages.add(number)
                 return 503, "SlowDown"
 
