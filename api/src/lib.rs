@@ -12,6 +12,7 @@
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
+//! | pin a file, or ask for its release | [`owner`] | to own it |
 //! | back up and restore quotas | [`Volume::limits`], [`Volume::set_limits`], [`Volume::set_project`] | `CAP_SYS_ADMIN` |
 //!
 //! # Invariants
@@ -25,10 +26,12 @@
 
 pub mod call;
 mod error;
+pub mod escape;
 mod feed;
 mod inode;
 mod names;
 mod offline;
+pub mod owner;
 pub mod quota;
 mod sys;
 mod tags;

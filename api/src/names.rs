@@ -8,6 +8,7 @@ use crate::error::{Error, Result};
 use crate::volume::Volume;
 use outrider_core::client::op::query::{Link, NameRecord};
 use outrider_core::format::Ino;
+use outrider_core::format::item::FileKind;
 use rustix::fs::{Dir, OFlags};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -21,13 +22,13 @@ impl Volume {
             Err(Error::OldMount) => {
                 Ok(self.links(ino)?.into_iter().map(|link| (link.dir, link.name)).collect())
             }
-            result => result,
+            result => Ok(result?.into_iter().map(|(dir, name, _)| (dir, name)).collect()),
         }
     }
 
-    /// The inode and the name of each entry of a directory, without `.` and `..`. A mount of
-    /// version 0.2 serves this by [`open_inode`](Self::open_inode).
-    pub fn children(&self, dir: Ino) -> Result<Vec<(Ino, OsString)>> {
+    /// The inode, the name and the type of each entry of a directory, without `.` and `..`. A mount
+    /// of version 0.2 serves this by [`open_inode`](Self::open_inode).
+    pub fn children(&self, dir: Ino) -> Result<Vec<(Ino, OsString, FileKind)>> {
         match self.entries(Link { dir, pos: 0 }, |from| Call::Children { from }, |_| dir) {
             Err(Error::OldMount) => self.read_dir(dir),
             result => result,
@@ -40,7 +41,7 @@ impl Volume {
         first: Link,
         call: impl Fn(Link) -> Call<'static>,
         dir_of: impl Fn(Ino) -> Ino,
-    ) -> Result<Vec<(Ino, OsString)>> {
+    ) -> Result<Vec<(Ino, OsString, FileKind)>> {
         let (mut entries, mut next) = (Vec::new(), Some(first));
         while let Some(from) = next.take() {
             let page = self.call(&call(from))?;
@@ -52,21 +53,23 @@ impl Volume {
                 let link = Link { dir: dir_of(ino), pos: record.pos.get() };
                 let split = tail.split_at_checked(record.len.get() as usize);
                 let (name, tail) = split.filter(|_| link >= from).ok_or(Error::Malformed)?;
-                entries.push((ino, OsStr::from_bytes(name).to_owned()));
+                let kind = FileKind::parse(record.kind).ok_or(Error::Malformed)?;
+                entries.push((ino, OsStr::from_bytes(name).to_owned(), kind));
                 (rest, next) = (tail, link.next().filter(|next| next.dir == dir_of(next.dir)));
             }
         }
         Ok(entries)
     }
 
-    fn read_dir(&self, dir: Ino) -> Result<Vec<(Ino, OsString)>> {
+    fn read_dir(&self, dir: Ino) -> Result<Vec<(Ino, OsString, FileKind)>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME;
         let mut entries = Vec::new();
         for entry in Dir::new(self.open_inode(dir, flags)?)? {
             let entry = entry?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
             if name != "." && name != ".." {
-                entries.push((Ino(entry.ino()), name.to_owned()));
+                let kind = FileKind::of_mode(entry.file_type().as_raw_mode());
+                entries.push((Ino(entry.ino()), name.to_owned(), kind.ok_or(Error::Malformed)?));
             }
         }
         Ok(entries)

@@ -2,12 +2,13 @@
 
 use crate::own_changes::OwnChanges;
 use crate::parallel::{Semaphore, lock};
+use crate::partial::Partials;
 use crate::record::WINDOW_BYTES_MAX;
 use crate::report::Report;
 use crate::store::Store;
 use crate::volume::{Ino, Volume};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 /// The policy's parameters. The options of `run` explain them.
@@ -15,6 +16,7 @@ use std::sync::{Mutex, MutexGuard};
 pub(crate) struct Policy {
     pub(crate) high: u8,
     pub(crate) low: u8,
+    pub(crate) pin_limit: u8,
     pub(crate) settle_ms: u64,
     pub(crate) catalog_ms: u64,
     pub(crate) sweep_ms: u64,
@@ -36,6 +38,7 @@ impl Policy {
         Policy {
             high: 100,
             low: 100,
+            pin_limit: 100,
             settle_ms: 0,
             catalog_ms: 0,
             sweep_ms: u64::MAX,
@@ -63,11 +66,16 @@ pub(crate) struct Context<'a> {
     pub(crate) is_pressed: AtomicBool,
     /// A stage has found no space.
     pub(crate) is_starved: AtomicBool,
+    /// The bytes below the high watermark that staging ahead may still take.
+    pub(crate) room: AtomicU64,
+    /// A user's release waits for a catalog.
+    pub(crate) is_catalog_wanted: AtomicBool,
     /// When each file was last wanted or staged, for those that must not be released yet.
     pub(crate) in_use: Mutex<BTreeMap<Ino, u64>>,
     /// Staged files. The next catalog takes them without waiting for the feed.
     pub(crate) staged: Mutex<BTreeSet<Ino>>,
     pub(crate) own_changes: OwnChanges,
+    pub(crate) partials: Partials,
     report: Mutex<Report>,
 }
 
@@ -81,10 +89,27 @@ impl<'a> Context<'a> {
             is_stopping: AtomicBool::new(false),
             is_pressed: AtomicBool::new(false),
             is_starved: AtomicBool::new(false),
+            room: AtomicU64::new(0),
+            is_catalog_wanted: AtomicBool::new(false),
             in_use: Mutex::default(),
             staged: Mutex::default(),
             own_changes: OwnChanges::default(),
+            partials: Partials::default(),
             report: Mutex::default(),
+        }
+    }
+
+    /// Takes bytes of `room`, if it has that many.
+    pub(crate) fn take_room(&self, bytes: u64) -> bool {
+        let rest = |room: u64| room.checked_sub(bytes);
+        self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
+    }
+
+    /// Has the next catalog take a file, if there is room in it.
+    pub(crate) fn add_staged(&self, ino: Ino) {
+        let mut staged = lock(&self.staged);
+        if staged.len() < self.policy.catalog_inodes {
+            staged.insert(ino);
         }
     }
 

@@ -18,15 +18,20 @@ use crate::copy::{self, Job};
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::parallel::lock;
-use crate::release::release;
+use crate::release::{Requests, Review, release};
 use crate::report::{Activity, Report, log};
-use crate::stage::Stager;
+use crate::stage::{self, Stager};
 use crate::state::{self, REBUILD, STATUS};
 use crate::volume::Volume;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Condvar, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
+
+/// How long after the last waiter the agent expects more.
+const BUSY_TIME: Duration = Duration::from_secs(10);
+/// The pause after a listing, for each waiter in it. Otherwise each new one would cost a listing.
+const LISTING_PAUSE: Duration = Duration::from_micros(100);
 
 pub(crate) struct Daemon {
     pub(crate) path: PathBuf,
@@ -63,11 +68,13 @@ impl Daemon {
 
     /// Works for as long as it can. Returns the reason if it cannot begin.
     fn try_session(&self, mounted: &Mounted) -> Result<&'static str> {
+        // A repair or a tune may have changed the identity since the last session.
+        self.target.bind(&mounted.identity())?;
         // A rebuild holds the lock too, and must get it back after an interruption.
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
             return Ok("the volume's rebuild is not complete");
         }
-        if !mounted.try_lock()? {
+        if !mounted.acquire()? {
             return Ok("another agent is active");
         }
         if mounted.xattr(mounted.lock_file(), REBUILD.as_bytes())?.is_some() {
@@ -83,7 +90,7 @@ impl Daemon {
         drop(report);
         let session =
             Session { daemon: self, cx: &cx, end: Mutex::new(None), ended: Condvar::new() };
-        Err(session.run())
+        Err(session.run(mounted))
     }
 }
 
@@ -96,7 +103,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn run(&self) -> Error {
+    fn run(&self, mounted: &Mounted) -> Error {
         let (cx, daemon, stager) = (self.cx, self.daemon, &Stager::default());
         let (to_copy, jobs) = mpsc::channel();
         let (to_finish, results) = mpsc::channel();
@@ -108,14 +115,17 @@ impl Session<'_> {
                 if std::mem::replace(&mut is_staging, true) {
                     return;
                 }
-                scope.spawn(|| self.every(daemon.stage_poll, || stager.poll(cx, now_ms())));
-                for _ in 0..cx.policy.stage_threads {
+                scope.spawn(|| self.find_waiters(stager));
+                for _ in 0..stage::threads(cx) {
                     let work = || stager.work(cx, &now_ms, daemon.poll).map(drop);
                     scope.spawn(move || self.every(Duration::ZERO, work));
                 }
-                scope.spawn(|| self.every(daemon.poll, || self.release()));
+                scope.spawn(|| self.guess(stager));
+                scope.spawn(|| self.release());
+                scope.spawn(|| self.serve_requests());
             };
             scope.spawn(|| self.every(daemon.poll, || self.publish()));
+            scope.spawn(|| self.every(daemon.poll, || mounted.maintain_lock()));
             for _ in 0..cx.policy.threads {
                 let to_finish = to_finish.clone();
                 scope.spawn(move || self.copy_jobs(jobs, &to_finish));
@@ -176,8 +186,50 @@ impl Session<'_> {
         }
     }
 
-    fn release(&self) -> Result<()> {
-        self.note(Activity::Release, release(self.cx, now_ms())).map(drop)
+    /// The timeouts serve to try again, and are all that wakes it under a leader of version 0.2.
+    fn find_waiters(&self, stager: &Stager) {
+        let (daemon, mut busy_until) = (self.daemon, Instant::now());
+        self.every(Duration::ZERO, || {
+            let is_busy = Instant::now() < busy_until;
+            let timeout = if is_busy { daemon.stage_poll.min(daemon.poll) } else { daemon.poll };
+            let waiters = self.cx.volume.await_waiters(timeout)?;
+            if !waiters.is_empty() {
+                busy_until = Instant::now() + BUSY_TIME;
+            }
+            let pause = LISTING_PAUSE.saturating_mul(waiters.len() as u32).min(timeout);
+            stager.poll(self.cx, now_ms(), waiters);
+            self.sleep(pause);
+            Ok(())
+        });
+    }
+
+    fn guess(&self, stager: &Stager) {
+        while !self.is_over() {
+            stager.guess(self.cx, &now_ms, self.daemon.poll);
+        }
+    }
+
+    fn release(&self) {
+        let mut review = Review::default();
+        self.every(self.daemon.poll, || {
+            self.note(Activity::Release, release(self.cx, now_ms()))?;
+            review.step(self.cx, now_ms())
+        });
+    }
+
+    fn serve_requests(&self) {
+        let mut requests = Requests::default();
+        self.every(self.daemon.poll, || {
+            while !self.is_over() {
+                match requests.step(self.cx, now_ms()) {
+                    Ok(true) => {}
+                    Err(error) if !error.is_transient() => return Err(error),
+                    // The next round tries again.
+                    Ok(false) | Err(_) => break,
+                }
+            }
+            Ok(())
+        });
     }
 
     /// Stores the report for `status`, if it has changed.
@@ -200,9 +252,13 @@ impl Session<'_> {
             let job = lock(jobs).recv().ok().filter(|_| !self.is_over());
             let Some(job) = job else { return };
             let result = copy::copy(self.cx, job);
-            let must_pause = result.as_ref().is_err_and(Error::is_transient);
-            if done.send((job, result)).is_err() || must_pause {
+            // Before the job returns, lest another thread repeat it at once.
+            if let Some(error) = result.as_ref().err().filter(|error| error.is_transient()) {
+                self.cx.report().set_error(Activity::Copy, Some(error));
                 self.sleep(Duration::from_millis(self.cx.policy.retry_ms));
+            }
+            if done.send((job, result)).is_err() {
+                return;
             }
         }
     }

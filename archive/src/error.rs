@@ -11,9 +11,9 @@ pub(crate) enum Error {
     Volume { call: &'static str, errno: Errno },
     /// The target is down, full or refuses the credentials. A later attempt may succeed.
     Store(String),
-    /// The target works, but an object is missing or corrupt.
+    /// The target works, but an object is missing, corrupt or unreadable.
     Object { name: String, problem: String },
-    /// Another agent has taken over, or this one is stopping.
+    /// Another agent or volume has taken over, or this agent is stopping.
     Deposed,
     /// The operator must act. The text says how.
     Refused(String),

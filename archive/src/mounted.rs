@@ -1,24 +1,31 @@
 //! A real mount as the policy's volume.
 
+mod lock_file;
+
 use crate::error::{During, Error, Result};
 use crate::parallel::lock;
 use crate::volume::{
-    BLOCK, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
+use lock_file::LockFile;
+use outrider_api::xattr::IdentityRecord;
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
-use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
+use zerocopy::FromBytes;
 
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
+const SMALL_STAGE_BYTES: usize = 256 << 10;
 
 /// Names the call that an error of the API came from.
 pub(crate) trait Call<T> {
@@ -35,13 +42,15 @@ pub(crate) struct Mounted {
     pub(crate) api: api::Volume,
     identity: String,
     fsid: String,
-    lock: File,
-    lock_ino: Ino,
+    lock: LockFile,
     told: Mutex<api::WaiterCursor>,
+    /// Files to stage from, all of whose blocks were moved out.
+    sources: Mutex<Vec<File>>,
 }
 
 impl Mounted {
-    /// Opens the mount that contains `path`, and its lock file, which it creates if told to.
+    /// Opens the mount that contains `path`, and its lock file, which it creates or takes back if
+    /// told to.
     pub(crate) fn open(path: &Path, may_create: bool) -> Result<Mounted> {
         let refused = |what: &dyn std::fmt::Display| {
             Error::Refused(format!("cannot use {}: {what}", path.display()))
@@ -53,57 +62,69 @@ impl Mounted {
         }
         // This fails on a mount of a subdirectory, which must not get a lock file.
         api.stat(api::ROOT).map_err(|error| refused(&error))?;
-        let create = if may_create { OFlags::CREATE } else { OFlags::empty() };
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | create;
-        let mode = Mode::from_raw_mode(api::AGENT_FILE_MODE.into());
-        let lock = match rustix::fs::open(api.path().join(LOCK_FILE), flags, mode) {
-            Ok(lock) => File::from(lock),
-            Err(Errno::NOENT) => {
-                return Err(refused(&"it has no archive yet; start outrider archive run"));
-            }
-            Err(errno) => {
-                return Err(refused(&format!("{LOCK_FILE}: {}", api::Error::from(errno))));
-            }
-        };
-        let found = lock.metadata().during("examine the lock file")?;
-        if !found.is_file() || found.uid() != 0 || found.nlink() != 1 {
-            return Err(refused(&format!("{LOCK_FILE} is not the archiver's file; remove it")));
-        }
-        let hash =
-            blake3::Hasher::new().update(&identity.uuid).update(&identity.key_hash).finalize();
+        let lock = LockFile::open(&api, may_create).map_err(|error| refused(&error))?;
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
         Ok(Mounted {
             api,
-            identity: hash.to_hex().to_string(),
+            identity: hash(&identity.uuid, &identity.key_hash),
             fsid,
             lock,
-            lock_ino: found.ino(),
             told: Mutex::default(),
+            sources: Mutex::default(),
         })
     }
 
     /// Takes the agents' lock if it is free, and holds it until this is dropped.
     pub(crate) fn try_lock(&self) -> Result<bool> {
-        self.flock(FlockOperation::NonBlockingLockExclusive)
+        self.lock.try_lock(&self.api)
     }
 
-    /// Whether a process on any host holds that lock.
+    /// The same for an agent, which no other program can keep from working.
+    pub(crate) fn acquire(&self) -> Result<bool> {
+        self.lock.acquire(&self.api)
+    }
+
+    /// What the active agent must do regularly for its lock.
+    pub(crate) fn maintain_lock(&self) -> Result<()> {
+        self.lock.maintain(&self.api)
+    }
+
+    /// Whether an agent or a rebuild on any host holds that lock.
     pub(crate) fn is_locked(&self) -> Result<bool> {
-        let is_free = self.flock(FlockOperation::NonBlockingLockShared)?;
-        self.flock(FlockOperation::Unlock).map(|_| !is_free)
+        self.lock.is_held(&self.api)
     }
 
-    fn flock(&self, operation: FlockOperation) -> Result<bool> {
-        match rustix::fs::flock(&self.lock, operation) {
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            result => result.map(|()| true).during("lock the volume"),
+    /// Stages the start of a file. A new source would cost more than its few blocks do.
+    fn stage_small(&self, ino: Ino, version: u64, data: &[u8]) -> Result<()> {
+        let used = lock(&self.sources).pop();
+        let source = used.map_or_else(|| self.api.stage_file(), Ok).call(CREATE_SOURCE)?;
+        let (range, mut blocks) = (ByteRange { at: 0, len: data.len() as u64 }, data.to_vec());
+        blocks.resize(data.len().next_multiple_of(BLOCK as usize), 0);
+        source.write_all_at(&blocks, 0).during(WRITE_SOURCE)?;
+        let moved = self.api.stage(&source, 0, api::Ino(ino), range, version).call("stage")?;
+        lock(&self.sources).extend((moved * BLOCK == blocks.len() as u64).then_some(source));
+        Ok(())
+    }
+}
+
+/// The [identity](Volume::identity) of the volume that a directory is in, if that is Outrider's.
+pub(crate) fn identity_of(dir: impl AsFd) -> std::io::Result<Option<String>> {
+    let path = Path::new(&api::owner::path_of(&dir)).join(".");
+    match api::xattr::try_value(&path, api::xattr::IDENTITY_XATTR) {
+        Ok(value) => {
+            let record = IdentityRecord::read_from_prefix(&value).ok();
+            Ok(record.map(|(record, _)| hash(&record.uuid, &record.key_hash)))
         }
+        // The ways in which file systems refuse a name that they do not know.
+        Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
+            Ok(None)
+        }
+        Err(errno) => Err(errno.into()),
     }
+}
 
-    /// Whether an existing path is in this mount.
-    pub(crate) fn contains(&self, path: &Path) -> bool {
-        self.api.ino_at(path).is_ok()
-    }
+fn hash(uuid: &[u8], key_hash: &[u8]) -> String {
+    blake3::Hasher::new().update(uuid).update(key_hash).finalize().to_hex().to_string()
 }
 
 impl Volume for Mounted {
@@ -116,7 +137,7 @@ impl Volume for Mounted {
     }
 
     fn lock_file(&self) -> Ino {
-        self.lock_ino
+        self.lock.ino()
     }
 
     fn space(&self) -> Result<Space> {
@@ -135,7 +156,7 @@ impl Volume for Mounted {
         // Feeds are read by path, which must still lead to this mount.
         self.api.ino_at(self.api.path()).call("find the mount")?;
         // An fsync covers all changes of its mount, and fails after an eviction took the lock.
-        self.lock.sync_all().during("sync the volume")
+        self.lock.sync()
     }
 
     fn changes(&self, feed: Feed, after: Position) -> Result<Page> {
@@ -184,9 +205,14 @@ impl Volume for Mounted {
         Ok(names.into_iter().map(|(dir, name)| (dir.0, name.into_vec())).collect())
     }
 
-    fn children(&self, dir: Ino) -> Result<Vec<Ino>> {
+    fn children(&self, dir: Ino) -> Result<Vec<Child>> {
         let children = self.api.children(api::Ino(dir)).call("list a directory")?;
-        Ok(children.into_iter().map(|(ino, _)| ino.0).collect())
+        let child = |(ino, name, kind): (api::Ino, OsString, _)| Child {
+            ino: ino.0,
+            name: name.into_vec(),
+            is_dir: kind == api::FileKind::Directory,
+        };
+        Ok(children.into_iter().map(child).collect())
     }
 
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
@@ -279,10 +305,15 @@ impl Volume for Mounted {
     }
 
     fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()> {
-        let source = self.api.stage_file().call("create a file to stage from")?;
+        if let [(0, data)] = pieces
+            && data.len() <= SMALL_STAGE_BYTES
+        {
+            return self.stage_small(ino, version, data);
+        }
+        let source = self.api.stage_file().call(CREATE_SOURCE)?;
         // At the target's offsets, so that both files end in the same place of their last block.
         for (at, data) in pieces {
-            source.write_all_at(data, *at).during("write data to stage")?;
+            source.write_all_at(data, *at).during(WRITE_SOURCE)?;
         }
         pieces.iter().try_for_each(|(at, data)| {
             let range = ByteRange { at: *at, len: data.len() as u64 };
@@ -317,3 +348,5 @@ fn awaited(waiters: Vec<api::Waiter>) -> Vec<(Ino, u64)> {
 }
 
 const SET_XATTR: &str = "set an extended attribute";
+const CREATE_SOURCE: &str = "create a file to stage from";
+const WRITE_SOURCE: &str = "write data to stage";

@@ -4,8 +4,18 @@
 pub(crate) enum Mutant {
     /// A file becomes releasable before its catalog is stored.
     ReleaseBeforeCatalog,
+    /// A pinned file is released.
+    PinIgnored,
+    /// A file that is pinned during its release stays offline.
+    LatePinIgnored,
+    /// The pins of one user can keep the volume full.
+    PinsUnlimited,
     /// A copy is recorded without being read back.
     CopyUnverified,
+    /// A copy that goes on takes an object of the right size for good.
+    ResumeUnverified,
+    /// The objects of a partial copy are deleted although another agent knows its id.
+    SharedPartsDeleted,
     /// Data is staged without comparing its hash.
     StageUnverified,
     /// Pruning deletes every copy that no catalog names yet.

@@ -2,6 +2,7 @@
 
 mod agent_calls;
 pub(crate) mod archiver;
+pub(crate) mod archiver_transfers;
 mod backup;
 pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
@@ -20,6 +21,7 @@ pub(crate) mod offline_data;
 pub(crate) mod online;
 pub(crate) mod quota;
 pub(crate) mod read_errors;
+mod recall;
 pub(crate) mod remount;
 pub(crate) mod repair;
 mod repair_faults;

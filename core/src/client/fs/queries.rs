@@ -76,8 +76,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 _ => return Err(OpError::Io.into()),
             };
             let name = entry.name.bytes();
-            let len = (name.len() as u64).into();
-            let record = NameRecord { ino: ino.0.into(), pos: pos.into(), len };
+            let (len, kind) = ((name.len() as u64).into(), entry.kind as u8);
+            let record = NameRecord { ino: ino.0.into(), pos: pos.into(), len, kind };
             let end = buffer.len + size_of::<NameRecord>() + name.len();
             let room = match buffer.buf.get_mut(buffer.len..end) {
                 Some(room) => room.split_at_mut(size_of::<NameRecord>()),

@@ -48,13 +48,15 @@ crate::record! {
     }
 
     /// The header of a name in a listing. The name follows.
-    pub struct NameRecord [24] {
+    pub struct NameRecord [25] {
         /// The directory of a link, or the inode of a child.
         ino: U64,
         /// The entry's position in its directory.
         pos: U64,
         /// Bytes of the name.
         len: U64,
+        /// Type of the inode that the entry refers to.
+        kind: u8,
     }
 
     /// The attributes of an inode that stat(2) does not report.

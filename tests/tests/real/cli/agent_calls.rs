@@ -193,7 +193,8 @@ fn names_and_children_work_at_any_depth_and_in_any_number() {
         let each = |ino: Ino| names.iter().map(move |name| (ino, name.clone()));
         let links: Vec<_> = [(api::ROOT, "f".into())].into_iter().chain(each(deep)).collect();
         assert_eq!(agent.names(file), Ok(links));
-        assert_eq!(agent.children(deep), Ok(each(file).collect()));
+        let children = each(file).map(|(ino, name)| (ino, name, api::FileKind::Regular));
+        assert_eq!(agent.children(deep), Ok(children.collect()));
         assert_eq!(agent.names(api::ROOT), Ok(Vec::new()));
         assert_eq!(agent.children(file), Err(Error::Os(Errno::NOTDIR)));
         for gone in [0, 1 << 40, u64::MAX].map(Ino) {
@@ -216,7 +217,8 @@ fn children_are_listed_while_a_waiter_blocks_their_directory() {
     remover.expect_line("unlinking");
     let stat = format!("/proc/{}/stat", remover.id());
     until("it waits", || fs::read_to_string(&stat).unwrap().contains(") D ").then_some(()));
-    assert_eq!(file.agent.children(api::ROOT), Ok(vec![(file.ino, "f".into())]));
+    let child = (file.ino, "f".into(), api::FileKind::Regular);
+    assert_eq!(file.agent.children(api::ROOT), Ok(vec![child]));
     assert_eq!(file.agent.names(file.ino), Ok(vec![(api::ROOT, "f".into())]));
     file.stage();
     [writer, remover].into_iter().for_each(assert_succeeds);
