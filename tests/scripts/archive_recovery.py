@@ -124,6 +124,7 @@ def repair():
         for content in wanted:
             (mount.at / "dir" / content).write_text(content)
         agent = site.agent(mount, *FAST, *RELEASE_ALL)
+        site.sync(mount)
         until("all is released", lambda: site.status(mount)["counters"]["released_files"] >= 300)
         site.sync(mount)
         site.check("volume", [agent, mount, *servers])
@@ -173,7 +174,7 @@ def rebuild(inodes):
         for name in ("whole", "resumed")[: 2 if inodes <= 100_000 else 1]:
             (new,), servers = site.volume(name, 512 + inodes // 200)
             if name == "resumed":
-                first = Service(site, "rebuild", [*words, new.at, site.target])
+                first = Service(site, "interrupted", [*words, new.at, site.target])
                 hosts.until("it has made files", lambda: any(new.at.glob("*/*/*/file-*")), 900)
                 first.end()
                 if "rebuilt" in first.log.read_text():
