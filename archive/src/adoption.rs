@@ -11,7 +11,7 @@ use crate::catalog;
 use crate::error::{Error, Result, unless_stale};
 use crate::history;
 use crate::mutant::Mutant;
-use crate::names::Serial;
+use crate::names::{OWNER, Serial};
 use crate::objects;
 use crate::owner::Owner;
 use crate::record::{Attributes, MARKER};
@@ -53,6 +53,16 @@ pub(crate) fn adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
         _ => history::current_if_valid(store)?.map(|head| head.name),
     };
     Owner { term: term.0, head, ..Owner::new(archive, volume) }.write(store).map(drop)
+}
+
+/// Begins a new archive in an empty target, for a volume whose archive is lost.
+pub(crate) fn begin_again(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
+    if store.size(OWNER)?.is_some() || !catalog::list(store)?.is_empty() {
+        return Err(Error::Refused("the target has an archive; specify an empty one".into()));
+    }
+    let (term, _) = claim_term(volume, store)?;
+    term.commit(volume, &State { archive: Some(volume.identity()), ..State::default() })?;
+    Owner::new(volume.identity(), volume).write(store).map(drop)
 }
 
 /// Whether the target has the copy of one of the first files that have a record. The ids are

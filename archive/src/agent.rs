@@ -69,7 +69,11 @@ impl<'a> Agent<'a> {
         let found = State::read(volume)?;
         let owner = match Owner::read(store)? {
             Some(owner) => owner,
-            None if found.archive.is_some() || !catalog::list(store)?.is_empty() => {
+            // The records still show an archive if the lock file was deleted.
+            None if found.archive.is_some()
+                || !volume.search(MARKER, 0)?.is_empty()
+                || !catalog::list(store)?.is_empty() =>
+            {
                 return Err(objects::no_owner());
             }
             // Two agents of a volume write the same, so they may race.

@@ -129,7 +129,14 @@ enum Command {
     Restore(recover::Restore),
     /// Make this volume the owner of its archive: after a repair or a tune, or in place of the
     /// volume that it is a copy of.
-    Adopt(Place),
+    Adopt {
+        #[command(flatten)]
+        place: Place,
+        /// Begin a new archive in this empty target, because the old one is lost. Offline data
+        /// does not come back.
+        #[arg(long)]
+        new: bool,
+    },
     /// Write the manual pages into a directory.
     #[command(hide = true)]
     Man { dir: PathBuf },
@@ -206,7 +213,7 @@ impl Program {
             }
             Command::Rebuild { place, options, json } => recover::rebuild(&place, &options, json),
             Command::Restore(options) => recover::restore(&options),
-            Command::Adopt(place) => recover::adopt(&place).map(|()| 0),
+            Command::Adopt { place, new } => recover::adopt(&place, new).map(|()| 0),
             Command::Man { dir } => clap_mangen::generate_to(Program::command(), &dir)
                 .map(|()| 0)
                 .map_err(|error| Error::Refused(format!("{}: {error}", dir.display()))),

@@ -124,7 +124,7 @@ fn split_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
     Ok((existing.canonicalize().map_err(|error| refused(&error))?, rest))
 }
 
-pub(super) fn adopt(place: &Place) -> Result<()> {
+pub(super) fn adopt(place: &Place, is_new: bool) -> Result<()> {
     let (volume, target) = place.open(true)?;
     // Closing changes a volume's identity, so until it adopts the archive, it only stages.
     if volume.api.identity().call("identify the volume")?.is_closed {
@@ -132,7 +132,7 @@ pub(super) fn adopt(place: &Place) -> Result<()> {
                     them, and run outrider tune --reopen first";
         return Err(Error::Refused(text.into()));
     }
-    adoption::adopt(&volume, &target)
+    if is_new { adoption::begin_again(&volume, &target) } else { adoption::adopt(&volume, &target) }
 }
 
 fn with_remedy(error: Error) -> Error {

@@ -1,7 +1,8 @@
 //! What `prune` keeps and what a rebuild gives in rare cases, on the model.
 
-use super::model::{self, Process, World, rebuilt};
+use super::model::{self, LOCK_INO, Process, World, rebuilt};
 use super::stories::{FILE, corrupt, work, world_with};
+use crate::adoption::begin_again;
 use crate::agent::Agent;
 use crate::catalog::{self, Entry};
 use crate::copy::copy;
@@ -12,6 +13,7 @@ use crate::prune::{Request, prune};
 use crate::record::ACCESS_ACL;
 use crate::release::release;
 use crate::state::{self, SYNC_REQUEST, State};
+use crate::verify::verify;
 use crate::volume::{ROOT, Volume};
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -188,4 +190,25 @@ fn copy_of_a_deleted_file_stays_while_the_file_is_open() {
     work(&world, &cx, 2);
     let pruned = model::prune(&cx, u64::MAX).unwrap();
     assert_eq!((pruned.kept_objects, pruned.lost_files), (0, 0));
+}
+
+#[test]
+fn empty_target_gets_a_new_archive_only_on_request() {
+    let world = world_with("a");
+    let process = Process::new(&world);
+    let mut cx = process.context();
+    cx.policy.high = 100;
+    work(&world, &cx, 2);
+    assert!(begin_again(&process, &process).is_err());
+    lock(&world).objects.clear();
+    lock(&world).change(LOCK_INO).xattrs.clear();
+    assert!(Agent::start(&cx).is_err() && lock(&world).objects.is_empty());
+    begin_again(&process, &process).unwrap();
+    work(&world, &cx, 2);
+    assert!(verify(&cx, false, &ProgressBar::hidden()).unwrap().bad[0].repaired);
+    cx.policy.high = 0;
+    work(&world, &cx, 2);
+    assert_eq!(lock(&world).offline(FILE), Some(0));
+    assert_eq!(data_objects(&world), 1);
+    assert_eq!(lock(&world).violations, [""; 0]);
 }
