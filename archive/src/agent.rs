@@ -350,7 +350,8 @@ impl<'a> Agent<'a> {
         }
         // A repair changes no directory for the inodes that it removes.
         for ino in self.inventory.older_than(sweep.first, sweep.checked) {
-            if !batch.has_read(ino) && !(has_room(batch) && batch.add(from, ino)?) {
+            let is_read = batch.has_read(ino) || has_room(batch) && batch.add(from, ino)?;
+            if !is_read {
                 return Ok(true);
             }
             sweep.checked = ino;

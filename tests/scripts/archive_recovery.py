@@ -36,6 +36,11 @@ def subtree(root):
     return found
 
 
+def portable(tree):
+    """The part of that which any file system keeps."""
+    return {name: (*of[:-1], of[-1].get("data")) for name, of in tree.items()}
+
+
 def states():
     with Site("directory") as site:
         (old,), servers = site.volume("old", 192)
@@ -65,8 +70,7 @@ def states():
             found = subtree(elsewhere / "tree")
         finally:
             run("sh", "-c", 'chattr -f -i "$0"/*/sparse "$0"/*/dir/empty; true', elsewhere)
-        data = lambda tree: {name: (*of[:-1], of[-1].get("data")) for name, of in tree.items()}
-        assert_same(data(found), data(wanted))
+        assert_same(portable(found), portable(wanted))
         site.archive("restore", tree / "link", at, "--to", elsewhere)
         assert (elsewhere / "link").read_bytes() == b"dir/plain" * 1000
         assert "exists" in site.archive("restore", tree, at, "--to", elsewhere, codes=(1,))

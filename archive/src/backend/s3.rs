@@ -20,11 +20,10 @@ const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESS
 /// The first that is set counts.
 const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
-/// Returns the clients, and the strings that no message may contain.
-pub(super) fn open(
-    bucket: &str,
-    options: &Server,
-) -> Result<(Box<dyn ObjectStore>, Uploads, Vec<String>), String> {
+/// The clients, and the strings that no message may contain.
+type Clients = (Box<dyn ObjectStore>, Uploads, Vec<String>);
+
+pub(super) fn open(bucket: &str, options: &Server) -> Result<Clients, String> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let mut settings: Settings = environment.collect();

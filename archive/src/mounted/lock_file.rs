@@ -77,7 +77,7 @@ impl LockFile {
             let to = api.path().join(&aside);
             match fs::renameat_with(CWD, &path, CWD, to, RenameFlags::NOREPLACE) {
                 Ok(()) => {
-                    log(&format!("{LOCK_FILE} was not the archiver's file; it is {aside} now"))
+                    log(&format!("{LOCK_FILE} was not the archiver's file; it is {aside} now"));
                 }
                 Err(Errno::NOENT) => {}
                 Err(errno) => {

@@ -29,7 +29,9 @@ use std::sync::Mutex;
 
 /// Each inode by its sorted paths: its mode, its owner and the hash of its content. The quota
 /// limits are the content of the entry without a path.
-type Tree = BTreeMap<Vec<String>, (u32, u32, String)>;
+type Tree = BTreeMap<Vec<String>, Rest>;
+type Rest = (u32, u32, String);
+type Link = (Ino, Vec<u8>);
 type Checked<T = ()> = std::result::Result<T, String>;
 
 const STEPS: usize = 40;
@@ -60,8 +62,8 @@ fn content(process: &Process<'_>, record: &Record) -> Result<Vec<u8>> {
 }
 
 /// A tree of inodes that have these links, modes, owners and contents.
-fn tree(inodes: &BTreeMap<Ino, (Vec<(Ino, Vec<u8>)>, (u32, u32, String))>) -> Tree {
-    let path = |link: &(Ino, Vec<u8>)| {
+fn tree(inodes: &BTreeMap<Ino, (Vec<Link>, Rest)>) -> Tree {
+    let path = |link: &Link| {
         let links = std::iter::successors(Some(link), |link| inodes.get(&link.0)?.0.first());
         links.fold(String::new(), |below, it| format!("/{}{below}", String::from_utf8_lossy(&it.1)))
     };
@@ -526,9 +528,9 @@ fn run(seed: u64) -> Checked {
                 history.change_tree();
             }
             if history.below(2) == 0 {
-                history.second()
+                history.second();
             } else {
-                history.operate()?
+                history.operate()?;
             }
             let violation = lock(world).violations.first().cloned();
             violation.map_or(Ok(()), Err)?;

@@ -105,12 +105,13 @@ impl World {
     }
 
     pub(super) fn set_links(&mut self, ino: Ino, links: Vec<(Ino, Vec<u8>)>) {
-        let old = std::mem::replace(&mut self.change(ino).links, links.clone());
+        let old = self.change(ino).links.clone();
         for link in old.iter().chain(&links).filter(|it| old.contains(it) != links.contains(it)) {
             if self.inodes.contains_key(&link.0) {
                 self.change(link.0);
             }
         }
+        self.change(ino).links = links;
     }
 
     /// Unlinks an inode that is not open. No feed has it afterwards.

@@ -145,9 +145,9 @@ fn copy_that_a_bad_catalog_may_have_named_stays_until_it_is_discarded() {
         work(&world, &cx, 8);
         for name in naming.iter().map(|(name, _)| name.object()) {
             if is_missing {
-                drop(lock(&world).objects.remove(&name))
+                drop(lock(&world).objects.remove(&name));
             } else {
-                corrupt(&world, &name)
+                corrupt(&world, &name);
             }
         }
         for _ in 0..2 {

@@ -369,7 +369,7 @@ impl<'m> Mount<'m> {
                 self.ops.slots.set_stage(at, Stage::Ready);
             }
             (Stage::Parked(Park::Watch { .. }), Resume::Interrupted) => {
-                self.ops.slots.signal(at, now)
+                self.ops.slots.signal(at, now);
             }
             (_, Resume::Interrupted) => self.ops.slots.signal(at, now.plus(INTERRUPT_DELAY)),
             (

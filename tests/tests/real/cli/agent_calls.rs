@@ -48,7 +48,7 @@ fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount(
         assert_eq!(files[0].agent.await_waiters(&mut cursor, timeout), Ok(Vec::new()));
     }
     let mut readers = Vec::new();
-    for round in 0..files.len() {
+    for (round, file) in files.iter().enumerate() {
         let watching = watch(&there, round + 1);
         match round {
             0 => {}
@@ -61,7 +61,7 @@ fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount(
         }
         readers.push(start(READ, &here.join(round.to_string())));
         let waiters = until("the call ends", || watching.try_recv().ok()).unwrap();
-        assert!(waiters.iter().any(|waiter| waiter.ino == files[round].ino));
+        assert!(waiters.iter().any(|waiter| waiter.ino == file.ino));
     }
     files.iter().for_each(Offline::stage);
     readers.into_iter().for_each(assert_succeeds);

@@ -1,7 +1,6 @@
 //! The incremental backup of `docs/backup.md`, and the paths that it is given.
 //!
 //! Needs root and /dev/fuse, and for the backup rsync.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
 use super::offline_data::{assert_fails, sh, try_sh};
