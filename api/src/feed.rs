@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::volume::{TRIES, Volume};
-use crate::xattr::{self, path_xattr, walk_xattr};
+use crate::xattr::{self, UNSTABLE, path_xattr, walk_xattr};
 use outrider_core::client::op::query::{self, Feed, Page, Position};
 use outrider_core::format::{Ino, Seq};
 use rustix::io::Errno;
@@ -47,7 +47,27 @@ impl Volume {
     /// The first page of a feed between two positions, both included. It may be empty although it
     /// is not the end.
     pub fn changes(&self, feed: Feed, first: Position, last: Position) -> Result<Changes> {
-        let bytes = xattr::value(self.path(), &walk_xattr(feed, first, last))?;
+        self.page(&walk_xattr(feed, first, last))
+    }
+
+    /// All committed entries from a position on, also those that are not stable. An inode that
+    /// keeps changing is only among those. Entries can still appear before them, so they give no
+    /// position to resume at.
+    pub fn unstable_changes(&self, feed: Feed, first: Position) -> Result<Vec<Position>> {
+        let (mut entries, mut next) = (Vec::new(), Some(first));
+        while let Some(first) = next {
+            let page = match self.page(&(walk_xattr(feed, first, Position::LAST) + UNSTABLE)) {
+                Err(Error::NotOutrider) => return Err(Error::OldMount),
+                page => page?,
+            };
+            next = page.through.next().filter(|next| !page.end && *next > first);
+            entries.extend(page.entries);
+        }
+        Ok(entries)
+    }
+
+    fn page(&self, name: &str) -> Result<Changes> {
+        let bytes = xattr::value(self.path(), name)?;
         let page = Page::parse(&bytes).ok_or(Error::Malformed)?;
         let Page { stable, through, end, .. } = page;
         Ok(Changes { entries: page.entries().collect(), stable, through, end })

@@ -19,6 +19,8 @@ use zerocopy::little_endian::U64;
 
 /// The start of the attributes for feeds.
 pub const WALK: &str = "outrider.walk.";
+/// Appended to the attribute for a feed, asks for its unstable entries too.
+pub const UNSTABLE: &str = ".unstable";
 /// The start of the attributes for paths.
 pub const PATH: &str = "outrider.path.";
 /// The attribute with an inode's versions.

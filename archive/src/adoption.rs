@@ -11,11 +11,11 @@ use crate::catalog;
 use crate::error::{Error, Result, unless_stale};
 use crate::history;
 use crate::mutant::Mutant;
-use crate::names::{OWNER, Serial};
+use crate::names::{self, OWNER, Serial};
 use crate::objects;
 use crate::owner::Owner;
 use crate::record::{Attributes, MARKER};
-use crate::state::{State, Term};
+use crate::state::{self, State, Term};
 use crate::store::Store;
 use crate::volume::Volume;
 
@@ -34,15 +34,19 @@ pub(crate) fn adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
             (head.archive, head.fsid)
         }
     };
-    let has_used_it = match State::read(volume)?.archive {
-        Some(own) => own == archive,
-        None => fsid == Some(volume.fsid()) || has_copy_in(volume, store)?,
-    };
+    let is_present = State::read(volume)?.archive.map(|own| own == archive);
+    let has_used_it =
+        is_present == Some(true) || fsid == Some(volume.fsid()) || has_copy_in(volume, store)?;
     if !has_used_it {
         let text = "this volume has never used that archive; use outrider archive rebuild";
         return Err(Error::Refused(text.into()));
     }
     let (term, mut state) = claim_term(volume, store)?;
+    if is_present == Some(false) {
+        // It has had another archive meanwhile.
+        state::ask_for_verify(volume)?;
+        state = State::default();
+    }
     state.archive = Some(archive.clone());
     if !Mutant::LossCountsAsDeletion.is_active() {
         state.adopted = Serial { term: term.0, number: 0 };
@@ -61,8 +65,10 @@ pub(crate) fn begin_again(volume: &dyn Volume, store: &dyn Store) -> Result<()> 
         return Err(Error::Refused("the target has an archive; specify an empty one".into()));
     }
     let (term, _) = claim_term(volume, store)?;
-    term.commit(volume, &State { archive: Some(volume.identity()), ..State::default() })?;
-    Owner::new(volume.identity(), volume).write(store).map(drop)
+    let archive = format!("{:032x}", names::random()?);
+    state::ask_for_verify(volume)?;
+    term.commit(volume, &State { archive: Some(archive.clone()), ..State::default() })?;
+    Owner::new(archive, volume).write(store).map(drop)
 }
 
 /// Whether the target has the copy of one of the first files that have a record. The ids are

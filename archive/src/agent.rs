@@ -53,8 +53,10 @@ pub(crate) struct Agent<'a> {
     /// Everything that was done before its start is in transactions up to this one.
     barrier: u64,
     sync_request: u64,
-    /// The request for which its own changes are recorded, and a barrier from after their start.
-    syncing: (u64, u64),
+    /// The last request for which the inodes that keep changing were added to `pending`, and when
+    /// that is due without a request.
+    busy_read_for: u64,
+    busy_due_ms: u64,
     sweep_request: u64,
     catalog_due_ms: u64,
     retries_due_ms: u64,
@@ -92,6 +94,8 @@ impl<'a> Agent<'a> {
         let (inventory, pending) = match read_chain(cx, &state) {
             Err(error @ Error::Object { .. }) => {
                 log(&format!("{error}; beginning a new chain of catalogs"));
+                // The target may be an old replica, or the volume an old copy.
+                state::ask_for_verify(volume)?;
                 state = State::default();
                 Default::default()
             }
@@ -111,7 +115,8 @@ impl<'a> Agent<'a> {
             pending,
             barrier: state::barrier(volume)?,
             sync_request: 0,
-            syncing: (0, 0),
+            busy_read_for: 0,
+            busy_due_ms: 0,
             sweep_request: 0,
             catalog_due_ms: 0,
             retries_due_ms: 0,
@@ -214,20 +219,23 @@ impl<'a> Agent<'a> {
         if !is_due {
             return Ok(false);
         }
-        if self.sync_request > self.state.synced.max(self.syncing.0) {
-            cx.own_changes.record();
-            self.syncing = (self.sync_request, state::barrier(cx.volume)?);
-        }
         let (mut batch, mut state) = (Batch::default(), self.state.clone());
         let from = Source { cx, inventory: &self.inventory, now_ms, adopted: state.adopted };
         self.begin_sweep(from, &mut batch, &mut state)?;
         let mut has_more = add_feed(from, &mut batch, &mut state.meta, Position::end_of(u64::MAX))?;
-        if !Mutant::SyncMissesOwnChanges.is_active() {
-            self.pending.extend(cx.own_changes.take());
+        // The feed misses the inodes that keep changing, whether users or the agent change them.
+        let is_for_sync = self.sync_request > self.busy_read_for.max(state.synced)
+            && state.meta >= Position::end_of(self.sync_request);
+        if is_for_sync || !has_more && now_ms >= self.busy_due_ms {
+            let limit = if is_for_sync { usize::MAX } else { cx.policy.catalog_inodes };
+            let busy = cx.volume.changed_after(state.meta)?.into_iter().rev().take(limit);
+            self.pending.extend(busy.filter(|_| !Mutant::BusyInodesMissed.is_active()));
+            self.busy_read_for = if is_for_sync { self.sync_request } else { self.busy_read_for };
+            self.busy_due_ms = now_ms.saturating_add(cx.policy.catalog_ms);
         }
         let is_pending_left = self.add_pending(from, &mut batch)?;
         has_more |= is_pending_left;
-        // The feed misses the directories that keep changing.
+        // So that no line puts a file where its directory still has another.
         for dir in batch.directories_after(state.meta) {
             has_more = has_more || !batch.add(from, dir)?;
         }
@@ -246,7 +254,7 @@ impl<'a> Agent<'a> {
             state.data = self.backlog.done();
         }
         let is_synced = state.data >= Position::end_of(self.sync_request)
-            && state.meta >= Position::end_of(self.syncing.1);
+            && self.busy_read_for >= self.sync_request;
         if is_synced && !is_pending_left && self.is_exact(&state) {
             state.synced = state.synced.max(self.sync_request);
         }
@@ -263,16 +271,13 @@ impl<'a> Agent<'a> {
             self.term.commit(cx.volume, &state)?;
         }
         (self.state, self.is_behind) = (state, false);
-        if self.state.synced >= self.sync_request {
-            cx.own_changes.stop();
-        }
         batch.apply(name, &mut self.inventory);
         self.inventory.note_limits(name, &changes);
-        self.pending.retain(|ino| is_pending_left && !batch.has_read(*ino));
+        self.pending.retain(|ino| is_pending_left && !batch.has_added(*ino));
         let unmarked = batch.lines().into_iter().filter(|line| line.unmarked.is_some());
         self.pending.extend(unmarked.map(|line| line.entry.ino));
         self.mark(now_ms, &batch)?;
-        self.pending.retain(|ino| !batch.has_read(*ino));
+        self.pending.retain(|ino| !batch.has_added(*ino));
         self.catalog_due_ms =
             if has_more { 0 } else { now_ms.saturating_add(cx.policy.catalog_ms) };
         Ok(has_more)
@@ -287,13 +292,12 @@ impl<'a> Agent<'a> {
             }
         }
         for ino in &self.pending {
-            if batch.has_read(*ino) {
+            if batch.has_added(*ino) {
                 continue;
             }
-            if batch.is_full(self.cx) {
+            if batch.is_full(self.cx) || !batch.add(from, *ino)? {
                 return Ok(true);
             }
-            batch.add(from, *ino)?;
         }
         Ok(false)
     }
@@ -464,7 +468,7 @@ fn take_up_chain(cx: &Context<'_>, term: Term, state: &mut State) -> Result<()> 
 /// may not have marked.
 fn read_chain(cx: &Context<'_>, state: &State) -> Result<(Inventory, BTreeSet<Ino>)> {
     let Some((head, first)) = state.head.zip(state.first()) else { return Ok(Default::default()) };
-    if first < Horizon::read(cx.store)?.oldest {
+    if first < Horizon::known(cx.volume, cx.store)?.oldest {
         return Err(Error::object(&first.object(), "has been pruned"));
     }
     let mut unmarked = BTreeSet::new();

@@ -75,6 +75,8 @@ pub(crate) struct Batch {
     links: Links,
     /// The pairs of a directory and an inode that has left it.
     unlinked: BTreeSet<(Ino, Ino)>,
+    /// The inodes for which [`Batch::add`] has come to its end.
+    added: HashSet<Ino>,
     describer: Describer,
     readings: usize,
     bytes: usize,
@@ -102,6 +104,12 @@ impl Batch {
         self.nameless.contains(&ino)
             || self.lines.contains_key(&ino)
             || self.unreadable.contains(&ino)
+    }
+
+    /// Whether it has read an inode, and all that has left it if it is a directory.
+    pub(crate) fn has_added(&self, ino: Ino) -> bool {
+        let is_other = |line: &Line| line.entry.kind() != FileType::Directory;
+        self.added.contains(&ino) || self.lines.get(&ino).is_some_and(is_other)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -134,7 +142,7 @@ impl Batch {
                 None => match ancestors.pop().filter(|_| !self.is_full(from.cx)) {
                     Some(dir) if self.has_read(dir) => continue,
                     Some(dir) => Step::Read(dir),
-                    None => return Ok(true),
+                    None => break,
                 },
             };
             match step {
@@ -165,6 +173,8 @@ impl Batch {
                 }
             }
         }
+        self.added.insert(top);
+        Ok(true)
     }
 
     /// Reads one inode. Returns the inodes that have left it: all if it is gone, and otherwise none

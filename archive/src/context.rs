@@ -1,6 +1,5 @@
 //! What the activities of one agent share.
 
-use crate::own_changes::OwnChanges;
 use crate::parallel::{Semaphore, lock};
 use crate::partial::Partials;
 use crate::record::WINDOW_BYTES_MAX;
@@ -74,7 +73,6 @@ pub(crate) struct Context<'a> {
     pub(crate) in_use: Mutex<BTreeMap<Ino, u64>>,
     /// Staged files. The next catalog takes them without waiting for the feed.
     pub(crate) staged: Mutex<BTreeSet<Ino>>,
-    pub(crate) own_changes: OwnChanges,
     pub(crate) partials: Partials,
     report: Mutex<Report>,
 }
@@ -93,7 +91,6 @@ impl<'a> Context<'a> {
             is_catalog_wanted: AtomicBool::new(false),
             in_use: Mutex::default(),
             staged: Mutex::default(),
-            own_changes: OwnChanges::default(),
             partials: Partials::default(),
             report: Mutex::default(),
         }

@@ -37,8 +37,7 @@ pub(crate) struct Job {
 /// where it was.
 pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
     let mut partial = cx.partials.take(job.ino, job.begun);
-    let result = cx.own_changes.during(job.ino, || {
-        let has_copy = update(cx, job, &mut partial)?;
+    let result = update(cx, job, &mut partial).and_then(|has_copy| {
         if let Some(abandoned) = &partial {
             abandoned.discard(cx.volume, cx.store, cx.policy.threads)?;
         }

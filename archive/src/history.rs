@@ -6,7 +6,9 @@ use crate::mutant::Mutant;
 use crate::names::{self, HORIZON, Serial};
 use crate::objects::put_verified;
 use crate::owner::Owner;
+use crate::state;
 use crate::store::Store;
+use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
 
 /// How far `prune` has got. It stores this first.
@@ -24,20 +26,25 @@ impl Horizon {
         serde_json::from_slice(&bytes).map_err(|_| Error::object(HORIZON, "is corrupt; delete it"))
     }
 
+    /// That of the target, or the one that a full target has left to the volume.
+    pub(crate) fn known(volume: &dyn Volume, store: &dyn Store) -> Result<Horizon> {
+        let (stored, left) = (Horizon::read(store)?, state::read(volume, state::HORIZON)?);
+        Ok(Horizon { oldest: stored.oldest.max(left.unwrap_or_default()), ..stored })
+    }
+
+    /// Fails if `prune` may have deleted copies that the state of this catalog needs.
+    pub(crate) fn check(self, head: &Header) -> Result<()> {
+        match head.base.is_some_and(|base| base < self.oldest) {
+            true => Err(Error::Refused(format!(
+                "the state of catalog {} has been pruned; choose a later one",
+                head.name
+            ))),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn write(self, store: &dyn Store) -> Result<()> {
         put_verified(store, HORIZON, &names::json(&self).into())
-    }
-}
-
-/// Fails if `prune` may have deleted copies that the state of this catalog needs.
-pub(crate) fn check_kept(store: &dyn Store, head: &Header) -> Result<()> {
-    let oldest = Horizon::read(store)?.oldest;
-    match head.base.is_some_and(|base| base < oldest) {
-        true => Err(Error::Refused(format!(
-            "the state of catalog {} has been pruned; choose a later one",
-            head.name
-        ))),
-        false => Ok(()),
     }
 }
 
@@ -68,33 +75,35 @@ pub(crate) fn current_if_valid(store: &dyn Store) -> Result<Option<Header>> {
     }
 }
 
-/// The last complete catalog up to a time. It is an ancestor of `head`, unless that chain began
-/// later. Times are taken to rise within a term, so few catalogs are read.
+/// The last complete catalog up to a time and up to `head`. Left out are those of another volume that
+/// a later chain passes over, as after a rehearsal. Times are taken to rise, so few catalogs are read.
 pub(crate) fn at(store: &dyn Store, head: Serial, time_ms: u64) -> Result<Header> {
     let oldest = Horizon::read(store)?.oldest;
     let mut names: Vec<Serial> = catalog::list(store)?.into_iter().map(|(name, _)| name).collect();
     names.retain(|name| (oldest..=head).contains(name));
     let read = |name| Catalog::read(store, name).map(|catalog| catalog.header);
+    // The first catalog of the last term that was looked at.
+    let mut later: Option<Header> = None;
     while let Some(last) = names.last() {
         let first = names.partition_point(|name| name.term < last.term);
-        let (mut range, mut found, mut parent) = (first..names.len(), None, None);
-        while !range.is_empty() {
-            let middle = range.start + range.len() / 2;
-            let header = read(names[middle])?;
-            match header.time_ms <= time_ms {
-                true => (range.start, found) = (middle + 1, Some(header)),
-                false => (range.end, parent) = (middle, header.parent),
+        let (mut range, mut found, oldest) = (first..names.len(), None, read(names[first])?);
+        let passes_over = |it: &Header| it.parent.is_some_and(|parent| parent < oldest.name);
+        if later.as_ref().is_none_or(|later| !passes_over(later) || later.fsid == oldest.fsid) {
+            while !range.is_empty() && oldest.time_ms <= time_ms {
+                let middle = range.start + range.len() / 2;
+                let header = read(names[middle])?;
+                match header.time_ms <= time_ms {
+                    true => (range.start, found) = (middle + 1, Some(header)),
+                    false => range.end = middle,
+                }
             }
+            later = Some(oldest);
         }
-        match found {
-            Some(header) if header.base.is_some() => return Ok(header),
-            // Its chain was not complete yet, so the state is that of an earlier chain.
-            Some(_) => names.truncate(first),
-            None => {
-                names.truncate(first);
-                names.retain(|name| parent.is_none_or(|parent| *name <= parent));
-            }
+        // While a chain was not complete, the state was that of an earlier one.
+        if let Some(header) = found.filter(|header| header.base.is_some()) {
+            return Ok(header);
         }
+        names.truncate(first);
     }
     Err(Error::Refused("the archive has no state of that time; choose a later one".into()))
 }

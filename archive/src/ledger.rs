@@ -74,7 +74,7 @@ impl Ledger {
         progress: &ProgressBar,
     ) -> Result<Ledger> {
         progress.set_message("reading catalogs");
-        let (horizon, listed) = (Horizon::read(cx.store)?, catalog::list(cx.store)?);
+        let (horizon, listed) = (Horizon::known(cx.volume, cx.store)?, catalog::list(cx.store)?);
         let stored: Vec<Serial> = listed.iter().map(|(name, _)| *name).collect();
         let (copies, unreadable, hidden) = Default::default();
         let settled = state.settled;

@@ -36,7 +36,6 @@ mod mounted;
 mod mutant;
 mod names;
 mod objects;
-mod own_changes;
 mod owner;
 mod parallel;
 mod partial;

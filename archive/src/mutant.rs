@@ -26,8 +26,10 @@ pub(crate) enum Mutant {
     LossCountsAsDeletion,
     /// A directory is not searched for deleted inodes.
     DeletionUnnoticed,
-    /// A sync misses the files that the agent itself has moved to the end of the feed.
-    SyncMissesOwnChanges,
+    /// The inodes that keep changing get into no catalog.
+    BusyInodesMissed,
+    /// The files of an unfinished restore count as deleted by a user.
+    UnfinishedRestoreRetires,
     /// A rebuild takes the highest catalog, whichever volume wrote it.
     RebuildIgnoresOwner,
     /// Old content is rebuilt with the newest owner and mode.

@@ -67,10 +67,7 @@ pub(crate) fn check_readable(store: &dyn Store) -> Result<()> {
 }
 
 pub(crate) fn no_owner() -> Error {
-    Error::Store(format!(
-        "it has no object {OWNER}; check its name, and that it is mounted. If the archive is \
-         lost, run outrider archive adopt --new"
-    ))
+    Error::Store(format!("it has no object {OWNER}; check its name, and that it is mounted"))
 }
 
 fn get_verified(store: &dyn Store, name: &str, bytes_max: u64, hash: Hash) -> Result<Bytes> {

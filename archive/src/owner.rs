@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) outrider_archive: u32,
-    /// The identity of its first volume, which stays the archive's id.
+    /// The archive's id, which never changes. It is usually the identity of its first volume.
     pub(crate) archive: String,
     /// The identity of the volume.
     pub(crate) volume: String,

@@ -4,8 +4,8 @@
 //!
 //! * Nothing is deleted unless the kept catalogs and the files could be read.
 //! * The state is read first, so a copy that it calls settled can get no record later.
-//! * The horizon is stored before the files are read, unless the target is full. So a restore
-//!   either has given its records to files by then, or sees that its state is pruned.
+//! * The horizon is stored before the files are read, in the volume if the target is full. So a
+//!   restore either has given its records to files by then, or sees that its state is pruned.
 //! * Catalogs are the proof, so they go after the copies, the lowest first. The last good line of
 //!   each lost copy stays.
 
@@ -15,7 +15,7 @@ use crate::history::Horizon;
 use crate::ledger::{Fate, Ledger};
 use crate::names::{CopyId, DATA};
 use crate::parallel;
-use crate::state::State;
+use crate::state::{self, State};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -58,8 +58,15 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
         if is_new { horizon.write(store) } else { Ok(()) }
     };
     // A full target takes the horizon only after some copies are deleted.
-    store_horizon(ledger.horizon)
-        .or_else(|error| error.is_transient().then_some(()).ok_or(error))?;
+    let offer_horizon = |horizon| match store_horizon(horizon) {
+        Err(error) if error.is_transient() => Ok(false),
+        result => result.map(|()| true),
+    };
+    let mut has_horizon = offer_horizon(ledger.horizon)?;
+    if !has_horizon {
+        state::write(cx.volume, state::HORIZON, &ledger.horizon.oldest)?;
+        cx.volume.sync()?;
+    }
     ledger.read_files(cx, progress)?;
     progress.set_message("deleting");
     let delete = |names: &mut Vec<String>| {
@@ -83,7 +90,11 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
                 pruned.deleted_objects += 1;
                 pruned.deleted_bytes += object.bytes;
                 garbage.push(object.name);
-                return if garbage.len() < 1000 { Ok(()) } else { delete(&mut garbage) };
+                if !has_horizon || garbage.len() == 1000 {
+                    delete(&mut garbage)?;
+                    has_horizon = has_horizon || offer_horizon(ledger.horizon)?;
+                }
+                return Ok(());
             }
         }
         pruned.kept_objects += 1;

@@ -15,7 +15,7 @@ pub(crate) mod plan;
 use crate::adoption;
 use crate::catalog::{Catalog, Entry, Header};
 use crate::error::{During, Error, Result};
-use crate::history;
+use crate::history::{self, Horizon};
 use crate::mounted::{Call, Mounted};
 use crate::names::{Hash, Serial};
 use crate::objects;
@@ -181,7 +181,7 @@ pub(crate) fn take_over(
         let owner = Owner::new(head.archive.clone(), volume);
         Owner { term: term.0, head: Some(current), ..owner }.write(store)?;
         // The last owner may have been pruning.
-        history::check_kept(store, head)?;
+        Horizon::read(store)?.check(head)?;
     }
     Ok(())
 }
@@ -194,8 +194,10 @@ fn choose_head(
 ) -> Result<Header> {
     let begun = resumed.map(|progress| progress.head);
     match begun {
-        Some(head) if options.choice.catalog.is_some_and(|wanted| wanted != head) => {
-            return Err(Error::Refused(format!("the rebuild began with --catalog {head}; use it")));
+        Some(head) if options.choice.is_given() && options.choice.head(store)?.name != head => {
+            return Err(Error::Refused(format!(
+                "the rebuild began with --catalog {head}; use that, or a new volume"
+            )));
         }
         Some(_) => {}
         None => {

@@ -20,6 +20,8 @@ pub(crate) const MARKER: &str = "scoutfs.hide.srch.archive";
 pub(crate) const RELEASABLE: u8 = 250;
 /// The index of files whose copy failed, by the time of the next attempt.
 pub(crate) const RETRY: u8 = 251;
+/// The file is part of an unfinished restore, so its deletion says nothing about its copy.
+pub(crate) const RESTORING: &str = "scoutfs.hide.archive.restoring";
 /// The index of offline files that `verify` or a stage has found without a good copy.
 pub(crate) const BAD: u8 = 252;
 pub(crate) const ACCESS_ACL: &str = "system.posix_acl_access";
@@ -205,6 +207,7 @@ pub(crate) fn is_own(name: &[u8]) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {
     pub(crate) has_marker: bool,
+    pub(crate) is_restoring: bool,
     /// The versions that have a record.
     pub(crate) records: Vec<u64>,
     /// The copies that are in progress, each with its version.
@@ -232,6 +235,7 @@ impl Attributes {
 
     fn add(&mut self, name: &str) -> Option<()> {
         self.has_marker |= name == MARKER;
+        self.is_restoring |= name == RESTORING;
         let (stem, last) = name.rsplit_once('.')?;
         let last = last.parse().ok()?;
         if name == Record::attribute(last) {

@@ -55,8 +55,7 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
             if has_enough() {
                 return Ok(());
             }
-            let attempt = || release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted);
-            match unless_stale(cx.own_changes.during(*ino, attempt)) {
+            match unless_stale(release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted)) {
                 Err(error @ Error::Store(_)) => Err(error),
                 Err(error) if !error.is(Errno::BUSY) => blame(cx, now_ms, *ino, error),
                 Ok(_) | Err(_) => Ok(()),

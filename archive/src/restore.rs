@@ -8,12 +8,13 @@
 //!   that only root can enter, so no user can redirect a step.
 //! * An offline file gets its record before the horizon is read again, so `prune` either sees that
 //!   record or makes the restore fail.
+//! * A lost file is marked as [`RESTORING`](crate::record::RESTORING) until it is in place.
 
 pub(crate) mod selection;
 
 use crate::context::Context;
 use crate::error::{During, Error, Result};
-use crate::history;
+use crate::history::Horizon;
 use crate::mounted::Mounted;
 use crate::names;
 use crate::parallel;
@@ -49,6 +50,11 @@ pub(crate) fn restore(
     if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
         return Err(exists());
     }
+    let check_kept = || {
+        let horizon = Horizon::known(cx.volume, cx.store)?;
+        selection.head.iter().try_for_each(|head| horizon.check(head))
+    };
+    check_kept()?;
     let is_offline =
         volume.api.ino_of(&dir).is_ok() && State::read(volume)?.owns(volume, cx.store)?;
     let work_name = format!("restoring-{:016x}", names::random()? as u64);
@@ -56,10 +62,14 @@ pub(crate) fn restore(
     let finish = || {
         let top_dir = work.try_clone().during("open a directory")?;
         let volume = is_offline.then_some(volume);
-        let tree = Tree::new(volume, cx.store, (TOP, top_dir), selection.displaced_name.clone());
-        let restored = create(cx, tree, &selection, bar)?;
+        let mut tree =
+            Tree::new(volume, cx.store, (TOP, top_dir), selection.displaced_name.clone());
+        if selection.head.is_none() {
+            tree.mark_as_restoring();
+        }
+        let restored = create(cx, &mut tree, &selection, bar)?;
         fs::syncfs(&work).during("sync the restored files")?;
-        selection.head.iter().try_for_each(|head| history::check_kept(cx.store, head))?;
+        check_kept()?;
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = || fs::openat(&work, name, flags, Mode::empty()).during("open a file");
         let protected = (!flags_of(&top).is_empty()).then(open).transpose()?;
@@ -71,7 +81,8 @@ pub(crate) fn restore(
         }
         protected.map_or(Ok(()), |file| set_flags(&file.into(), flags_of(&top)))?;
         fs::unlinkat(&dir, &work_name, AtFlags::REMOVEDIR).during("remove a directory")?;
-        fs::fsync(&dir).during("sync the restored files").map(|()| restored)
+        fs::fsync(&dir).during("sync the restored files")?;
+        tree.end_restoring().map(|()| restored)
     };
     finish().map_err(|error| {
         Error::Refused(format!("{error}; delete {}", to.join(&work_name).display()))
@@ -97,7 +108,7 @@ fn private_directory(parent: &File, name: &str) -> Result<File> {
 
 fn create(
     cx: &Context<'_>,
-    mut tree: Tree<'_>,
+    tree: &mut Tree<'_>,
     selection: &Selection,
     bar: &ProgressBar,
 ) -> Result<Rebuilt> {

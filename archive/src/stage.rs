@@ -43,7 +43,7 @@ fn is_small(cx: &Context<'_>, stat: &Stat) -> bool {
     stat.size <= SMALL_BYTES_MAX.min(cx.policy.window_bytes)
 }
 
-/// Stages all of a file on this thread. The caller records that as its own change.
+/// Stages all of a file on this thread.
 pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<()> {
     let file = File::read(cx, ino, record)?;
     (0..file.spans()).try_for_each(|index| file.stage(cx, index))
@@ -53,7 +53,7 @@ pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<
 fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
     let marks = Attributes::list(cx.volume, ino)?.marks.into_iter();
     let mut old = marks.filter(|mark| mark.time_ms.saturating_add(1000) <= now_ms);
-    old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
+    old.try_for_each(|mark| move_mark(cx.volume, ino, mark, now_ms))
 }
 
 #[derive(Debug, Default)]
@@ -292,7 +292,7 @@ impl Stager {
         drop(report);
         unless_stale(cx.volume.refuse(ino, offset, errno))?;
         // The report forgets a problem after a day. It must do if the file takes no attribute.
-        let mark = || cx.own_changes.during(ino, || mark_bad(cx.volume, ino));
+        let mark = || mark_bad(cx.volume, ino);
         match matches!(error, Error::Object { .. } | Error::Refused(_)).then(mark) {
             Some(Err(error)) if !error.is_transient() => cx.volume.sync(),
             Some(_) | None => Ok(()),
@@ -310,7 +310,7 @@ impl Stager {
         if !lock(&self.state).running.insert((file.ino, index)) {
             return Ok(());
         }
-        let result = cx.own_changes.during(file.ino, || file.stage(cx, index));
+        let result = file.stage(cx, index);
         lock(&cx.in_use).insert(file.ino, clock());
         lock(&self.state).running.remove(&(file.ino, index));
         result

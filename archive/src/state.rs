@@ -26,6 +26,11 @@ pub(crate) const SYNC_REQUEST: &str = "scoutfs.hide.archive.sync";
 /// Likewise for a sweep.
 pub(crate) const SWEEP_REQUEST: &str = "scoutfs.hide.archive.sweep";
 pub(crate) const STATUS: &str = "scoutfs.hide.archive.status";
+/// The target may lack copies that files name. A whole pass of `verify` removes this.
+pub(crate) const UNVERIFIED: &str = "scoutfs.hide.archive.unverified";
+pub(crate) const VERIFY_REMEDY: &str = "the target may lack copies; run outrider archive verify";
+/// A horizon that a full target has refused.
+pub(crate) const HORIZON: &str = "scoutfs.hide.archive.horizon";
 /// The progress of a rebuild that is not complete.
 pub(crate) const REBUILD: &str = "scoutfs.hide.archive.rebuild";
 
@@ -178,6 +183,16 @@ pub(crate) fn read<T: DeserializeOwned>(volume: &dyn Volume, name: &str) -> Resu
 
 pub(crate) fn write(volume: &dyn Volume, name: &str, value: &impl Serialize) -> Result<()> {
     volume.set_xattr(volume.lock_file(), name, &names::json(value))
+}
+
+/// Sets [`UNVERIFIED`] to a new value, so that no pass in progress removes it.
+pub(crate) fn ask_for_verify(volume: &dyn Volume) -> Result<()> {
+    write(volume, UNVERIFIED, &names::random()?.to_string())
+}
+
+/// The value of [`UNVERIFIED`].
+pub(crate) fn unverified(volume: &dyn Volume) -> Result<Option<String>> {
+    read(volume, UNVERIFIED)
 }
 
 /// A transaction number that no change so far exceeds, on any host.

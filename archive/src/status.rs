@@ -120,11 +120,12 @@ impl Status {
             counters: report.counters,
             problems: report.problems.into_iter().map(located).collect(),
         };
-        status.judge(is_rebuilding);
+        let is_unverified = state::unverified(volume)?.is_some();
+        status.judge(is_unverified, is_rebuilding);
         Ok(status)
     }
 
-    fn judge(&mut self, is_rebuilding: bool) {
+    fn judge(&mut self, is_unverified: bool, is_rebuilding: bool) {
         let mut reasons = Vec::new();
         match &self.agent {
             None if is_rebuilding => {
@@ -138,6 +139,7 @@ impl Status {
             ),
             Some(_) => {}
         }
+        reasons.extend(is_unverified.then(|| state::VERIFY_REMEDY.into()));
         let Errors { copy, catalog, release, stage } = &self.errors;
         let held = [("staging", stage), ("copying", copy), ("the catalog", catalog)];
         for (what, error) in held.into_iter().chain([("releasing", release)]) {

@@ -38,6 +38,7 @@ pub(crate) struct Bad {
 }
 
 pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) -> Result<Verified> {
+    let asked = state::unverified(cx.volume)?;
     let state = State::read(cx.volume)?;
     let may_repair = state.owns(cx.volume, cx.store)? && !dry_run;
     let verifier = Verifier { cx, may_repair, dry_run, progress, found: Mutex::default() };
@@ -50,6 +51,9 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
         parallel::map(cx.policy.threads, &inos, |ino| verifier.file(*ino))?;
     }
     verifier.offline_files()?;
+    if verifier.may_repair && asked.is_some() && asked == state::unverified(cx.volume)? {
+        cx.volume.remove_xattr(cx.volume.lock_file(), state::UNVERIFIED)?;
+    }
     let mut found = std::mem::take(&mut *lock(&verifier.found));
     found.bad.sort_by_key(|bad| bad.ino);
     Ok(found)

@@ -118,6 +118,8 @@ pub(crate) trait Volume: Sync {
     fn limits(&self) -> Result<Vec<Limit>>;
     /// Stable entries after a position.
     fn changes(&self, feed: Feed, after: Position) -> Result<Page>;
+    /// The inodes of all committed entries of the metadata feed after a position, stable or not.
+    fn changed_after(&self, after: Position) -> Result<Vec<Ino>>;
     fn stat(&self, ino: Ino) -> Result<Stat>;
     /// The directory and the name of each link.
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>>;

@@ -2,6 +2,7 @@
 
 rebuild N   measures the rate and the peak memory of a rebuild of N inodes, a multiple of 5,000
 states      a deleted tree comes back by restore and by rebuild --at; quotas come back too
+busy        a sync covers the directories that two mounts keep changing
 repair      the files that a repair loses survive prune, and come back by restore --lost
 """
 
@@ -12,6 +13,7 @@ import random
 import shutil
 import signal
 import sys
+import threading
 import time
 
 import hosts
@@ -64,6 +66,7 @@ def states():
         shutil.rmtree(tree)
         site.sync(old)
 
+        tree.symlink_to("team")
         assert "is not in catalog" in site.archive("restore", tree, "--to", old.at, codes=(1,))
         try:
             site.archive("restore", tree, at, "--to", elsewhere)
@@ -74,6 +77,9 @@ def states():
         site.archive("restore", tree / "link", at, "--to", elsewhere)
         assert (elsewhere / "link").read_bytes() == b"dir/plain" * 1000
         assert "exists" in site.archive("restore", tree, at, "--to", elsewhere, codes=(1,))
+
+        tree.unlink()
+        site.sync(old)
 
         for name, options, has_quotas in [("last", [], False), ("earlier", [at], True)]:
             (new,), others = site.volume(name, 192)
@@ -107,6 +113,36 @@ def states():
         assert_same(subtree(tree), wanted)
         assert "later one" in site.archive("restore", team, at, "--to", elsewhere, codes=(1,))
         site.check("old", [agent, old, *servers])
+
+
+def busy():
+    with Site("directory") as site:
+        mounts, servers = site.volume("old", 256, mounts=3)
+        agent, repo, done = site.agent(mounts[2]), mounts[0].at / "repo", threading.Event()
+        repo.mkdir()
+        (repo / "deleted").write_text("deleted")
+        site.sync(mounts[0])
+
+        def change():
+            while not done.wait(0.01):
+                for mount in mounts[:2]:
+                    (mount.at / "repo/lock").touch()
+                    (mount.at / "repo/lock").unlink()
+
+        thread = threading.Thread(target=change)
+        thread.start()
+        try:
+            (repo / "deleted").unlink()
+            repo.chmod(0o700)
+            site.sync(mounts[0])
+            agent.end()
+        finally:
+            done.set()
+            thread.join()
+        site.archive("restore", repo, "--to", site.dir)
+        found = site.dir / "repo"
+        assert found.stat().st_mode & 0o777 == 0o700 and not (found / "deleted").exists()
+        site.check("old", [*mounts, *servers])
 
 
 def destroy_item_block(device):
@@ -202,7 +238,7 @@ def peak_mib(pid):
 
 
 if __name__ == "__main__":
-    commands = {each.__name__: each for each in (rebuild, states, repair)}
+    commands = {each.__name__: each for each in (rebuild, states, busy, repair)}
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

@@ -8,6 +8,7 @@
 use super::{Line, Source};
 use crate::catalog::{Catalog, Entry};
 use crate::error::{Error, Result};
+use crate::mutant::Mutant;
 use crate::names::{self, Text};
 use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, Record, bad_attribute};
 use crate::report::log;
@@ -62,6 +63,7 @@ impl Describer {
         let is_distrusted = from.inventory.get(ino).is_some_and(|known| {
             !from.trusts(known) && known.copy == copy.as_ref().map(|copy| copy.id.key())
         });
+        let is_restoring = attributes.is_restoring && !Mutant::UnfinishedRestoreRetires.is_active();
         let entry = Entry {
             ino,
             mode: stat.mode,
@@ -83,7 +85,7 @@ impl Describer {
             xattrs,
             incomplete,
             outdated,
-            doubtful: outdated && (is_distrusted || stat.offline_blocks > 0),
+            doubtful: is_restoring || outdated && (is_distrusted || stat.offline_blocks > 0),
             copy,
         };
         if let Some(fault) = entry.fault() {

@@ -108,20 +108,25 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
     report(options.json, &done, first)
 }
 
-/// Divides a path into a directory that exists, without symlinks, and the names below it. The last
-/// name is not followed.
+/// Divides a path into a directory that exists, without symlinks, and the names below it. No symlink
+/// in a volume is followed, since a directory may have been in its place.
 fn split_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
     let refused =
         |what: &dyn std::fmt::Display| Error::Refused(format!("{}: {what}", path.display()));
     let path = std::path::absolute(path).map_err(|error| refused(&error))?;
-    let is_directory = path.symlink_metadata().is_ok_and(|found| found.is_dir());
-    let mut ancestors = path.ancestors().skip((!is_directory).into());
-    let existing = ancestors.find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
-    let rest: PathBuf = path.components().skip(existing.components().count()).collect();
-    if !rest.components().all(|part| matches!(part, Component::Normal(_))) {
-        return Err(refused(&"`..` follows a directory that does not exist"));
+    let (mut existing, mut parts) = (PathBuf::new(), path.components().peekable());
+    while let Some(next) = parts.peek().map(|part| existing.join(part))
+        && next.is_dir()
+        && !(next.is_symlink() && outrider_api::Volume::open(&existing).is_ok())
+    {
+        existing = next.canonicalize().map_err(|error| refused(&error))?;
+        parts.next();
     }
-    Ok((existing.canonicalize().map_err(|error| refused(&error))?, rest))
+    let rest: PathBuf = parts.collect();
+    match rest.components().all(|part| matches!(part, Component::Normal(_))) {
+        true => Ok((existing, rest)),
+        false => Err(refused(&"`..` follows a symlink, or a directory that does not exist")),
+    }
 }
 
 pub(super) fn adopt(place: &Place, is_new: bool) -> Result<()> {

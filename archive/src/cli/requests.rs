@@ -74,6 +74,9 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
         let state = State::read(volume)?;
         Ok(state.synced >= barrier && (!sweep || state.swept >= barrier))
     })?;
+    if state::unverified(volume)?.is_some() {
+        return Err(Error::Refused(state::VERIFY_REMEDY.into()));
+    }
     match failing_files(volume, &State::read(volume)?)? {
         0 => Ok(()),
         count => Err(Error::Refused(format!(

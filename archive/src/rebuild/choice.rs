@@ -3,7 +3,7 @@
 use crate::catalog::{Catalog, Header};
 use crate::daemon::now_ms;
 use crate::error::{Error, Result};
-use crate::history;
+use crate::history::{self, Horizon};
 use crate::names::Serial;
 use crate::store::Store;
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime};
@@ -17,10 +17,14 @@ pub(crate) struct Choice {
     at: Option<u64>,
     /// The state of this catalog.
     #[arg(long, value_name = "NAME")]
-    pub(super) catalog: Option<Serial>,
+    catalog: Option<Serial>,
 }
 
 impl Choice {
+    pub(super) fn is_given(&self) -> bool {
+        self.at.is_some() || self.catalog.is_some()
+    }
+
     pub(crate) fn head(&self, store: &dyn Store) -> Result<Header> {
         let current = || {
             let none =
@@ -32,7 +36,7 @@ impl Choice {
             (None, Some(time_ms)) => history::at(store, current()?.name, time_ms)?,
             (None, None) => current()?,
         };
-        history::check_kept(store, &head).map(|()| head)
+        Horizon::read(store)?.check(&head).map(|()| head)
     }
 }
 

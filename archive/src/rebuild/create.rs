@@ -10,12 +10,12 @@
 
 use super::plan::DISPLACED;
 use crate::catalog::Entry;
-use crate::error::{During, Error, Result};
+use crate::error::{During, Error, Result, unless_stale};
 use crate::mounted::{Call, Mounted};
 use crate::names;
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{MARKER, Record, gaps};
+use crate::record::{MARKER, RESTORING, Record, gaps};
 use crate::store::Store;
 use crate::volume::{Ino, ROOT, Time, Volume};
 use outrider_api as api;
@@ -44,6 +44,8 @@ pub(crate) struct Tree<'a> {
     displaced: Mutex<Option<Directory>>,
     /// The project of each directory that has one. `None` if inodes keep the one that they inherit.
     projects: Option<HashMap<Ino, u32>>,
+    /// The files that have got [`RESTORING`], if they are to.
+    restoring: Option<Mutex<Vec<Ino>>>,
 }
 
 /// The way to a new directory.
@@ -64,8 +66,8 @@ impl<'a> Tree<'a> {
         displaced_name: String,
     ) -> Tree<'a> {
         let directories = HashMap::from([(old, Directory::Top)]);
-        let (displaced, projects) = (Mutex::new(None), None);
-        Tree { volume, store, top, directories, displaced_name, displaced, projects }
+        let (displaced, projects, restoring) = Default::default();
+        Tree { volume, store, top, directories, displaced_name, displaced, projects, restoring }
     }
 
     /// A tree in the volume's root, which it closes to other users.
@@ -86,6 +88,20 @@ impl<'a> Tree<'a> {
     pub(super) fn keep_projects(&mut self, of_root: u32) -> Result<()> {
         self.projects = Some(HashMap::from([(ROOT, of_root), (DISPLACED, of_root)]));
         self.set_project(&self.top, of_root)
+    }
+
+    /// From now on offline files get [`RESTORING`].
+    pub(crate) fn mark_as_restoring(&mut self) {
+        self.restoring = Some(Mutex::default());
+    }
+
+    /// Removes those attributes.
+    pub(crate) fn end_restoring(self) -> Result<()> {
+        let Some((volume, files)) = self.volume.zip(self.restoring) else { return Ok(()) };
+        let files = lock(&files);
+        files
+            .iter()
+            .try_for_each(|ino| unless_stale(volume.remove_xattr(*ino, RESTORING)).map(drop))
     }
 
     fn set_project(&self, file: &File, project: u32) -> Result<()> {
@@ -198,7 +214,14 @@ impl<'a> Tree<'a> {
         }
         let offline = match (&entry.copy, self.volume) {
             (None, _) => None,
-            (Some(copy), Some(volume)) => Some((volume, make_offline(volume, &file, entry, copy)?)),
+            (Some(copy), Some(volume)) => {
+                if let Some(files) = &self.restoring {
+                    let ino = volume.api.ino_of(&file).call("find a file")?.0;
+                    volume.set_xattr(ino, RESTORING, &[])?;
+                    lock(files).push(ino);
+                }
+                Some((volume, make_offline(volume, &file, entry, copy)?))
+            }
             (Some(copy), None) => {
                 if let Err(error) = self.fill(&file, copy) {
                     fs::unlinkat(parent, name, AtFlags::empty()).during("remove a file")?;

@@ -111,17 +111,15 @@ impl Review {
         let record = releasable(volume, ino, &stat, mark)?;
         let is_kept = record.is_some() && is_pinned(volume, ino, stat.uid)?;
         let Some(record) = record.filter(|_| is_kept) else {
-            return cx.own_changes.during(ino, || move_mark(volume, ino, mark, time_ms & !PARKED));
+            return move_mark(volume, ino, mark, time_ms & !PARKED);
         };
         let bytes = stat.online_blocks * BLOCK;
         if stat.uid != 0 && !is_covered(volume, ino, 0)? {
             let charged = self.charged.entry(stat.uid).or_default();
             if limit.is_some_and(|limit| *charged + bytes > limit) && !is_in_use(cx, now_ms, ino) {
                 check_objects(cx, ino, &record)?;
-                return cx.own_changes.during(ino, || {
-                    volume.release(ino, mark.version)?;
-                    end_release(cx, ino, &stat, mark)
-                });
+                volume.release(ino, mark.version)?;
+                return end_release(cx, ino, &stat, mark);
             }
             *charged += bytes;
         }

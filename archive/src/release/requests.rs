@@ -79,7 +79,6 @@ impl Requests {
                 Err(error) => blame(cx, now_ms, *ino, error).map(|()| None),
             }
         };
-        let serve = |ino: &Ino| cx.own_changes.during(*ino, || serve(ino));
         let waiting = parallel::map(cx.policy.threads, &inos, serve)?;
         self.first_waiting = self.first_waiting.or(waiting.into_iter().flatten().next());
         if last > self.highest {

@@ -11,6 +11,7 @@ use crate::agent::Agent;
 use crate::catalog::{Entry, Header};
 use crate::context::Context;
 use crate::error::Result;
+use crate::history::Horizon;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::names::{self, CopyId};
 use crate::parallel::lock;
@@ -250,7 +251,7 @@ impl History<'_> {
     fn check_states(&self) -> Checked {
         for (time_ms, expected) in &self.states {
             let head = shown(history::at(self.process, self.current()?.name, *time_ms))?;
-            shown(history::check_kept(self.process, &head))?;
+            shown(Horizon::read(self.process).and_then(|horizon| horizon.check(&head)))?;
             let found = shown(tree_of_catalog(self.process, &head))?;
             require(found == *expected, || {
                 format!("the state at {time_ms} differs: {found:?}, not {expected:?}")
@@ -450,7 +451,6 @@ impl History<'_> {
                 self.compare()?;
                 let Some(mut copy) = self.device_copy.take() else { return Ok(()) };
                 let is_tuned = self.below(2) == 0 || copy.identity != lock(self.world).identity;
-                self.states.retain(|(time_ms, _)| *time_ms <= copy.now_ms);
                 self.going_back(|history| {
                     copy.identity = if is_tuned { history.log.len() as u32 } else { copy.identity };
                     history.replace_volume(copy);

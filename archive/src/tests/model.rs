@@ -396,6 +396,13 @@ impl Volume for Process<'_> {
         Ok(Page { entries: entries.take(PAGE).collect(), stable })
     }
 
+    fn changed_after(&self, after: Position) -> Result<Vec<Ino>> {
+        let world = self.call()?;
+        let later =
+            world.durable.iter().filter(|(ino, it)| Position(it.stat.meta_seq, **ino) > after);
+        Ok(later.map(|(ino, _)| *ino).collect())
+    }
+
     fn stat(&self, ino: Ino) -> Result<Stat> {
         let world = self.call()?;
         let inode = world.inode(ino)?;

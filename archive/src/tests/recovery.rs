@@ -2,15 +2,16 @@
 
 use super::model::{self, LOCK_INO, Process, World, rebuilt};
 use super::stories::{FILE, corrupt, work, world_with};
-use crate::adoption::begin_again;
+use crate::adoption::{adopt, begin_again};
 use crate::agent::Agent;
-use crate::catalog::{self, Entry};
+use crate::catalog::{self, Catalog, Entry};
 use crate::copy::copy;
+use crate::history::Horizon;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::names::DATA;
 use crate::parallel::lock;
 use crate::prune::{Request, prune};
-use crate::record::ACCESS_ACL;
+use crate::record::{ACCESS_ACL, RESTORING};
 use crate::release::release;
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
@@ -102,8 +103,8 @@ fn sync_covers_a_file_that_the_agent_moves_in_the_feed() {
 }
 
 #[test]
-fn sync_misses_own_changes_caught() {
-    ACTIVE.set(Some(Mutant::SyncMissesOwnChanges));
+fn busy_inodes_missed_caught() {
+    ACTIVE.set(Some(Mutant::BusyInodesMissed));
     let mode = mode_after_release_during_sync();
     ACTIVE.set(None);
     assert_eq!(mode, 0o644);
@@ -172,6 +173,8 @@ fn full_target_can_be_pruned() {
     // The model stays full, so the catalogs must stay too.
     let catalogs = catalog::list(&process).unwrap();
     assert!(model::prune(&cx, u64::MAX).is_err());
+    let first = Catalog::read(&process, catalogs[0].0).unwrap().header;
+    assert!(Horizon::known(&process, &process).unwrap().check(&first).is_err());
     assert_eq!((data_objects(&world), catalog::list(&process).unwrap()), (0, catalogs));
 }
 
@@ -205,10 +208,76 @@ fn empty_target_gets_a_new_archive_only_on_request() {
     assert!(Agent::start(&cx).is_err() && lock(&world).objects.is_empty());
     begin_again(&process, &process).unwrap();
     work(&world, &cx, 2);
+    assert!(state::unverified(&process).unwrap().is_some());
     assert!(verify(&cx, false, &ProgressBar::hidden()).unwrap().bad[0].repaired);
+    assert_eq!(state::unverified(&process), Ok(None));
     cx.policy.high = 0;
     work(&world, &cx, 2);
     assert_eq!(lock(&world).offline(FILE), Some(0));
     assert_eq!(data_objects(&world), 1);
     assert_eq!(lock(&world).violations, [""; 0]);
+}
+
+#[test]
+fn old_replica_of_the_target_must_be_verified() {
+    let world = world_with("a");
+    let process = Process::new(&world);
+    let cx = process.context();
+    work(&world, &cx, 2);
+    let replica = lock(&world).objects.clone();
+    lock(&world).write(FILE, "b");
+    work(&world, &cx, 2);
+    assert_eq!(state::unverified(&process), Ok(None));
+    lock(&world).objects = replica;
+    Agent::start(&cx).unwrap();
+    assert!(state::unverified(&process).unwrap().is_some());
+}
+
+#[test]
+fn volume_can_return_to_the_archive_that_it_has_given_up() {
+    let world = world_with("a");
+    let process = Process::new(&world);
+    let cx = process.context();
+    work(&world, &cx, 2);
+    let old = std::mem::take(&mut lock(&world).objects);
+    begin_again(&process, &process).unwrap();
+    work(&world, &cx, 2);
+    lock(&world).objects = old;
+    assert!(Agent::start(&cx).is_err());
+    adopt(&process, &process).unwrap();
+    work(&world, &cx, 2);
+    assert!(verify(&cx, false, &ProgressBar::hidden()).unwrap().bad.is_empty());
+    assert!(rebuilt(&world).unwrap()[&FILE].copy.is_some());
+}
+
+/// The objects that are left of a lost file, after the remains of its restore are deleted.
+fn objects_after_unfinished_restore() -> usize {
+    let world = world_with("a");
+    let process = Process::new(&world);
+    let cx = process.context();
+    work(&world, &cx, 2);
+    let mut restored = (*lock(&world).inodes.remove(&FILE).unwrap()).clone();
+    adopt(&process, &process).unwrap();
+    work(&world, &cx, 4);
+    restored.xattrs.insert(RESTORING.into(), Bytes::new());
+    *lock(&world).change(FILE + 1) = restored;
+    lock(&world).link(FILE + 1, ROOT, "restoring");
+    work(&world, &cx, 4);
+    lock(&world).delete(FILE + 1);
+    work(&world, &cx, 8);
+    model::prune(&cx, u64::MAX).unwrap();
+    data_objects(&world)
+}
+
+#[test]
+fn lost_file_stays_lost_until_its_restore_has_ended() {
+    assert_eq!(objects_after_unfinished_restore(), 1);
+}
+
+#[test]
+fn unfinished_restore_retires_caught() {
+    ACTIVE.set(Some(Mutant::UnfinishedRestoreRetires));
+    let objects = objects_after_unfinished_restore();
+    ACTIVE.set(None);
+    assert_eq!(objects, 0);
 }

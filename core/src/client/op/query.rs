@@ -136,8 +136,8 @@ impl Link {
 /// A query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Query {
-    /// A [`Page`] of the inodes between two positions of a feed, up to the stable sequence number.
-    /// Root only, because it bypasses directory permissions.
+    /// A [`Page`] of the inodes between two positions of a feed. Root only, because it bypasses
+    /// directory permissions.
     Walk {
         /// The feed.
         feed: Feed,
@@ -145,6 +145,8 @@ pub enum Query {
         first: Position,
         /// The last position.
         last: Position,
+        /// It ends at the stable sequence number. Otherwise it has all that is committed.
+        is_stable: bool,
     },
     /// The [`Path`] of the inode's first link from `from` on.
     /// [`NotFound`](super::OpError::NotFound) if there is none, as for the root directory;

@@ -9,7 +9,9 @@
 
 use super::status::{FILE_LOCKS_XATTR, LOCKS_XATTR};
 use crate::fuse::verdict;
-use outrider_api::xattr::{PATH, STAT_XATTR, TRUSTED, UNCHECKED_XATTR_PREFIX, WALK, feed_name};
+use outrider_api::xattr::{
+    PATH, STAT_XATTR, TRUSTED, UNCHECKED_XATTR_PREFIX, UNSTABLE, WALK, feed_name,
+};
 use outrider_core::client::op::query::{Feed, Link, Position, Query};
 use outrider_core::client::op::{
     Capability, Op, OpError, Question, Request, Verdict, XattrNameBuf,
@@ -50,10 +52,12 @@ pub(in crate::mount) fn parse(op: &Op) -> Option<Query> {
     }
     let (feed, numbers) = name.strip_prefix(WALK)?.split_once('.')?;
     let feed = [Feed::Meta, Feed::Data].into_iter().find(|known| feed_name(*known) == feed)?;
+    let (numbers, is_stable) =
+        numbers.strip_suffix(UNSTABLE).map_or((numbers, true), |it| (it, false));
     let [first_seq, first_ino, last_seq, last_ino] = parse_numbers(numbers)?;
     let first = Position { seq: Seq(first_seq), ino: Ino(first_ino) };
     let last = Position { seq: Seq(last_seq), ino: Ino(last_ino) };
-    Some(Query::Walk { feed, first, last })
+    Some(Query::Walk { feed, first, last, is_stable })
 }
 
 pub(super) fn parse_numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
@@ -78,7 +82,11 @@ mod tests {
         let (first, last) = (Position { seq: Seq(3), ino: Ino(4) }, Position::LAST);
         for feed in [Feed::Meta, Feed::Data] {
             let name = walk_xattr(feed, first, last);
-            assert_eq!(parsed(&name), Some(Query::Walk { feed, first, last }), "{name}");
+            assert_eq!(
+                parsed(&name),
+                Some(Query::Walk { feed, first, last, is_stable: true }),
+                "{name}"
+            );
         }
         let from = Link { dir: Ino(5), pos: u64::MAX };
         assert_eq!(parsed(&path_xattr(Ino(7), from)), Some(Query::Path { ino: Ino(7), from }));

@@ -101,9 +101,12 @@ impl Reader {
             true => {
                 Op::Tags { query: TagQuery::Index(IndexEntry::FIRST, IndexEntry::LAST), from: None }
             }
-            false => {
-                Op::Query(Query::Walk { feed: self.feed, first: self.first, last: Position::LAST })
-            }
+            false => Op::Query(Query::Walk {
+                feed: self.feed,
+                first: self.first,
+                last: Position::LAST,
+                is_stable: true,
+            }),
         };
         let time = Time { sec: 1, nsec: 0 };
         let call = Call { user: User::ROOT, now: time, op, data: Vec::new() };

@@ -76,7 +76,7 @@ fn read(world: &mut World, log: &RefCell<Log>) -> Result<(), Violation> {
     let mut first = Position::FIRST;
     loop {
         let begun = world.now();
-        let query = Query::Walk { feed: Feed::Meta, first, last: Position::LAST };
+        let query = Query::Walk { feed: Feed::Meta, first, last: Position::LAST, is_stable: true };
         let done = call(world, OTHER, Op::Query(query))?;
         let page = Page::parse(&done.data).expect("the mount has made it");
         log.borrow_mut().read(OTHER, (Feed::Meta, first), (begun, world.now()), &page);

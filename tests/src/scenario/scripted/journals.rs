@@ -286,7 +286,9 @@ fn unreadable() -> Result<(), Violation> {
         change(&mut stage.world, own, sec)?;
         run(&mut stage.world, SECOND)?;
     }
-    let walk = |first| Op::Query(Query::Walk { feed: Feed::Meta, first, last: Position::LAST });
+    let walk = |first| {
+        Op::Query(Query::Walk { feed: Feed::Meta, first, last: Position::LAST, is_stable: true })
+    };
     let page = call(&mut stage.world, OTHER, walk(Position::FIRST))?.data;
     let stable = Page::parse(&page).expect("the mount has made it").stable;
     stage.world.crash(stage.leader());

@@ -47,3 +47,8 @@ fn earlier_states_and_quotas_come_back() {
 fn files_that_a_repair_loses_survive_prune_and_come_back() {
     run_test_of("archive_recovery.py", "repair");
 }
+
+#[test]
+fn sync_covers_a_directory_that_keeps_changing() {
+    run_test_of("archive_recovery.py", "busy");
+}

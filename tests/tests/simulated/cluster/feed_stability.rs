@@ -65,7 +65,7 @@ fn write(at: &mut MountHandle, ino: Ino, handle: Handle) {
 fn walk(at: &mut MountHandle, feed: Feed) -> (Seq, Vec<Seq>) {
     let (mut first, mut seqs) = (Position::FIRST, Vec::new());
     loop {
-        let query = Query::Walk { feed, first, last: Position::LAST };
+        let query = Query::Walk { feed, first, last: Position::LAST, is_stable: true };
         let done = call(at, &Op::Query(query), &[]).unwrap();
         let page = Page::parse(&done.data).unwrap();
         seqs.extend(page.entries().map(|place| place.seq));

@@ -207,12 +207,13 @@ impl Mount<'_> {
                 return self.read_listing(at, &first, &last);
             }
             let request = &mut self.ops.slots.body(at).request;
-            let (Op::Query(Query::Walk { feed, first, last }), Some(op_buffer)) =
+            let (Op::Query(Query::Walk { feed, first, last, is_stable }), Some(op_buffer)) =
                 (&request.op, &mut request.buffer)
             else {
                 return;
             };
-            let (feed, first, last) = (*feed, *first, (*last).min(end(stable)));
+            let (feed, first) = (*feed, *first);
+            let last = if *is_stable { (*last).min(end(stable)) } else { *last };
             if first > last {
                 let writer = PageWriter::new(op_buffer.buf).expect("run_walk checked the buffer");
                 op_buffer.len = writer.finish(stable, last, true);
