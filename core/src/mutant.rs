@@ -686,6 +686,10 @@ mutants! {
     TagKeyShared,
     /// Any user may use the attributes that are meant for a file's owner.
     AnyUserPins,
+    /// The archiver's attributes use no reserve, so it cannot release files of a full volume.
+    ArchiverWithoutReserve,
+    /// A file's owner may use the reserve by setting an attribute with one of the archiver's names.
+    OwnerUsesReserve,
     /// A search reads the newest root that its mount knows, without the lock of tags.
     SearchWithoutLock,
     /// The quota scan ends at the inode number of a shard that was assigned before the feature.

@@ -46,6 +46,14 @@ pub fn is_owner_name(name: &[u8]) -> bool {
     OWNER_NAMES.iter().any(|own| own.as_bytes() == name)
 }
 
+/// Whether the archiver keeps its state, records or indices in an attribute of this name.
+#[must_use]
+pub fn is_archiver_name(name: &[u8]) -> bool {
+    name.starts_with(b"scoutfs.hide.archive.")
+        || name.starts_with(b"scoutfs.hide.indx.archive.")
+        || name == b"scoutfs.hide.srch.archive"
+}
+
 /// The most bytes of a number: 2^64 - 1 in octal, with its leading 0.
 const NUMBER_BYTES_MAX: usize = 23;
 

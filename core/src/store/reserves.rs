@@ -3,7 +3,7 @@
 //! ```text
 //!   free blocks
 //!     data        -+-  file data and new metadata stop here; statfs reports zero
-//!                  |   writes into preallocated extents use the upper half of this part
+//!                  |   writes into preallocated extents, and the archiver, use its upper half
 //!     lend        -+-  clients that state no purpose stop here
 //!                  |   only deletes use the upper quarter of this part
 //!     commits     -+-  compactions stop here

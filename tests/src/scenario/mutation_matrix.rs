@@ -448,6 +448,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::TagKeyShared
         | Mutant::SearchWithoutLock => (None, Detector::Script(scripted::tags::BY_TURNS)),
         Mutant::AnyUserPins => (None, Detector::Script(scripted::tags::OWNERS)),
+        Mutant::ArchiverWithoutReserve | Mutant::OwnerUsesReserve => {
+            (None, Detector::Script(scripted::tags::FULL))
+        }
         Mutant::ScanEndsEarly => (None, Detector::Script(scripted::tags::QUOTAS_LATER)),
         Mutant::ProjectMovesIntoLimit => (None, Detector::Script(scripted::quotas::BORDERS)),
         Mutant::LimitsUnlockedEarly => (None, Detector::Script(scripted::quotas::GENERATIONS)),

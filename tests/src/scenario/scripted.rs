@@ -166,6 +166,7 @@ pub const ALL: &[Script] = &[
     quotas::FULL_VOLUME,
     tags::BY_TURNS,
     tags::OWNERS,
+    tags::FULL,
     tags::REPLAYED,
     tags::DELETED,
     tags::QUOTAS_LATER,

@@ -201,7 +201,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The effect of the collected edits, judged by the bytes added and removed. A change that
     /// writes more than a block counts as growth, so that deletes never need much space at a time.
-    fn effect(&mut self) -> Result<Effect, Stop> {
+    pub(super) fn effect(&mut self) -> Result<Effect, Stop> {
         let (mut added, mut removed) = (0, 0);
         for at in 0..self.fs.changes.entries.len() {
             let Entry { kind, key, len, .. } = self.fs.changes.entries[at];

@@ -79,6 +79,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                 || self.capable_over(Capability::Fowner, inode)? == Verdict::Yes))
     }
 
+    /// Whether this is the archiver setting one of its attributes, which it must do before it can
+    /// free any space.
+    pub(super) fn is_archiver(&self, name: XattrName<'_>) -> Result<bool, Stop> {
+        Ok(tags::is_archiver_name(name.bytes())
+            && !is_active(Mutant::ArchiverWithoutReserve)
+            && (self.is_capable(Capability::SysAdmin)? || is_active(Mutant::OwnerUsesReserve)))
+    }
+
     /// The inode's ctime after a change of this attribute.
     pub(super) fn ctime_after(&self, inode: &Inode, name: XattrName<'_>) -> Time {
         if Tags::hides(name.bytes()) { inode.ctime } else { self.now }

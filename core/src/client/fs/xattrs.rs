@@ -6,6 +6,7 @@
 //! * All parts of an xattr change atomically. An xattr that is replaced keeps its id.
 
 use super::access::{READ, STICKY, WRITE, may_add, may_alter};
+use super::pools::admission::Effect;
 use super::read::value_buf;
 use super::{OpAttempt, Stop};
 use crate::client::acl::AclKind;
@@ -152,6 +153,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
         self.check_xattr(&inode, name, WRITE)?;
+        let is_archiver = self.is_archiver(name)?;
         let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
         let value = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
         if value.len() > VALUE_BYTES_MAX - usize::from(!self.fs.acls) {
@@ -164,7 +166,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.changes.clear();
         self.edit_xattr(ino, &mut new, name, before.as_ref(), Some(value))?;
         self.rewrite_inode(ino, &inode, new, false);
-        self.apply()?;
+        let effect = is_archiver.then(|| self.effect()).transpose()?;
+        self.apply_as(effect.map(|effect| effect.max(Effect::Converts)))?;
         Ok(Reply::Empty)
     }
 

@@ -30,7 +30,7 @@ fn chown(cluster: &mut Cluster, file: File, uid: u32) -> Result<(), Violation> {
     call(&mut cluster.world, file.host, Op::Setattr { ino: file.ino, handle: None, set }).map(drop)
 }
 
-fn allocate(File { ino, handle, .. }: File, first: u64, blocks: u64) -> Op {
+pub(super) fn allocate(File { ino, handle, .. }: File, first: u64, blocks: u64) -> Op {
     let (at, len) = (first * BLOCK_BYTES as u64, blocks * BLOCK_BYTES as u64);
     Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate }
 }

@@ -2,11 +2,13 @@
 
 use super::calls::{begin, begin_with, call, end, fsync, outcome};
 use super::journals::stage::{OTHER, WRITER, name, writer};
+use super::quotas::allocate;
 use super::quotas::cluster::Cluster;
 use super::{Script, run};
 use crate::check::Violation;
 use crate::model::User;
 use crate::scenario::configurer::Configurer;
+use crate::scenario::mount::BLOCKS;
 use crate::scenario::mount::reloads::try_reload;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -20,7 +22,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
 use outrider_core::format::item::Time;
 use outrider_core::format::tag_key::{IndexEntry, TotalName};
-use outrider_core::format::tags::{COPY_PREFIX, OWNER_NAMES, PIN};
+use outrider_core::format::tags::{COPY_PREFIX, OWNER_NAMES, PIN, RELEASE_ANSWER};
 
 const FOUND: &str = "scoutfs.srch.found";
 
@@ -189,6 +191,62 @@ fn owners() -> Result<(), Violation> {
             cluster.require(&what, result.map(|result| result.map(drop)) == Some(wanted))?;
         }
     }
+    cluster.verify()
+}
+
+/// Data and then attributes fill the volume. Only the archiver can add more, and when it has taken
+/// all that it may, a file is still deleted.
+pub const FULL: Script = Script { name: "the archiver works on a full volume", run: full };
+
+fn full() -> Result<(), Violation> {
+    const NO_SPACE: Result<(), OpError> = Err(OpError::NoSpace);
+    let mut cluster = Cluster::start(2, false)?;
+    let file = cluster.create(WRITER, ROOT, "file")?;
+    let ino = file.ino;
+    let chown = SetAttr { uid: Some(7), ..SetAttr::default() };
+    call(&mut cluster.world, WRITER, Op::Setattr { ino, handle: None, set: chown })?;
+    let mut at = 0;
+    for step in [BLOCKS / 8, BLOCKS / 128, 16] {
+        while cluster.attempt(WRITER, allocate(file, at, step), &[])?.is_ok() {
+            at += step;
+        }
+    }
+    let set = |cluster: &mut Cluster, uid, name: &str, bytes| {
+        let op = Op::Setxattr { ino, name: xattr(name), mode: XattrMode::Any };
+        let user = User { uid, gid: uid, groups: Vec::new() };
+        let call = Call { user, now: Time { sec: 1, nsec: 0 }, op, data: vec![1; bytes] };
+        let id = cluster.world.with(WRITER, |at: &mut Platform, _| at.call_checked(call, 1));
+        let result = outcome(&mut cluster.world, WRITER, id.expect("it runs"), MINUTE)?;
+        cluster.require(&format!("setting {name} ends"), result.is_some())?;
+        Ok::<_, Violation>(result.expect("it has ended").map(drop))
+    };
+    let fill = |cluster: &mut Cluster, prefix: &str| {
+        let mut count = 0;
+        for bytes in [30_000, 0] {
+            while set(cluster, 0, &format!("{prefix}{count}"), bytes)? != NO_SPACE {
+                count += 1;
+            }
+        }
+        Ok::<_, Violation>(())
+    };
+    fill(&mut cluster, "user.")?;
+    for (uid, name, wanted) in [
+        (0, "scoutfs.hide.srch.archive", Ok(())),
+        (0, "scoutfs.hide.archive.copy.1", Ok(())),
+        (0, "scoutfs.hide.indx.archive.v1.250.1", Ok(())),
+        (0, "scoutfs.hide.other", NO_SPACE),
+        (0, PIN, NO_SPACE),
+        (7, RELEASE_ANSWER, NO_SPACE),
+        (0, RELEASE_ANSWER, Ok(())),
+    ] {
+        let result = set(&mut cluster, uid, name, 0)?;
+        cluster.require(&format!("{name} of user {uid} gives {wanted:?}"), result == wanted)?;
+    }
+    fill(&mut cluster, "scoutfs.hide.archive.")?;
+    cluster.close(file)?;
+    call(&mut cluster.world, OTHER, Op::Unlink { dir: ROOT, name: name("file") })?;
+    run(&mut cluster.world, 25 * SECOND)?;
+    cluster.create(OTHER, ROOT, "next")?;
     cluster.verify()
 }
 

@@ -19,7 +19,7 @@ const LOANS_MAX: u8 = 4;
 pub enum Effect {
     /// It adds metadata.
     Grows,
-    /// It splits extents of blocks that a file already has.
+    /// It splits extents of blocks that a file already has, or adds an attribute of the archiver.
     Converts,
     /// It adds nothing that compaction does not remove again.
     Frees,
