@@ -4,6 +4,8 @@
 //!
 //! * Only bytes with the recorded hash are staged, and only into the recorded version.
 //! * A waiter is refused only for a window that it waits for.
+//! * A want whose window another thread has gets that thread's result. Only its own success
+//!   restarts its timeout.
 //! * The target file is never opened or looked up: a waiter may hold its kernel locks.
 //! * Only [`Stager::guess`] reads directories, on a thread of its own, so no tree delays a want.
 
@@ -20,6 +22,7 @@ use crate::volume::{BLOCK, Ino, Stat, data_ranges};
 use file::File;
 use queue::{Class, Guess, Queue, Task, Want};
 use rustix::io::Errno;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex};
@@ -56,6 +59,13 @@ fn postpone(cx: &Context<'_>, ino: Ino, now_ms: u64) -> Result<()> {
     old.try_for_each(|mark| cx.own_changes.during(ino, || move_mark(cx.volume, ino, mark, now_ms)))
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Staging {
+    Done,
+    /// Another thread has the window.
+    Joined,
+}
+
 #[derive(Debug, Default)]
 struct State {
     queue: Queue,
@@ -65,10 +75,12 @@ struct State {
     awaited: BTreeSet<Ino>,
     /// Those that have got one since the last guess.
     missed: VecDeque<Ino>,
-    /// The windows in progress.
-    running: BTreeSet<(Ino, usize)>,
+    /// The windows in progress, by file, version and index, and the wants that have joined each.
+    running: BTreeMap<(Ino, u64, usize), Vec<Want>>,
     /// For files whose stage has failed: since when, and when it was last tried.
     stalled: BTreeMap<Ino, (u64, u64)>,
+    /// Likewise since when for each want, which the success of another window does not change.
+    failing: BTreeMap<Want, u64>,
     /// Files that have a list, the latest first.
     recent: VecDeque<Arc<File>>,
 }
@@ -87,6 +99,8 @@ impl Stager {
         let inos: BTreeSet<Ino> = waiters.iter().map(|(ino, _)| *ino).collect();
         let state = &mut *lock(&self.state);
         state.stalled.retain(|ino, _| inos.contains(ino));
+        let waiting: BTreeSet<&Want> = waiters.iter().collect();
+        state.failing.retain(|want, _| waiting.contains(want));
         for want in waiters {
             let tried = state.stalled.get(&want.0).map(|(_, tried_ms)| *tried_ms);
             let is_due = tried.is_none_or(|tried| now_ms.abs_diff(tried) >= cx.policy.retry_ms);
@@ -95,7 +109,7 @@ impl Stager {
                 self.has_work.notify_one();
             }
         }
-        if state.stalled.is_empty() {
+        if state.stalled.is_empty() && state.failing.is_empty() {
             cx.report().set_error(Activity::Stage, None);
         }
         for ino in inos.difference(&state.awaited) {
@@ -152,12 +166,14 @@ impl Stager {
         let Some(task) = task else { return Ok(false) };
         let result = match &task {
             Task::Classify(want) => self.classify(cx, clock, *want),
-            Task::Wanted(want, _) => {
-                self.conclude(cx, clock, *want, self.stage_wanted(cx, clock, *want))
-            }
+            Task::Wanted(want, _) => match self.stage_wanted(cx, clock, *want) {
+                Ok(Staging::Joined) => Ok(()),
+                result => self.conclude(cx, clock, *want, result.map(drop)),
+            },
+            Task::Conclude(want, result) => self.conclude(cx, clock, *want, result.clone()),
             Task::Window(file, index) => {
                 self.has_work.notify_one();
-                let result = self.stage_window(cx, clock, file, *index);
+                let result = self.stage_window(cx, clock, file, *index, None).map(drop);
                 self.conclude_ahead(cx, clock(), file.ino, result);
                 Ok(())
             }
@@ -181,7 +197,12 @@ impl Stager {
         }
     }
 
-    fn stage_wanted(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, want: Want) -> Result<()> {
+    fn stage_wanted(
+        &self,
+        cx: &Context<'_>,
+        clock: &dyn Fn() -> u64,
+        want: Want,
+    ) -> Result<Staging> {
         let (ino, offset) = want;
         // The version first: if the block is offline afterwards, that version was released too.
         let Stat { version, online_blocks, offline_blocks, .. } = cx.volume.stat(ino)?;
@@ -190,11 +211,11 @@ impl Stager {
         if offline_blocks == 0
             || online_blocks > 0 && data_ranges(cx.volume, ino, &block, true)?.is_empty()
         {
-            return Ok(());
+            return Ok(Staging::Done);
         }
         let file = match self.file(cx, ino, version)? {
             Some(file) => file,
-            None if cx.volume.stat(ino)?.version != version => return Ok(()),
+            None if cx.volume.stat(ino)?.version != version => return Ok(Staging::Done),
             None => return Err(Error::Refused(STRANDED.into())),
         };
         if file.windows.len() > 1 {
@@ -202,18 +223,21 @@ impl Stager {
             lock(&self.state).queue.add_windows(&file, ahead);
             self.has_work.notify_one();
         }
-        self.stage_window(cx, clock, &file, file.index_of(offset))?;
-        if file.windows.len() == 1 {
-            return Ok(());
+        let staging = self.stage_window(cx, clock, &file, file.index_of(offset), Some(want))?;
+        if file.windows.len() == 1 || staging == Staging::Joined {
+            return Ok(staging);
         }
         // Its first window may have got it a mark long ago.
-        let renewed = postpone(cx, ino, clock());
-        renewed.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
+        match postpone(cx, ino, clock()) {
+            Err(error) if !error.is_transient() => Err(error),
+            Ok(()) | Err(_) => Ok(Staging::Done),
+        }
     }
 
     fn stage_guess(&self, cx: &Context<'_>, clock: &dyn Fn() -> u64, guess: Guess) -> Result<()> {
         let Some(file) = self.file(cx, guess.ino, guess.version)? else { return Ok(()) };
-        (0..file.spans()).try_for_each(|index| self.stage_window(cx, clock, &file, index))
+        (0..file.spans())
+            .try_for_each(|index| self.stage_window(cx, clock, &file, index, None).map(drop))
     }
 
     /// A version of a file with its windows. `None` if it has no record.
@@ -264,17 +288,19 @@ impl Stager {
         (ino, offset): Want,
         result: Result<()>,
     ) -> Result<()> {
+        let mut state = lock(&self.state);
         let Err(error) = result else {
-            lock(&self.state).stalled.remove(&ino);
+            state.stalled.remove(&ino);
+            state.failing.remove(&(ino, offset));
             return Ok(());
         };
         let (errno, timeout_ms) = match error.is(Errno::NOSPC) {
             true => (Errno::NOSPC, Some(cx.policy.space_timeout_ms)),
             false => (Errno::IO, cx.policy.stage_timeout_ms),
         };
-        let mut state = lock(&self.state);
         let since_ms = state.stalled.get(&ino).map_or(now_ms, |(since_ms, _)| *since_ms);
         state.stalled.insert(ino, (since_ms, now_ms));
+        let since_ms = *state.failing.entry((ino, offset)).or_insert(since_ms);
         drop(state);
         if error.is_transient() {
             cx.is_starved.fetch_or(errno == Errno::NOSPC, Ordering::Relaxed);
@@ -306,13 +332,23 @@ impl Stager {
         clock: &dyn Fn() -> u64,
         file: &File,
         index: usize,
-    ) -> Result<()> {
-        if !lock(&self.state).running.insert((file.ino, index)) {
-            return Ok(());
+        want: Option<Want>,
+    ) -> Result<Staging> {
+        let key = (file.ino, file.record.version, index);
+        match lock(&self.state).running.entry(key) {
+            Entry::Vacant(entry) => _ = entry.insert(Vec::new()),
+            Entry::Occupied(mut joined) => {
+                joined.get_mut().extend(want);
+                return Ok(Staging::Joined);
+            }
         }
         let result = cx.own_changes.during(file.ino, || file.stage(cx, index));
         lock(&cx.in_use).insert(file.ino, clock());
-        lock(&self.state).running.remove(&(file.ino, index));
-        result
+        let mut state = lock(&self.state);
+        for want in state.running.remove(&key).unwrap_or_default() {
+            state.queue.add_result(want, result.clone());
+            self.has_work.notify_one();
+        }
+        result.map(|()| Staging::Done)
     }
 }

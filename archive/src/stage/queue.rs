@@ -9,6 +9,7 @@
 
 use super::file::File;
 use crate::context::Context;
+use crate::error::Result;
 use crate::volume::Ino;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -40,6 +41,8 @@ pub(super) enum Task {
     /// Find the class of a new want.
     Classify(Want),
     Wanted(Want, Class),
+    /// End a want with the result of the thread that had its window.
+    Conclude(Want, Result<()>),
     /// A window ahead of a reader.
     Window(Arc<File>, usize),
     Guess(Guess),
@@ -53,7 +56,8 @@ impl Task {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    new: VecDeque<Want>,
+    /// Tasks that need neither the target nor a turn.
+    short: VecDeque<Task>,
     /// No class is here twice, or without a want.
     turns: VecDeque<(Class, VecDeque<Want>)>,
     /// No range is empty.
@@ -68,7 +72,11 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn add_new(&mut self, want: Want) {
-        self.new.push_back(want);
+        self.short.push_back(Task::Classify(want));
+    }
+
+    pub(super) fn add_result(&mut self, want: Want, result: Result<()>) {
+        self.short.push_back(Task::Conclude(want, result));
     }
 
     pub(super) fn add_wanted(&mut self, want: Want, class: Class) {
@@ -110,7 +118,7 @@ impl Queue {
 
     /// The next task, for which the caller must call [`end`](Self::end).
     pub(super) fn take(&mut self, cx: &Context<'_>) -> Option<Task> {
-        let task = self.new.pop_front().map(Task::Classify);
+        let task = self.short.pop_front();
         let task = task.or_else(|| self.take_wanted(cx)).or_else(|| self.take_ahead(cx))?;
         self.count(&task, 1);
         Some(task)
