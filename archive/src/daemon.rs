@@ -23,6 +23,7 @@ use crate::report::{Activity, Report, log};
 use crate::stage::{self, Stager};
 use crate::state::{self, REBUILD, STATUS};
 use crate::volume::Volume;
+use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Condvar, Mutex, mpsc};
@@ -50,6 +51,14 @@ pub(crate) fn now_ms() -> u64 {
 impl Daemon {
     /// Runs until an error that only the operator can correct.
     pub(crate) fn run(&self, first: Mounted) -> Error {
+        let is_read_only = |mount: StatVfs| mount.f_flag.contains(StatVfsMountFlags::RDONLY);
+        // A mount that does not answer is a reason to stand by, which the session finds.
+        if statvfs(&self.path).is_ok_and(is_read_only) {
+            return Error::Refused(format!(
+                "cannot use {}: the mount is read-only; use a mount that can write",
+                self.path.display()
+            ));
+        }
         let (mut opened, mut said) = (Ok(first), String::new());
         loop {
             let news = match opened.map(|mounted| self.try_session(&mounted)) {

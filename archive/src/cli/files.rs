@@ -181,7 +181,7 @@ struct Listed {
     /// `online`, `partial` or `offline`.
     state: &'static str,
     offline_bytes: u64,
-    /// Both are `None` for another user's file.
+    /// Both are `None` for another user's file, and on a mount of version 0.2.
     copied: Option<bool>,
     pinned: Option<bool>,
 }
@@ -191,10 +191,11 @@ impl Listed {
         let file = node.open()?;
         let versions = owner::versions(&file)?;
         let pinned = match owner::get(&file, PIN) {
-            Err(api::Error::NotPermitted) => None,
+            Err(api::Error::NotPermitted | api::Error::NotSupported) => None,
             pin => Some(pin?.is_some() || pins.covering(node)?.is_some()),
         };
-        let copied = node.size == 0 || owner::is_copied(&file, versions.data_version)?;
+        let copied =
+            pinned.is_some() && (node.size == 0 || owner::is_copied(&file, versions.data_version)?);
         Ok(Listed {
             path: node.shown.to_string_lossy().into_owned(),
             size: node.size,
