@@ -38,6 +38,8 @@ use std::sync::atomic::Ordering;
 
 /// The state is one attribute, so it can list only so many.
 const UNREADABLE_MAX: usize = 100;
+/// By default, Linux has taken a lease from its holder this long after an open has met it.
+const LEASE_MS: u64 = 46_000;
 
 pub(crate) struct Agent<'a> {
     cx: &'a Context<'a>,
@@ -142,6 +144,7 @@ impl<'a> Agent<'a> {
             self.retries_due_ms = now_ms.saturating_add(cx.policy.catalog_ms);
         }
         self.sync_request = self.sync_request.max(request);
+        self.backlog.resume_deferred();
         if self.pending.len() >= cx.policy.catalog_inodes {
             return Ok(false);
         }
@@ -163,6 +166,11 @@ impl<'a> Agent<'a> {
     /// Takes the result of [`copy`](crate::copy::copy).
     pub(crate) fn finish(&mut self, now_ms: u64, job: Job, result: Result<bool>) -> Result<()> {
         let (cx, ino) = (self.cx, job.ino);
+        let is_leased = result.as_ref().is_err_and(Error::is_leased);
+        if is_leased && self.backlog.defer(job, now_ms) {
+            return Ok(());
+        }
+        let pause_ms = cx.policy.retry_file_ms.min(if is_leased { LEASE_MS } else { u64::MAX });
         let result = match result {
             Ok(true) => {
                 self.pending.insert(ino);
@@ -175,7 +183,7 @@ impl<'a> Agent<'a> {
             Err(error) => cx.volume.sync().and_then(|()| {
                 cx.report().add_problem(now_ms, ino, &error);
                 self.pending.insert(ino);
-                self.retry_at(ino, now_ms.saturating_add(cx.policy.retry_file_ms).max(now_ms + 1))
+                self.retry_at(ino, now_ms.saturating_add(pause_ms).max(now_ms + 1))
             }),
         };
         self.backlog.finish(job, result.is_err());
@@ -402,6 +410,8 @@ impl<'a> Agent<'a> {
         if !state.owns(cx.volume, cx.store)? {
             return Err(Error::Deposed);
         }
+        // Otherwise each attempt that cannot commit or mark would leave a catalog.
+        state::check_space(cx.volume)?;
         objects::put_verified(cx.store, &name.object(), &bytes.into())?;
         cx.report().counters.catalogs += 1;
         (state.head, state.head_ms) = (Some(name), now_ms);

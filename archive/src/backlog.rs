@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The feed is not read while there are this many jobs.
 const JOBS_MAX: usize = 1024;
+/// How long a job is deferred, and how many are, so that they cannot keep the others out.
+const DEFERRED_MS_MAX: u64 = 5000;
+const DEFERRED_MAX: usize = JOBS_MAX / 4;
 
 #[derive(Debug)]
 struct Scheduled {
@@ -22,6 +25,8 @@ struct Scheduled {
     resume: Position,
     begun: Serial,
     again: bool,
+    /// When it was first deferred.
+    deferred_ms: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -30,6 +35,8 @@ pub(crate) struct Backlog {
     pub(crate) read: Position,
     jobs: BTreeMap<Ino, Scheduled>,
     ready: VecDeque<Job>,
+    /// Jobs whose files have a lease, which their holders are about to give up.
+    deferred: Vec<Job>,
     /// The feed's stable transaction at various times. Only the first may be older than the
     /// settle time.
     stable: VecDeque<(u64, u64)>,
@@ -39,8 +46,8 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn new(read: Position) -> Backlog {
-        let (jobs, ready, stable) = Default::default();
-        Backlog { read, jobs, ready, stable, retrying: None }
+        let (jobs, ready, deferred, stable) = Default::default();
+        Backlog { read, jobs, ready, deferred, stable, retrying: None }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -62,7 +69,7 @@ impl Backlog {
             job.again = true;
             return false;
         }
-        self.jobs.insert(ino, Scheduled { resume, begun, again: false });
+        self.jobs.insert(ino, Scheduled { resume, begun, again: false, deferred_ms: None });
         self.ready.push_back(Job { ino, begun });
         true
     }
@@ -77,6 +84,21 @@ impl Backlog {
             true => self.ready.push_back(job),
             false => drop(self.jobs.remove(&job.ino)),
         }
+    }
+
+    /// Keeps a job for [`resume_deferred`](Self::resume_deferred). If this returns false, the
+    /// caller must finish the job.
+    pub(crate) fn defer(&mut self, job: Job, now_ms: u64) -> bool {
+        let Some(scheduled) = self.jobs.get_mut(&job.ino) else { return false };
+        let since_ms = *scheduled.deferred_ms.get_or_insert(now_ms);
+        let may_wait =
+            now_ms.abs_diff(since_ms) < DEFERRED_MS_MAX && self.deferred.len() < DEFERRED_MAX;
+        self.deferred.extend(may_wait.then_some(job));
+        may_wait
+    }
+
+    pub(crate) fn resume_deferred(&mut self) {
+        self.ready.extend(self.deferred.drain(..));
     }
 
     /// Schedules the files whose last change was stable `settle_ms` ago. Returns whether there are

@@ -21,6 +21,7 @@ use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Windows of one file that are transferred at a time.
 const STREAMS: usize = 4;
@@ -84,6 +85,8 @@ fn copy_version(
     slot: &mut Option<Partial>,
 ) -> Result<u64> {
     let (volume, ino) = (cx.volume, job.ino);
+    // Before the seal, since the holder of a lease may still have data to write.
+    let reader = volume.open(ino)?;
     let version = volume.seal(ino)?;
     let stat = stat_of_version(cx, ino, version)?;
     if stat.size == 0 {
@@ -101,7 +104,7 @@ fn copy_version(
             slot.insert(Partial::open(volume, (ino, job.begun), content, attributes)?)
         }
     };
-    put_windows(cx, ino, partial)?;
+    put_windows(cx, ino, &reader, partial)?;
     let (id, windows) = (partial.id(), partial.windows());
     // A file that is all holes has had no check yet.
     stat_of_version(cx, ino, version)?;
@@ -128,11 +131,10 @@ fn copy_version(
     Ok(version)
 }
 
-fn put_windows(cx: &Context<'_>, ino: Ino, partial: &Partial) -> Result<()> {
-    let reader = cx.volume.open(ino)?;
+fn put_windows(cx: &Context<'_>, ino: Ino, reader: &Reader<'_>, partial: &Partial) -> Result<()> {
     let put = |(index, ranges): &(usize, &[Range<u64>])| {
         cx.transfers.with_permit(|| {
-            let data = read(cx, &reader, ranges)?;
+            let data = read(cx, reader, ranges)?;
             stat_of_version(cx, ino, partial.version())?;
             partial.put_window(cx.volume, cx.store, *index, &data)
         })
@@ -182,8 +184,19 @@ fn read(cx: &Context<'_>, reader: &Reader<'_>, ranges: &[Range<u64>]) -> Result<
     Ok(data.into())
 }
 
+/// `None` if a program does not give up its lease on the file within a second.
+fn open_to_rewrite<'a>(cx: &Context<'a>, ino: Ino) -> Result<Option<Reader<'a>>> {
+    for _ in 0..20 {
+        match cx.volume.open(ino) {
+            Err(error) if error.is_leased() => std::thread::sleep(Duration::from_millis(50)),
+            opened => return opened.map(Some),
+        }
+    }
+    Ok(None)
+}
+
 /// Rewrites a window's object from the file. Returns false if the file no longer has that data
-/// online.
+/// online, or stays leased.
 pub(crate) fn rewrite_window(
     cx: &Context<'_>,
     ino: Ino,
@@ -197,7 +210,8 @@ pub(crate) fn rewrite_window(
                 return Ok(false);
             }
         }
-        let data = read(cx, &cx.volume.open(ino)?, &window.ranges)?;
+        let Some(reader) = open_to_rewrite(cx, ino)? else { return Ok(false) };
+        let data = read(cx, &reader, &window.ranges)?;
         if Hash::of(&data) != window.blake3 {
             return Ok(false);
         }
@@ -217,7 +231,8 @@ pub(crate) fn rewrite_list(
         if stat.offline_blocks > 0 {
             return Ok(None);
         }
-        let (reader, mut windows) = (cx.volume.open(ino)?, Vec::new());
+        let Some(reader) = open_to_rewrite(cx, ino)? else { return Ok(None) };
+        let mut windows = Vec::new();
         for ranges in layout(cx, ino, &stat)? {
             windows.push(Window { blake3: Hash::of(&read(cx, &reader, &ranges)?), ranges });
         }

@@ -33,6 +33,11 @@ impl Error {
         self.is(Errno::STALE) || self.is(Errno::NOENT)
     }
 
+    /// Whether a file could not be opened because a program has a lease on it.
+    pub(crate) fn is_leased(&self) -> bool {
+        self.is(Errno::WOULDBLOCK)
+    }
+
     /// Whether the same call may succeed later, on the same mount.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Store(_)) || self.is(Errno::NOSPC)
@@ -42,6 +47,9 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Error::Volume { call, .. } if self.is_leased() => {
+                write!(f, "cannot {call}: a program keeps a lease on it")
+            }
             Error::Volume { call, errno } => write!(f, "cannot {call}: {errno}"),
             Error::Store(text) => write!(f, "the target is unavailable: {text}"),
             Error::Object { name, problem } => write!(f, "object {name}: {problem}"),

@@ -286,7 +286,8 @@ impl Volume for Mounted {
     }
 
     fn open(&self, ino: Ino) -> Result<Reader<'_>> {
-        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::CLOEXEC;
+        // This tells the holder of a lease to give it up, but does not wait for that.
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = self.api.open_inode(api::Ino(ino), flags).call("open a file")?;
         Ok(Box::new(move |at, buffer| match file.read_exact_at(buffer, at) {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const STATE: &str = "scoutfs.hide.archive.state.";
 const BARRIER: &str = "scoutfs.hide.archive.barrier";
+const PROBE: &str = "scoutfs.hide.archive.probe";
 /// A transaction up to which a user wants everything archived.
 pub(crate) const SYNC_REQUEST: &str = "scoutfs.hide.archive.sync";
 /// Likewise for a sweep.
@@ -178,6 +179,12 @@ pub(crate) fn read<T: DeserializeOwned>(volume: &dyn Volume, name: &str) -> Resu
 
 pub(crate) fn write(volume: &dyn Volume, name: &str, value: &impl Serialize) -> Result<()> {
     volume.set_xattr(volume.lock_file(), name, &names::json(value))
+}
+
+/// Fails if the volume has no space for another attribute.
+pub(crate) fn check_space(volume: &dyn Volume) -> Result<()> {
+    volume.create_xattr(volume.lock_file(), PROBE, &[])?;
+    volume.remove_xattr(volume.lock_file(), PROBE)
 }
 
 /// A transaction number that no change so far exceeds, on any host.

@@ -151,8 +151,13 @@ impl Status {
                     .into(),
             );
         }
+        // The agent may have no space to report that.
+        let percent = self.total_bytes / 100;
+        if self.used_bytes >= percent * u64::from(self.high_percent.max(99)) {
+            reasons.push("the volume is full; if that lasts, delete or unpin files".into());
+        }
         // With a watermark of 0 the volume is always above it.
-        if self.pinned_bytes >= self.total_bytes / 100 * u64::from(self.low_percent.max(10)) {
+        if self.pinned_bytes >= percent * u64::from(self.low_percent.max(10)) {
             reasons.push(format!(
                 "pinned files keep the volume above its low watermark with {}; find the pins with \
                  outrider search-xattrs {PIN}",

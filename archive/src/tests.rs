@@ -5,6 +5,7 @@ mod faults;
 mod formats;
 mod histories;
 mod model;
+mod obstacles;
 mod recall;
 mod recovery;
 mod stories;

@@ -7,6 +7,7 @@ rates [MIB FILES]   measures the first byte of an offline file, and copying agai
 recall [FILES]      measures how fast a released tree of small files comes back
 directory, s3       the gate's short tests
 owners, readers     those of recalling, releasing and pinning
+obstacles           that of leases, a read-only mount and a full volume
 
 The program is $OUTRIDER, with outrider-archive beside it. The S3 server is $RCLONE, or rclone.
 If $MINIO names that program, kills uses it instead, over HTTPS; that needs openssl and curl.
@@ -15,6 +16,7 @@ Everything is created below $TMPDIR.
 
 import contextlib
 import errno
+import fcntl
 import hashlib
 import json
 import os
@@ -398,6 +400,43 @@ def readers():
         site.check("volume", [agent, here, there, *servers])
 
 
+def obstacles():
+    """Leases delay no other file, and a volume that was filled completely is emptied."""
+    with Site("directory") as site:
+        (mount,), _ = site.volume("old", 128)
+        signal.signal(signal.SIGIO, signal.SIG_IGN)
+        with (mount.at / "leased").open("wb", buffering=0) as leased:
+            leased.write(b"data")
+            fcntl.fcntl(leased, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            (mount.at / "other").write_text("data")
+            agent = site.agent(mount, *FAST, *RELEASE_ALL, "--threads=1")
+            until("the other file is released", lambda: is_offline(mount.at / "other"))
+            until("the lease is reported", lambda: "keeps a lease" in agent.log.read_text())
+        site.sync(mount)
+        agent.end()
+
+        words = [OUTRIDER, "mount", "-f", "-o", "ro", site.dir / "old", site.dir / "ro"]
+        words[-1].mkdir()
+        read_only = Service(site, "ro", words, words[-1])
+        done = subprocess.run([OUTRIDER, "archive", "run", read_only.at, site.target],
+                              env=site.env, text=True, capture_output=True, timeout=60)
+        assert done.returncode == 1 and "the mount is read-only" in done.stderr, done
+        read_only.end(signal.SIGTERM)
+
+        for size in [4 * MIB, 50_000, 0]:
+            try:
+                for number in range(1_000_000):
+                    (mount.at / f"{size}-{number}").write_bytes(b"x" * size)
+            except OSError as error:
+                assert error.errno == errno.ENOSPC, error
+        done = subprocess.run([OUTRIDER, "archive", "status", mount.at],
+                              env=site.env, text=True, capture_output=True, timeout=60)
+        assert "the volume is full" in done.stdout, done
+        site.agent(mount, *FAST)
+        until("files are released", lambda: shutil.disk_usage(mount.at).free > 20 * MIB)
+        assert (mount.at / "other").read_text() == "data"
+
+
 def owners():
     """Users without privilege use the commands on files, on another mount than the agent's."""
     with Site("directory") as site:
@@ -737,7 +776,7 @@ def recall(files=5000):
 
 if __name__ == "__main__":
     commands = {each.__name__: each for each in (tutorial, kills, resume, rates, directory, s3)}
-    commands.update(recall=recall, owners=owners, readers=readers)
+    commands.update(recall=recall, owners=owners, readers=readers, obstacles=obstacles)
     if len(sys.argv) < 2 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))

@@ -44,6 +44,7 @@ pub(super) struct Inode {
     pub(super) links: Vec<(Ino, Vec<u8>)>,
     pub(super) blocks: Vec<Block>,
     pub(super) is_unreadable: bool,
+    pub(super) is_leased: bool,
     /// It is offline for another reason than a release, and no catalog need have it yet.
     pub(super) is_excused: bool,
     pub(super) content: Bytes,
@@ -62,6 +63,8 @@ pub(super) struct World {
     late: Vec<(String, Bytes)>,
     pub(super) is_target_down: bool,
     pub(super) is_target_full: bool,
+    /// The volume takes no new attribute.
+    pub(super) is_full: bool,
     pub(super) corrupts_next_put: bool,
     pub(super) identity: u32,
     pub(super) fsid: u32,
@@ -451,6 +454,9 @@ impl Volume for Process<'_> {
     fn create_xattr(&self, ino: Ino, name: &str, value: &[u8]) -> Result<bool> {
         let mut world = self.call()?;
         let is_new = !world.inode(ino)?.xattrs.contains_key(name);
+        if is_new && world.is_full {
+            return Err(failure(Errno::NOSPC));
+        }
         if is_new {
             world.change(ino).xattrs.insert(name.to_owned(), value.to_vec().into());
         }
@@ -493,6 +499,9 @@ impl Volume for Process<'_> {
     }
 
     fn open(&self, ino: Ino) -> Result<Reader<'_>> {
+        if lock(self.world).inode(ino)?.is_leased {
+            return Err(failure(Errno::WOULDBLOCK));
+        }
         Ok(Box::new(move |at, buffer| {
             let world = self.call()?;
             let inode = world.inode(ino)?;

@@ -15,11 +15,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const DIR: Ino = 10;
-const FILE: Ino = 100;
+pub(super) const FILE: Ino = 100;
 const USER: u32 = 7;
 
 /// A directory of [`USER`] with files of this shape, whose names are in the order of their numbers.
-fn world_with(files: Range<Ino>, shape: &str) -> Mutex<World> {
+pub(super) fn world_with(files: Range<Ino>, shape: &str) -> Mutex<World> {
     let world = World::new();
     lock(&world).mkdir(DIR, ROOT, "dir");
     lock(&world).change(DIR).stat.uid = USER;
@@ -35,7 +35,7 @@ fn add(world: &Mutex<World>, ino: Ino, dir: Ino, shape: &str) {
 }
 
 /// Copies and releases all files. Returns a context that has room for them again.
-fn released<'p>(process: &'p Process<'_>) -> Context<'p> {
+pub(super) fn released<'p>(process: &'p Process<'_>) -> Context<'p> {
     work(process.world, &process.context(), 3);
     let mut cx = process.context();
     (cx.policy.high, cx.policy.low) = (100, 100);
@@ -73,7 +73,7 @@ fn online_blocks(process: &Process<'_>) -> u64 {
     process.space().unwrap().used / BLOCK
 }
 
-fn offline(world: &Mutex<World>) -> Vec<Ino> {
+pub(super) fn offline(world: &Mutex<World>) -> Vec<Ino> {
     let world = lock(world);
     world.inodes.keys().copied().filter(|ino| world.offline(*ino).is_some()).collect()
 }

@@ -13,3 +13,8 @@ fn users_recall_release_and_pin_only_their_own_files() {
 fn agent_stages_without_polling_and_ahead_of_readers_but_not_of_glances() {
     run_script("readers");
 }
+
+#[test]
+fn agent_works_despite_leases_and_a_full_volume_and_refuses_a_read_only_mount() {
+    run_script("obstacles");
+}
