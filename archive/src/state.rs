@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const STATE: &str = "scoutfs.hide.archive.state.";
 const BARRIER: &str = "scoutfs.hide.archive.barrier";
+const PROBE: &str = "scoutfs.hide.archive.probe";
 /// A transaction up to which a user wants everything archived.
 pub(crate) const SYNC_REQUEST: &str = "scoutfs.hide.archive.sync";
 /// Likewise for a sweep.
@@ -193,6 +194,12 @@ pub(crate) fn ask_for_verify(volume: &dyn Volume) -> Result<()> {
 /// The value of [`UNVERIFIED`].
 pub(crate) fn unverified(volume: &dyn Volume) -> Result<Option<String>> {
     read(volume, UNVERIFIED)
+}
+
+/// Fails if the volume has no space for another attribute.
+pub(crate) fn check_space(volume: &dyn Volume) -> Result<()> {
+    volume.create_xattr(volume.lock_file(), PROBE, &[])?;
+    volume.remove_xattr(volume.lock_file(), PROBE)
 }
 
 /// A transaction number that no change so far exceeds, on any host.
