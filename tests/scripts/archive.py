@@ -691,7 +691,8 @@ def rates(mib=1024, files=3000):
         agent.end()
         agent, times = site.agent(here), []
         site.sync(here)
-        for path in (there.at / "small" / str(number) for number in range(min(files, 30))):
+        # In no order, or the agent would stage ahead.
+        for path in (there.at / "small" / str(n) for n in random.sample(range(files), 30)):
             time.sleep(random.uniform(0, 0.1))
             times.append(1000 * timed(path.read_bytes))
         print(f"first byte on another mount: median {statistics.median(times):.0f} ms, "
