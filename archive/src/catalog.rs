@@ -95,7 +95,7 @@ pub(crate) struct Entry {
     /// The file has changed since that copy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) outdated: bool,
-    /// That change may be a repair's, or its restore is unfinished. So the copy must not be retired.
+    /// That change may be a repair's, or its restore is unfinished. The copy must not be retired.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) doubtful: bool,
 }

@@ -75,8 +75,8 @@ pub(crate) fn current_if_valid(store: &dyn Store) -> Result<Option<Header>> {
     }
 }
 
-/// The last complete catalog up to a time and up to `head`. Left out are those of another volume that
-/// a later chain passes over, as after a rehearsal. Times are taken to rise, so few catalogs are read.
+/// The last complete catalog up to a time and up to `head`. Left out are those of another volume
+/// that a later chain passes over, as after a rehearsal. Times are taken to rise.
 pub(crate) fn at(store: &dyn Store, head: Serial, time_ms: u64) -> Result<Header> {
     let oldest = Horizon::read(store)?.oldest;
     let mut names: Vec<Serial> = catalog::list(store)?.into_iter().map(|(name, _)| name).collect();

@@ -108,8 +108,8 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
     report(options.json, &done, first)
 }
 
-/// Divides a path into a directory that exists, without symlinks, and the names below it. No symlink
-/// in a volume is followed, since a directory may have been in its place.
+/// Divides a path into a directory that exists, without symlinks, and the names below it. No
+/// symlink in a volume is followed, since a directory may have been in its place.
 fn split_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
     let refused =
         |what: &dyn std::fmt::Display| Error::Refused(format!("{}: {what}", path.display()));
