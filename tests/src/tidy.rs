@@ -36,14 +36,35 @@ const COLUMNS_MAX: usize = 100;
 /// Bytes of a file.
 const BYTES_MAX: usize = 45 * 1024;
 
-/// The crates, and which of the workspace's crates each may use.
+/// The entries of the top level. A new crate goes below one of these folders.
+const TOP_LEVEL: &[&str] = &[
+    "Cargo.lock",
+    "Cargo.toml",
+    "LICENSE-APACHE",
+    "LICENSE-MIT",
+    "README.md",
+    "clippy.toml",
+    "core",
+    "docs",
+    "hal",
+    "hosted",
+    "rust-toolchain.toml",
+    "rustfmt.toml",
+    "tests",
+    "unikernel",
+    "xtask",
+];
+
+/// The crates' folders, and which of the workspace's crates each may use. The last part of a
+/// folder is the crate's name without `outrider-`.
 const CRATES: &[(&str, &[&str])] = &[
     ("hal", &[]),
     ("core", &["hal"]),
     ("unikernel", &["hal", "core"]),
-    ("repair", &["hal", "core"]),
-    ("api", &["core"]),
-    ("archive", &["api"]),
+    ("unikernel/decoder", &[]),
+    ("hosted/repair", &["hal", "core"]),
+    ("hosted/api", &["core"]),
+    ("hosted/archive", &["api"]),
     ("hosted", &["hal", "core", "repair", "api"]),
     ("tests", &["hal", "core", "repair", "api", "hosted"]),
     ("xtask", &[]),
@@ -114,10 +135,10 @@ const HAL_TRAITS: &[&str] = &["BlockDevice", "Network", "Stream", "Clock"];
 
 /// Files and folders that may use `unsafe`.
 const UNSAFE_IN: &[&str] = &[
-    "api/src/sys.rs",
     "core/src/arena.rs",
     "core/src/crc32c.rs",
     "core/src/crc32c/",
+    "hosted/api/src/sys.rs",
     "hosted/src/platform/disk/discard.rs",
     "hosted/src/platform/disk/geometry.rs",
     "hosted/src/sys/fitrim.rs",
@@ -129,7 +150,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/mount/client.rs",
     "hosted/src/platform/reservation/ioctl.rs",
     "hosted/src/mount/io/workers/ring.rs",
-    "unikernel/",
+    "unikernel/src/",
     "tests/src/sim/region.rs",
 ];
 
@@ -169,6 +190,9 @@ pub fn check_workspace(root: &Path) -> io::Result<Vec<Finding>> {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
+            if dir.is_empty() {
+                findings.extend(check_top_level(&name));
+            }
             if entry.file_type()?.is_dir() {
                 if name != "target" && name != ".git" {
                     dirs.push(path);
@@ -186,6 +210,19 @@ pub fn check_workspace(root: &Path) -> io::Result<Vec<Finding>> {
     findings.extend(check_cycles(products));
     findings.sort_by(|a, b| (&a.path, a.line).cmp(&(&b.path, b.line)));
     Ok(findings)
+}
+
+/// Checks one entry of the top level. Hidden entries, `target` and disk images, which tools and
+/// trials leave there, are no part of the project.
+#[must_use]
+pub fn check_top_level(name: &str) -> Option<Finding> {
+    let is_ignored = name.starts_with('.') || name == "target" || name.ends_with(".img");
+    let what = "is not a permitted entry of the top level: move it below one of those".to_owned();
+    (!is_ignored && !TOP_LEVEL.contains(&name)).then(|| Finding {
+        path: name.into(),
+        line: 0,
+        what,
+    })
 }
 
 /// The code of a source file without comments and tests, or `None` if it is a test file.
@@ -231,9 +268,11 @@ impl File<'_> {
         self.findings.push(Finding { path, line, what: what.into() });
     }
 
-    /// The crate's directory.
-    fn member(&self) -> &str {
-        self.path.split('/').next().unwrap_or_default()
+    /// The folder of the innermost crate that contains the file.
+    fn member(&self) -> &'static str {
+        let folders = CRATES.iter().map(|(folder, _)| *folder);
+        let around = folders.filter(|folder| Path::new(self.path).starts_with(folder));
+        around.max_by_key(|folder| folder.len()).unwrap_or_default()
     }
 
     fn check_text(&mut self, text: &str) {
@@ -294,11 +333,12 @@ impl File<'_> {
 
     fn check_crate_edge(&mut self, line: usize, used: &str) {
         let member = self.member();
-        let known = CRATES.iter().any(|(name, _)| *name == used);
-        let may = CRATES.iter().find(|(name, _)| *name == member);
-        if let Some((name, may)) = may
+        let known = CRATES.iter().any(|(folder, _)| crate_name(folder) == used);
+        let may = CRATES.iter().find(|(folder, _)| *folder == member);
+        let name = crate_name(member);
+        if let Some((_, may)) = may
             && known
-            && *name != used
+            && name != used
             && !may.contains(&used)
         {
             self.find(line, format!("{name} must not depend on {used}"));
@@ -356,6 +396,11 @@ impl File<'_> {
             }
         }
     }
+}
+
+/// The name of the crate in this folder, without `outrider-`.
+fn crate_name(folder: &str) -> &str {
+    folder.rsplit('/').next().unwrap_or(folder)
 }
 
 /// The words of a line: identifiers and keywords.

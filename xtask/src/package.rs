@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * All three contain the same tree: the files in `packaging/contents`, the manual pages that the
-//!   program generates, and the project's documents.
+//! * All three contain the same tree: the files in `xtask/packaging/contents`, the manual pages
+//!   that the program generates, and the project's documents.
 //! * No package script stops a mount or a server.
 //! * The systemd services and the udev rule run the packaged program.
 
@@ -80,7 +80,7 @@ fn stage(tools: &Tools, dev: bool) -> Result<(PathBuf, Tree), Failure> {
     let program = build_program(dev)?;
     let dir = target().join("packages");
     let tree = Tree::stage(&dir.join("tree"), &program)?;
-    tree.compare(&read(&root().join("packaging/contents"))?)?;
+    tree.compare(&read(&root().join("xtask/packaging/contents"))?)?;
     for name in tree::UNITS {
         let unit = tree::unit(name)?.replace(tree::PROGRAM, &program.display().to_string());
         verify(&dir.join("units"), name, &unit)?;
@@ -125,7 +125,7 @@ fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
     let architecture = &architecture()?;
     let whole = dir.join("deb");
     tree.copy_to(&whole)?;
-    let from = root().join("packaging/debian");
+    let from = root().join("xtask/packaging/debian");
     for script in ["postinst", "prerm", "postrm"] {
         write(&whole.join("DEBIAN").join(script), &read(&from.join(script))?, 0o755)?;
     }
@@ -162,7 +162,7 @@ fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let (spec, list) = (dir.join("outrider.spec"), dir.join("files.rpm"));
     let files: Vec<String> = tree.files()?.iter().map(|path| format!("/{path}")).collect();
     write(&list, files.join("\n"), 0o644)?;
-    let text = read(&root().join("packaging/rpm/outrider.spec"))?
+    let text = read(&root().join("xtask/packaging/rpm/outrider.spec"))?
         .replace("@VERSION@", VERSION)
         .replace("@TREE@", &tree.root().display().to_string())
         .replace("@FILES@", &list.display().to_string());

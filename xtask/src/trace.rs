@@ -40,7 +40,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
 
 /// The decoder's manifest.
 pub(crate) fn manifest() -> PathBuf {
-    root().join("decoder/Cargo.toml")
+    root().join("unikernel/decoder/Cargo.toml")
 }
 
 fn in_workspace(command: &mut Command) -> &mut Command {

@@ -54,7 +54,7 @@ impl Source {
 /// All sources of the workspace.
 fn sources() -> Vec<Source> {
     let mut found = Vec::new();
-    for part in ["core", "hal", "hosted", "repair", "unikernel", "tests", "xtask"] {
+    for part in ["core", "hal", "hosted", "unikernel", "tests", "xtask"] {
         collect(&root().join(part), &mut found);
     }
     found

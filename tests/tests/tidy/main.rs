@@ -1,7 +1,7 @@
 //! The workspace follows the source rules, and each rule finds its violations.
 
 use outrider_tests::tidy::message_kinds::KindUses;
-use outrider_tests::tidy::{check_cycles, check_file, check_workspace};
+use outrider_tests::tidy::{check_cycles, check_file, check_top_level, check_workspace};
 use std::path::Path;
 
 #[test]
@@ -28,8 +28,21 @@ fn assert_clean(path: &str, code: &str) {
 }
 
 #[test]
+fn top_level_is_fixed() {
+    for name in ["api", "CONTRIBUTING.md", "scripts"] {
+        assert_eq!(check_top_level(name).unwrap().path, name);
+    }
+    for name in ["hosted", "README.md", ".git", "target"] {
+        assert_eq!(check_top_level(name), None);
+    }
+}
+
+#[test]
 fn crates_depend_one_way() {
     for (path, code) in [
+        ("hosted/repair/src/a.rs", "use outrider_api::Volume;"),
+        ("hosted/archive/src/a.rs", "use outrider_hosted::run;"),
+        ("hosted/src/a.rs", "use outrider_archive::run;"),
         ("hal/src/a.rs", "use outrider_core::node;"),
         ("core/src/error.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_tests::sim::world::World;"),

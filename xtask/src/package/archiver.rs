@@ -20,7 +20,7 @@ const PROGRAM: &str = "/usr/bin/outrider-archive";
 pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, Failure> {
     let (built, whole) = (build_archiver(dev)?, dir.join("archiver"));
     clear(&whole)?;
-    let packaging = root().join("packaging");
+    let packaging = root().join("xtask/packaging");
     let unit = read(&packaging.join(UNIT))?;
     if !unit.contains(PROGRAM) {
         return Err(Failure(format!("{UNIT} doesn't run {PROGRAM}")));

@@ -23,7 +23,7 @@ pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
     let image_path = image::build()?;
     let whole = dir.join("image");
     clear(&whole)?;
-    let packaging = root().join("packaging");
+    let packaging = root().join("xtask/packaging");
     let unit = read(&packaging.join(UNIT))?;
     let script = read(&packaging.join("run-image"))?;
     if !unit.contains(SCRIPT) || !script.contains(IMAGE) {

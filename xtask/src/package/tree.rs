@@ -69,7 +69,7 @@ impl Tree {
             tree.put(&format!("{SYSTEMD}/{name}"), unit(name)?)?;
         }
         tree.link(&format!("{SYSTEMD}/timers.target.wants/{TIMER}"), &format!("../{TIMER}"))?;
-        let drop_in = read(&root().join("packaging/plocate-updatedb.conf"))?;
+        let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
         tree.put(&format!("{SYSTEMD}/plocate-updatedb.service.d/50-outrider.conf"), drop_in)?;
         let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
         tree.put("usr/lib/udev/rules.d/61-outrider.rules", rule.replace("PROGRAM", PROGRAM))?;
@@ -102,7 +102,7 @@ impl Tree {
         let documents = self.root.join(DOCUMENTS);
         fs::create_dir_all(&documents).map_err(|error| failed(&documents, error))?;
         let mut copy = Command::new("cp");
-        copy.current_dir(root()).args(["--recursive", "README.md", "CONTRIBUTING.md", "docs"]);
+        copy.current_dir(root()).args(["--recursive", "README.md", "docs"]);
         copy.arg(&documents);
         run_quietly("cp", &mut copy)?;
         self.put(&format!("{DOCUMENTS}/copyright"), licences::of("outrider-hosted")?)?;
@@ -172,7 +172,9 @@ impl Tree {
         let unlisted = found.iter().find(|path| !listed.contains(path));
         match (missing, unlisted) {
             (Some(path), _) => Err(Failure(format!("{path} is missing in the package"))),
-            (None, Some(path)) => Err(Failure(format!("packaging/contents doesn't list {path}"))),
+            (None, Some(path)) => {
+                Err(Failure(format!("xtask/packaging/contents doesn't list {path}")))
+            }
             (None, None) => Ok(()),
         }
     }
@@ -190,7 +192,7 @@ impl Tree {
 
 /// The text of a unit. A service must run the [program](PROGRAM).
 pub(super) fn unit(name: &str) -> Result<String, Failure> {
-    let unit = read(&root().join("packaging").join(name))?;
+    let unit = read(&root().join("xtask/packaging").join(name))?;
     match name == TIMER || unit.contains(PROGRAM) {
         true => Ok(unit),
         false => Err(Failure(format!("{name} doesn't run {PROGRAM}"))),

@@ -151,7 +151,8 @@ await /run/lock/held; boot; refused
     }
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-exc", SCENARIO, "sh"]).arg(program());
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/run-image")).args(STRANGER);
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging/run-image"));
+    command.args(STRANGER);
     command.envs([("SLOT", "0"), ("ADDRESS", "127.0.0.1/8"), ("VOLUME", device.name())]);
     let output = command.env("RUNTIME_DIRECTORY", volume.at("run")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

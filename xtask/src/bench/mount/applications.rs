@@ -18,7 +18,7 @@ pub(super) const REMOVE: &str = "rm -rf copy";
 
 const PROGRAMS: [Tool; 2] =
     [Tool { program: "git", package: "git" }, Tool { program: "rsync", package: "rsync" }];
-const DIRECTORIES: [&str; 7] = ["core", "docs", "hosted", "repair", "tests", "unikernel", "xtask"];
+const DIRECTORIES: [&str; 6] = ["core", "docs", "hosted", "tests", "unikernel", "xtask"];
 
 /// Installs the programs, and packs the source tree into a tar file.
 pub(super) fn prepare(tools: &Tools, sources: &Path) -> std::result::Result<(), Failure> {

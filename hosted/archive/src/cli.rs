@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn page_has_every_command_and_option() {
-        let page = include_str!("../../docs/reference/archive.md");
+        let page = include_str!("../../../docs/reference/archive.md");
         let mut program = Program::command();
         program.build();
         let commands = program.get_subcommands();
