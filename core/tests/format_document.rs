@@ -1,7 +1,7 @@
 //! Compares the format pages in `docs/internals/format` with the code. Every record must have a
 //! table with the same fields, offsets and sizes, and every message kind a row.
 //!
-//! `OUTRIDER_BLESS=1 cargo test -p outrider-core --test format_document` regenerates the derived
+//! `OUTRIDER_BLESS=1 cargo test --test format_document` regenerates the derived
 //! cells. The descriptions of fields and messages are written by hand.
 
 use outrider_core::format::wire::message::{Bytes, Structure};

@@ -18,5 +18,4 @@ pub mod fixtures;
 pub mod model;
 pub mod scenario;
 pub mod sim;
-pub mod tidy;
 pub mod trials;

@@ -10,10 +10,13 @@ use object::elf::{PF_W, PF_X, PT_LOAD};
 use object::read::elf::{ElfFile64, ProgramHeader};
 use object::{Endianness, Object, ObjectSymbol};
 use std::path::PathBuf;
-use std::{env, fs};
+use std::{env, fs, io};
 
 /// The unikernel's package.
 pub(crate) const PACKAGE: &str = "outrider-unikernel";
+/// The arguments of cargo that select the image, and nothing that needs std.
+pub(crate) const SELECTION: [&str; 6] =
+    ["--profile", "image", "--package", PACKAGE, "--features", "image"];
 const BYTES_MAX: u64 = 3 << 19;
 const PAGE_BYTES: u64 = 4096;
 
@@ -31,14 +34,24 @@ const ALLOCATOR_SYMBOLS: [&str; 7] = [
 /// Builds the image, and returns its path.
 pub(crate) fn build() -> Result<PathBuf, Failure> {
     let mut command = cargo_build();
-    command.args(["--release", "--package", PACKAGE, "--bins"]);
+    command.args(SELECTION).arg("--bins");
     // The image has the host's target triple, so flags that cargo's configuration files set for
     // host programs would apply to it too. Only flags from the environment are meant for it.
     if env::var_os("RUSTFLAGS").is_none() {
         command.env("RUSTFLAGS", "");
     }
     succeed("building the image", &mut command)?;
+    publish().map_err(|error| Failure(format!("{}: {error}", path().display())))?;
     Ok(path())
+}
+
+/// Copies the image to [`path`]. A guest that starts meanwhile reads a whole file.
+fn publish() -> io::Result<()> {
+    let dir = target().join("release");
+    fs::create_dir_all(&dir)?;
+    let copy = tempfile::NamedTempFile::new_in(dir)?.into_temp_path();
+    fs::copy(target().join("image/outrider-image"), &copy)?;
+    Ok(copy.persist(path())?)
 }
 
 /// The path of the image that [`build`] produces.

@@ -44,6 +44,11 @@ enum Task {
         /// Run only tests whose names contain this.
         filter: Option<String>,
     },
+    /// Check one small step: format, lint, and run the tidy tests, the unit tests of the changed
+    /// crates and a few simulator seeds.
+    Quick(ci::quick::Options),
+    /// Compare the simulator's trace hashes with recorded ones: is its behaviour unchanged?
+    Hashes(stress::hashes::Options),
     /// Run a cluster on this machine, with QEMU guests as servers.
     Qemu(cluster::Options),
     /// Run a cluster on this machine, with processes as servers.
@@ -134,6 +139,8 @@ fn main() -> ExitCode {
         Task::Trace(options) => trace::run(&tools, options),
         Task::Package(options) => package::run(&tools, options),
         Task::Test { filter } => ci::test::run(&tools, filter.as_deref()),
+        Task::Quick(options) => ci::quick::run(&tools, options),
+        Task::Hashes(options) => stress::hashes::run(options),
         Task::Guests { arguments } => guests::run(&tools, arguments),
         Task::Sim { arguments } => stress::simulate::sim(arguments),
         Task::Prove(options) => stress::prove::run(options),

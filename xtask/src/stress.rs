@@ -2,6 +2,7 @@
 //! stress scripts.
 
 pub(crate) mod fuzz;
+pub(crate) mod hashes;
 pub(crate) mod prove;
 pub(crate) mod scripts;
 pub(crate) mod simulate;

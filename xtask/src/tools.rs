@@ -88,11 +88,11 @@ pub(crate) fn build_archiver(dev: bool) -> Result<PathBuf, Failure> {
     Ok(target().join("release").join(NAME))
 }
 
-/// Builds a program as the tests do, and returns its path. `--workspace` selects the same
-/// dependency features as the tests' build, whose artifacts are then reused.
+/// Builds a program as the tests do, and returns its path. Without `--package`, its dependencies
+/// have the same features as in the tests' build, whose artifacts are then reused.
 pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {
     let mut command = cargo_build();
-    command.args(["--workspace", "--bin", name]);
+    command.args(["--bin", name]);
     succeed(&format!("building {name}"), &mut command)?;
     Ok(target().join("debug").join(name))
 }

@@ -32,6 +32,8 @@ mod inode;
 mod names;
 mod offline;
 pub mod owner;
+#[doc(hidden)]
+pub mod panics;
 pub mod quota;
 mod sys;
 mod tags;

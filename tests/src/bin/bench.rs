@@ -25,6 +25,7 @@ const ALL: &[Bench] = &[("block-open", block_open), ("costs", costs), (SCALE, sc
 const SCALE: &str = "scale";
 
 fn main() -> ExitCode {
+    outrider_api::panics::abort_on_panic();
     let resolve_alias = |name: String| if name == "crowd" { SCALE.to_owned() } else { name };
     let wanted: Vec<String> = std::env::args().skip(1).map(resolve_alias).collect();
     if let Some(unknown) = wanted.iter().find(|name| ALL.iter().all(|(known, _)| known != *name)) {

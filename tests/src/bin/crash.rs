@@ -34,6 +34,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
+    outrider_api::panics::abort_on_panic();
     let options = Options::parse();
     #[cfg(outrider_mutants)]
     if let Some(name) = &options.mutant {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! sim [--scenario NAME] [--seed FIRST] [--seeds COUNT] [--jobs COUNT] [--twice] [--demand]
-//!     [--trace]
+//!     [--hashes] [--trace]
 //! sim --scenario mount --read-back [--seed FIRST] [--seeds COUNT]
 //! sim --scenario NAME --goals
 //! sim --script NAME
@@ -58,6 +58,9 @@ struct Options {
     /// scenarios with files.
     #[arg(long)]
     read_back: bool,
+    /// Print each seed's trace hash. With one seed, that is the default.
+    #[arg(long)]
+    hashes: bool,
     /// Print every event.
     #[arg(long)]
     trace: bool,
@@ -133,6 +136,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     name_seeds_of_panics();
+    outrider_api::panics::abort_on_panic();
     if let Some(name) = &options.script {
         return run_script(name);
     }
@@ -219,7 +223,7 @@ fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>
                 for (what, count) in &report.work {
                     *seeds.work.entry(what).or_default() += count;
                 }
-                if options.seeds == 1 {
+                if options.hashes || options.seeds == 1 {
                     println!("{} seed {seed}: trace hash {:016x}", scenario.name, report.hash);
                 }
             }
@@ -287,7 +291,7 @@ fn run_seed(
     options: &Options,
 ) -> Result<(Report, Agreed), String> {
     let replay = format!(
-        "replay: cargo run -p outrider-tests --bin sim -- --scenario {} --seed {seed} --trace",
+        "replay: cargo run --bin sim -- --scenario {} --seed {seed} --trace",
         scenario.name
     );
     REPLAY.set(Some(replay.clone()));

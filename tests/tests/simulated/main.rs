@@ -1,5 +1,5 @@
-//! Tests that need no privileges or devices: simulated clusters, volumes in memory, and the
-//! documents. They are one program because linking takes as long as compiling most of them.
+//! Tests that need no privileges or devices: simulated clusters, and volumes in memory.
+//! They are one program because linking takes as long as compiling most of them.
 
 #[path = "../common/fake_nodes.rs"]
 mod fake_nodes;
@@ -7,7 +7,6 @@ mod fake_nodes;
 mod process;
 
 mod cluster;
-mod documents;
 mod fuzz;
 mod selftest;
 mod storage;

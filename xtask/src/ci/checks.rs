@@ -16,9 +16,9 @@ use std::process::Command;
 /// Crates that must do without std and without an allocator, with everything they depend on.
 const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 
-/// Scenarios and their numbers of seeds. Each seed runs twice. `cargo xtask nightly` runs hundreds.
-const SMOKE: [(&str, &str); 5] =
-    [("server", "6"), ("mount", "4"), ("counter", "40"), ("scrub", "40"), ("coherence", "4")];
+/// Scenarios and their numbers of seeds. The simulator's own tests run the first seeds of every
+/// scenario twice, and `cargo xtask nightly` runs hundreds.
+const SMOKE: [(&str, &str); 3] = [("server", "6"), ("mount", "4"), ("coherence", "4")];
 
 const FLAKE8: Tool = Tool { program: "flake8", package: "flake8" };
 const MYPY: Tool = Tool { program: "mypy", package: "mypy" };
@@ -29,20 +29,26 @@ const FUZZ_SECONDS: u64 = 3;
 /// Runs all checks; the first that fails ends it.
 pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     let times = Timetable::default();
-    // `cargo xtask test` runs these with all others.
-    let mut tidy = cargo();
-    tidy.args(["test", "--quiet", "--workspace", "--test", "tidy"]);
-    let done = times.time("tidiness", || succeed("the tidy test", &mut tidy));
+    let done = tidy(&times);
     let done = done.and_then(|()| check_sources(tools, &times));
     let done = done.and_then(|()| check_programs(tools, &times));
     times.print();
     done
 }
 
+/// Runs the tidy and document tests, which need no other crate.
+pub(crate) fn tidy(times: &Timetable) -> Result<(), Failure> {
+    let mut tests = cargo();
+    tests.args(["test", "--quiet", "--package", "outrider-tidy"]);
+    times.time("tidy and document tests", || succeed("the tidy and document tests", &mut tests))
+}
+
 /// Runs the checks that need no built program, except the tidy test, and records their durations.
 pub(crate) fn check_sources(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
-    times.time("lints", lint)?;
+    times.time("lints", lint_workspace)?;
+    times.time("lints with mutants", lint_mutants)?;
+    times.time("lints of the image", lint_image)?;
     times.time("Python lints", || lint_python(tools))?;
     times.time("documents", document)?;
     for package in BARE {
@@ -59,14 +65,22 @@ pub(crate) fn check_programs(tools: &Tools, times: &Timetable) -> Result<(), Fai
     times.time("audit of the image", image::run)?;
     times.time("the package", || package::uncompressed(tools, true).map(drop))?;
     times.time("the archiver's package", package::check_archiver)?;
+    simulate(&SMOKE, times)?;
+    times.time("fuzzing", || fuzz::run(&fuzz::Options::short(FUZZ_SECONDS)))
+}
+
+/// Runs the first seeds of these scenarios.
+pub(crate) fn simulate(seeds: &[(&str, &str)], times: &Timetable) -> Result<(), Failure> {
     // The dev build that came with the tests is fast enough; a release build would take longer.
     let sim = build_test_program("sim")?;
-    for (scenario, seeds) in SMOKE {
-        let mut smoke = Command::new(&sim);
-        smoke.args(["--scenario", scenario, "--seeds", seeds, "--twice", "--jobs", "2"]);
-        times.time(&format!("simulation of {scenario}"), || succeed("sim", &mut smoke))?;
+    for (scenario, seeds) in seeds {
+        let mut run = Command::new(&sim);
+        run.args(["--scenario", scenario, "--seeds", seeds, "--jobs", "2"]);
+        let what = format!("simulation of {scenario}");
+        let printed = times.time(&what, || output(&what, &mut run))?;
+        println!("{}", printed.lines().next().unwrap_or_default());
     }
-    times.time("fuzzing", || fuzz::run(&fuzz::Options::short(FUZZ_SECONDS)))
+    Ok(())
 }
 
 /// Cargo with a separate target folder, so that lints and test builds do not wait for each other.
@@ -76,26 +90,32 @@ fn lint_cargo() -> Command {
     command
 }
 
-fn lint() -> Result<(), Failure> {
-    let clippy = ["clippy", "--quiet"];
-    let deny = ["--", "-D", "warnings"];
-    succeed("cargo clippy", lint_cargo().args(clippy).arg("--all-targets").args(deny))?;
-    // The tests of mutants exist only with this flag. Here it reaches only the workspace's crates.
-    let mut mutants = lint_cargo();
-    mutants.args(clippy).args(["--lib", "--bins", "--test", "simulated"]).args(deny);
-    succeed("cargo clippy with mutants", mutants.args(MUTANTS.split(' ')))?;
-    // Their dependencies were linted above.
-    let own = ["--no-deps", "--package", PACKAGE];
-    let mut tests = lint_cargo();
-    tests.args(clippy).args(own).arg("--tests").args(deny);
-    succeed("cargo clippy of the image's tests", &mut tests)?;
-    let mut image = lint_cargo();
-    bare(&mut image).args(clippy).args(own).args(["--lib", "--bins"]).args(deny);
-    succeed("cargo clippy of the image", &mut image)
+/// Runs clippy on these targets, with further flags for the workspace's crates.
+fn clippy(what: &str, targets: &[&str], flags: &[&str]) -> Result<(), Failure> {
+    let mut clippy = lint_cargo();
+    clippy.args(["clippy", "--quiet"]).args(targets).args(["--", "-D", "warnings"]).args(flags);
+    succeed(what, &mut clippy)
+}
+
+/// Lints everything but the image's program.
+pub(crate) fn lint_workspace() -> Result<(), Failure> {
+    clippy("cargo clippy", &["--all-targets"], &[])
+}
+
+/// Lints the tests of mutants, which exist only with a flag.
+fn lint_mutants() -> Result<(), Failure> {
+    let flags: Vec<&str> = MUTANTS.split(' ').collect();
+    clippy("cargo clippy with mutants", &["--lib", "--bins", "--test", "simulated"], &flags)
+}
+
+/// Lints the image's program, without the crates that [`lint_workspace`] covers.
+pub(crate) fn lint_image() -> Result<(), Failure> {
+    let targets = [image::SELECTION.as_slice(), &["--no-deps", "--bins"]].concat();
+    clippy("cargo clippy of the image", &targets, &[])
 }
 
 /// Lints all Python files, and checks the types of those that control the Linux guests.
-fn lint_python(tools: &Tools) -> Result<(), Failure> {
+pub(crate) fn lint_python(tools: &Tools) -> Result<(), Failure> {
     [FLAKE8, MYPY].iter().try_for_each(|tool| tools.need(tool))?;
     let mut flake8 = Command::new(FLAKE8.program);
     // E203 rejects the usual spacing in slices.
@@ -111,15 +131,8 @@ fn document() -> Result<(), Failure> {
     let deny = ("RUSTDOCFLAGS", "-D warnings");
     succeed("cargo doc", lint_cargo().args(doc).env(deny.0, deny.1))?;
     let mut image = lint_cargo();
-    let image = bare(&mut image).args(doc).args(IMAGE).env(deny.0, deny.1);
-    succeed("cargo doc of the image", image)
-}
-
-const IMAGE: [&str; 2] = ["--package", PACKAGE];
-
-/// The image cannot unwind, whatever the environment sets for other programs.
-fn bare(command: &mut Command) -> &mut Command {
-    command.env("CARGO_PROFILE_DEV_PANIC", "abort")
+    image.args(doc).args(image::SELECTION).env(deny.0, deny.1);
+    succeed("cargo doc of the image", &mut image)
 }
 
 /// Checks that no dependency of `package` has its feature `std` or `alloc` enabled.
@@ -127,7 +140,7 @@ fn check_features(package: &str) -> Result<(), Failure> {
     let what = format!("the dependencies of {package}");
     let mut command = cargo();
     command.args(["tree", "--package", package, "--edges", "normal,no-proc-macro"]);
-    command.args(["--prefix", "none", "--format", "{p} features:{f}"]);
+    command.args(["--prefix", "none", "--format", "{p} features:{f}", "--all-features"]);
     let tree = output(&what, &mut command)?;
     if !tree.contains("outrider-hal") {
         return Err(Failure(format!("{what} are not what this check expects:\n{tree}")));

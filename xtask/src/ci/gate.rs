@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A failed test does not keep other tests or the checks from running.
+//! * The tidy and document tests run first, and their failure ends the gate.
+//! * No other failed test keeps the remaining tests or the checks from running.
 //! * No lane compiles where another lane's cargo would wait for the build directory's lock.
 
 use crate::ci::timetable::Timetable;
@@ -14,6 +15,7 @@ use std::thread;
 /// Runs all tests and all checks.
 pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
     let times = Timetable::default();
+    checks::tidy(&times)?;
     let mut programs = Ok(());
     let (tests, sources) = thread::scope(|scope| {
         // Much of a lint runs on one core, so this lane uses the time that the others leave.

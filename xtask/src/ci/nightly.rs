@@ -60,6 +60,7 @@ fn tasks(minutes: u32, seed: u64) -> Vec<String> {
         upgrade(RELEASES[0]),
         upgrade(RELEASES[1]),
         upgrade(RELEASES[2]),
+        upgrade(RELEASES[3]),
         format!("soak --minutes {minutes} --seed {seed}"),
         format!("scripts --minutes {minutes} --seed {seed}"),
         "guests all".to_owned(),

@@ -119,6 +119,19 @@ pub(crate) fn run_beside(
     tally.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Runs the unit tests of the crates in the folders that `is_wanted` accepts.
+pub(crate) fn run_unit_tests(
+    is_wanted: impl Fn(&Path) -> bool,
+    times: &Timetable,
+) -> Result<(), Failure> {
+    let mut tally = Tally::default();
+    let programs = times.time("building the unit tests", crates::build_unit_tests)?;
+    for program in programs.iter().filter(|program| is_wanted(&program.dir)) {
+        tally.add(times.time(&format!("tests of {}", program.name), || program.run(None)));
+    }
+    tally.finish()
+}
+
 /// Name prefix of the image's tests on QEMU.
 const GUEST: &str = "guest::";
 

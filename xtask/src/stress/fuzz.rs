@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let mut command = cargo();
     command.env("FUZZ_SECONDS", seconds.to_string()).env("FUZZ_SEED", seed.to_string());
-    command.args(["test", "--quiet", "--workspace", "--test", "simulated", "--"]);
+    command.args(["test", "--quiet", "--test", "simulated", "--"]);
     command.args(["--test-threads", "1", "--nocapture"]);
     match target {
         Some(target) => command.args(["--exact", &format!("fuzz::{target}")]),

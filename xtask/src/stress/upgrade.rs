@@ -40,10 +40,11 @@ const WARM_UP: Duration = Duration::from_secs(2);
 /// Timeout for the workload to verify its files and exit, in addition to its duration.
 const WORK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The released commits, oldest first.
-pub(crate) const RELEASES: [&str; 3] = [
+pub(crate) const RELEASES: [&str; 4] = [
     "409f197588377ff51b8ee68018b1a789cb46ee83",
     "ef783b3e3da3eea001ec3e16ce836a97a28e97b4",
     "8b8c06521609f7a2dc03107bbd110392bf2c266e",
+    "5c2bacd8020d74dfbde4ee0ddb6ffb7c09e44c1b",
 ];
 
 #[derive(Debug, clap::Args)]

@@ -61,6 +61,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
+    outrider_api::panics::abort_on_panic();
     let options = Options::parse();
     if !(1..=INODES_MANY).contains(&options.inodes) {
         eprintln!("engine: --inodes must be between 1 and {INODES_MANY}");

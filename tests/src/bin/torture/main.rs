@@ -63,6 +63,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
+    outrider_api::panics::abort_on_panic();
     match torture(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -4,7 +4,7 @@
 //! number in lines that begin with `counted: `.
 
 use super::Tally;
-use crate::tools::{Failure, cargo, output};
+use crate::tools::{Failure, cargo, output, target};
 use crate::wait::until;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,13 @@ use std::{env, fs, io};
 
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 3] = ["real", "outrider_hosted", "outrider"];
+
+/// The variable that sets a test program's number of threads, and its value for those that wait.
+const THREADS: &str = "RUST_TEST_THREADS";
+const WAITING_THREADS: &str = "8";
+
+/// The variable that tells tests where `outrider` and its archiver are, so that they call no cargo.
+const PROGRAMS: &str = "OUTRIDER_PROGRAMS";
 
 /// The seed of property tests. It is fixed unless the environment sets it, so that runs are
 /// repeatable.
@@ -26,19 +33,28 @@ const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) name: String,
-    /// Its working directory.
-    dir: PathBuf,
+    /// The folder of its crate, which is its working directory.
+    pub(super) dir: PathBuf,
     path: PathBuf,
 }
 
 /// Builds all test programs, `outrider` and its archiver. That includes the unikernel's unit tests,
 /// but not its image.
 pub(super) fn build() -> Result<Vec<Program>, Failure> {
+    build_with(&["build", "--tests", "--bin", "outrider", "--bin", "outrider-archive"])
+}
+
+/// Builds the test programs that are part of libraries and programs.
+pub(super) fn build_unit_tests() -> Result<Vec<Program>, Failure> {
+    build_with(&["test", "--no-run", "--lib", "--bin", "outrider", "--bin", "xtask"])
+}
+
+/// Runs cargo on the whole workspace. With `--package`, it would select other features of the
+/// dependencies, and compile the crates again.
+fn build_with(arguments: &[&str]) -> Result<Vec<Program>, Failure> {
     let mut command = cargo();
-    command.args(["build", "--quiet", "--workspace", "--tests", "--bin", "outrider"]);
-    command.args(["--bin", "outrider-archive"]);
-    command.args(["--message-format", "json-render-diagnostics"]);
-    let messages = output("building all tests", &mut command)?;
+    command.args(arguments).args(["--quiet", "--message-format", "json-render-diagnostics"]);
+    let messages = output("building the tests", &mut command)?;
     let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();
     if programs.is_empty() {
         return Err(Failure::new("cargo built no test program"));
@@ -71,6 +87,10 @@ impl Program {
         if env::var_os(SEED).is_none() {
             command.env(SEED, "0");
         }
+        if self.waits() && env::var_os(THREADS).is_none() {
+            command.env(THREADS, WAITING_THREADS);
+        }
+        command.env(PROGRAMS, target().join("debug"));
         // Without `--show-output`, passing tests cannot report skips and counts.
         command.args(filter).args(["--quiet", "--show-output"]).stdin(Stdio::null());
         let mut tally = Tally::default();

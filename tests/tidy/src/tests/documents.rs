@@ -1,9 +1,7 @@
 //! Checks that everything the documents refer to exists: pages, headings, files, tests, mutants,
 //! scripts and scenarios.
-#![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
-use outrider_core::mutant::Mutant;
-use outrider_tests::scenario::{Scenario, scripted};
+use super::root;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
@@ -20,9 +18,8 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/testing/evidence.md",
 ];
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
+/// The file that lists all mutants.
+const MUTANTS: &str = "core/src/mutant.rs";
 
 fn read(document: &str) -> String {
     std::fs::read_to_string(root().join(document)).unwrap()
@@ -86,10 +83,21 @@ fn as_test(word: &str) -> Option<(&str, &str)> {
     (plain && name.matches('_').count() >= 3).then_some((modules, name))
 }
 
+/// Whether the simulator defines a `Scenario` or a `Script` with this name. The name is the first
+/// field of both.
+fn is_defined(kind: &str, name: &str, sources: &[Source]) -> bool {
+    let field = format!("name: \"{name}\",");
+    let scenarios = sources.iter().filter(|at| at.path.starts_with("tests/src/scenario/"));
+    let start = format!("{kind} {{");
+    let mut values = scenarios.flat_map(|at| at.text.split(&start).skip(1));
+    values.any(|fields| fields.trim_start().starts_with(&field))
+}
+
 /// Whether a backquoted reference exists. A test that follows a file must be in that file.
 fn exists(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
     if let Some(mutant) = word.strip_prefix("Mutant::") {
-        return Mutant::ALL.iter().any(|known| format!("{known:?}") == mutant);
+        let declaration = format!("\n    {mutant},\n");
+        return sources.iter().any(|at| at.path == MUTANTS && at.text.contains(&declaration));
     }
     if word.ends_with(".rs") || word.ends_with(".md") {
         return ["", "core", "tests", "tests/tests", "docs/internals"]
@@ -107,7 +115,7 @@ fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
     let mut file = None;
     for (before, word) in quoted(line, '`') {
         let is_scenario = before.ends_with("scenario ") || before.ends_with("scenarios ");
-        if is_scenario && Scenario::find(word).is_none()
+        if is_scenario && !is_defined("Scenario", word, sources)
             || !exists(file.filter(|_| before == ": "), word, sources)
         {
             found.push(word);
@@ -116,7 +124,7 @@ fn missing<'a>(line: &'a str, sources: &[Source]) -> Vec<&'a str> {
     }
     let cited = quoted(line, '"').filter(|(before, _)| before.ends_with("script "));
     let cited = cited.map(|(_, script)| script);
-    found.extend(cited.filter(|name| scripted::ALL.iter().all(|script| script.name != *name)));
+    found.extend(cited.filter(|name| !is_defined("Script", name, sources)));
     found
 }
 
@@ -300,7 +308,7 @@ fn dead_links_are_reported() {
     let headings = anchors("# What `check` finds\n## A host's end: why?\n## Times\n### Times\n");
     let expected = ["what-check-finds", "a-hosts-end-why", "times", "times-1"];
     assert_eq!(headings, expected.map(str::to_owned).into());
-    assert!(is_file("tests/simulated/documents.rs", &files) && is_file("a/b", &files));
+    assert!(is_file("tests/simulated/fuzz.rs", &files) && is_file("a/b", &files));
     assert!(!is_file("tests/nothing.rs", &files));
 }
 

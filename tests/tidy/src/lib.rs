@@ -2,7 +2,7 @@
 //! contain.
 //!
 //! ```text
-//! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    xtask depends on none of them
+//! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    xtask and tidy depend on none
 //! api <- archive
 //!
 //! inside core, above arena, crc32c, error, node:
@@ -24,6 +24,8 @@
 mod cycles;
 pub mod message_kinds;
 mod retired_words;
+#[cfg(test)]
+mod tests;
 
 use cycles::Files;
 use std::fmt;
@@ -67,6 +69,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("hosted/archive", &["api"]),
     ("hosted", &["hal", "core", "repair", "api"]),
     ("tests", &["hal", "core", "repair", "api", "hosted"]),
+    ("tests/tidy", &[]),
     ("xtask", &[]),
 ];
 

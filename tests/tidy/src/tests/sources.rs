@@ -1,13 +1,12 @@
 //! The workspace follows the source rules, and each rule finds its violations.
 
-use outrider_tests::tidy::message_kinds::KindUses;
-use outrider_tests::tidy::{check_cycles, check_file, check_top_level, check_workspace};
-use std::path::Path;
+use super::root;
+use crate::message_kinds::KindUses;
+use crate::{check_cycles, check_file, check_top_level, check_workspace};
 
 #[test]
 fn workspace_is_tidy() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let findings = check_workspace(root).unwrap();
+    let findings = check_workspace(&root()).unwrap();
     let list: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{} findings:\n{}", list.len(), list.join("\n"));
 }
@@ -47,6 +46,7 @@ fn crates_depend_one_way() {
         ("core/src/error.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_tests::sim::world::World;"),
         ("unikernel/src/a.rs", "fn f() { outrider_hosted::run() }"),
+        ("tests/tidy/src/a.rs", "use outrider_core::node;"),
         ("xtask/src/main.rs", "use outrider_core as core;"),
     ] {
         assert_found(path, code, "must not depend on");
@@ -176,8 +176,8 @@ fn a_kind_of_message_is_not_listed_everywhere() {
 /// A test file that its parent module does not declare would never run.
 #[test]
 fn every_test_file_is_a_module() {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-    let mut dirs = ["simulated", "real", "tidy"].map(|program| tests.join(program)).to_vec();
+    let tests = root().join("tests/tests");
+    let mut dirs = ["simulated", "real"].map(|program| tests.join(program)).to_vec();
     while let Some(dir) = dirs.pop() {
         let parent = [dir.join("main.rs"), dir.with_extension("rs")];
         let parent = parent.iter().find_map(|path| std::fs::read_to_string(path).ok()).unwrap();

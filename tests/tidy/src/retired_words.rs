@@ -1,7 +1,10 @@
 //! Words that the project does not use, in text or in identifiers, and the term to use instead.
 
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
 /// The file that must spell the words.
-const THIS_FILE: &str = "tests/src/tidy/retired_words.rs";
+const THIS_FILE: &str = "tests/tidy/src/retired_words.rs";
 
 /// Retired words and phrases, separated by `|`, and their replacement.
 const RETIRED: &[(&str, &str)] = &[
@@ -54,19 +57,29 @@ pub(super) fn find(path: &str, line: &str) -> Vec<String> {
         }
     }
     let words = split(&line);
-    let words: Vec<&str> = words.split_whitespace().collect();
-    let starts_at = |phrase: &str, at: usize| {
-        phrase.starts_with(words[at])
-            && phrase.split(' ').enumerate().all(|(n, word)| words.get(at + n) == Some(&word))
-    };
+    let words: Vec<&str> = words.split_ascii_whitespace().collect();
     let mut found = Vec::new();
-    for (phrases, advice) in RETIRED {
-        let used =
-            phrases.split('|').filter(|phrase| (0..words.len()).any(|at| starts_at(phrase, at)));
-        found.extend(used.map(|phrase| format!("retired word \"{phrase}\": {advice}")));
+    for (at, first) in words.iter().enumerate() {
+        for (phrase, advice) in BY_FIRST_WORD.get(first).into_iter().flatten() {
+            if phrase.split(' ').enumerate().all(|(n, word)| words.get(at + n) == Some(&word)) {
+                found.push(format!("retired word \"{phrase}\": {advice}"));
+            }
+        }
     }
     found
 }
+
+/// The retired phrases and their replacements, by the first word of the phrase.
+static BY_FIRST_WORD: LazyLock<HashMap<&str, Vec<(&str, &str)>>> = LazyLock::new(|| {
+    let mut index: HashMap<_, Vec<_>> = HashMap::new();
+    for (phrases, advice) in RETIRED {
+        for phrase in phrases.split('|') {
+            let first = phrase.split(' ').next().unwrap_or(phrase);
+            index.entry(first).or_default().push((phrase, *advice));
+        }
+    }
+    index
+});
 
 /// The line in lower case, with a space between its words, also inside identifiers.
 fn split(line: &str) -> String {
