@@ -92,8 +92,15 @@ def objects():
         fail(["GET"], (403, "InvalidObjectState"))
         (bad,) = verify("--dry-run")["bad"]
         assert bad["path"] == odd.name and "InvalidObjectState" in bad["problem"], bad
+        fail(["GET", "PUT"], (403, "InvalidObjectState"))
         agent = site.agent(mount, *FAST, *RELEASE_ALL)
+        until("the other file is released", lambda: is_offline(mount.at / "second"))
+        assert "copies are bad" in site.archive("sync", "--timeout=2m", mount.at, codes=(1,))
+        assert not is_offline(odd) and site.status(mount)["failing_files"] == 1
+        fail([], None)
+        site.sync(mount)
         until("the file is released", lambda: is_offline(odd))
+        fail(["GET"], (403, "InvalidObjectState"))
         try:
             raise AssertionError(f"read {len(odd.read_bytes())} bytes")
         except OSError as error:

@@ -19,6 +19,7 @@ use crate::adoption;
 use crate::backlog::Backlog;
 use crate::batch::{Batch, Source};
 use crate::catalog::{self, Catalog, Changes, Header};
+use crate::clock::Clock;
 use crate::context::Context;
 use crate::copy::Job;
 use crate::error::{Error, Result, unless_stale};
@@ -51,6 +52,7 @@ pub(crate) struct Agent<'a> {
     state: State,
     inventory: Inventory,
     backlog: Backlog,
+    clock: Clock,
     pending: BTreeSet<Ino>,
     /// Everything that was done before its start is in transactions up to this one.
     barrier: u64,
@@ -103,7 +105,12 @@ impl<'a> Agent<'a> {
             }
             chain => chain?,
         };
-        let is_behind = catalog::list(store)?.last().map(|(last, _)| *last) > state.head;
+        let last = catalog::list(store)?.last().map(|(last, _)| *last);
+        let is_behind = last > state.head;
+        let stored = match last.filter(|_| is_behind).map(|last| Catalog::read(store, last)) {
+            Some(Err(Error::Object { .. })) | None => state.head.map(|head| (head, state.head_ms)),
+            Some(last) => Some(last.map(|it| (it.header.name, it.header.time_ms))?),
+        };
         state.archive = Some(owner.archive.clone());
         term.commit(volume, &state)?;
         Ok(Some(Agent {
@@ -112,6 +119,7 @@ impl<'a> Agent<'a> {
             archive: owner.archive,
             next: Serial { term: term.0, number: 1 },
             backlog: Backlog::new(state.data),
+            clock: Clock::after(stored),
             state,
             inventory,
             pending,
@@ -140,12 +148,14 @@ impl<'a> Agent<'a> {
     pub(crate) fn follow(&mut self, now_ms: u64) -> Result<bool> {
         let cx = self.cx;
         self.term.check(cx.volume)?;
+        self.clock.start(now_ms);
+        let wall_ms = cx.wall_ms(now_ms);
         let request = state::read(cx.volume, SYNC_REQUEST)?.unwrap_or(0);
         self.sweep_request = state::read(cx.volume, SWEEP_REQUEST)?.unwrap_or(0);
         if request > self.sync_request.max(self.state.synced) {
-            self.backlog.retry_until(now_ms.saturating_add(cx.policy.retry_file_ms));
+            self.backlog.retry_until(wall_ms.saturating_add(cx.policy.retry_file_ms));
         } else if now_ms >= self.retries_due_ms {
-            self.backlog.retry_until(now_ms);
+            self.backlog.retry_until(wall_ms);
             self.retries_due_ms = now_ms.saturating_add(cx.policy.catalog_ms);
         }
         self.sync_request = self.sync_request.max(request);
@@ -186,9 +196,9 @@ impl<'a> Agent<'a> {
             Err(error) if error.is_transient() || error == Error::Deposed => Err(error),
             // The fault is the file's only if the mount works.
             Err(error) => cx.volume.sync().and_then(|()| {
-                cx.report().add_problem(now_ms, ino, &error);
+                cx.add_problem(now_ms, ino, &error);
                 self.pending.insert(ino);
-                self.retry_at(ino, now_ms.saturating_add(pause_ms).max(now_ms + 1))
+                self.retry_at(ino, cx.wall_ms(now_ms).saturating_add(pause_ms.max(1)))
             }),
         };
         self.backlog.finish(job, result.is_err());
@@ -311,9 +321,10 @@ impl<'a> Agent<'a> {
     }
 
     fn begin_sweep(&self, from: Source<'_>, batch: &mut Batch, state: &mut State) -> Result<()> {
+        let age_ms = self.cx.wall_ms(from.now_ms).abs_diff(state.swept_ms);
         let is_due = !self.is_exact(state)
             || self.sweep_request > state.swept
-            || from.now_ms.saturating_sub(state.swept_ms) >= self.cx.policy.sweep_ms;
+            || age_ms >= self.cx.policy.sweep_ms;
         if state.sweep.is_some() || !is_due {
             return Ok(());
         }
@@ -371,7 +382,7 @@ impl<'a> Agent<'a> {
         // Only the older catalogs may describe an inode that is unreadable now.
         if batch.unreadable.is_empty() || state.base.is_none() {
             (state.base, state.swept) = (Some(sweep.first), sweep.request);
-            (state.sweep, state.swept_ms) = (None, from.now_ms);
+            (state.sweep, state.swept_ms) = (None, cx.wall_ms(from.now_ms));
         }
         Ok(false)
     }
@@ -382,7 +393,7 @@ impl<'a> Agent<'a> {
             let is_passed = Position(seq, ino) <= self.backlog.read;
             if is_passed && self.backlog.schedule(ino, self.state.data, self.next) {
                 // For a successor, since no feed leads to this file again.
-                self.retry_at(ino, now_ms)?;
+                self.retry_at(ino, self.cx.wall_ms(now_ms))?;
             }
         }
         Ok(())
@@ -397,18 +408,6 @@ impl<'a> Agent<'a> {
     ) -> Result<()> {
         let (cx, name) = (self.cx, self.next);
         self.next.number += 1;
-        let header = Header {
-            outrider_catalog: FORMAT,
-            archive: self.archive.clone(),
-            name,
-            parent: state.head,
-            base: state.base,
-            time_ms: now_ms,
-            volume: Some(cx.volume.identity()),
-            fsid: Some(cx.volume.fsid()),
-        };
-        let bytes =
-            Catalog::emit(&header, changes, batch.lines().into_iter().map(|line| &line.entry));
         cx.volume.sync()?;
         self.term.check(cx.volume)?;
         if !state.owns(cx.volume, cx.store)? {
@@ -416,18 +415,33 @@ impl<'a> Agent<'a> {
         }
         // Otherwise each attempt that cannot commit or mark would leave a catalog.
         state::check_space(cx.volume)?;
+        let (time_ms, elapsed_ms) = self.clock.stamp(cx, now_ms)?;
+        let header = Header {
+            outrider_catalog: FORMAT,
+            archive: self.archive.clone(),
+            name,
+            parent: state.head,
+            base: state.base,
+            time_ms,
+            volume: Some(cx.volume.identity()),
+            fsid: Some(cx.volume.fsid()),
+            elapsed_ms: Some(elapsed_ms),
+        };
+        let bytes =
+            Catalog::emit(&header, changes, batch.lines().into_iter().map(|line| &line.entry));
         objects::put_verified(cx.store, &name.object(), &bytes.into())?;
+        self.clock.note_stored(name);
         cx.report().counters.catalogs += 1;
-        (state.head, state.head_ms) = (Some(name), now_ms);
+        (state.head, state.head_ms) = (Some(name), time_ms);
         state.settled = self.backlog.settled(self.next);
         Ok(())
     }
 
     fn mark(&self, now_ms: u64, batch: &Batch) -> Result<()> {
-        let volume = self.cx.volume;
+        let (volume, time_ms) = (self.cx.volume, self.cx.wall_ms(now_ms));
         for line in batch.lines() {
             let (Some(old), Some(copy)) = (&line.unmarked, &line.entry.copy) else { continue };
-            let (ino, mark) = (line.entry.ino, Mark { version: copy.version, time_ms: now_ms });
+            let (ino, mark) = (line.entry.ino, Mark { version: copy.version, time_ms });
             let attempt = || {
                 old.iter().try_for_each(|old| volume.remove_xattr(ino, &old.attribute()))?;
                 volume.create_xattr(ino, &mark.attribute(), &[])

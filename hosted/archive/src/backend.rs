@@ -5,6 +5,8 @@
 //! * No error contains a credential: of a server's reply only the error code is kept.
 //! * Before each put, `owner` is read, and must name the volume that the target is bound to. Only
 //!   that object itself is exempt.
+//! * An object is unreadable only if the target denies it or its disk fails, again and again, while
+//!   `owner` can be read from the device. Any other failure is an outage.
 
 mod directory;
 mod s3;
@@ -21,11 +23,12 @@ use directory::Directory;
 use futures_util::StreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Name;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use std::ffi::OsString;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use uploads::Uploads;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -151,6 +154,61 @@ impl Target {
         })
     }
 
+    /// One attempt to read an object's first byte. Returns the object's size.
+    fn fetch_byte(&self, name: &str) -> object_store::Result<Result<u64>> {
+        let location = Name::parse(format!("{}{name}", self.prefix))?;
+        let read = async |range: Option<Range<u64>>| {
+            let object =
+                self.store.get_opts(&location, GetOptions::new().with_range(range)).await?;
+            let size = object.meta.size;
+            object.into_stream().next().await.transpose().map(|_| Ok(size))
+        };
+        match self.runtime.block_on(read(Some(0..1))) {
+            // An empty object has no such range, and a server may ignore ranges.
+            Err(error) if error.to_string().to_lowercase().contains("range") => {
+                self.runtime.block_on(read(None))
+            }
+            result => result,
+        }
+    }
+
+    /// Reads from an object, and tells its fault from an outage.
+    fn read<T>(
+        &self,
+        name: &str,
+        fetch: impl Fn() -> object_store::Result<Result<T>>,
+    ) -> Result<Option<T>> {
+        // A failover takes a while, whereas a denial is an answer.
+        let pause = Duration::from_secs(self.directory.is_some().into());
+        let mut pauses = [pause; 2].into_iter();
+        let can_be_bad = [DATA, CATALOGS].iter().any(|folder| name.starts_with(folder));
+        loop {
+            let fetched = fetch();
+            // A bad sector or a cold storage class. A server's other errors may pass.
+            let may_be_its_fault = match &fetched {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => false,
+                Err(object_store::Error::PermissionDenied { .. }) => true,
+                Err(_) => self.directory.is_some(),
+            };
+            match self.found(fetched).and_then(Option::transpose) {
+                Err(Error::Store(cause)) if may_be_its_fault && can_be_bad => {
+                    self.check_readable()?;
+                    self.pause(pauses.next().ok_or_else(|| objects::unreadable(name, &cause))?);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn head(&self, name: &str) -> Result<Option<ObjectMeta>> {
+        self.found(self.runtime.block_on(self.store.head(&self.name(name)?)))
+    }
+
+    /// Deletes the temporary files that interrupted puts have left before a time, and counts them.
+    pub(crate) fn delete_temporary(&self, before: SystemTime) -> Result<u64> {
+        self.directory.as_ref().map_or(Ok(0), |it| it.delete_temporary(&self.volume(), before))
+    }
+
     fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>> {
         match result {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -159,8 +217,13 @@ impl Target {
     }
 }
 
+fn time_ms(object: &ObjectMeta) -> u64 {
+    object.last_modified.timestamp_millis().try_into().unwrap_or(0)
+}
+
 /// The remedy for each part of an error's text.
-const REMEDIES: [(&str, &str); 4] = [
+const REMEDIES: [(&str, &str); 5] = [
+    ("InvalidRequest", "if the bucket has Object Lock, set AWS_CHECKSUM_ALGORITHM=sha256"),
     ("not valid for name", "use a name in the server's certificate as the endpoint"),
     ("certificate expired", "renew the server's certificate, or correct this host's clock"),
     ("invalid peer certificate", "set AWS_CA_BUNDLE to the file of the authority that signed it"),
@@ -200,23 +263,28 @@ impl Store for Target {
     }
 
     fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
-        let judge = |fetched| self.found(fetched).and_then(Option::transpose);
-        let first = self.fetch(name, bytes_max);
-        // A bad sector or a cold storage class. A server's other errors may pass.
-        let may_be_its_fault = match &first {
-            Ok(_) | Err(object_store::Error::NotFound { .. }) => false,
-            Err(object_store::Error::PermissionDenied { .. }) => true,
-            Err(_) => self.directory.is_some(),
-        };
-        match may_be_its_fault && [DATA, CATALOGS].iter().any(|folder| name.starts_with(folder)) {
-            true => objects::or_unreadable(self, name, || judge(self.fetch(name, bytes_max))),
-            false => judge(first),
-        }
+        self.read(name, || self.fetch(name, bytes_max))
     }
 
     fn size(&self, name: &str) -> Result<Option<u64>> {
-        let head = self.runtime.block_on(self.store.head(&self.name(name)?));
-        Ok(self.found(head)?.map(|object| object.size))
+        Ok(self.head(name)?.map(|object| object.size))
+    }
+
+    fn probe(&self, name: &str) -> Result<Option<u64>> {
+        self.read(name, || self.fetch_byte(name))
+    }
+
+    fn time_ms(&self, name: &str) -> Result<Option<u64>> {
+        Ok(self.head(name)?.as_ref().map(time_ms))
+    }
+
+    fn check_readable(&self) -> Result<()> {
+        self.directory.iter().try_for_each(Directory::uncache_owner)?;
+        self.get(OWNER, objects::OWNER_BYTES_MAX)?.map(drop).ok_or_else(objects::no_owner)
+    }
+
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
     }
 
     fn list(&self, folder: &str, each: &mut dyn FnMut(Listed) -> Result<()>) -> Result<()> {
@@ -225,8 +293,8 @@ impl Store for Target {
         while let Some(object) = self.runtime.block_on(objects.next()) {
             let object = object.map_err(|error| self.failure(&error))?;
             if let Some(name) = object.location.as_ref().strip_prefix(&self.prefix) {
-                let time_ms = object.last_modified.timestamp_millis().try_into().unwrap_or(0);
-                each(Listed { name: name.to_owned(), bytes: object.size, time_ms })?;
+                let (bytes, time_ms) = (object.size, time_ms(&object));
+                each(Listed { name: name.to_owned(), bytes, time_ms })?;
             }
         }
         Ok(())

@@ -153,14 +153,18 @@ impl Backlog {
             && self.jobs.len() < JOBS_MAX
         {
             let entries = cx.volume.index(RETRY, after)?;
-            for (_, ino) in entries.iter().take_while(|(time_ms, _)| *time_ms <= due_ms) {
+            // Only a clock that was ahead has put an entry beyond this time.
+            let latest_ms = due_ms.saturating_add(cx.policy.retry_file_ms.saturating_mul(2));
+            let is_due = |time_ms: u64| time_ms <= due_ms || time_ms > latest_ms;
+            for (_, ino) in entries.iter().filter(|(time_ms, _)| is_due(*time_ms)) {
                 // A job that outlasts the pause between retries would otherwise never end.
                 if !self.jobs.contains_key(ino) {
                     self.schedule(*ino, resume, begun);
                 }
             }
-            let last = entries.last().filter(|(time_ms, _)| *time_ms <= due_ms);
-            self.retrying = last.map(|last| (*last, due_ms));
+            let next =
+                |last: &(u64, Ino)| if is_due(last.0) { *last } else { (latest_ms, Ino::MAX) };
+            self.retrying = entries.last().map(|last| (next(last), due_ms));
         }
         Ok(())
     }

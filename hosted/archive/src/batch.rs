@@ -204,7 +204,7 @@ impl Batch {
                         .map(|(name, value)| name.0.len() + value.0.len())
                         .sum::<usize>();
                 if *incomplete {
-                    cx.report().add_problem(from.now_ms, ino, &Error::Refused(INCOMPLETE.into()));
+                    cx.add_problem(from.now_ms, ino, &Error::Refused(INCOMPLETE.into()));
                 }
                 self.links.add(&line.entry);
                 self.removed.remove(&ino);
@@ -220,7 +220,7 @@ impl Batch {
             Err(error) => {
                 // The fault is the inode's only if the mount works.
                 cx.volume.sync()?;
-                cx.report().add_problem(from.now_ms, ino, &error);
+                cx.add_problem(from.now_ms, ino, &error);
                 self.unreadable.insert(ino);
                 Ok(None)
             }

@@ -13,7 +13,7 @@
 use crate::error::{Error, Result};
 use crate::names::{self, CATALOGS, CopyKey, Hash, Serial, Text};
 use crate::objects::{self, FORMAT, OBJECT_BYTES_MAX};
-use crate::record::{self, Record};
+use crate::record::{self, RESTORED, Record};
 use crate::store::Store;
 use crate::volume::{Ino, LOCK_FILE, Limit, ROOT, Time};
 use outrider_api::quota::{Account, LIMIT_MAX};
@@ -37,6 +37,9 @@ pub(crate) struct Header {
     pub(crate) volume: Option<String>,
     #[serde(default)]
     pub(crate) fsid: Option<String>,
+    /// The time since the last catalog, by a monotonic clock. Older agents leave it out.
+    #[serde(default)]
+    pub(crate) elapsed_ms: Option<u64>,
 }
 
 /// The second line, which format 1 lacks.
@@ -107,6 +110,11 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl Entry {
     pub(crate) fn kind(&self) -> FileType {
         FileType::from_raw_mode(self.mode)
+    }
+
+    /// The value of its attribute [`RESTORED`].
+    pub(crate) fn restored(&self) -> Option<&[u8]> {
+        self.xattrs.iter().find(|(name, _)| name.0 == RESTORED.as_bytes()).map(|it| &it.1.0[..])
     }
 
     /// The first rule that it breaks.

@@ -2,25 +2,24 @@
 
 mod files;
 mod metrics;
+mod prune;
 mod recover;
 mod requests;
 mod run;
 
 use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
-use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::status::Status;
 use crate::volume::Volume;
-use crate::{prune, rebuild, verify};
+use crate::{rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use outrider_api::escape::plain;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// Move the file data of an Outrider volume to a directory or an S3 bucket, and back on demand.
 ///
@@ -97,20 +96,7 @@ enum Command {
         pass: Pass,
     },
     /// Delete old catalogs, and the copies of files that were changed or deleted long ago.
-    Prune {
-        #[command(flatten)]
-        place: Place,
-        #[command(flatten)]
-        pass: Pass,
-        /// Keep what is needed to rebuild any state of this recent time.
-        #[arg(long, value_name = "TIME", default_value = "30d")]
-        #[arg(value_parser = humantime::parse_duration)]
-        keep: Duration,
-        /// Also delete the copies of files that vanished without a recorded deletion, as in a
-        /// repair. restore --lost brings those back.
-        #[arg(long)]
-        discard_lost: bool,
-    },
+    Prune(prune::Options),
     /// Fill an empty volume with the archive's files, offline. Run it again to resume it.
     ///
     /// Exits with 3 if a file is missing or incomplete.
@@ -152,7 +138,7 @@ struct Place {
 
 #[derive(Debug, Args)]
 struct Pass {
-    /// Only report.
+    /// Change nothing in the target.
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// Work on this many objects at a time.
@@ -208,9 +194,7 @@ impl Program {
             Command::Pin(options) => files::pin(&options),
             Command::Unpin(selection) => files::unpin(&selection),
             Command::Verify { place, pass } => run_verify(&place, &pass),
-            Command::Prune { place, pass, keep, discard_lost } => {
-                run_prune(&place, &pass, keep, discard_lost)
-            }
+            Command::Prune(options) => prune::run(&options),
             Command::Rebuild { place, options, json } => recover::rebuild(&place, &options, json),
             Command::Restore(options) => recover::restore(&options),
             Command::Adopt { place, new } => recover::adopt(&place, new).map(|()| 0),
@@ -244,6 +228,7 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
     };
     let left = found.bad.iter().filter(|bad| !bad.repaired).count();
     let mut lines: Vec<String> = found.bad.iter().map(line).collect();
+    lines.extend(found.unchecked.iter().cloned());
     lines.push(format!(
         "{} files, {}, {} catalogs: {} bad objects, {} rewritten",
         found.files,
@@ -252,34 +237,11 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
         found.bad.len(),
         found.bad.len() - left
     ));
-    show(pass.json, &found, &lines).map(|()| code(left == 0))
-}
-
-fn run_prune(place: &Place, pass: &Pass, keep: Duration, discards_lost: bool) -> Result<u8> {
-    let (volume, target) = place.open(false)?;
-    let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
-    let since_ms = now_ms().saturating_sub(run::millis(keep));
-    let bar = progress("{spinner} {msg}: {human_pos}, {elapsed}");
-    let done =
-        prune::prune(&cx, prune::Request { since_ms, dry_run: pass.dry_run, discards_lost }, &bar)?;
-    drop(bar);
-    let line = |verb, catalogs, objects, bytes| {
-        format!("{verb} {catalogs} catalogs, and {objects} objects with {}", HumanBytes(bytes))
-    };
-    let verb = if pass.dry_run { "would delete" } else { "deleted" };
-    let mut lines = vec![
-        line(verb, done.deleted_catalogs, done.deleted_objects, done.deleted_bytes),
-        line("kept", done.kept_catalogs, done.kept_objects, done.kept_bytes),
-    ];
-    lines.extend((done.lost_files > 0).then(|| {
-        format!(
-            "{} of that belong to {} files that vanished without a recorded deletion; bring them \
-             back with outrider archive restore --lost, or add --discard-lost",
-            HumanBytes(done.lost_bytes),
-            done.lost_files
-        )
-    }));
-    show(pass.json, &done, &lines).map(|()| 0)
+    show(pass.json, &found, &lines)?;
+    match found.unchecked.len() {
+        0 => Ok(code(left == 0)),
+        count => Err(Error::Store(format!("{count} files are not checked; try again later"))),
+    }
 }
 
 /// A progress bar that shows only on a terminal, and vanishes when it is dropped.

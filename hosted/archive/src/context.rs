@@ -1,5 +1,6 @@
 //! What the activities of one agent share.
 
+use crate::error::Error;
 use crate::parallel::{Semaphore, lock};
 use crate::partial::Partials;
 use crate::record::WINDOW_BYTES_MAX;
@@ -7,7 +8,7 @@ use crate::report::Report;
 use crate::store::Store;
 use crate::volume::{Ino, Volume};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 /// The policy's parameters. The options of `run` explain them.
@@ -74,6 +75,8 @@ pub(crate) struct Context<'a> {
     /// Staged files. The next catalog takes them without waiting for the feed.
     pub(crate) staged: Mutex<BTreeSet<Ino>>,
     pub(crate) partials: Partials,
+    /// How far the wall clock is ahead of the monotonic one.
+    pub(crate) skew_ms: AtomicI64,
     report: Mutex<Report>,
 }
 
@@ -92,6 +95,7 @@ impl<'a> Context<'a> {
             in_use: Mutex::default(),
             staged: Mutex::default(),
             partials: Partials::default(),
+            skew_ms: AtomicI64::new(0),
             report: Mutex::default(),
         }
     }
@@ -108,6 +112,15 @@ impl<'a> Context<'a> {
         if staged.len() < self.policy.catalog_inodes {
             staged.insert(ino);
         }
+    }
+
+    /// The wall clock at a time of the monotonic clock.
+    pub(crate) fn wall_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add_signed(self.skew_ms.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn add_problem(&self, now_ms: u64, ino: Ino, error: &Error) {
+        self.report().add_problem(self.wall_ms(now_ms), ino, error);
     }
 
     pub(crate) fn report(&self) -> MutexGuard<'_, Report> {

@@ -1,31 +1,27 @@
-//! Copying one file to the target, and rewriting the objects of a copy.
+//! Copying one file to the target.
 //!
 //! # Invariants
 //!
 //! * A file gets a record only after each object was read back, and only if it still had the
 //!   sealed version after its last byte was read.
-//! * An object is rewritten only with bytes that have the recorded hash.
 
+use crate::content::{CHANGED, layout, read, stat_of_version};
 use crate::context::Context;
+use crate::doubt;
 use crate::error::{Error, Result, unless_stale};
 use crate::names::{self, Hash, Serial};
-use crate::objects::put_verified;
 use crate::parallel;
 use crate::partial::Partial;
-use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window, bytes_of};
+use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window};
 use crate::report::Activity;
 use crate::state::Term;
-use crate::volume::{Ino, Reader, Stat, data_ranges};
+use crate::volume::{Ino, Reader};
 use bytes::Bytes;
 use rustix::fs::FileType;
-use rustix::io::Errno;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// Windows of one file that are transferred at a time.
 const STREAMS: usize = 4;
-const CHANGED: Error = Error::Volume { call: "copy a file", errno: Errno::STALE };
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Job {
@@ -33,9 +29,9 @@ pub(crate) struct Job {
     pub(crate) begun: Serial,
 }
 
-/// Copies a file unless its version has a copy. Returns whether it has one now. A file that changes
-/// meanwhile is left for its next entry in the feed. After a transient error, the same job goes on
-/// where it was.
+/// Copies a file unless its version has a copy, which it mends if that is in doubt. Returns whether
+/// it has one now. A file that changes meanwhile is left for its next entry in the feed. After a
+/// transient error, the same job goes on where it was.
 pub(crate) fn copy(cx: &Context<'_>, job: Job) -> Result<bool> {
     let mut partial = cx.partials.take(job.ino, job.begun);
     let result = update(cx, job, &mut partial).and_then(|has_copy| {
@@ -57,7 +53,13 @@ fn update(cx: &Context<'_>, job: Job, partial: &mut Option<Partial>) -> Result<b
         let (stat, attributes) = (volume.stat(ino)?, Attributes::list(volume, ino)?);
         let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
         let version = match has_data {
-            true if attributes.records.contains(&stat.version) => Some(stat.version),
+            true if attributes.records.contains(&stat.version) => {
+                if attributes.bad.contains(&stat.version) && stat.offline_blocks == 0 {
+                    let record = Record::read(volume, ino, stat.version)?.ok_or(CHANGED)?;
+                    doubt::mend(cx, ino, &record)?;
+                }
+                Some(stat.version)
+            }
             true if stat.nlink > 0 && stat.offline_blocks > 0 => {
                 return Err(Error::Refused(STRANDED.into()));
             }
@@ -146,100 +148,4 @@ fn put_windows(cx: &Context<'_>, ino: Ino, reader: &Reader<'_>, partial: &Partia
         remaining = rest;
     }
     parallel::map(STREAMS.min(cx.policy.threads), remaining, put).map(drop)
-}
-
-fn stat_of_version(cx: &Context<'_>, ino: Ino, version: u64) -> Result<Stat> {
-    Some(cx.volume.stat(ino)?).filter(|stat| stat.version == version).ok_or(CHANGED)
-}
-
-/// Divides a file's data into the ranges of each window.
-fn layout(cx: &Context<'_>, ino: Ino, stat: &Stat) -> Result<Vec<Vec<Range<u64>>>> {
-    let (mut windows, mut room) = (Vec::<Vec<Range<u64>>>::new(), 0);
-    for mut range in data_ranges(cx.volume, ino, &(0..stat.size), false)? {
-        while !range.is_empty() {
-            if room == 0 {
-                windows.push(Vec::new());
-                room = cx.policy.window_bytes;
-            }
-            let len = room.min(range.end - range.start);
-            let last = windows.len() - 1;
-            windows[last].push(range.start..range.start + len);
-            (range.start, room) = (range.start + len, room - len);
-        }
-    }
-    Ok(windows)
-}
-
-fn read(cx: &Context<'_>, reader: &Reader<'_>, ranges: &[Range<u64>]) -> Result<Bytes> {
-    if cx.is_stopping.load(Ordering::Relaxed) {
-        return Err(Error::Deposed);
-    }
-    let (mut data, mut at) = (vec![0; bytes_of(ranges) as usize], 0);
-    for range in ranges {
-        let len = (range.end - range.start) as usize;
-        reader(range.start, &mut data[at..at + len])?;
-        at += len;
-    }
-    Ok(data.into())
-}
-
-/// `None` if a program does not give up its lease on the file within a second.
-fn open_to_rewrite<'a>(cx: &Context<'a>, ino: Ino) -> Result<Option<Reader<'a>>> {
-    for _ in 0..20 {
-        match cx.volume.open(ino) {
-            Err(error) if error.is_leased() => std::thread::sleep(Duration::from_millis(50)),
-            opened => return opened.map(Some),
-        }
-    }
-    Ok(None)
-}
-
-/// Rewrites a window's object from the file. Returns false if the file no longer has that data
-/// online, or stays leased.
-pub(crate) fn rewrite_window(
-    cx: &Context<'_>,
-    ino: Ino,
-    record: &Record,
-    window: &Window,
-) -> Result<bool> {
-    let attempt = || {
-        stat_of_version(cx, ino, record.version)?;
-        for range in &window.ranges {
-            if !data_ranges(cx.volume, ino, range, true)?.is_empty() {
-                return Ok(false);
-            }
-        }
-        let Some(reader) = open_to_rewrite(cx, ino)? else { return Ok(false) };
-        let data = read(cx, &reader, &window.ranges)?;
-        if Hash::of(&data) != window.blake3 {
-            return Ok(false);
-        }
-        put_verified(cx.store, &record.id.object(window.start()), &data).map(|()| true)
-    };
-    Ok(unless_stale(cx.transfers.with_permit(attempt))?.unwrap_or(false))
-}
-
-/// Rewrites a copy's list from the file, which must be wholly online, and returns its windows.
-pub(crate) fn rewrite_list(
-    cx: &Context<'_>,
-    ino: Ino,
-    record: &Record,
-) -> Result<Option<Vec<Window>>> {
-    let attempt = || {
-        let stat = stat_of_version(cx, ino, record.version)?;
-        if stat.offline_blocks > 0 {
-            return Ok(None);
-        }
-        let Some(reader) = open_to_rewrite(cx, ino)? else { return Ok(None) };
-        let mut windows = Vec::new();
-        for ranges in layout(cx, ino, &stat)? {
-            windows.push(Window { blake3: Hash::of(&read(cx, &reader, &ranges)?), ranges });
-        }
-        let list = Bytes::from(names::json(&windows));
-        if Hash::of(&list) != record.blake3 {
-            return Ok(None);
-        }
-        put_verified(cx.store, &record.id.object("list"), &list).map(|()| Some(windows))
-    };
-    Ok(unless_stale(cx.transfers.with_permit(attempt))?.flatten())
 }

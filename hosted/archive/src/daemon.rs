@@ -97,8 +97,8 @@ impl Daemon {
         (report.high, report.low) = (self.policy.high, self.policy.low);
         (report.counters, report.problems) = (last.counters, last.problems);
         drop(report);
-        let session =
-            Session { daemon: self, cx: &cx, end: Mutex::new(None), ended: Condvar::new() };
+        let (start, end, ended) = (Instant::now(), Mutex::new(None), Condvar::new());
+        let session = Session { daemon: self, cx: &cx, start, end, ended };
         Err(session.run(mounted))
     }
 }
@@ -106,6 +106,7 @@ impl Daemon {
 struct Session<'a> {
     daemon: &'a Daemon,
     cx: &'a Context<'a>,
+    start: Instant,
     /// The first error that a thread could not handle.
     end: Mutex<Option<Error>>,
     ended: Condvar,
@@ -126,7 +127,7 @@ impl Session<'_> {
                 }
                 scope.spawn(|| self.find_waiters(stager));
                 for _ in 0..stage::threads(cx) {
-                    let work = || stager.work(cx, &now_ms, daemon.poll).map(drop);
+                    let work = || stager.work(cx, &|| self.now_ms(), daemon.poll).map(drop);
                     scope.spawn(move || self.every(Duration::ZERO, work));
                 }
                 scope.spawn(|| self.guess(stager));
@@ -158,6 +159,13 @@ impl Session<'_> {
             drop(to_copy);
         });
         lock(&self.end).take().unwrap_or(Error::Deposed)
+    }
+
+    /// The monotonic time. This also reads the wall clock for the context.
+    fn now_ms(&self) -> u64 {
+        let monotonic_ms = self.start.elapsed().as_millis() as u64;
+        self.cx.skew_ms.store(now_ms().wrapping_sub(monotonic_ms).cast_signed(), Ordering::Relaxed);
+        monotonic_ms
     }
 
     fn is_over(&self) -> bool {
@@ -206,7 +214,7 @@ impl Session<'_> {
                 busy_until = Instant::now() + BUSY_TIME;
             }
             let pause = LISTING_PAUSE.saturating_mul(waiters.len() as u32).min(timeout);
-            stager.poll(self.cx, now_ms(), waiters);
+            stager.poll(self.cx, self.now_ms(), waiters);
             self.sleep(pause);
             Ok(())
         });
@@ -214,15 +222,15 @@ impl Session<'_> {
 
     fn guess(&self, stager: &Stager) {
         while !self.is_over() {
-            stager.guess(self.cx, &now_ms, self.daemon.poll);
+            stager.guess(self.cx, &|| self.now_ms(), self.daemon.poll);
         }
     }
 
     fn release(&self) {
         let mut review = Review::default();
         self.every(self.daemon.poll, || {
-            self.note(Activity::Release, release(self.cx, now_ms()))?;
-            review.step(self.cx, now_ms())
+            self.note(Activity::Release, release(self.cx, self.now_ms()))?;
+            review.step(self.cx, self.now_ms())
         });
     }
 
@@ -230,7 +238,7 @@ impl Session<'_> {
         let mut requests = Requests::default();
         self.every(self.daemon.poll, || {
             while !self.is_over() {
-                match requests.step(self.cx, now_ms()) {
+                match requests.step(self.cx, self.now_ms()) {
                     Ok(true) => {}
                     Err(error) if !error.is_transient() => return Err(error),
                     // The next round tries again.
@@ -283,14 +291,14 @@ impl Session<'_> {
         let (mut follow_at, mut catalog_at, mut has_more) = (Instant::now(), Instant::now(), false);
         while !self.is_over() {
             if Instant::now() >= follow_at || has_more && agent.jobs() <= 4 * policy.threads {
-                has_more = agent.follow(now_ms())?;
+                has_more = agent.follow(self.now_ms())?;
                 follow_at = Instant::now() + daemon.poll;
             }
             while let Some(job) = agent.take_job() {
                 to_copy.send(job).map_err(|_| Error::Deposed)?;
             }
             if Instant::now() >= catalog_at {
-                let written = match agent.catalog(now_ms()) {
+                let written = match agent.catalog(self.now_ms()) {
                     // Staging must go on.
                     Err(error @ Error::Refused(_)) => {
                         self.cx.report().set_error(Activity::Catalog, Some(&error));
@@ -307,7 +315,7 @@ impl Session<'_> {
             }
             let wait = follow_at.min(catalog_at).saturating_duration_since(Instant::now());
             for (job, result) in results.recv_timeout(wait).into_iter().chain(results.try_iter()) {
-                agent.finish(now_ms(), job, result)?;
+                agent.finish(self.now_ms(), job, result)?;
             }
         }
         Ok(())

@@ -1,35 +1,55 @@
 //! What the catalogs and the volume say about each copy, and hence whether it is still needed.
 //!
+//! A copy has a *holder* for each file that has named it: its original, and each file of a
+//! `restore --at`, which [`RESTORED`] tells apart. A file of a rebuild or of `restore --lost` is
+//! the same holder as the file that it replaces.
+//!
 //! # Invariants
 //!
-//! * Every stored catalog is read, from the highest name down. A copy's highest mention counts.
-//! * A copy is [expired](Fate::Expired) only on proof: a catalog that is older than the retention
-//!   time has retired it, no kept catalog and no file names it, and its last file has no offline
-//!   data that lacks a copy.
+//! * Every stored catalog is read, from the highest name down. A holder's highest line counts.
+//! * A copy is [expired](Fate::Expired) only on proof: catalogs that are older than the retention
+//!   time have retired all its holders, no kept catalog and no file names it, and none of its files
+//!   has offline data that lacks a copy.
+//! * A catalog is that old only if the [`Retention`] holds by two independent measures.
 //! * A copy that no catalog has ever named was never released. It is expired once it can no longer
 //!   get a record, unless a catalog that could have named it is missing.
 
 use crate::catalog::{self, Catalog, Header};
+use crate::clock;
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::history::Horizon;
 use crate::mutant::Mutant;
 use crate::names::{CopyId, CopyKey, Serial};
 use crate::objects;
-use crate::record::{Attributes, MARKER};
+use crate::record::{Attributes, MARKER, RESTORED};
 use crate::state::State;
 use crate::volume::Ino;
 use indicatif::ProgressBar;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The states to keep: those that either field asks for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Retention {
+    /// Those of this time before the newest catalog, as the agents have measured it.
+    pub(crate) keep_ms: u64,
+    /// Those whose objects the target dates after this time.
+    pub(crate) since_ms: u64,
+}
+
+impl Retention {
+    pub(crate) const NONE: Retention = Retention { keep_ms: 0, since_ms: u64::MAX };
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// A file or a state within the retention time needs it, or it may be in progress.
     Needed,
-    /// Its file is gone or has changed, and no catalog says that a user did that.
+    /// One of its files is gone or has changed, and no catalog says that a user did that.
     Lost {
-        /// Its last good line, unless that catalog is missing.
-        line: Option<(Serial, Ino)>,
+        /// The last good line of each such file, unless that catalog is missing.
+        lines: Vec<(Serial, Ino)>,
         /// Whether it would be needed even if that loss were accepted.
         is_needed: bool,
     },
@@ -37,21 +57,36 @@ pub(crate) enum Fate {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about a copy")]
 struct Facts {
-    /// The highest line that names it and is not doubtful, or else the highest.
-    line: Option<(Serial, Ino)>,
-    is_line_doubtful: bool,
-    /// Its highest mention retires it.
+    /// The highest catalog that calls it lost.
+    lost: Option<Serial>,
     is_retired: bool,
     /// A kept catalog names it, a young one retires it, or a file has its record.
     is_needed: bool,
-    /// It is the copy of a file's present version, or the agent has yet to see that file change.
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Holder {
+    /// Its highest line that is not doubtful, or else the highest.
+    line: Option<(Serial, Ino)>,
+    is_line_doubtful: bool,
+    /// The catalogs of its highest line, and of the retirement that follows that.
+    retired: Option<[Serial; 2]>,
+    /// It is a file's present version, or the agent has yet to see that file change.
     is_current: bool,
+}
+
+/// Stands for the holder with this value of [`RESTORED`].
+fn holder_number(restored: Option<&[u8]>) -> u64 {
+    let restored = restored.filter(|_| !Mutant::RestoredFileRetiresOriginal.is_active());
+    restored.map_or(0, |value| BuildHasherDefault::<DefaultHasher>::new().hash_one(value))
 }
 
 pub(crate) struct Ledger {
     copies: HashMap<CopyKey, Facts>,
+    holders: BTreeMap<(CopyKey, u64), Holder>,
+    /// The time of the oldest state that is kept.
+    pub(crate) oldest_ms: Option<u64>,
     /// All catalogs, in order.
     pub(crate) stored: Vec<Serial>,
     /// Those that cannot be read.
@@ -66,32 +101,45 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Reads all catalogs. Kept are the volume's own chain, and the chain of each catalog that was
-    /// the newest at `since_ms` or later.
+    /// the newest at some point of the retention time.
     pub(crate) fn of_catalogs(
         cx: &Context<'_>,
         state: &State,
-        since_ms: u64,
+        Retention { keep_ms, since_ms }: Retention,
         progress: &ProgressBar,
     ) -> Result<Ledger> {
         progress.set_message("reading catalogs");
         let (horizon, listed) = (Horizon::known(cx.volume, cx.store)?, catalog::list(cx.store)?);
         let stored: Vec<Serial> = listed.iter().map(|(name, _)| *name).collect();
-        let (copies, unreadable, hidden) = Default::default();
+        let (copies, holders, oldest_ms, unreadable, hidden) = Default::default();
         let settled = state.settled;
-        let mut ledger = Ledger { copies, stored, unreadable, horizon, settled, since_ms, hidden };
+        let mut ledger = Ledger {
+            copies,
+            holders,
+            oldest_ms,
+            stored,
+            unreadable,
+            horizon,
+            settled,
+            since_ms,
+            hidden,
+        };
         if let Some(head) = state.head.filter(|head| ledger.stored.binary_search(head).is_err()) {
             return Err(objects::missing(cx.store, &head.object()));
         }
         // Without a complete chain of its own, the volume may still need any other.
         let mut oldest = state.base.unwrap_or_default();
         let young = listed.iter().position(|(_, time_ms)| *time_ms > since_ms);
-        let young = young.unwrap_or(listed.len()).saturating_sub(1);
         let mut walk = Walk { next_own: state.head, ..Walk::default() };
-        for (index, (name, time_ms)) in listed.into_iter().enumerate().rev() {
+        for (index, (name, _)) in listed.into_iter().enumerate().rev() {
+            let catalog = Catalog::read(cx.store, name);
+            catalog.iter().for_each(|catalog| walk.go_back_to(&catalog.header));
+            let is_young = young.is_some_and(|young| index >= young)
+                || walk.age_ms < keep_ms && !Mutant::PruneTrustsItsClock.is_active();
             // While the newest catalog of that time was incomplete, an older one was current.
-            let is_head = index >= young || !walk.has_oldest_head;
+            let is_head = is_young || !walk.has_oldest_head;
             let is_kept = name >= horizon.oldest && (is_head || name >= oldest);
-            let catalog = match Catalog::read(cx.store, name) {
+            let catalog = match catalog {
                 Err(Error::Object { .. }) if !is_kept => {
                     ledger.unreadable.push(name);
                     ledger.horizon.gap = ledger.horizon.gap.max(Some(name));
@@ -101,10 +149,13 @@ impl Ledger {
             };
             if is_head {
                 oldest = oldest.min(catalog.header.base.unwrap_or(name));
-                walk.has_oldest_head = index <= young && catalog.header.base.is_some();
+                walk.has_oldest_head = !is_young && catalog.header.base.is_some();
+                if catalog.header.base >= Some(horizon.oldest) {
+                    ledger.oldest_ms = Some(catalog.header.time_ms);
+                }
             }
             ledger.note_gap(&catalog.header, horizon);
-            ledger.take(&catalog, &mut walk, (is_kept, time_ms > since_ms), state);
+            ledger.take(&catalog, &mut walk, (is_kept, is_young), state);
             progress.inc(catalog.entries.len() as u64);
         }
         ledger.horizon.oldest = oldest.max(horizon.oldest);
@@ -137,24 +188,33 @@ impl Ledger {
         for entry in &catalog.entries {
             let is_newest = is_own && walk.described.insert(entry.ino);
             let Some(copy) = &entry.copy else { continue };
-            let is_retired = catalog.header.outrider_catalog == 1 && swept > Some(name);
-            let facts = self
-                .copies
-                .entry(copy.id.key())
-                .or_insert(Facts { is_retired, ..Facts::default() });
-            if facts.line.is_none() || facts.is_line_doubtful && !entry.doubtful {
-                (facts.line, facts.is_line_doubtful) = (Some((name, entry.ino)), entry.doubtful);
+            let (key, number) = (copy.id.key(), holder_number(entry.restored()));
+            let facts = self.copies.entry(key).or_default();
+            let end = match catalog.header.outrider_catalog == 1 && swept > Some(name) {
+                true => swept,
+                false => walk.retirement(entry.ino, key),
+            };
+            // After a return to an older state, a higher catalog overrules that retirement.
+            let retired = end.filter(|end| Some(*end) > facts.lost).map(|end| [name, end]);
+            let holder = self
+                .holders
+                .entry((key, number))
+                .or_insert(Holder { retired, ..Holder::default() });
+            if holder.line.is_none() || holder.is_line_doubtful && !entry.doubtful {
+                (holder.line, holder.is_line_doubtful) = (Some((name, entry.ino)), entry.doubtful);
             }
             facts.is_needed |= is_kept;
-            facts.is_current |= is_newest && !entry.doubtful;
+            holder.is_current |= is_newest && !entry.doubtful;
         }
         walk.described.extend(catalog.changes.removed.iter().filter(|_| is_own));
+        walk.note_retirements(catalog);
         for key in &catalog.changes.lost {
-            self.copies.entry(*key).or_default();
+            self.copies.entry(*key).or_default().lost.get_or_insert(name);
         }
         for key in &catalog.changes.retired {
-            let facts = Facts { is_retired: true, is_needed: is_young, ..Facts::default() };
-            self.copies.entry(*key).or_insert(facts);
+            let facts = self.copies.entry(*key).or_default();
+            facts.is_retired |= facts.lost.is_none();
+            facts.is_needed |= is_young;
         }
     }
 
@@ -168,17 +228,20 @@ impl Ledger {
         {
             after = *last;
             for ino in found {
-                let read = || Ok((volume.stat(ino)?.version, Attributes::copies(volume, ino)?));
-                let Some((present, copies)) = unless_stale(read())? else {
+                let read = || {
+                    let (stat, copies) = (volume.stat(ino)?, Attributes::copies(volume, ino)?);
+                    Ok((stat.version, copies, volume.xattr(ino, RESTORED.as_bytes())?))
+                };
+                let Some((present, copies, restored)) = unless_stale(read())? else {
                     if volume.search(MARKER, ino - 1)?.first() == Some(&ino) {
                         self.hidden.insert(ino);
                     }
                     continue;
                 };
                 for (version, id) in copies {
-                    let facts = self.copies.entry(id.key()).or_default();
-                    facts.is_needed = true;
-                    facts.is_current |= version >= present;
+                    self.copies.entry(id.key()).or_default().is_needed = true;
+                    let key = (id.key(), holder_number(restored.as_deref()));
+                    self.holders.entry(key).or_default().is_current |= version >= present;
                 }
                 progress.inc(1);
             }
@@ -193,22 +256,38 @@ impl Ledger {
             return Ok(match is_settled && time_ms <= self.since_ms && self.hidden.is_empty() {
                 false => Fate::Needed,
                 true if Some(id.begun) <= self.horizon.gap => {
-                    Fate::Lost { line: None, is_needed: false }
+                    Fate::Lost { lines: Vec::new(), is_needed: false }
                 }
                 true => Fate::Expired,
             });
         };
-        let Facts { line, is_needed, .. } = *facts;
-        let is_retired = facts.is_retired || Mutant::PruneWithoutProof.is_active();
-        Ok(match line {
-            Some((_, ino)) if self.hidden.contains(&ino) => Fate::Needed,
-            Some(_) if !is_retired && !facts.is_current => Fate::Lost { line, is_needed },
-            _ if is_needed || !is_retired => Fate::Needed,
-            Some((_, ino)) if Attributes::is_stranded(cx.volume, ino)? => {
-                Fate::Lost { line, is_needed }
+        let (mut lines, mut is_needed, mut is_named) = (Vec::new(), facts.is_needed, false);
+        for holder in self.holders_of(id.key()) {
+            let Some((catalog, ino)) = holder.line else { continue };
+            is_named = true;
+            let is_retired = holder.retired.is_some() || Mutant::PruneWithoutProof.is_active();
+            if self.hidden.contains(&ino) || holder.is_current && !is_retired {
+                is_needed = true;
+            } else if !is_retired || !is_needed && Attributes::is_stranded(cx.volume, ino)? {
+                lines.push((catalog, ino));
             }
-            _ => Fate::Expired,
+        }
+        Ok(match lines.is_empty() {
+            false => Fate::Lost { lines, is_needed },
+            true if is_needed || !is_named && !facts.is_retired => Fate::Needed,
+            true => Fate::Expired,
         })
+    }
+
+    fn holders_of(&self, key: CopyKey) -> impl Iterator<Item = &Holder> {
+        self.holders.range((key, 0)..=(key, u64::MAX)).map(|(_, holder)| holder)
+    }
+
+    /// The old catalogs that show which holders of a copy are retired. Those holders would count
+    /// as lost if a lower catalog were kept without these.
+    pub(crate) fn proofs(&self, key: CopyKey) -> impl Iterator<Item = Serial> {
+        let proofs = self.holders_of(key).filter_map(|holder| holder.retired).flatten();
+        proofs.filter(|name| *name < self.horizon.oldest)
     }
 }
 
@@ -223,4 +302,34 @@ struct Walk {
     described: HashSet<Ino>,
     /// For catalogs that are still to come, the highest base of their descendants.
     later_bases: HashMap<Serial, Option<Serial>>,
+    /// The last catalog that was read, and how much older it is than the first.
+    last: Option<Header>,
+    age_ms: u64,
+    /// For each inode, the last catalog that was read with it, if that retires any copy.
+    ends: HashMap<Ino, Serial>,
+    retirements: HashSet<(Serial, CopyKey)>,
+}
+
+impl Walk {
+    fn go_back_to(&mut self, header: &Header) {
+        let later = self.last.replace(header.clone());
+        let elapsed_ms = later.map_or(0, |later| clock::elapsed_ms(header, &later));
+        self.age_ms = self.age_ms.saturating_add(elapsed_ms);
+    }
+
+    fn note_retirements(&mut self, catalog: &Catalog) {
+        let (name, changes) = (catalog.header.name, &catalog.changes);
+        self.retirements.extend(changes.retired.iter().map(|key| (name, *key)));
+        for ino in catalog.entries.iter().map(|entry| &entry.ino).chain(&changes.removed) {
+            match changes.retired.is_empty() {
+                true => self.ends.remove(ino),
+                false => self.ends.insert(*ino, name),
+            };
+        }
+    }
+
+    /// The catalog that follows an inode's line, if it retires the copy of that line.
+    fn retirement(&self, ino: Ino, key: CopyKey) -> Option<Serial> {
+        self.ends.get(&ino).copied().filter(|end| self.retirements.contains(&(*end, key)))
+    }
 }

@@ -8,14 +8,16 @@
 //! | `names`, `record`, `objects`, `catalog`, `state`, `owner` | the formats |
 //! | `inventory`, `history`, `ledger` | what the catalogs say about inodes, times and copies |
 //! | `copy`, `partial`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps |
+//! | `doubt`, `content`, `clock` | what it does about bad copies and wrong clocks |
 //! | `daemon` | the threads that run those steps |
 //! | `verify`, `prune`, `rebuild`, `restore`, `status`, `cli` | the other commands |
 //!
 //! # Invariants
 //!
 //! * Only a version that was read back, and that a committed catalog names, is released.
+//! * No file is released while its copy is known to be bad.
 //! * Only bytes with the recorded hash are staged.
-//! * A copy is deleted only on proof that a user has deleted or changed its file.
+//! * A copy is deleted only on proof that a user has deleted or changed each of its files.
 //! * All state is in the volume and the target. A process may be killed at any point.
 
 mod adoption;
@@ -25,9 +27,12 @@ mod backlog;
 mod batch;
 mod catalog;
 mod cli;
+mod clock;
+mod content;
 mod context;
 mod copy;
 mod daemon;
+mod doubt;
 mod error;
 mod history;
 mod inventory;

@@ -4,6 +4,16 @@
 pub(crate) enum Mutant {
     /// A file becomes releasable before its catalog is stored.
     ReleaseBeforeCatalog,
+    /// A file is released although its copy is known to be bad.
+    DoubtIgnored,
+    /// A release checks only the sizes of the objects.
+    ReleaseUnread,
+    /// The deletion of a restored file counts as that of its original.
+    RestoredFileRetiresOriginal,
+    /// The clock of the host that prunes decides the age of a catalog.
+    PruneTrustsItsClock,
+    /// A catalog gets the time of the agent's wall clock, whatever that is.
+    AgentTrustsItsClock,
     /// A pinned file is released.
     PinIgnored,
     /// A file that is pinned during its release stays offline.

@@ -9,6 +9,8 @@ pub(crate) const DATA: &str = "data";
 pub(crate) const CATALOGS: &str = "catalog";
 pub(crate) const OWNER: &str = "owner";
 pub(crate) const HORIZON: &str = "horizon";
+/// It is written only to learn the time of the target.
+pub(crate) const CLOCK: &str = "clock";
 
 /// The name of a catalog: an agent's term, and a number that it uses once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,7 +92,7 @@ impl FromStr for CopyId {
 }
 
 /// The random part of a [`CopyId`], which tells copies apart in less memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct CopyKey([u8; 16]);
 
 impl fmt::Display for CopyKey {

@@ -43,27 +43,8 @@ pub(crate) fn missing(store: &dyn Store, name: &str) -> Error {
     }
 }
 
-/// Reads an object. If that fails twice, and the owner can be read after each time, the fault is
-/// the object's and no outage.
-pub(crate) fn or_unreadable<T>(
-    store: &dyn Store,
-    name: &str,
-    read: impl Fn() -> Result<T>,
-) -> Result<T> {
-    let mut cause = String::new();
-    for _ in 0..2 {
-        match read() {
-            Err(Error::Store(text)) => cause = text,
-            result => return result,
-        }
-        check_readable(store)?;
-    }
-    Err(Error::object(name, format!("is unreadable: {cause}")))
-}
-
-/// Fails in an outage.
-pub(crate) fn check_readable(store: &dyn Store) -> Result<()> {
-    store.get(OWNER, OWNER_BYTES_MAX)?.map(drop).ok_or_else(no_owner)
+pub(crate) fn unreadable(name: &str, cause: &str) -> Error {
+    Error::object(name, format!("is unreadable: {cause}"))
 }
 
 pub(crate) fn no_owner() -> Error {

@@ -8,14 +8,16 @@
 //! * The attribute's value is an offset. Each window that begins below it was read back.
 //! * Objects are deleted only if no record can ever name them: this job has chosen their id, the
 //!   attribute is durably gone, and no successor existed after that. An inherited id may be in a
-//!   record or a catalog, so those objects are left to `prune`.
+//!   record or a catalog, so those objects are left to `prune`. So are those that the target
+//!   refuses to delete.
 
-use crate::error::{Result, unless_stale};
+use crate::error::{Error, Result, unless_stale};
 use crate::mutant::Mutant;
 use crate::names::{self, CopyId, Hash, Serial};
 use crate::objects::{holds, put_verified};
 use crate::parallel::{self, lock};
 use crate::record::{Attributes, Window, partial_attribute};
+use crate::report::log;
 use crate::state::{State, Term};
 use crate::store::Store;
 use crate::volume::{Ino, Volume};
@@ -189,7 +191,15 @@ impl Partial {
         let delete = |name: &String| {
             store.delete(name).map(|()| lock(&self.progress).attempted.remove(name))
         };
-        parallel::map(threads, &names, delete).map(drop)
+        match parallel::map(threads, &names, delete) {
+            Err(Error::Store(cause)) => store.check_readable().map(|()| {
+                log(&format!(
+                    "inode {}: left the parts of an old copy to prune: {cause}",
+                    self.ino
+                ));
+            }),
+            result => result.map(drop),
+        }
     }
 
     fn attribute(&self) -> String {

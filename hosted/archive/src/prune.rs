@@ -8,23 +8,24 @@
 //!   restore either has given its records to files by then, or sees that its state is pruned.
 //! * Catalogs are the proof, so they go after the copies, the lowest first. The last good line of
 //!   each lost copy stays.
+//! * After a refused delete the other copies are still deleted, but no catalog is.
 
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::history::Horizon;
-use crate::ledger::{Fate, Ledger};
+use crate::ledger::{Fate, Ledger, Retention};
 use crate::names::{CopyId, DATA};
-use crate::parallel;
+use crate::parallel::{self, lock};
 use crate::state::{self, State};
 use indicatif::ProgressBar;
 use serde::Serialize;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Mutex;
 
 /// What to prune.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Request {
-    /// The states of the volume since this time stay.
-    pub(crate) since_ms: u64,
+    pub(crate) retention: Retention,
     pub(crate) dry_run: bool,
     /// Treat lost copies as those of deleted files.
     pub(crate) discards_lost: bool,
@@ -42,17 +43,21 @@ pub(crate) struct Pruned {
     /// The part of what is kept that belongs to lost files.
     pub(crate) lost_files: u64,
     pub(crate) lost_bytes: u64,
+    /// The time of the oldest state that is kept.
+    pub(crate) oldest_time_ms: Option<u64>,
+    /// What interrupted puts have left in a directory.
+    pub(crate) deleted_temporary_files: u64,
 }
 
 pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) -> Result<Pruned> {
     let (state, store) = (State::read(cx.volume)?, cx.store);
-    let Request { since_ms, dry_run, discards_lost } = request;
+    let Request { retention, dry_run, discards_lost } = request;
     if !state.owns(cx.volume, store)? {
         return Err(Error::Refused(
             "another volume owns the archive; prune it there, or run outrider archive adopt".into(),
         ));
     }
-    let mut ledger = Ledger::of_catalogs(cx, &state, since_ms, progress)?;
+    let mut ledger = Ledger::of_catalogs(cx, &state, retention, progress)?;
     let store_horizon = |horizon: Horizon| {
         let is_new = !dry_run && Horizon::read(store)? != horizon;
         if is_new { horizon.write(store) } else { Ok(()) }
@@ -69,20 +74,17 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
     }
     ledger.read_files(cx, progress)?;
     progress.set_message("deleting");
-    let delete = |names: &mut Vec<String>| {
-        let names = std::mem::take(names);
-        let names = if dry_run { &[][..] } else { &names };
-        parallel::map(cx.policy.threads, names, |name| store.delete(name)).map(drop)
-    };
-    let mut pruned = Pruned { dry_run, ..Pruned::default() };
-    let (mut garbage, mut lost, mut pinned) = (Vec::new(), HashSet::new(), HashSet::new());
+    let deletions = Deletions { cx, dry_run, refused: Mutex::default() };
+    let mut pruned = Pruned { dry_run, oldest_time_ms: ledger.oldest_ms, ..Pruned::default() };
+    let (mut garbage, mut lost) = (Vec::new(), HashSet::new());
+    let (mut pinned, mut proofs) = (BTreeSet::new(), BTreeSet::new());
     store.list(DATA, &mut |object| {
         progress.inc(1);
         let Some(id) = CopyId::of_object(&object.name) else { return Ok(()) };
         match ledger.fate(cx, id, object.time_ms)? {
             Fate::Needed => {}
-            Fate::Lost { line, is_needed } if is_needed || !discards_lost => {
-                pinned.extend(line.map(|(catalog, _)| catalog));
+            Fate::Lost { lines, is_needed } if is_needed || !discards_lost => {
+                pinned.extend(lines.iter().filter(|_| !discards_lost).map(|line| line.0));
                 lost.insert(id.key());
                 pruned.lost_bytes += object.bytes;
             }
@@ -91,19 +93,28 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
                 pruned.deleted_bytes += object.bytes;
                 garbage.push(object.name);
                 if !has_horizon || garbage.len() == 1000 {
-                    delete(&mut garbage)?;
+                    deletions.delete(&mut garbage)?;
                     has_horizon = has_horizon || offer_horizon(ledger.horizon)?;
                 }
                 return Ok(());
             }
         }
+        proofs.extend(ledger.proofs(id.key()));
         pruned.kept_objects += 1;
         pruned.kept_bytes += object.bytes;
         Ok(())
     })?;
-    delete(&mut garbage)?;
+    deletions.delete(&mut garbage)?;
     store_horizon(ledger.horizon)?;
+    if let Some((count, cause)) = lock(&deletions.refused).take() {
+        return Err(Error::Refused(format!(
+            "deleted {} objects, but the target has refused to delete {count}: {cause}; allow \
+             that, or prune again when their retention in the target has ended",
+            pruned.deleted_objects - count
+        )));
+    }
     pruned.lost_files = lost.len() as u64;
+    pinned.extend(pinned.first().map(|lowest| proofs.split_off(lowest)).unwrap_or_default());
     pinned.extend(ledger.unreadable.iter().filter(|_| !discards_lost));
     for name in &ledger.stored {
         if *name >= ledger.horizon.oldest || pinned.contains(name) {
@@ -111,10 +122,34 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
             continue;
         }
         pruned.deleted_catalogs += 1;
-        delete(&mut vec![name.object()])?;
+        if !dry_run {
+            store.delete(&name.object())?;
+        }
     }
     if discards_lost {
         store_horizon(Horizon { gap: None, ..ledger.horizon })?;
     }
     Ok(pruned)
+}
+
+struct Deletions<'a> {
+    cx: &'a Context<'a>,
+    dry_run: bool,
+    /// How many the target has refused, and why it refused the first.
+    refused: Mutex<Option<(u64, String)>>,
+}
+
+impl Deletions<'_> {
+    /// Deletes these objects, and leaves the list empty. Only an outage fails it.
+    fn delete(&self, names: &mut Vec<String>) -> Result<()> {
+        let (store, names) = (self.cx.store, std::mem::take(names));
+        let delete = |name: &String| match store.delete(name) {
+            Err(Error::Store(cause)) => store
+                .check_readable()
+                .map(|()| lock(&self.refused).get_or_insert((0, cause)).0 += 1),
+            result => result,
+        };
+        parallel::map(self.cx.policy.threads, if self.dry_run { &[] } else { &names }, delete)
+            .map(drop)
+    }
 }

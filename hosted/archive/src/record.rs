@@ -22,7 +22,10 @@ pub(crate) const RELEASABLE: u8 = 250;
 pub(crate) const RETRY: u8 = 251;
 /// The file is part of an unfinished restore, so its deletion says nothing about its copy.
 pub(crate) const RESTORING: &str = "scoutfs.hide.archive.restoring";
-/// The index of offline files that `verify` or a stage has found without a good copy.
+/// A number that tells a file of `restore --at` from the others that share its copy. It is not the
+/// archiver's [own](is_own), so catalogs have it, and a rebuild or `restore --lost` passes it on.
+pub(crate) const RESTORED: &str = "scoutfs.hide.restored";
+/// The index of files that have been found without a good copy.
 pub(crate) const BAD: u8 = 252;
 pub(crate) const ACCESS_ACL: &str = "system.posix_acl_access";
 pub(crate) const DEFAULT_ACL: &str = "system.posix_acl_default";
@@ -185,16 +188,6 @@ pub(crate) fn partial_attribute(version: u64, id: CopyId) -> String {
 /// The entry of a version in the index [`BAD`].
 pub(crate) fn bad_attribute(version: u64) -> String {
     format!("{INDEXED}bad.{BAD}.{version}")
-}
-
-/// Enters a file in that index, if it has offline data.
-pub(crate) fn mark_bad(volume: &dyn Volume, ino: Ino) -> Result<()> {
-    let attempt = || {
-        let stat = volume.stat(ino)?;
-        Ok(stat.offline_blocks > 0
-            && volume.create_xattr(ino, &bad_attribute(stat.version), &[])?)
-    };
-    unless_stale(attempt()).map(drop)
 }
 
 /// Whether an attribute is the archiver's own.

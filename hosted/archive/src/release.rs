@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Only the version that a mark names is released, and only while the volume owns the archive,
-//!   its chain of catalogs is complete, and each object of the copy exists with its size.
+//!   its chain of catalogs is complete, and [nothing speaks against](doubt) the copy.
 //! * No pinned file is released, unless its owner's pins exceed their limit. One that is pinned
 //!   during its release is staged again at once.
 //! * All of that is read from the volume and the target, so a deposed agent may still release.
@@ -15,18 +15,25 @@ pub(crate) use pins::{PIN_DEPTH_MAX, PIN_NAMES_MAX, Review};
 pub(crate) use requests::Requests;
 
 use crate::context::Context;
-use crate::copy;
+use crate::doubt;
 use crate::error::{Error, Result, unless_stale};
 use crate::mutant::Mutant;
 use crate::objects;
 use crate::owner::Owner;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, Mark, RELEASABLE, Record, Window, move_mark};
+use crate::record::{Attributes, Mark, RELEASABLE, Record, move_mark};
 use crate::stage::stage_whole;
 use crate::state::State;
 use crate::volume::{BLOCK, Ino, Stat, Volume};
 use rustix::io::Errno;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A pass goes on after this many files whose copies the target does not deliver.
+const UNDELIVERED_MAX: usize = 16;
+
+const PINNED: &str = "it is pinned; run outrider archive unpin";
+const IN_DOUBT: &str = "its copy is bad, and must be written again; try again later";
 
 /// Releases what the watermarks ask for, as far as files are marked. Returns the bytes released.
 pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
@@ -45,6 +52,7 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
         return Ok(0);
     }
     let (freed, mut after) = (AtomicU64::new(0), (0, 0));
+    let undelivered = Mutex::new(Vec::new());
     let has_enough = || freed.load(Ordering::Relaxed) >= wanted;
     while !has_enough() && !cx.is_stopping.load(Ordering::Relaxed) {
         let mut entries = cx.volume.index(RELEASABLE, after)?;
@@ -56,6 +64,9 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
                 return Ok(());
             }
             match unless_stale(release_file(cx, now_ms, (*time_ms, *ino), &freed, wanted)) {
+                Err(error @ Error::Store(_)) if lock(&undelivered).len() < UNDELIVERED_MAX => {
+                    cx.store.check_readable().map(|()| lock(&undelivered).push(error))
+                }
                 Err(error @ Error::Store(_)) => Err(error),
                 Err(error) if !error.is(Errno::BUSY) => blame(cx, now_ms, *ino, error),
                 Ok(_) | Err(_) => Ok(()),
@@ -67,7 +78,8 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
         cx.is_pressed.store(false, Ordering::Relaxed);
     }
     // Freed blocks are usable only when that is durable.
-    cx.volume.sync().map(|()| freed.load(Ordering::Relaxed))
+    cx.volume.sync()?;
+    lock(&undelivered).pop().map_or(Ok(freed.load(Ordering::Relaxed)), Err)
 }
 
 /// Reports an error as a file's problem. The fault is the file's only if the mount works.
@@ -75,7 +87,7 @@ fn blame(cx: &Context<'_>, now_ms: u64, ino: Ino, error: Error) -> Result<()> {
     if error == Error::Deposed {
         return Err(error);
     }
-    cx.volume.sync().map(|()| cx.report().add_problem(now_ms, ino, &error))
+    cx.volume.sync().map(|()| cx.add_problem(now_ms, ino, &error))
 }
 
 fn is_in_use(cx: &Context<'_>, now_ms: u64, ino: Ino) -> bool {
@@ -113,7 +125,8 @@ fn release_file(
         return volume.remove_xattr(ino, &mark.attribute());
     };
     // This pass meets the file again, after all that were used earlier.
-    let read_ms = u64::try_from(stat.atime.0).unwrap_or(0).saturating_mul(1000).min(now_ms);
+    let read_ms = u64::try_from(stat.atime.0).unwrap_or(0).saturating_mul(1000);
+    let read_ms = read_ms.min(cx.wall_ms(now_ms));
     if read_ms > time_ms {
         return move_mark(volume, ino, mark, read_ms);
     }
@@ -124,7 +137,7 @@ fn release_file(
         return Ok(());
     }
     let result = release_unless_pinned(cx, ino, &stat, mark, record);
-    if result != Ok(true) {
+    if result != Ok(None) {
         freed.fetch_sub(bytes, Ordering::Relaxed);
     }
     result.map(drop)
@@ -139,25 +152,27 @@ fn releasable(volume: &dyn Volume, ino: Ino, stat: &Stat, mark: Mark) -> Result<
     }
 }
 
-/// Releases a file that is [releasable], and returns true, or parks its mark.
+/// Releases a file that is [releasable], or returns why it stays. A pinned file's mark is parked.
 fn release_unless_pinned(
     cx: &Context<'_>,
     ino: Ino,
     stat: &Stat,
     mark: Mark,
     record: Record,
-) -> Result<bool> {
+) -> Result<Option<&'static str>> {
     let volume = cx.volume;
-    check_objects(cx, ino, &record)?;
+    if !is_safe(cx, ino, &record)? {
+        return Ok(Some(IN_DOUBT));
+    }
     if pins::is_pinned(volume, ino, stat.uid)? {
-        return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| false);
+        return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| Some(PINNED));
     }
     volume.release(ino, mark.version)?;
     // The command that has set such a pin may have found the file online.
     if pins::is_pinned(volume, ino, stat.uid)? && !Mutant::LatePinIgnored.is_active() {
-        return stage_whole(cx, ino, record).map(|()| false);
+        return stage_whole(cx, ino, record).map(|()| Some(PINNED));
     }
-    end_release(cx, ino, stat, mark).map(|()| true)
+    end_release(cx, ino, stat, mark).map(|()| None)
 }
 
 fn end_release(cx: &Context<'_>, ino: Ino, stat: &Stat, mark: Mark) -> Result<()> {
@@ -168,24 +183,8 @@ fn end_release(cx: &Context<'_>, ino: Ino, stat: &Stat, mark: Mark) -> Result<()
     cx.volume.remove_xattr(ino, &mark.attribute())
 }
 
-/// Makes sure that all objects of a copy exist in the volume's own archive, and rewrites those that
-/// do not.
-fn check_objects(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
-    let windows = match objects::windows(cx.store, record) {
-        Err(error @ Error::Object { .. }) => copy::rewrite_list(cx, ino, record)?.ok_or(error)?,
-        windows => windows?,
-    };
-    let check = |window: &Window| {
-        let name = record.id.object(window.start());
-        if cx.store.size(&name)? != Some(window.bytes()) {
-            let error = objects::missing(cx.store, &name);
-            if error.is_transient() || !copy::rewrite_window(cx, ino, record, window)? {
-                return Err(error);
-            }
-            crate::report::log(&format!("inode {ino}: object {name} was missing; wrote it again"));
-        }
-        Ok(())
-    };
-    parallel::map(cx.policy.threads, &windows, check)?;
-    Owner::expect(Owner::read(cx.store), &cx.volume.identity())
+/// Whether the volume's own archive delivers a copy that is not in doubt.
+fn is_safe(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<bool> {
+    Ok(doubt::allows_release(cx, ino, record)?
+        && Owner::expect(Owner::read(cx.store), &cx.volume.identity()).map(|()| true)?)
 }

@@ -131,7 +131,7 @@ impl Report {
     }
 
     pub(crate) fn expire_problems(&mut self, now_ms: u64) {
-        self.problems.retain(|old| now_ms.saturating_sub(old.time_ms) < PROBLEM_LIFETIME_MS);
+        self.problems.retain(|old| now_ms.abs_diff(old.time_ms) < PROBLEM_LIFETIME_MS);
     }
 }
 

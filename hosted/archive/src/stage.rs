@@ -14,9 +14,10 @@ mod queue;
 mod trails;
 
 use crate::context::Context;
+use crate::doubt;
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel::lock;
-use crate::record::{Attributes, Record, STRANDED, mark_bad, move_mark};
+use crate::record::{Attributes, Record, STRANDED, move_mark};
 use crate::report::Activity;
 use crate::volume::{BLOCK, Ino, Stat, data_ranges};
 use file::File;
@@ -48,8 +49,19 @@ fn is_small(cx: &Context<'_>, stat: &Stat) -> bool {
 
 /// Stages all of a file on this thread.
 pub(crate) fn stage_whole(cx: &Context<'_>, ino: Ino, record: Record) -> Result<()> {
-    let file = File::read(cx, ino, record)?;
-    (0..file.spans()).try_for_each(|index| file.stage(cx, index))
+    let file = File::read(cx, ino, record);
+    file.and_then(|file| (0..file.spans()).try_for_each(|index| file.stage(cx, index)))
+        .or_else(|error| record_doubt(cx, ino, &error).and(Err(error)))
+}
+
+/// Marks a file if an error is the fault of its copy. The report forgets a problem after a day, but
+/// must do if the file takes no attribute.
+fn record_doubt(cx: &Context<'_>, ino: Ino, error: &Error) -> Result<()> {
+    let mark = || doubt::mark_offline(cx.volume, ino);
+    match matches!(error, Error::Object { .. } | Error::Refused(_)).then(mark) {
+        Some(Err(error)) if !error.is_transient() => cx.volume.sync(),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Makes a file that is being read the last to be released, to within a second.
@@ -174,12 +186,10 @@ impl Stager {
             Task::Window(file, index) => {
                 self.has_work.notify_one();
                 let result = self.stage_window(cx, clock, file, *index, None).map(drop);
-                self.conclude_ahead(cx, clock(), file.ino, result);
-                Ok(())
+                self.conclude_ahead(cx, clock(), file.ino, result)
             }
             Task::Guess(guess) => {
-                self.conclude_ahead(cx, clock(), guess.ino, self.stage_guess(cx, clock, *guess));
-                Ok(())
+                self.conclude_ahead(cx, clock(), guess.ino, self.stage_guess(cx, clock, *guess))
             }
         };
         lock(&self.state).queue.end(&task);
@@ -228,7 +238,7 @@ impl Stager {
             return Ok(staging);
         }
         // Its first window may have got it a mark long ago.
-        match postpone(cx, ino, clock()) {
+        match postpone(cx, ino, cx.wall_ms(clock())) {
             Err(error) if !error.is_transient() => Err(error),
             Ok(()) | Err(_) => Ok(Staging::Done),
         }
@@ -258,13 +268,23 @@ impl Stager {
         Ok(Some(file))
     }
 
-    fn conclude_ahead(&self, cx: &Context<'_>, now_ms: u64, ino: Ino, result: Result<()>) {
+    fn conclude_ahead(
+        &self,
+        cx: &Context<'_>,
+        now_ms: u64,
+        ino: Ino,
+        result: Result<()>,
+    ) -> Result<()> {
         match result {
-            Err(error @ Error::Object { .. }) => cx.report().add_problem(now_ms, ino, &error),
+            Err(error @ Error::Object { .. }) => {
+                cx.add_problem(now_ms, ino, &error);
+                return record_doubt(cx, ino, &error);
+            }
             Err(error) if error.is_transient() => lock(&self.state).queue.stop_ahead(),
             // A program that needs the data meets the error again.
             Ok(()) | Err(_) => {}
         }
+        Ok(())
     }
 
     /// Ends a want.
@@ -312,17 +332,10 @@ impl Stager {
             // The fault is the file's only if the mount works. Otherwise a successor serves it.
             cx.volume.sync()?;
         }
-        let mut report = cx.report();
-        report.add_problem(now_ms, ino, &error);
-        report.counters.refusals += 1;
-        drop(report);
+        cx.add_problem(now_ms, ino, &error);
+        cx.report().counters.refusals += 1;
         unless_stale(cx.volume.refuse(ino, offset, errno))?;
-        // The report forgets a problem after a day. It must do if the file takes no attribute.
-        let mark = || mark_bad(cx.volume, ino);
-        match matches!(error, Error::Object { .. } | Error::Refused(_)).then(mark) {
-            Some(Err(error)) if !error.is_transient() => cx.volume.sync(),
-            Some(_) | None => Ok(()),
-        }
+        record_doubt(cx, ino, &error)
     }
 
     /// Stages what is offline in a window's span, unless another thread is doing so.

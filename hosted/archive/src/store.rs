@@ -2,6 +2,7 @@
 
 use crate::error::Result;
 use bytes::Bytes;
+use std::time::Duration;
 
 /// An object in a listing.
 #[derive(Debug)]
@@ -19,6 +20,14 @@ pub(crate) trait Store: Sync {
     /// `None` if there is no such object. One of more than `bytes_max` is corrupt.
     fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>>;
     fn size(&self, name: &str) -> Result<Option<u64>>;
+    /// The same, after a byte of the object has been read. It fails as [`get`](Self::get) does.
+    fn probe(&self, name: &str) -> Result<Option<u64>>;
+    /// When an object was written, by the target's clock.
+    fn time_ms(&self, name: &str) -> Result<Option<u64>>;
+    /// Reads the owner, past any cache. Fails in an outage.
+    fn check_readable(&self) -> Result<()>;
+    /// Gives the target time to recover.
+    fn pause(&self, time: Duration);
     /// Calls `each` for the objects in a folder and below it, in any order.
     fn list(&self, folder: &str, each: &mut dyn FnMut(Listed) -> Result<()>) -> Result<()>;
     /// The object need not exist.

@@ -1,6 +1,7 @@
 //! Tests of the policy on a model of the volume and the target, and of the formats.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod clocks;
 mod faults;
 mod formats;
 mod histories;
@@ -8,5 +9,6 @@ mod model;
 mod obstacles;
 mod recall;
 mod recovery;
+mod refusals;
 mod stories;
 mod transfers;

@@ -3,20 +3,23 @@
 //! # Invariants
 //!
 //! * Every file with offline data is found, also if it has lost all its attributes.
-//! * An offline file without a good copy is entered in an index, so that `status` fails too.
+//! * A file without a good copy is [marked](doubt::mark), in a dry run too.
+//! * A copy that the target does not deliver for now is not marked, and the pass goes on.
 
 use crate::catalog::{self, Catalog};
 use crate::context::Context;
-use crate::copy;
+use crate::doubt::{self, Fault};
 use crate::error::{Error, Result, unless_stale};
-use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, MARKER, Record, STRANDED, bad_attribute, mark_bad};
+use crate::record::{Attributes, MARKER, STRANDED};
 use crate::state::{self, SWEEP_REQUEST, State};
 use crate::volume::{Feed, Ino, Position, path_of};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use std::sync::Mutex;
+
+/// With more files whose copies are not delivered, the target counts as down.
+const UNCHECKED_MAX: usize = 16;
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Verified {
@@ -24,6 +27,8 @@ pub(crate) struct Verified {
     pub(crate) bytes: u64,
     pub(crate) catalogs: u64,
     pub(crate) bad: Vec<Bad>,
+    /// For each copy that the target has not delivered, the file and the cause.
+    pub(crate) unchecked: Vec<String>,
 }
 
 /// A missing, corrupt or unreadable object.
@@ -51,10 +56,17 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
         parallel::map(cx.policy.threads, &inos, |ino| verifier.file(*ino))?;
     }
     verifier.offline_files()?;
-    if verifier.may_repair && asked.is_some() && asked == state::unverified(cx.volume)? {
+    let mut found = std::mem::take(&mut *lock(&verifier.found));
+    let is_left = |bad: &Bad| bad.ino.is_some() && !bad.repaired;
+    if found.bad.iter().any(is_left) {
+        cx.volume.sync()?;
+    } else if may_repair
+        && found.unchecked.is_empty()
+        && asked.is_some()
+        && asked == state::unverified(cx.volume)?
+    {
         cx.volume.remove_xattr(cx.volume.lock_file(), state::UNVERIFIED)?;
     }
-    let mut found = std::mem::take(&mut *lock(&verifier.found));
     found.bad.sort_by_key(|bad| bad.ino);
     Ok(found)
 }
@@ -76,12 +88,14 @@ impl Verifier<'_> {
                 Ok(())
             })
         });
-        // After the sweep, the chain no longer has that catalog.
-        let request_sweep = || {
+        let Err(Error::Object { name, problem }) = walk else { return walk };
+        if self.may_repair {
+            // After the sweep, the chain no longer has that catalog.
             state::write(cx.volume, SWEEP_REQUEST, &state::barrier(cx.volume)?)?;
-            cx.volume.sync().map(|()| false)
-        };
-        walk.or_else(|error| self.note(None, error, request_sweep).map(drop))
+            cx.volume.sync()?;
+        }
+        self.add(None, Some(name), problem, false);
+        Ok(())
     }
 
     /// Checks the offline files that the search has missed. The data feed has every file.
@@ -108,9 +122,7 @@ impl Verifier<'_> {
             self.file(ino)?;
         }
         match Attributes::is_stranded(volume, ino) {
-            Ok(true) => {
-                self.note(Some(ino), Error::Refused(STRANDED.into()), || Ok(false)).map(drop)
-            }
+            Ok(true) => self.add_without_record(ino, STRANDED.into()),
             // A corrupt record is reported already.
             Ok(false) | Err(Error::Refused(_)) => Ok(()),
             Err(error) => Err(error),
@@ -118,78 +130,44 @@ impl Verifier<'_> {
     }
 
     fn file(&self, ino: Ino) -> Result<()> {
-        let volume = self.cx.volume;
+        let (cx, volume) = (self.cx, self.cx.volume);
         let attempt = || {
             let attributes = Attributes::list(volume, ino)?;
             let Some(record) = attributes.newest(volume, ino)? else { return Ok(()) };
-            let is_good = self.copy(ino, &record)?;
+            let faults = doubt::inspect(cx, (ino, &record), self.may_repair, self.progress)?;
+            let is_good = faults.iter().all(|fault| fault.is_rewritten);
+            for Fault { object, problem, is_rewritten } in faults {
+                self.add(Some(ino), Some(object), problem, is_rewritten);
+            }
             let mut found = lock(&self.found);
             found.files += 1;
             found.bytes += record.bytes;
             drop(found);
-            match is_good && attributes.bad.contains(&record.version) && !self.dry_run {
-                true => volume.remove_xattr(ino, &bad_attribute(record.version)),
+            match is_good && !self.dry_run {
+                true => doubt::clear(volume, ino, record.version, &attributes),
                 false => Ok(()),
             }
         };
         match unless_stale(attempt()) {
-            Err(error @ Error::Refused(_)) => self.note(Some(ino), error, || Ok(false)).map(drop),
+            Err(Error::Refused(problem)) => self.add_without_record(ino, problem),
+            Err(Error::Store(cause)) if lock(&self.found).unchecked.len() < UNCHECKED_MAX => {
+                cx.store.check_readable()?;
+                let file = path_of(volume, ino).unwrap_or(format!("inode {ino}"));
+                lock(&self.found).unchecked.push(format!("{file}: not checked: {cause}"));
+                Ok(())
+            }
             result => result.map(drop),
         }
     }
 
-    /// Returns whether the copy is good now.
-    fn copy(&self, ino: Ino, record: &Record) -> Result<bool> {
-        let (cx, mut windows) = (self.cx, Vec::new());
-        let list = || objects::windows(cx.store, record);
-        match objects::or_unreadable(cx.store, &record.id.object("list"), list) {
-            Ok(found) => windows = found,
-            Err(error) => {
-                let rewrite =
-                    || Ok(copy::rewrite_list(cx, ino, record)?.map(|it| windows = it).is_some());
-                if !self.note(Some(ino), error, rewrite)? {
-                    return Ok(false);
-                }
-            }
-        }
-        let are_good = parallel::map(cx.policy.threads, &windows, |window| {
-            let get = || objects::window_data(cx.store, record, window).map(drop);
-            let read = || objects::or_unreadable(cx.store, &record.id.object(window.start()), get);
-            let rewrite = || copy::rewrite_window(cx, ino, record, window);
-            self.progress.inc(window.bytes());
-            cx.transfers
-                .with_permit(read)
-                .map_or_else(|error| self.note(Some(ino), error, rewrite), |()| Ok(true))
-        })?;
-        Ok(!are_good.contains(&false))
+    fn add_without_record(&self, ino: Ino, problem: String) -> Result<()> {
+        self.add(Some(ino), None, problem, false);
+        // Without a record, nothing is released.
+        if self.dry_run { Ok(()) } else { doubt::mark_offline(self.cx.volume, ino) }
     }
 
-    /// Reports a bad object, and returns whether it is repaired. Any other error ends the
-    /// verification.
-    fn note(
-        &self,
-        ino: Option<Ino>,
-        error: Error,
-        repair: impl FnOnce() -> Result<bool>,
-    ) -> Result<bool> {
-        let (object, mut problem) = match error {
-            Error::Object { name, problem } => (Some(name), problem),
-            Error::Refused(problem) => (None, problem),
-            Error::Volume { .. } | Error::Store(_) | Error::Deposed => return Err(error),
-        };
-        let repaired = match self.may_repair.then(repair).transpose() {
-            Err(Error::Store(cause)) => {
-                objects::check_readable(self.cx.store)?;
-                problem = format!("{problem}; cannot rewrite it: {cause}");
-                false
-            }
-            result => result? == Some(true),
-        };
-        if let Some(ino) = ino.filter(|_| !repaired && !self.dry_run) {
-            mark_bad(self.cx.volume, ino)?;
-        }
+    fn add(&self, ino: Option<Ino>, object: Option<String>, problem: String, repaired: bool) {
         let path = ino.and_then(|ino| path_of(self.cx.volume, ino));
         lock(&self.found).bad.push(Bad { object, problem, ino, path, repaired });
-        Ok(repaired)
     }
 }

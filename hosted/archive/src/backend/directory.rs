@@ -10,7 +10,7 @@
 
 use crate::error::{Error, Result};
 use crate::mounted::identity_of;
-use crate::names::{self, CATALOGS, DATA, OWNER};
+use crate::names::{self, CATALOGS, CLOCK, CopyId, DATA, HORIZON, OWNER, Serial};
 use crate::objects::OWNER_BYTES_MAX;
 use crate::owner::Owner;
 use crate::parallel::lock;
@@ -23,6 +23,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::SystemTime;
 
 /// An object of this size is written without a name, so that a kill leaves nothing. That costs one
 /// more sync.
@@ -84,6 +85,28 @@ impl Directory {
         }
     }
 
+    /// Deletes the temporary files of puts that were last written before a time, and counts them.
+    pub(super) fn delete_temporary(&self, volume: &str, before: SystemTime) -> Result<u64> {
+        let data = (0..=u8::MAX).map(|first| format!("{DATA}/{first:02x}/"));
+        let mut count = 0;
+        for folder in data.chain([format!("{CATALOGS}/"), String::new()]) {
+            let old = temporary_files(&self.path, &folder, before);
+            for name in old.map_err(|error| self.failure(&error))? {
+                self.delete(volume, &name)?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Makes the next read of `owner` come from the device.
+    pub(super) fn uncache_owner(&self) -> Result<()> {
+        let uncache = |file: File| Ok(fs::fadvise(file, 0, None, fs::Advice::DontNeed)?);
+        unless_missing(File::open(self.path.join(OWNER)).and_then(uncache))
+            .map(drop)
+            .map_err(|error| self.failure(&error))
+    }
+
     /// Opens the directory, if the volume may change this object in it.
     fn open_for(&self, volume: &str, name: &str) -> Result<File> {
         let dir = open_folder(CWD, &self.path).map_err(|error| self.failure(&error))?;
@@ -125,6 +148,33 @@ impl Directory {
     fn failure(&self, error: &io::Error) -> Error {
         Error::Store(format!("{}: {error}", self.path.display()))
     }
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The names of the temporary files in a folder that were last written before a time.
+fn temporary_files(top: &Path, folder: &str, before: SystemTime) -> io::Result<Vec<String>> {
+    let is_temporary = |(object, suffix): (&str, &str)| {
+        suffix.parse::<u64>().is_ok()
+            && (CopyId::of_object(object).is_some()
+                || Serial::of_object(object).is_some()
+                || [OWNER, HORIZON, CLOCK].contains(&object))
+    };
+    let mut old = Vec::new();
+    for entry in unless_missing(top.join(folder).read_dir())?.into_iter().flatten() {
+        let entry = entry?;
+        let name = format!("{folder}{}", entry.file_name().display());
+        if name.split_once('#').is_some_and(is_temporary) {
+            let written = unless_missing(entry.metadata().and_then(|found| found.modified()))?;
+            old.extend(written.is_some_and(|time| time < before).then_some(name));
+        }
+    }
+    Ok(old)
 }
 
 fn open_folder(parent: impl AsFd, path: impl AsRef<Path>) -> io::Result<File> {

@@ -10,7 +10,7 @@ use crate::catalog::{Catalog, Entry};
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{self, Text};
-use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, Record, bad_attribute};
+use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, RESTORED, Record, bad_attribute};
 use crate::report::log;
 use crate::volume::{Ino, LOCK_FILE, Position, ROOT, Stat, Volume};
 use rustix::fs::FileType;
@@ -126,6 +126,9 @@ impl Describer {
         let record = line.and_then(|line| line.copy.as_ref());
         if let Some(record) = record.filter(|it| (it.version, it.size) == (stat.version, stat.size))
         {
+            if let Some(restored) = line.and_then(Entry::restored) {
+                cx.volume.set_xattr(ino, RESTORED, restored)?;
+            }
             cx.volume.create_xattr(ino, &Record::attribute(stat.version), &names::json(record))?;
             attributes.remove_retries(cx.volume, ino)?;
             cx.volume.remove_xattr(ino, &bad_attribute(stat.version))?;
@@ -181,7 +184,8 @@ fn xattrs(
     match all {
         Some(all) => Ok((all, false)),
         None => {
-            Ok((read([ACCESS_ACL, DEFAULT_ACL].map(Vec::from).into())?.unwrap_or_default(), true))
+            let essential = [ACCESS_ACL, DEFAULT_ACL, RESTORED].map(Vec::from);
+            Ok((read(essential.into())?.unwrap_or_default(), true))
         }
     }
 }

@@ -80,7 +80,7 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
     match failing_files(volume, &State::read(volume)?)? {
         0 => Ok(()),
         count => Err(Error::Refused(format!(
-            "{count} files are not archived; see outrider archive status"
+            "{count} files are not archived, or their copies are bad; see outrider archive status"
         ))),
     }
 }

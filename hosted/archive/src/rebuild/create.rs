@@ -15,7 +15,7 @@ use crate::mounted::{Call, Mounted};
 use crate::names;
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{MARKER, RESTORING, Record, gaps};
+use crate::record::{MARKER, RESTORED, RESTORING, Record, gaps};
 use crate::store::Store;
 use crate::volume::{Ino, ROOT, Time, Volume};
 use outrider_api as api;
@@ -215,12 +215,11 @@ impl<'a> Tree<'a> {
         let offline = match (&entry.copy, self.volume) {
             (None, _) => None,
             (Some(copy), Some(volume)) => {
-                if let Some(files) = &self.restoring {
-                    let ino = volume.api.ino_of(&file).call("find a file")?.0;
-                    volume.set_xattr(ino, RESTORING, &[])?;
-                    lock(files).push(ino);
-                }
-                Some((volume, make_offline(volume, &file, entry, copy)?))
+                let ino = volume.api.ino_of(&file).call("find a file")?.0;
+                let copy = give_record(volume, ino, (entry, copy), self.restoring.is_some())?;
+                self.restoring.iter().for_each(|files| lock(files).push(ino));
+                make_offline(volume, &file, entry, &copy)?;
+                Some((volume, (ino, copy)))
             }
             (Some(copy), None) => {
                 if let Err(error) = self.fill(&file, copy) {
@@ -268,22 +267,28 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Gives an empty file its record, and makes it offline.
-fn make_offline(
-    volume: &Mounted,
-    file: &File,
-    entry: &Entry,
-    copy: &Record,
-) -> Result<(Ino, Record)> {
+/// Gives a new file the copy of its line. What tells it from the copy's other files comes first.
+pub(crate) fn give_record(
+    volume: &dyn Volume,
+    ino: Ino,
+    (entry, copy): (&Entry, &Record),
+    is_restoring: bool,
+) -> Result<Record> {
+    if is_restoring {
+        volume.set_xattr(ino, RESTORING, &[])?;
+    }
+    entry.restored().map_or(Ok(()), |value| volume.set_xattr(ino, RESTORED, value))?;
     // A new file has version 0, and a restored one must have more.
     let copy = Record { version: copy.version.max(1), ..copy.clone() };
-    let crtime = Some(api::Time { sec: entry.crtime.0, nsec: entry.crtime.1 });
-    let Record { size, version, .. } = copy;
-    let ino = volume.api.ino_of(file).call("find a file")?.0;
     volume.set_xattr(ino, MARKER, &[])?;
-    volume.set_xattr(ino, &Record::attribute(version), &names::json(&copy))?;
+    volume.set_xattr(ino, &Record::attribute(copy.version), &names::json(&copy)).map(|()| copy)
+}
+
+fn make_offline(volume: &Mounted, file: &File, entry: &Entry, copy: &Record) -> Result<()> {
+    let crtime = Some(api::Time { sec: entry.crtime.0, nsec: entry.crtime.1 });
+    let Record { size, version, .. } = *copy;
     let to = api::Restored { size, version, offline: true, mtime: None, ctime: None, crtime };
-    volume.api.restore(file, &to).call("make a file offline").map(|()| (ino, copy))
+    volume.api.restore(file, &to).call("make a file offline")
 }
 
 fn completeness(entry: &Entry) -> Result<()> {

@@ -9,7 +9,7 @@
 //! * No tree makes the search for a file's pins long.
 //! * When space is short, a user's pins keep at most `pin_limit` online. Root's have no limit.
 
-use super::{blame, check_objects, end_release, is_in_use, may_release, releasable};
+use super::{blame, end_release, is_in_use, is_safe, may_release, releasable};
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
 use crate::mutant::Mutant;
@@ -116,8 +116,8 @@ impl Review {
         let bytes = stat.online_blocks * BLOCK;
         if stat.uid != 0 && !is_covered(volume, ino, 0)? {
             let charged = self.charged.entry(stat.uid).or_default();
-            if limit.is_some_and(|limit| *charged + bytes > limit) && !is_in_use(cx, now_ms, ino) {
-                check_objects(cx, ino, &record)?;
+            let is_beyond = limit.is_some_and(|limit| *charged + bytes > limit);
+            if is_beyond && !is_in_use(cx, now_ms, ino) && is_safe(cx, ino, &record)? {
                 volume.release(ino, mark.version)?;
                 return end_release(cx, ino, &stat, mark);
             }

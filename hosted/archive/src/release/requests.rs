@@ -23,7 +23,6 @@ use std::sync::atomic::Ordering;
 /// How long requests wait for a catalog that has their files.
 const CATALOG_TIMEOUT_MS: u64 = 60_000;
 
-const PINNED: &str = "it is pinned; run outrider archive unpin";
 const UNCOPIED: &str = "it is not copied yet; try again later, or after outrider archive sync";
 const UNCATALOGUED: &str = "no catalog has its copy yet; try again later";
 const OPEN: &str = "it is in use on the agent's host; try again when it is closed";
@@ -112,8 +111,8 @@ fn attempt(cx: &Context<'_>, ino: Ino) -> Result<Outcome> {
     let Some(record) = releasable(volume, ino, &stat, mark)? else {
         return Ok(Outcome::Kept(UNCOPIED));
     };
-    let is_released = release_unless_pinned(cx, ino, &stat, mark, record)?;
-    Ok(if is_released { Outcome::Released } else { Outcome::Kept(PINNED) })
+    let reason = release_unless_pinned(cx, ino, &stat, mark, record)?;
+    Ok(reason.map_or(Outcome::Released, Outcome::Kept))
 }
 
 fn answer(cx: &Context<'_>, ino: Ino, reason: Option<&str>) -> Result<()> {

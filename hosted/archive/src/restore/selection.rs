@@ -3,9 +3,10 @@
 use crate::catalog::{Catalog, Entry, Header};
 use crate::context::Context;
 use crate::error::{Error, Result};
-use crate::ledger::{Fate, Ledger};
-use crate::names::{CopyId, DATA, Serial, Text};
+use crate::ledger::{Fate, Ledger, Retention};
+use crate::names::{self, CopyId, DATA, Serial, Text};
 use crate::rebuild::plan::{self, DISPLACED, Plan, displaced_name, restrict};
+use crate::record::RESTORED;
 use crate::state::State;
 use crate::store::Store;
 use crate::volume::{Ino, ROOT};
@@ -75,6 +76,12 @@ impl Selection {
                 selection.files.extend(Some(file).filter(|file| !file.links.is_empty()));
             }
         }
+        let random = names::random()? as u64;
+        for file in selection.files.iter_mut().filter(|file| file.copy.is_some()) {
+            let number = random.wrapping_add(file.ino).to_string();
+            file.xattrs.retain(|(name, _)| name.0 != RESTORED.as_bytes());
+            file.xattrs.push((Text(RESTORED.into()), Text(number.into())));
+        }
         match selection.directories.is_empty() && selection.files.is_empty() {
             true => Err(missing),
             false => Ok(Selection { head: Some(head), ..selection }),
@@ -92,13 +99,15 @@ impl Selection {
                     .into(),
             ));
         }
-        let mut ledger = Ledger::of_catalogs(cx, &state, u64::MAX, progress)?;
+        let mut ledger = Ledger::of_catalogs(cx, &state, Retention::NONE, progress)?;
         ledger.read_files(cx, progress)?;
         let mut lines = BTreeMap::<Serial, BTreeSet<Ino>>::new();
         cx.store.list(DATA, &mut |object| {
             let Some(id) = CopyId::of_object(&object.name) else { return Ok(()) };
-            if let Fate::Lost { line: Some((catalog, ino)), .. } = ledger.fate(cx, id, 0)? {
-                lines.entry(catalog).or_default().insert(ino);
+            if let Fate::Lost { lines: lost, .. } = ledger.fate(cx, id, 0)? {
+                for (catalog, ino) in lost {
+                    lines.entry(catalog).or_default().insert(ino);
+                }
             }
             Ok(())
         })?;

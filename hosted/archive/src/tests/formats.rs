@@ -27,6 +27,7 @@ fn emit(number: u64, entries: &[Entry]) -> Vec<u8> {
         time_ms: 0,
         volume: None,
         fsid: None,
+        elapsed_ms: None,
     };
     Catalog::emit(&header, &Changes::default(), entries.iter())
 }

@@ -4,7 +4,11 @@
 //!   that sync gives it too, unless `prune` was told to keep less.
 //! * Every object of every offline file exists, and `verify` names exactly the files without one.
 //! * The copy of a file that was lost stays until it is restored, and then has the file's content.
+//! * An online file whose copy is known to be bad, or cannot be read, keeps its data.
+//! * Neither a restored tree nor one wrong clock changes any of that.
 //! * Without a loss, `prune` leaves nothing but the copies of the present files.
+
+mod faults;
 
 use super::model::{self, Block, DIRECTORY, Inode, LOCK_INO, Process, World, planned, round};
 use crate::agent::Agent;
@@ -12,11 +16,13 @@ use crate::catalog::{Entry, Header};
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::Horizon;
+use crate::ledger::Retention;
 use crate::mutant::{ACTIVE, Mutant};
-use crate::names::{self, CopyId};
+use crate::names::{CopyId, Text};
 use crate::parallel::lock;
+use crate::rebuild::create::give_record;
 use crate::rebuild::plan::Plan;
-use crate::record::{Attributes, MARKER, Record};
+use crate::record::{Attributes, Record};
 use crate::restore::selection::{Selection, TOP};
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
@@ -28,13 +34,15 @@ use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-/// Each inode by its sorted paths: its mode, its owner and the hash of its content. The quota
+/// Each inode by its sorted paths: its mode, its owner and a [digest]. The quota
 /// limits are the content of the entry without a path.
 type Tree = BTreeMap<Vec<String>, Rest>;
 type Rest = (u32, u32, String);
 type Link = (Ino, Vec<u8>);
 type Checked<T = ()> = std::result::Result<T, String>;
 
+const SYMLINK: u32 = 0o120_777;
+const ATTRIBUTE: &str = "user.tag";
 const STEPS: usize = 40;
 /// The seconds in which a sync must end.
 const SYNC_SECONDS: usize = 12;
@@ -47,8 +55,14 @@ fn require(holds: bool, what: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(what()) }
 }
 
-fn digest(content: &[u8]) -> String {
-    blake3::hash(content).to_hex()[..8].to_owned()
+/// Stands for a content or a symlink's target, and for the value of [`ATTRIBUTE`].
+fn digest(content: &[u8], attribute: Option<&[u8]>) -> String {
+    format!("{}{:?}", &blake3::hash(content).to_hex()[..8], attribute.unwrap_or_default())
+}
+
+fn contents(world: &World) -> BTreeSet<String> {
+    let named = world.inodes.values().filter(|it| !it.links.is_empty());
+    named.map(|it| digest(&it.content, None)).collect()
 }
 
 fn content(process: &Process<'_>, record: &Record) -> Result<Vec<u8>> {
@@ -75,7 +89,8 @@ fn tree(inodes: &BTreeMap<Ino, (Vec<Link>, Rest)>) -> Tree {
 
 fn tree_of_volume(world: &World) -> Tree {
     let inodes = world.inodes.iter().filter(|(ino, _)| **ino != LOCK_INO).map(|(ino, it)| {
-        (*ino, (it.links.clone(), (it.stat.mode, it.stat.uid, digest(&it.content))))
+        let digest = digest(&it.content, it.xattrs.get(ATTRIBUTE).map(|value| &value[..]));
+        (*ino, (it.links.clone(), (it.stat.mode, it.stat.uid, digest)))
     });
     with_limits(tree(&inodes.collect()), &world.limits)
 }
@@ -95,8 +110,9 @@ fn tree_of_catalog(process: &Process<'_>, head: &Header) -> Result<Tree> {
     for entry in planned(process, head)? {
         let links = entry.links.iter().map(|(parent, name)| (*parent, name.0.clone())).collect();
         let data = entry.copy.as_ref().map(|copy| content(process, copy)).transpose()?;
-        inodes
-            .insert(entry.ino, (links, (entry.mode, entry.uid, digest(&data.unwrap_or_default()))));
+        let attribute = entry.xattrs.iter().find(|(name, _)| name.0 == ATTRIBUTE.as_bytes());
+        let digest = digest(&data.unwrap_or(entry.target.0), attribute.map(|it| &it.1.0[..]));
+        inodes.insert(entry.ino, (links, (entry.mode, entry.uid, digest)));
     }
     Ok(with_limits(tree(&inodes), &limits_of(process, head)?))
 }
@@ -159,9 +175,10 @@ impl History<'_> {
     }
 
     fn change_tree(&mut self) -> Option<()> {
-        let (choice, new) = (self.below(12), self.next_ino);
+        let (choice, new) = (self.below(14), self.next_ino);
         self.next_ino += 1;
-        let kind = if choice >= 9 { FileType::Directory } else { FileType::RegularFile };
+        let is_directory = (9..12).contains(&choice);
+        let kind = if is_directory { FileType::Directory } else { FileType::RegularFile };
         let old = self.pick(kind).filter(|ino| *ino != ROOT);
         self.log.push(format!("change {choice} of {old:?} or {new}"));
         match choice {
@@ -200,6 +217,19 @@ impl History<'_> {
                 let limits = (1..=self.below(3) as u32).map(limit).collect();
                 lock(self.world).limits = limits;
             }
+            12 => {
+                let link = self.name(new)?;
+                let mut world = lock(self.world);
+                let inode = world.change(new);
+                (inode.stat.mode, inode.content) = (SYMLINK, format!("to {new}").into());
+                world.set_links(new, vec![link]);
+            }
+            13 => {
+                lock(self.world)
+                    .change(old?)
+                    .xattrs
+                    .insert(ATTRIBUTE.into(), vec![new as u8].into());
+            }
             _ => remove_tree(&mut lock(self.world), old?),
         }
         Some(())
@@ -211,7 +241,7 @@ impl History<'_> {
         let agent = self.agent.take().or_else(|| Agent::start(self.cx).ok().flatten());
         self.agent = agent.and_then(|mut it| round(self.world, self.cx, &mut it).ok().map(|()| it));
         // The round has catalogs of that time, and users act after it.
-        lock(self.world).now_ms += 1;
+        lock(self.world).now_ms += 100;
     }
 
     fn sync(&mut self) -> Checked {
@@ -261,9 +291,16 @@ impl History<'_> {
     }
 
     fn prune(&mut self) -> Checked {
-        let since_ms = lock(self.world).now_ms.saturating_sub([0, 0, 4000, 20_000][self.below(4)]);
+        self.prune_with(0)
+    }
+
+    /// Prunes on a host whose clock is ahead by this much.
+    fn prune_with(&mut self, skew_ms: i64) -> Checked {
+        let keep_ms = [0, 0, 4000, 20_000][self.below(4)];
+        let since_ms = lock(self.world).now_ms - keep_ms;
         self.log.push(format!("prune since {since_ms}"));
-        if model::prune(self.cx, since_ms).is_ok() {
+        let retention = Retention { keep_ms, since_ms: since_ms.saturating_add_signed(skew_ms) };
+        if model::prune_with(self.cx, retention).is_ok() {
             self.states.retain(|(time_ms, _)| *time_ms >= since_ms);
             self.device_copy.take_if(|copy| copy.now_ms < since_ms);
         }
@@ -281,7 +318,7 @@ impl History<'_> {
         for ino in inos.into_iter().filter(|ino| world.offline(*ino).is_some()) {
             let record = Record::read(self.process, ino, world.inodes[&ino].stat.version);
             let (id, inode) = (record.unwrap().unwrap().id, &world.inodes[&ino]);
-            self.lost.insert(id.to_string(), digest(&inode.content));
+            self.lost.insert(id.to_string(), digest(&inode.content, None));
         }
     }
 
@@ -338,16 +375,21 @@ impl History<'_> {
             }
             let inode = world.change(ino);
             (inode.stat.mode, inode.stat.uid) = (entry.mode, entry.uid);
+            inode.content = entry.target.0.clone().into();
+            let xattrs = entry.xattrs.iter().map(|it| (it.0.to_string(), it.1.0.clone().into()));
+            inode.xattrs.extend(xattrs.filter(|(name, _)| name == ATTRIBUTE));
             if let Some((copy, data)) = entry.copy.as_ref().zip(data) {
                 let kind = |it: &[u8]| if it[0] == 0 { Block::Hole } else { Block::Offline };
                 inode.blocks = data.chunks(BLOCK as usize).map(kind).collect();
                 (inode.content, inode.is_excused) = (data.into(), true);
                 (inode.stat.size, inode.stat.version) = (copy.size, copy.version);
-                inode.xattrs.insert(MARKER.into(), Vec::new().into());
-                inode.xattrs.insert(Record::attribute(copy.version), names::json(copy).into());
             }
             let links = entry.links.iter().map(|(parent, name)| (numbers[parent], name.0.clone()));
             world.set_links(ino, links.collect());
+            drop(world);
+            if let Some(copy) = &entry.copy {
+                shown(give_record(self.process, ino, (entry, copy), false))?;
+            }
         }
         Ok(())
     }
@@ -361,11 +403,33 @@ impl History<'_> {
             (top.mode, top.links[0].1.0) = (DIRECTORY, format!("lost{}", self.log.len()).into());
         }
         self.create(&[directories, files].concat(), BTreeMap::from([(TOP, ROOT)]))?;
-        let contents: BTreeSet<String> =
-            tree_of_volume(&lock(self.world)).into_values().map(|it| it.2).collect();
+        let contents = contents(&lock(self.world));
         let missing =
             std::mem::take(&mut self.lost).into_iter().find(|it| !contents.contains(&it.1));
         require(missing.is_none(), || format!("a lost file is not restored: {missing:?}"))
+    }
+
+    /// Restores the whole tree of a kept state beside the present one. Mostly that is only for a
+    /// look, and it is deleted again.
+    fn restore_state(&mut self) -> Checked {
+        let nth = self.below(self.states.len().max(1));
+        let Some((time_ms, _)) = self.states.get(nth) else { return Ok(()) };
+        let head = shown(history::at(self.process, self.current()?.name, *time_ms))?;
+        let name = Text(format!("restored{}", self.log.len()).into());
+        let selection = Selection::of_path(self.process, head, (&[], name), &ProgressBar::hidden());
+        let Selection { directories, files, .. } = shown(selection)?;
+        let (top, is_kept) = (self.next_ino, self.below(3) == 0 && files.len() < 10);
+        self.log.push(format!("restore state {nth} as {top}, {is_kept}"));
+        self.create(&[directories, files].concat(), BTreeMap::from([(TOP, ROOT)]))?;
+        self.compare()?;
+        if self.below(2) == 0 {
+            (0..4).for_each(|_| self.second());
+            self.prune()?;
+        }
+        if !is_kept {
+            remove_tree(&mut lock(self.world), top);
+        }
+        Ok(())
     }
 
     /// Replaces the volume by a rebuild for a time, and returns the old one.
@@ -395,14 +459,13 @@ impl History<'_> {
         self.agent = None;
         change(self)?;
         // A user may delete what is in the volume.
-        let contents: BTreeSet<String> =
-            tree_of_volume(&lock(self.world)).into_values().map(|it| it.2).collect();
+        let contents = contents(&lock(self.world));
         self.lost.retain(|_, content| !contents.contains(content));
         Ok(())
     }
 
     fn operate(&mut self) -> Checked {
-        let choice = self.below(16);
+        let choice = self.below(23);
         self.log.push(format!("operation {choice} at {}", lock(self.world).now_ms));
         match choice {
             0 | 1 => self.compare(),
@@ -462,6 +525,15 @@ impl History<'_> {
                 })?;
                 self.compare()
             }
+            14 | 15 => self.spoil_copy(),
+            16..=18 => self.restore_state(),
+            19 => {
+                lock(self.world).is_target_full = true;
+                self.second();
+                lock(self.world).is_target_full = false;
+                Ok(())
+            }
+            20 => self.step_clock(),
             _ => {
                 let wanted = self
                     .pick(FileType::RegularFile)
@@ -485,7 +557,8 @@ impl History<'_> {
             let world = lock(self.world);
             let ids = world.objects.keys().filter_map(|name| CopyId::of_object(name));
             let copies = ids.map(|id| id.random).collect::<BTreeSet<_>>().len() as u64;
-            let files = world.inodes.values().filter(|it| it.stat.size > 0).count() as u64;
+            let files = world.inodes.values().filter_map(|it| Some(copy_of(it)?.random));
+            let files = files.collect::<BTreeSet<_>>().len() as u64;
             require(copies == files + pruned.lost_files, || {
                 format!("{copies} copies of {files} files")
             })?;
@@ -493,6 +566,12 @@ impl History<'_> {
         self.restore_lost()?;
         self.compare()
     }
+}
+
+/// The copy of an inode's present content.
+fn copy_of(inode: &Inode) -> Option<CopyId> {
+    let record = inode.xattrs.get(&Record::attribute(inode.stat.version))?;
+    Some(serde_json::from_slice::<Record>(record).unwrap().id)
 }
 
 fn remove_tree(world: &mut World, top: Ino) {
@@ -507,6 +586,8 @@ fn remove_tree(world: &mut World, top: Ino) {
 
 fn run(seed: u64) -> Checked {
     let world = &World::new();
+    // So that clocks can be behind.
+    lock(world).now_ms = 1_000_000_000_000;
     let process = &Process::new(world);
     let mut history = History {
         world,
@@ -577,4 +658,29 @@ fn loss_counts_as_deletion_caught() {
 #[test]
 fn rebuild_ignores_owner_caught() {
     caught(Mutant::RebuildIgnoresOwner, "the rebuild follows the rehearsal");
+}
+
+#[test]
+fn doubt_ignored_caught() {
+    caught(Mutant::DoubtIgnored, "has a bad object");
+}
+
+#[test]
+fn release_unread_caught() {
+    caught(Mutant::ReleaseUnread, "has a bad object");
+}
+
+#[test]
+fn restored_file_retires_original_caught() {
+    caught(Mutant::RestoredFileRetiresOriginal, "a lost file is not restored");
+}
+
+#[test]
+fn prune_trusts_its_clock_caught() {
+    caught(Mutant::PruneTrustsItsClock, "choose a later one");
+}
+
+#[test]
+fn agent_trusts_its_clock_caught() {
+    caught(Mutant::AgentTrustsItsClock, "state");
 }

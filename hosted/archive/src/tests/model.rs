@@ -5,6 +5,8 @@ use crate::agent::Agent;
 use crate::catalog::{Entry, Header};
 use crate::context::{Context, Policy};
 use crate::error::{Error, Result};
+use crate::ledger::Retention;
+use crate::names::OWNER;
 use crate::parallel::lock;
 use crate::prune::{self, Pruned, Request};
 use crate::rebuild::plan::Plan;
@@ -47,6 +49,7 @@ pub(super) struct Inode {
     pub(super) is_leased: bool,
     /// It is offline for another reason than a release, and no catalog need have it yet.
     pub(super) is_excused: bool,
+    /// Of a symlink, its target.
     pub(super) content: Bytes,
     pub(super) xattrs: BTreeMap<String, Bytes>,
 }
@@ -63,6 +66,14 @@ pub(super) struct World {
     late: Vec<(String, Bytes)>,
     pub(super) is_target_down: bool,
     pub(super) is_target_full: bool,
+    /// The target refuses to overwrite and to delete file data.
+    pub(super) is_target_locked: bool,
+    /// The objects that have their size, but cannot be read until they are written again.
+    pub(super) cold: BTreeSet<String>,
+    /// The objects for whose reads the target is too busy, each until a time.
+    pub(super) throttled: BTreeMap<String, u64>,
+    /// How far the target's clock is ahead.
+    pub(super) target_skew_ms: i64,
     /// The volume takes no new attribute.
     pub(super) is_full: bool,
     pub(super) corrupts_next_put: bool,
@@ -278,7 +289,11 @@ pub(super) fn planned(store: &dyn Store, head: &Header) -> Result<Vec<Entry>> {
 
 /// Prunes what is not needed for the states since a time.
 pub(super) fn prune(cx: &Context<'_>, since_ms: u64) -> Result<Pruned> {
-    let request = Request { since_ms, dry_run: false, discards_lost: false };
+    prune_with(cx, Retention { keep_ms: 0, since_ms })
+}
+
+pub(super) fn prune_with(cx: &Context<'_>, retention: Retention) -> Result<Pruned> {
+    let request = Request { retention, dry_run: false, discards_lost: false };
     prune::prune(cx, request, &ProgressBar::hidden())
 }
 
@@ -305,7 +320,8 @@ pub(super) fn check_released(world: &Mutex<World>) {
         for window in data.chunks(2) {
             let wanted = window.iter().map(|((bytes, _), _)| *bytes).collect::<Vec<_>>().concat();
             let name = copy.id.object(window[0].1 * BLOCK);
-            if world.objects.get(&name).is_none_or(|(bytes, _)| *bytes != wanted) {
+            let is_wrong = world.objects.get(&name).is_none_or(|(bytes, _)| *bytes != wanted);
+            if is_wrong || world.cold.contains(&name) {
                 world.violations.push(format!("released inode {ino} has a bad object"));
             }
         }
@@ -321,20 +337,47 @@ impl Store for Process<'_> {
         if world.is_target_full {
             return Err(Error::Store("full".into()));
         }
+        if world.is_target_locked && name.starts_with("data") && world.objects.contains_key(name) {
+            return Err(Error::Store("denied".into()));
+        }
         if name.starts_with("data") && std::mem::take(&mut world.corrupts_next_put) {
             bytes = flipped(&bytes);
         }
-        let now_ms = world.now_ms;
+        let now_ms = world.now_ms.saturating_add_signed(world.target_skew_ms);
+        world.cold.remove(name);
         world.objects.insert(name.to_owned(), (bytes, now_ms));
         Ok(())
     }
 
     fn get(&self, name: &str, _: u64) -> Result<Option<Bytes>> {
-        Ok(self.request()?.objects.get(name).map(|(bytes, _)| bytes.clone()))
+        let world = self.request()?;
+        if world.throttled.get(name).is_some_and(|until_ms| world.now_ms < *until_ms) {
+            return Err(Error::Store("503 Service Unavailable".into()));
+        }
+        match world.cold.contains(name) {
+            true => Err(Error::object(name, "is unreadable")),
+            false => Ok(world.objects.get(name).map(|(bytes, _)| bytes.clone())),
+        }
     }
 
     fn size(&self, name: &str) -> Result<Option<u64>> {
+        Ok(self.request()?.objects.get(name).map(|(bytes, _)| bytes.len() as u64))
+    }
+
+    fn probe(&self, name: &str) -> Result<Option<u64>> {
         Ok(self.get(name, u64::MAX)?.map(|bytes| bytes.len() as u64))
+    }
+
+    fn time_ms(&self, name: &str) -> Result<Option<u64>> {
+        Ok(self.request()?.objects.get(name).map(|(_, time_ms)| *time_ms))
+    }
+
+    fn check_readable(&self) -> Result<()> {
+        self.get(OWNER, u64::MAX)?.map(drop).ok_or_else(crate::objects::no_owner)
+    }
+
+    fn pause(&self, time: Duration) {
+        lock(self.world).now_ms += time.as_millis() as u64;
     }
 
     fn list(&self, folder: &str, each: &mut dyn FnMut(Listed) -> Result<()>) -> Result<()> {
@@ -345,7 +388,11 @@ impl Store for Process<'_> {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        self.request()?.objects.remove(name);
+        let mut world = self.request()?;
+        if world.is_target_locked && name.starts_with("data") {
+            return Err(Error::Store("denied".into()));
+        }
+        world.objects.remove(name);
         Ok(())
     }
 }
@@ -433,8 +480,8 @@ impl Volume for Process<'_> {
         world.inode(dir).map(|_| children)
     }
 
-    fn read_link(&self, _: Ino) -> Result<Vec<u8>> {
-        Err(failure(Errno::INVAL))
+    fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {
+        Ok(self.call()?.inode(ino)?.content.to_vec())
     }
 
     fn xattr_names(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {

@@ -7,6 +7,7 @@ use crate::agent::Agent;
 use crate::catalog::{self, Catalog, Entry};
 use crate::copy::copy;
 use crate::history::Horizon;
+use crate::ledger::Retention;
 use crate::mutant::{ACTIVE, Mutant};
 use crate::names::DATA;
 use crate::parallel::lock;
@@ -155,7 +156,7 @@ fn copy_that_a_bad_catalog_may_have_named_stays_until_it_is_discarded() {
             assert_eq!(model::prune(&cx, u64::MAX).unwrap().lost_files, 1);
         }
         assert_eq!(data_objects(&world), 1);
-        let request = Request { since_ms: u64::MAX, dry_run: false, discards_lost: true };
+        let request = Request { retention: Retention::NONE, dry_run: false, discards_lost: true };
         prune(&cx, request, &ProgressBar::hidden()).unwrap();
         assert_eq!(data_objects(&world), 0);
     }

@@ -171,6 +171,21 @@ fn parts_are_deleted_when_the_file_changes_or_goes() {
 }
 
 #[test]
+fn parts_that_the_target_refuses_to_delete_are_left_to_prune() {
+    let world = &world_with(WINDOWS);
+    interrupt(world, 7, |cx, job| {
+        lock(world).write(FILE, "xyz");
+        lock(world).is_target_locked = true;
+        assert_eq!(copy(cx, job), Ok(true));
+    });
+    work(world, 0);
+    assert_eq!(lock(world).offline(FILE), Some(0));
+    lock(world).is_target_locked = false;
+    model::prune(&Process::new(world).context(), u64::MAX).unwrap();
+    assert_one_copy(world);
+}
+
+#[test]
 fn prune_deletes_the_parts_that_a_dead_agent_has_left_of_a_changed_file() {
     let world = &world_with(WINDOWS);
     interrupt(world, 7, |_, _| {});
