@@ -2,9 +2,12 @@
 #![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+#[path = "teardown.rs"]
+pub(crate) mod teardown;
+
 use outrider_hosted::sys::procfs;
 use rustix::process::{Pid, Signal, kill_process};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -21,18 +24,25 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The poll interval of [`until`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The program, built first: cargo builds only the programs of the package that is tested.
+/// The `outrider` program.
 pub(crate) fn program() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| build("outrider"))
 }
 
-/// Builds a program of the workspace as the tests were built, and returns its path.
+/// The path of a program of the workspace. `OUTRIDER_PROGRAMS` names a directory of built programs.
+/// Without it, the program is built as the tests were: cargo builds only the programs of the
+/// package that is tested.
 pub(crate) fn build(name: &str) -> PathBuf {
+    if let Some(dir) = std::env::var_os("OUTRIDER_PROGRAMS") {
+        let path = std::path::absolute(Path::new(&dir).join(name)).unwrap();
+        assert!(path.is_file(), "{path:?} is missing; build it, or unset OUTRIDER_PROGRAMS");
+        return path;
+    }
     let test = std::env::current_exe().unwrap();
     let target = test.parent().and_then(Path::parent).unwrap();
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--workspace", "--bin", name]);
+    cargo.args(["build", "--quiet", "--bin", name]);
     cargo.arg("--target-dir").arg(target.parent().unwrap());
     cargo.args(target.ends_with("release").then_some("--release"));
     // The build script of ring would run again if these changed.
@@ -47,10 +57,27 @@ pub(crate) fn build(name: &str) -> PathBuf {
     target.join(name)
 }
 
-/// A directory in memory if possible: a lease is short, and a busy disk's flush is not.
+/// Copies a program that the test will run.
+///
+/// Another process writes the file. A descriptor in this one would be inherited by the children
+/// that other tests fork meanwhile, and execve(2) fails with ETXTBSY until each has closed it.
+pub(crate) fn copy_program(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg(from).arg(to).status().unwrap().success());
+}
+
+/// Writes an executable script, in another process for the same reason as [`copy_program`].
+pub(crate) fn write_script(path: &Path, text: &str) {
+    let mut sh = Command::new("sh");
+    sh.args(["-c", r#"printf %s "$1" > "$0" && chmod 755 "$0""#]).arg(path).arg(text);
+    assert!(sh.status().unwrap().success());
+}
+
+/// A directory in memory if possible: a lease is short, and a busy disk's flush is not. Mounts
+/// below it are [torn down](teardown) if the test fails.
 pub(crate) fn memory_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
-    if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap()
+    let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
+    dir.inspect(|dir| teardown::enroll_dir(dir.path())).unwrap()
 }
 
 /// A free local port below the ephemeral range, so that no outgoing connection takes it.
@@ -65,13 +92,28 @@ pub(crate) fn unused_port() -> u16 {
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
+/// Whether this process runs only the calling test. If not, runs that test in one that does.
+pub(crate) fn is_alone() -> bool {
+    const MARK: &str = "OUTRIDER_TEST_ALONE";
+    if std::env::var_os(MARK).is_some() {
+        return true;
+    }
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", "--nocapture", thread::current().name().unwrap()]).env(MARK, "1");
+    let output = test.output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    printed.lines().filter(|line| line.contains("skipped: ")).for_each(|line| println!("{line}"));
+    assert!(printed.contains("ok. 1 passed"), "{}", String::from_utf8_lossy(&output.stderr));
+    false
+}
+
 /// Whether the kernel is of this version, or a later one.
 pub(crate) fn is_linux_at_least(version: [u32; 2]) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     release.split('.').map_while(|number| number.parse::<u32>().ok()).ge(version)
 }
 
-/// Polls until `poll` returns a value. Panics on timeout.
+/// Polls until `poll` returns a value. Panics on timeout, or once another thread of the test fails.
 pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -79,6 +121,7 @@ pub(crate) fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(!teardown::has_failed(), "the test failed while waiting until {what}");
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -92,6 +135,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn start(command: &mut Command) -> Process {
+        teardown::enroll();
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         let (sender, lines) = channel();
         let stderr = BufReader::new(child.stderr.take().unwrap());
@@ -128,6 +172,11 @@ impl Process {
     /// Takes the lines of standard error that have not been consumed yet.
     pub(crate) fn take_lines(&mut self) -> Vec<String> {
         self.lines.try_iter().collect()
+    }
+
+    /// Writes a line to its standard input, which must be a pipe.
+    pub(crate) fn send_line(&mut self, line: &str) {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
     /// Closes its standard input.

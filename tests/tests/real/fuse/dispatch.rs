@@ -5,7 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
-use crate::process::{Process, until};
+use crate::process::{Process, teardown, until};
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
     Answer, Caller, IoRange, Op, OpBuffer, Place, ReplyTtl, Request, RequestId, Resume,
@@ -329,6 +329,7 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
+    teardown::enroll_dir(dir.path());
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = dir.path().join("volume");
     fs::write(&volume, vec![0xee; PREFILLED_BYTES]).unwrap();

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
-use crate::process::until;
+use crate::process::{copy_program, teardown, until};
 use outrider_core::client::op::{
     FallocateMode, NameBuf, Op, OpError, Question, Reply, Request, RequestId, Verdict,
 };
@@ -106,7 +106,8 @@ impl Filesystem for Served {
             }
             Op::Lookup { name, .. } if name.bytes() == b"panics" => {
                 self.park_events.lock().unwrap().send(ParkEvent::Parked(id)).unwrap();
-                panic!("the test asks for this panic");
+                // This skips the panic hook, which would tear the test down as failed.
+                std::panic::resume_unwind(Box::new("the test asks for this panic"));
             }
             _ => self.answer(id, &request),
         }
@@ -159,6 +160,7 @@ fn rig_with(options: &Options) -> Option<Rig> {
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
+    teardown::enroll_dir(dir.path());
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let at = dir.path().join("mount point");
     fs::create_dir(&at).unwrap();
@@ -635,7 +637,7 @@ fn devices_and_set_user_id_work_unless_refused() {
         let kind = rustix::fs::FileType::CharacterDevice;
         rustix::fs::mknodat(CWD, rig.path("null"), kind, Mode::from_raw_mode(0o666), null).unwrap();
         assert_eq!(fs::read(rig.path("null")).is_ok(), allowed);
-        fs::copy("/usr/bin/id", rig.path("id")).unwrap();
+        copy_program(Path::new("/usr/bin/id"), &rig.path("id"));
         // Execution needs no read permission.
         fs::set_permissions(rig.path("id"), fs::Permissions::from_mode(0o4711)).unwrap();
         let id = Command::new(rig.path("id")).args(["-u"]).uid(1234).gid(1234).output().unwrap();
