@@ -6,6 +6,7 @@ use super::process::{Process, memory_dir, program, unused_port};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use tempfile::TempDir;
 
 /// A ready mount, killed and unmounted on drop.
@@ -34,6 +35,11 @@ impl Drop for Mount {
 
 /// A volume with servers in quorum slots 0, 1, ...
 pub(crate) struct Volume {
+    /// A shell that becomes the next server, started while the previous one ran.
+    ///
+    /// A child closes its copies of the test's files in execve(2), and close(2) waits for a server
+    /// once the mount's lease has expired. So a server forked then would wait for itself.
+    next_server: Mutex<Option<Process>>,
     dir: TempDir,
 }
 
@@ -50,7 +56,7 @@ impl Volume {
             println!("skipped: needs {}", if root { "/dev/fuse" } else { "root" });
             return None;
         }
-        Some(Volume { dir: memory_dir() })
+        Some(Volume { next_server: Mutex::default(), dir: memory_dir() })
     }
 
     /// Creates a volume with one slot and this client limit.
@@ -84,13 +90,24 @@ impl Volume {
         self.serve_with(&["--courtesy-ms", "0"])
     }
 
-    /// Starts a server with these options.
+    /// Starts a server with these options, which contain no spaces.
     pub(crate) fn serve_with(&self, options: &[&str]) -> Process {
-        let mut command = Command::new(program());
-        command.args(["server", "--slot", "0"]).args(options).arg(self.device());
-        let mut server = Process::start(&mut command);
+        let mut next = self.next_server.lock().unwrap();
+        let mut server = next.take().unwrap_or_else(|| self.prepare_server());
+        server.send_line(&options.join(" "));
         server.expect_line("listens at");
+        *next = Some(self.prepare_server());
         server
+    }
+
+    /// Starts a shell that reads a line of options, and then becomes a server.
+    fn prepare_server(&self) -> Process {
+        let script = r#"echo ready >&2; read -r words && exec "$0" server --slot 0 $words "$1""#;
+        let mut sh = Command::new("sh");
+        sh.args(["-fc", script]).arg(program()).arg(self.device());
+        let mut shell = Process::start(sh.stdin(Stdio::piped()));
+        shell.expect_line("ready");
+        shell
     }
 
     pub(crate) fn mount(&self, name: &str) -> (Mount, PathBuf) {

@@ -20,4 +20,5 @@ mod coherence;
 mod compat;
 mod failure;
 mod fuse;
+mod harness;
 mod posix;

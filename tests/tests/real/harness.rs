@@ -1,0 +1,126 @@
+//! The harness itself: a test that fails ends and leaves nothing behind, and open files do not keep
+//! a server from starting.
+//!
+//! Needs root and /dev/fuse.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::namespace::Namespace;
+use crate::process::{program, teardown, until};
+use crate::volume::Volume;
+use outrider_hosted::sys::{mountinfo, procfs};
+use rustix::process::{Pid, Signal};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Barrier, OnceLock};
+use std::thread;
+
+/// What a test has when it fails: its directory and its processes.
+#[derive(Default)]
+struct Failure(OnceLock<(PathBuf, Vec<Pid>)>);
+
+impl Failure {
+    fn raise(&self, volume: &Volume) -> ! {
+        let dir = volume.device().parent().unwrap().to_owned();
+        self.0.set((dir, teardown::processes())).unwrap();
+        panic!("the expected failure");
+    }
+}
+
+/// Runs `body` as a test of its own, while the calling test has a mount too.
+fn assert_fails_cleanly(body: fn(&Volume, &Failure)) {
+    let (failure, both) = (Arc::new(Failure::default()), Arc::new(Barrier::new(2)));
+    // The thread starts before this test is enrolled, so it is not a thread of this test.
+    let failing = thread::spawn({
+        let (failure, both) = (Arc::clone(&failure), Arc::clone(&both));
+        move || {
+            both.wait();
+            Volume::make("64M").inspect(|volume| body(volume, &failure));
+        }
+    });
+    let Some(volume) = Volume::make("64M") else {
+        both.wait();
+        return;
+    };
+    let (mut server, (mount, at)) = (volume.serve(), volume.mount("at"));
+    both.wait();
+    until("the failing test has ended", || failing.is_finished().then_some(()));
+    assert!(failing.join().is_err());
+
+    let (dir, processes) = failure.0.get().expect("it has failed as planned");
+    assert!(!mountinfo::mounts().unwrap().iter().any(|mount| mount.path.starts_with(dir)));
+    assert!(!dir.exists());
+    assert!(!processes.is_empty());
+    let has_exited = |pid: &Pid| {
+        let process = procfs::Process::listed(pid.as_raw_pid().cast_unsigned());
+        process.status().ok().is_none_or(|status| status.is_zombie())
+    };
+    until("its processes have exited", || processes.iter().all(has_exited).then_some(()));
+    // This search does not depend on the harness's list.
+    for (pid, process) in procfs::Process::all(Path::new("/proc")) {
+        let arguments = process.arguments();
+        assert!(!arguments.iter().any(|it| Path::new(it).starts_with(dir)), "{pid}: {arguments:?}");
+    }
+
+    locked_and_dirty(&at).sync_all().unwrap();
+    mount.stop();
+    server.stop();
+}
+
+fn locked_and_dirty(at: &Path) -> File {
+    let mut file = File::create(at.join(at.file_name().unwrap())).unwrap();
+    file.lock().unwrap();
+    file.write_all(b"dirty").unwrap();
+    file
+}
+
+#[test]
+fn failure_with_open_files_and_a_dead_server_leaves_nothing() {
+    assert_fails_cleanly(|volume, failure| {
+        let mut server = volume.serve();
+        let (_running, here) = volume.mount_with("running", "nojournal");
+        let (paused, there) = volume.mount_with("paused", "nowatchdog");
+        let files = [locked_and_dirty(&here), locked_and_dirty(&there)];
+        server.kill();
+        paused.process.signal(Signal::STOP);
+        // Unwinding joins this thread and closes the files before it drops a mount.
+        thread::scope(|scope| {
+            scope.spawn(|| files[0].sync_all());
+            failure.raise(volume);
+        });
+    });
+}
+
+#[test]
+fn failure_of_a_second_thread_ends_waits_and_daemons() {
+    assert_fails_cleanly(|volume, failure| {
+        // No variable owns these mounts, their watchdogs or the embedded server.
+        let (at, mut mount) = (volume.at("daemon"), Command::new(program()));
+        mount.args(["mount", "-o", "quorum_slot_nr=0"]).arg(volume.device()).arg(&at);
+        assert!(mount.status().unwrap().success());
+        let namespace = Namespace::new(volume);
+        namespace.sh("mkdir $D/private; $OUTRIDER mount $D/volume $D/private");
+        let _file = locked_and_dirty(&at);
+        thread::scope(|scope| {
+            scope.spawn(|| File::open(at.join("daemon")).and_then(|file| file.lock()));
+            scope.spawn(|| failure.raise(volume));
+            until("a file appears that is never created", || fs::metadata(at.join("never")).ok());
+        });
+    });
+}
+
+#[test]
+fn server_starts_while_a_close_would_wait_for_it() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount("at");
+    let file = locked_and_dirty(&at);
+    server.kill();
+    mount.process.expect_line("requests are blocked");
+    let mut server = volume.serve();
+    file.sync_all().unwrap();
+    drop(file);
+    mount.stop();
+    server.stop();
+}
