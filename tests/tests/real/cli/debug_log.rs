@@ -1,7 +1,7 @@
 //! Debug logs of real mounts and servers, and `outrider log-level`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{Process, program};
+use crate::process::{Process, copy_program, program};
 use crate::volume::Volume;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -53,7 +53,7 @@ fn option_overrides_the_environment_and_other_users_cannot_change_the_filter() {
     // The other user can run the program and see the volume, but does not own the server.
     let dir = tempfile::tempdir().unwrap();
     let copy = dir.path().join("outrider");
-    assert!(Command::new("cp").arg(program()).arg(&copy).status().unwrap().success());
+    copy_program(program(), &copy);
     for dir in [dir.path(), volume.device().parent().unwrap()] {
         fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     }

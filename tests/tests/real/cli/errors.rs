@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, memory_dir, program, unused_port};
+use crate::process::{Process, copy_program, memory_dir, program, unused_port};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
@@ -136,7 +136,7 @@ fn unreadable_device_error_suggests_root() {
     }
     let (dir, volume, _) = made();
     let theirs = dir.path().join("outrider");
-    fs::copy(program(), &theirs).unwrap();
+    copy_program(program(), &theirs);
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
     fs::set_permissions(&volume, Permissions::from_mode(0o600)).unwrap();
     let mut status = Command::new(&theirs);

@@ -3,10 +3,9 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{Process, memory_dir, program, until, unused_port};
+use crate::process::{Process, memory_dir, program, until, unused_port, write_script};
 use serde_json::Value;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -125,9 +124,8 @@ fn fence_program_frees_the_loans_of_a_dead_client() {
     // The first run fails. The second waits until the test has queried the leader.
     let body = "#!/bin/sh\ncd \"${0%/*}\"\necho $1 >> asked\ntest $OUTRIDER_FAILURES -gt 0 &&\n\
         while test -e fence -a ! -e looked; do sleep 0.1; done\n";
-    fs::write(&script, body).unwrap();
+    write_script(&script, body);
     volume.refused(&["server", "--slot", "0", "--fence", "v", "v"], "is not an executable file");
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     let mut server = volume.serve(&["--courtesy-ms", "0", "--fence", script.to_str().unwrap()]);
     let mut mount = volume.mount();
     let client = volume.client();

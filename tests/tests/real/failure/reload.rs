@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{Process, program, until};
+use crate::process::{Process, copy_program, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
 use std::fs::{self, File, TryLockError};
@@ -71,10 +71,9 @@ impl Installed {
         installed
     }
 
-    /// Another process writes the file: a descriptor in this one would keep it from being run.
     fn replace_with(&self, file: &Path) {
         let _ = fs::remove_file(&self.path);
-        assert!(Command::new("cp").arg(file).arg(&self.path).status().unwrap().success());
+        copy_program(file, &self.path);
     }
 
     fn mount(&self, volume: &Volume, options: &str) -> (Mount, PathBuf) {

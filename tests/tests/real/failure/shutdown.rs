@@ -3,11 +3,10 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{Process, memory_dir, program, until, unused_port};
+use crate::process::{Process, memory_dir, program, until, unused_port, write_script};
 use rustix::process::Signal;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -26,9 +25,7 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
         command.args(args).current_dir(dir.path()).env("PATH", dir.path());
         command
     };
-    let systemctl = dir.path().join("systemctl");
-    fs::write(&systemctl, "#!/bin/sh\necho stopping\n").unwrap();
-    fs::set_permissions(&systemctl, Permissions::from_mode(0o755)).unwrap();
+    write_script(&dir.path().join("systemctl"), "#!/bin/sh\necho stopping\n");
     let voter = format!("0,127.0.0.1,{}", unused_port());
     assert!(command(&["mkfs", "-s", "64M", "-Q", &voter, "v"]).output().unwrap().status.success());
     let mut server = Process::start(&mut command(&["server", "--slot", "0", "v"]));
