@@ -163,9 +163,14 @@ fn killed_server_restarts_in_its_slot() {
     write(&at, "four");
     // If the mount is killed, its server exits too.
     mount.kill();
-    let (mount, _) = mount_with_server(&volume, 0);
+    let (mount, _) = volume.mount_with("voter0", "quorum_slot_nr=0,courtesy_ms=0");
     await_leader(&volume, 0);
+    // The server would stay for the killed client for as long as that is a member.
+    until("the killed client is gone", || {
+        (status(&volume.device())["leader"]["clients"] == 1).then_some(())
+    });
     stop_promptly(mount);
+    assert_eq!(status(&volume.device())["voters"][0]["state"], "stopped");
     volume.check();
 }
 
