@@ -8,7 +8,7 @@ mod nesting;
 use crate::cli::json::compare;
 use crate::cli::offline_data::{sh, try_sh};
 use crate::cli::online::outrider;
-use crate::process::{until, unused_port};
+use crate::process::{is_alone, until, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
 use serde_json::{Value, json};
@@ -191,6 +191,10 @@ fn root_without_capabilities_stays_in_its_quota() {
 
 #[test]
 fn space_freed_on_another_mount_is_available_at_once() {
+    // A fork by another test would keep a removed file open, and so its space in use.
+    if !is_alone() {
+        return;
+    }
     with_quotas(|here, there| {
         sh(here, "mkdir d; $O quota set --bytes 0.5M d; head -c 512K /dev/zero > d/0");
         for round in 0..6 {

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::process::is_alone;
 use crate::volume::Volume;
 use outrider_hosted::fuse::Buffer;
 use rustix::fs::{FlockOperation, OFlags, flock};
@@ -10,7 +11,6 @@ use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 
@@ -30,21 +30,6 @@ fn use_own_file(dir: &Path, round: usize) {
         // The close before it has released the lock, although it did not wait for the mount.
         flock(File::open(&to).unwrap(), FlockOperation::NonBlockingLockExclusive).unwrap();
     }
-}
-
-/// Whether this process runs only the calling test. If not, runs that test in one that does.
-fn is_alone() -> bool {
-    const MARK: &str = "OUTRIDER_TEST_ALONE";
-    if std::env::var_os(MARK).is_some() {
-        return true;
-    }
-    let mut test = Command::new(std::env::current_exe().unwrap());
-    test.args(["--exact", "--nocapture", thread::current().name().unwrap()]).env(MARK, "1");
-    let output = test.output().unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout);
-    printed.lines().filter(|line| line.contains("skipped: ")).for_each(|line| println!("{line}"));
-    assert!(printed.contains("ok. 1 passed"), "{}", String::from_utf8_lossy(&output.stderr));
-    false
 }
 
 #[test]
