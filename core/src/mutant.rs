@@ -616,6 +616,12 @@ mutants! {
     UndoOmitsReadableBlock,
     /// A revert does not compare the device with the undo file.
     RevertWithoutProof,
+    /// Repair takes a blank block of a ring as proof that it held no root.
+    BlankBlockHidesRoot,
+    /// Repair publishes its root without reading back the blocks that it refers to.
+    RootBeforeReadBack,
+    /// Repair does not keep a block that the device has delivered after a failure.
+    WeakBlockNotKept,
     /// Repair leaves a volume open although whole runs are missing.
     MissingRunsLeaveVolumeOpen,
     /// Repair publishes its root before the mark of a closed volume.

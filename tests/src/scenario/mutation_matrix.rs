@@ -66,6 +66,7 @@
 //!   [`Mutant::RepairReplaysCommittedEntry`], [`Mutant::OutageCountsAsBadBlocks`],
 //!   [`Mutant::UnreadableCostsFiles`], [`Mutant::UndoOmitsReadableBlock`],
 //!   [`Mutant::RevertWithoutProof`], [`Mutant::MissingRunsLeaveVolumeOpen`],
+//!   [`Mutant::BlankBlockHidesRoot`], [`Mutant::RootBeforeReadBack`], [`Mutant::WeakBlockNotKept`],
 //!   [`Mutant::ClosedAfterRoot`], [`Mutant::RedundancyIgnoresFloor`]: no repair runs there.
 //! * [`Mutant::ForgetBeforeClosed`]: no commits are forgotten there.
 //! * [`Mutant::FieldsBeforeBit`], [`Mutant::UnknownRootIsTorn`], [`Mutant::GrowBeforeAllSee`],
@@ -411,6 +412,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         | Mutant::UnreadableCostsFiles
         | Mutant::UndoOmitsReadableBlock
         | Mutant::RevertWithoutProof
+        | Mutant::BlankBlockHidesRoot
+        | Mutant::RootBeforeReadBack
+        | Mutant::WeakBlockNotKept
         | Mutant::MissingRunsLeaveVolumeOpen
         | Mutant::ClosedAfterRoot
         | Mutant::RedundancyIgnoresFloor => (None, Detector::Test("rescue_mutants_are_caught")),
