@@ -18,9 +18,14 @@ impl Volume {
     /// The directory and the name of each link of an inode. The root and a deleted inode have none.
     /// A mount of version 0.2 serves this by [`links`](Self::links).
     pub fn names(&self, ino: Ino) -> Result<Vec<(Ino, OsString)>> {
-        match self.entries(Link::FIRST, |from| Call::Names { ino, from }, |dir| dir) {
+        self.first_names(ino, usize::MAX)
+    }
+
+    /// The first `max` of those, for an inode that a user may have given any number of names.
+    pub fn first_names(&self, ino: Ino, max: usize) -> Result<Vec<(Ino, OsString)>> {
+        match self.entries(Link::FIRST, max, |from| Call::Names { ino, from }, |dir| dir) {
             Err(Error::OldMount) => {
-                Ok(self.links(ino)?.into_iter().map(|link| (link.dir, link.name)).collect())
+                Ok(self.links(ino)?.into_iter().take(max).map(|it| (it.dir, it.name)).collect())
             }
             result => Ok(result?.into_iter().map(|(dir, name, _)| (dir, name)).collect()),
         }
@@ -29,21 +34,24 @@ impl Volume {
     /// The inode, the name and the type of each entry of a directory, without `.` and `..`. A mount
     /// of version 0.2 serves this by [`open_inode`](Self::open_inode).
     pub fn children(&self, dir: Ino) -> Result<Vec<(Ino, OsString, FileKind)>> {
-        match self.entries(Link { dir, pos: 0 }, |from| Call::Children { from }, |_| dir) {
+        let first = Link { dir, pos: 0 };
+        match self.entries(first, usize::MAX, |from| Call::Children { from }, |_| dir) {
             Err(Error::OldMount) => self.read_dir(dir),
             result => result,
         }
     }
 
-    /// Fetches all pages of a listing. `dir_of` gives an entry's directory, from its number.
+    /// Fetches up to `max` entries of a listing. `dir_of` gives an entry's directory, from its
+    /// number.
     fn entries(
         &self,
         first: Link,
+        max: usize,
         call: impl Fn(Link) -> Call<'static>,
         dir_of: impl Fn(Ino) -> Ino,
     ) -> Result<Vec<(Ino, OsString, FileKind)>> {
         let (mut entries, mut next) = (Vec::new(), Some(first));
-        while let Some(from) = next.take() {
+        while let Some(from) = next.take().filter(|_| entries.len() < max) {
             let page = self.call(&call(from))?;
             let mut rest = &page[..];
             while !rest.is_empty() {
@@ -58,6 +66,7 @@ impl Volume {
                 (rest, next) = (tail, link.next().filter(|next| next.dir == dir_of(next.dir)));
             }
         }
+        entries.truncate(max);
         Ok(entries)
     }
 

@@ -75,9 +75,8 @@ pub fn read_progress(path: &Path, name: &str) -> io::Result<ProgressRecord> {
 }
 
 impl Volume {
-    /// The stored limits, with the [places](place) of projects. A volume without quotas has none.
-    /// Limits that change meanwhile may be partly old and partly new.
-    pub fn limits(&self) -> Result<Vec<(Account, Limits)>> {
+    /// The accounts that have limits or usage. A volume without quotas has none.
+    pub fn accounts(&self) -> Result<Vec<AccountState>> {
         if !self.identity()?.has_quotas {
             return Ok(Vec::new());
         }
@@ -85,7 +84,13 @@ impl Volume {
             let name = format!("{UNCHECKED_XATTR_PREFIX}{}", list_xattr(from, u64::MAX));
             Ok(try_value(self.path(), &name)?)
         };
-        let accounts = Listing::read((0, u64::MAX), page, || Error::Malformed)?.accounts;
+        Ok(Listing::read((0, u64::MAX), page, || Error::Malformed)?.accounts)
+    }
+
+    /// The stored limits, with the [places](place) of projects. A volume without quotas has none.
+    /// Limits that change meanwhile may be partly old and partly new.
+    pub fn limits(&self) -> Result<Vec<(Account, Limits)>> {
+        let accounts = self.accounts()?;
         let is_stored = |it: &&AccountState| {
             it.account != Account::GENERATION && it.limits != Limits::default()
         };

@@ -19,6 +19,8 @@ use crate::state::{self, State, Term};
 use crate::store::Store;
 use crate::volume::Volume;
 
+const ATTEMPTS: usize = 10;
+
 /// Claims a term above those of all stored catalogs, which deposes the volume's agent.
 pub(crate) fn claim_term(volume: &dyn Volume, store: &dyn Store) -> Result<(Term, State)> {
     let stored = catalog::list(store)?.last().map_or(0, |(last, _)| last.term);
@@ -27,6 +29,21 @@ pub(crate) fn claim_term(volume: &dyn Volume, store: &dyn Store) -> Result<(Term
 
 /// Makes a volume the owner of an archive that it has used under another identity.
 pub(crate) fn adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
+    with_attempts(|| try_adopt(volume, store))
+}
+
+/// Begins a new archive in an empty target, for a volume whose archive is lost.
+pub(crate) fn begin_again(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
+    with_attempts(|| try_begin_again(volume, store))
+}
+
+/// An agent that is starting claims a term too.
+fn with_attempts(attempt: impl Fn() -> Result<()>) -> Result<()> {
+    let mut results = (0..ATTEMPTS).map(|_| attempt());
+    results.find(|result| *result != Err(Error::Deposed)).unwrap_or(Err(Error::Deposed))
+}
+
+fn try_adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
     let (archive, fsid) = match Owner::read_if_valid(store)? {
         Some(owner) => (owner.archive, owner.fsid),
         None => {
@@ -59,8 +76,7 @@ pub(crate) fn adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
     Owner { term: term.0, head, ..Owner::new(archive, volume) }.write(store).map(drop)
 }
 
-/// Begins a new archive in an empty target, for a volume whose archive is lost.
-pub(crate) fn begin_again(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
+fn try_begin_again(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
     if store.size(OWNER)?.is_some() || !catalog::list(store)?.is_empty() {
         return Err(Error::Refused("the target has an archive; specify an empty one".into()));
     }

@@ -61,6 +61,8 @@ pub(crate) struct Agent<'a> {
     /// that is due without a request.
     busy_read_for: u64,
     busy_due_ms: u64,
+    /// The last request for which all inodes have been described.
+    described_for: u64,
     sweep_request: u64,
     catalog_due_ms: u64,
     retries_due_ms: u64,
@@ -127,6 +129,7 @@ impl<'a> Agent<'a> {
             sync_request: 0,
             busy_read_for: 0,
             busy_due_ms: 0,
+            described_for: 0,
             sweep_request: 0,
             catalog_due_ms: 0,
             retries_due_ms: 0,
@@ -271,9 +274,12 @@ impl<'a> Agent<'a> {
         if !is_pending_left {
             state.data = self.backlog.done();
         }
-        let is_synced = state.data >= Position::end_of(self.sync_request)
-            && self.busy_read_for >= self.sync_request;
-        if is_synced && !is_pending_left && self.is_exact(&state) {
+        let is_described =
+            self.busy_read_for >= self.sync_request && !is_pending_left && self.is_exact(&state);
+        if is_described
+            && state.data >= Position::end_of(self.sync_request)
+            && !self.backlog.holds_back(self.sync_request)
+        {
             state.synced = state.synced.max(self.sync_request);
         }
         if Mutant::ReleaseBeforeCatalog.is_active() {
@@ -289,6 +295,7 @@ impl<'a> Agent<'a> {
             self.term.commit(cx.volume, &state)?;
         }
         (self.state, self.is_behind) = (state, false);
+        self.described_for = if is_described { self.sync_request } else { self.described_for };
         batch.apply(name, &mut self.inventory);
         self.inventory.note_limits(name, &changes);
         self.pending.retain(|ino| is_pending_left && !batch.has_added(*ino));
@@ -391,7 +398,8 @@ impl<'a> Agent<'a> {
     fn schedule_missed(&mut self, now_ms: u64, batch: &Batch) -> Result<()> {
         for Position(seq, ino) in batch.lines().into_iter().filter_map(|line| line.uncopied) {
             let is_passed = Position(seq, ino) <= self.backlog.read;
-            if is_passed && self.backlog.schedule(ino, self.state.data, self.next) {
+            let (resume, above) = (self.state.data, self.described_for);
+            if is_passed && self.backlog.schedule_missed(ino, resume, above, self.next) {
                 // For a successor, since no feed leads to this file again.
                 self.retry_at(ino, self.cx.wall_ms(now_ms))?;
             }

@@ -46,7 +46,7 @@ pub(crate) struct Options {
 pub(crate) struct Server {
     /// The URL of the S3 server [default: AWS_ENDPOINT_URL, the profile's, or Amazon's]
     #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// Without keys, ask the cloud's instance or container metadata service for credentials.
     #[arg(long)]
     instance_credentials: bool,
@@ -54,6 +54,15 @@ pub(crate) struct Server {
     #[arg(long, value_name = "TIME", default_value = "2m")]
     #[arg(value_parser = humantime::parse_duration)]
     request_timeout: Duration,
+}
+
+impl Server {
+    /// Takes this endpoint if neither the option nor the environment gives one.
+    pub(crate) fn or_endpoint(&self, other: Option<String>) -> Server {
+        let is_set = |name: &&str| std::env::var_os(name).is_some_and(|url| !url.is_empty());
+        let other = other.filter(|_| !s3::ENDPOINTS.iter().any(is_set));
+        Server { endpoint: self.endpoint.clone().or(other), ..self.clone() }
+    }
 }
 
 pub(crate) struct Target {

@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! * [`Backlog::done`] passes a file only when its job has finished.
-//! * A file has at most one job. If it is named again meanwhile, the job runs once more.
+//! * A file has at most one job. If it is named again meanwhile, the job runs once more, and that
+//!   run holds back only what has named it again.
 
 use crate::context::Context;
 use crate::copy::Job;
@@ -19,12 +20,20 @@ const JOBS_MAX: usize = 1024;
 const DEFERRED_MS_MAX: u64 = 5000;
 const DEFERRED_MAX: usize = JOBS_MAX / 4;
 
-#[derive(Debug)]
-struct Scheduled {
+/// What a job holds back until it has run.
+#[derive(Debug, Clone, Copy)]
+struct Hold {
     /// Where a successor must resume the feed to meet this file.
     resume: Position,
+    /// The requests for a sync above this one need the copy, wherever the feed is.
+    above: u64,
+}
+
+#[derive(Debug)]
+struct Scheduled {
+    hold: Hold,
     begun: Serial,
-    again: bool,
+    again: Option<Hold>,
     /// When it was first deferred.
     deferred_ms: Option<u64>,
 }
@@ -55,7 +64,7 @@ impl Backlog {
     }
 
     pub(crate) fn done(&self) -> Position {
-        self.jobs.values().map(|job| job.resume).fold(self.read, Position::min)
+        self.jobs.values().map(|job| job.hold.resume).fold(self.read, Position::min)
     }
 
     /// The lowest name that a copy in progress can have, if new ones get `next`.
@@ -63,13 +72,36 @@ impl Backlog {
         self.jobs.values().map(|job| job.begun).fold(next, Serial::min)
     }
 
-    /// Returns whether the file had no job.
-    pub(crate) fn schedule(&mut self, ino: Ino, resume: Position, begun: Serial) -> bool {
+    /// Whether a request for a sync must wait for a file that the feed has missed.
+    pub(crate) fn holds_back(&self, request: u64) -> bool {
+        let mut holds = self.jobs.values().flat_map(|job| job.again.into_iter().chain([job.hold]));
+        holds.any(|hold| hold.above < request)
+    }
+
+    /// Schedules a file that the feed has passed, for the requests above one. Returns whether it
+    /// had no job.
+    pub(crate) fn schedule_missed(
+        &mut self,
+        ino: Ino,
+        resume: Position,
+        above: u64,
+        begun: Serial,
+    ) -> bool {
+        self.add(ino, Hold { resume, above }, begun)
+    }
+
+    fn schedule(&mut self, ino: Ino, resume: Position, begun: Serial) {
+        self.add(ino, Hold { resume, above: u64::MAX }, begun);
+    }
+
+    fn add(&mut self, ino: Ino, hold: Hold, begun: Serial) -> bool {
         if let Some(job) = self.jobs.get_mut(&ino) {
-            job.again = true;
+            let old = job.again.unwrap_or(Hold { above: u64::MAX, ..job.hold });
+            let (resume, above) = (old.resume.max(hold.resume), old.above.min(hold.above));
+            job.again = Some(Hold { resume, above });
             return false;
         }
-        self.jobs.insert(ino, Scheduled { resume, begun, again: false, deferred_ms: None });
+        self.jobs.insert(ino, Scheduled { hold, begun, again: None, deferred_ms: None });
         self.ready.push_back(Job { ino, begun });
         true
     }
@@ -79,11 +111,14 @@ impl Backlog {
     }
 
     pub(crate) fn finish(&mut self, job: Job, must_repeat: bool) {
-        let again = self.jobs.get_mut(&job.ino).is_some_and(|job| std::mem::take(&mut job.again));
-        match again || must_repeat {
-            true => self.ready.push_back(job),
-            false => drop(self.jobs.remove(&job.ino)),
+        if let Some(scheduled) = self.jobs.get_mut(&job.ino).filter(|_| !must_repeat) {
+            let Some(next) = scheduled.again.take() else {
+                self.jobs.remove(&job.ino);
+                return;
+            };
+            scheduled.hold = next;
         }
+        self.ready.push_back(job);
     }
 
     /// Keeps a job for [`resume_deferred`](Self::resume_deferred). If this returns false, the

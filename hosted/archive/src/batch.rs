@@ -8,7 +8,9 @@
 //! * An inode has one line or is removed, and a later reading replaces an earlier one.
 //! * An inode is removed only if the volume has shown it without a name. A directory is removed
 //!   after all that was in it, so a batch that is cut short can be continued.
-//! * The directories above each inode are in the batch too, or in `unreadable`, unless it is full.
+//! * The directories above each inode are in the batch too, or in `unreadable`, unless it is full
+//!   or the chain has their present lines. Those are repeated only for the paths of lost files, and
+//!   only as far up as they are few and short.
 //! * A copy is retired only if a user has deleted or changed its file: not across an adoption, and
 //!   not while the file has offline data without a copy.
 //! * No inode and no tree makes a batch much larger than its limit.
@@ -22,8 +24,9 @@ use crate::inventory::{Inventory, Known, Links};
 use crate::mutant::Mutant;
 use crate::names::Serial;
 use crate::record::Mark;
+use crate::report::INCOMPLETE;
 use crate::volume::{Ino, Position};
-use describe::{Describer, INCOMPLETE};
+use describe::Describer;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -33,6 +36,11 @@ const BYTES_PER_INODE: usize = 3200;
 const FULL_FACTOR: usize = 4;
 /// What a line counts for besides its names and attributes, and what a removal does.
 const LINE_BYTES: usize = 800;
+/// What a name counts for besides its bytes.
+const LINK_BYTES: usize = 16;
+/// The unchanged directories that are repeated above an inode, and the longest line of one.
+const REPEATED_LEVELS_MAX: usize = 32;
+const REPEATED_BYTES_MAX: usize = 5000;
 
 #[derive(Debug)]
 pub(crate) struct Line {
@@ -45,6 +53,16 @@ pub(crate) struct Line {
     is_stranded: bool,
     meta_seq: u64,
     order: usize,
+}
+
+impl Line {
+    fn bytes(&self) -> usize {
+        let Entry { links, xattrs, target, .. } = &self.entry;
+        LINE_BYTES
+            + target.0.len()
+            + links.iter().map(|(_, name)| name.0.len() + LINK_BYTES).sum::<usize>()
+            + xattrs.iter().map(|(name, value)| name.0.len() + value.0.len()).sum::<usize>()
+    }
 }
 
 /// What a batch is read from, and compared with.
@@ -61,6 +79,15 @@ impl Source<'_> {
     /// Whether a change since this line is a user's.
     fn trusts(&self, known: Known) -> bool {
         known.catalog >= self.adopted && !known.is_doubtful
+    }
+
+    /// Whether a directory this far above an inode is unchanged, and too costly to repeat.
+    fn may_omit(&self, dir: Ino, level: usize) -> bool {
+        self.inventory.directory(dir).is_some_and(|(meta_seq, bytes)| {
+            (level > REPEATED_LEVELS_MAX || bytes > REPEATED_BYTES_MAX)
+                && self.cx.volume.stat(dir).is_ok_and(|stat| stat.meta_seq == meta_seq)
+                && !Mutant::AncestorsRepeated.is_active()
+        })
     }
 }
 
@@ -135,13 +162,17 @@ impl Batch {
     pub(crate) fn add(&mut self, from: Source<'_>, top: Ino) -> Result<bool> {
         let (mut steps, mut ancestors) = (vec![Step::Read(top)], Vec::new());
         let (mut searched, mut has_advanced) = (HashSet::new(), false);
+        let mut level = 0;
         loop {
             let step = match steps.pop() {
                 Some(Step::Read(_)) if has_advanced && self.is_full(from.cx) => return Ok(false),
                 Some(step) => step,
                 None => match ancestors.pop().filter(|_| !self.is_full(from.cx)) {
-                    Some(dir) if self.has_read(dir) => continue,
-                    Some(dir) => Step::Read(dir),
+                    Some((dir, at)) if self.has_read(dir) || from.may_omit(dir, at) => continue,
+                    Some((dir, at)) => {
+                        level = at;
+                        Step::Read(dir)
+                    }
                     None => break,
                 },
             };
@@ -150,7 +181,9 @@ impl Batch {
                     let must_list = ino == top && searched.is_empty();
                     let Some(left) = self.read(from, ino, must_list)? else { continue };
                     match self.lines.get(&ino) {
-                        Some(line) => ancestors.extend(line.entry.links.iter().map(|it| it.0)),
+                        Some(line) => {
+                            ancestors.extend(line.entry.links.iter().map(|it| (it.0, level + 1)));
+                        }
                         None => steps.push(Step::Remove(ino)),
                     }
                     if !left.is_empty() && searched.insert(ino) {
@@ -195,15 +228,8 @@ impl Batch {
         };
         match unless_stale(attempt()).map(Option::flatten) {
             Ok(Some((line, left))) => {
-                let Entry { links, xattrs, target, incomplete, .. } = &line.entry;
-                self.bytes += LINE_BYTES
-                    + target.0.len()
-                    + links.iter().map(|(_, name)| name.0.len()).sum::<usize>()
-                    + xattrs
-                        .iter()
-                        .map(|(name, value)| name.0.len() + value.0.len())
-                        .sum::<usize>();
-                if *incomplete {
+                self.bytes += line.bytes();
+                if line.entry.incomplete {
                     cx.add_problem(from.now_ms, ino, &Error::Refused(INCOMPLETE.into()));
                 }
                 self.links.add(&line.entry);
@@ -249,6 +275,11 @@ impl Batch {
     pub(crate) fn apply(&self, catalog: Serial, inventory: &mut Inventory) {
         self.unlinked.iter().for_each(|(dir, child)| inventory.unlink(*dir, *child));
         self.removed.iter().for_each(|ino| inventory.remove(*ino));
-        self.lines.values().for_each(|line| inventory.add(catalog, &line.entry));
+        for line in self.lines.values() {
+            inventory.add(catalog, &line.entry);
+            if line.entry.kind() == FileType::Directory {
+                inventory.note_directory(line.entry.ino, line.meta_seq, line.bytes());
+            }
+        }
     }
 }

@@ -13,7 +13,7 @@
 use crate::error::{Error, Result};
 use crate::names::{self, CATALOGS, CopyKey, Hash, Serial, Text};
 use crate::objects::{self, FORMAT, OBJECT_BYTES_MAX};
-use crate::record::{self, RESTORED, Record};
+use crate::record::{self, Access, RESTORED, Record};
 use crate::store::Store;
 use crate::volume::{Ino, LOCK_FILE, Limit, ROOT, Time};
 use outrider_api::quota::{Account, LIMIT_MAX};
@@ -90,7 +90,8 @@ pub(crate) struct Entry {
     pub(crate) target: Text,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) xattrs: Vec<(Text, Text)>,
-    /// It has too many attributes, and the line has only its access control lists.
+    /// It has too many names or attributes. The line has only the first names, or of the attributes
+    /// only the access control lists.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) incomplete: bool,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -110,6 +111,21 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl Entry {
     pub(crate) fn kind(&self) -> FileType {
         FileType::from_raw_mode(self.mode)
+    }
+
+    /// The user and the group that the file had when its copy was last known to be current.
+    pub(crate) fn owner_of_copy(&self) -> Option<(u32, u32)> {
+        let recorded = self.copy.as_ref()?.access.map(|access| (access.uid, access.gid));
+        if self.outdated { recorded } else { Some((self.uid, self.gid)) }
+    }
+
+    /// Makes it outdated, with a copy that had this owner last.
+    pub(crate) fn outdate(&mut self, owner: Option<(u32, u32)>) {
+        self.outdated = true;
+        if let Some((copy, (uid, gid))) = self.copy.as_mut().zip(owner) {
+            let old = copy.access.unwrap_or(Access { uid, gid, mode: self.mode, acl: None });
+            copy.access = Some(Access { uid, gid, ..old });
+        }
     }
 
     /// The value of its attribute [`RESTORED`].

@@ -74,7 +74,7 @@ enum Command {
     Ls(files::Selection),
     /// Bring files and trees online, and wait until they are.
     ///
-    /// Exits with 3 if a file is left offline, 4 if no agent answers.
+    /// Exits with 3 if a file is left offline or cannot stay online, 4 if no agent answers.
     Recall(files::Options),
     /// Take files and trees offline, as far as the archive has them and they are not pinned.
     ///
@@ -82,7 +82,8 @@ enum Command {
     Release(files::Options),
     /// Recall files and trees, and keep them online. A directory's pin covers new files too.
     ///
-    /// Exits with 3 if a file is left unpinned or offline, 4 if no agent answers.
+    /// Exits with 3 if a file is left unpinned or offline, or the pins exceed their limit, 4 if no
+    /// agent answers.
     Pin(files::Options),
     /// Let files and trees be released again. Exits with 3 if a file stays pinned.
     Unpin(files::Selection),
@@ -113,6 +114,14 @@ enum Command {
     ///
     /// Exits with 3 if a file is missing or incomplete.
     Restore(recover::Restore),
+    /// List the kept versions of a path with their times, also of a deleted one.
+    Versions {
+        #[command(flatten)]
+        archived: recover::Archived,
+        /// Report as JSON.
+        #[arg(long)]
+        json: bool,
+    },
     /// Make this volume the owner of its archive: after a repair or a tune, or in place of the
     /// volume that it is a copy of.
     Adopt {
@@ -174,7 +183,10 @@ impl Program {
                 let name =
                     target.directory().map_or(&*place.target.target, |path| path.as_os_str());
                 let name = name.to_string_lossy().into_owned();
-                Err(options.daemon(place.path, target, &name, policy).run(volume))
+                // An endpoint of a directory is unchecked, and may have a password.
+                let endpoint =
+                    place.target.server.endpoint.filter(|_| target.directory().is_none());
+                Err(options.daemon(place.path, target, (&name, endpoint), policy).run(volume))
             }
             Command::Status { path, json } => {
                 let status = Status::read(&Mounted::open(&path, false)?)?;
@@ -197,6 +209,7 @@ impl Program {
             Command::Prune(options) => prune::run(&options),
             Command::Rebuild { place, options, json } => recover::rebuild(&place, &options, json),
             Command::Restore(options) => recover::restore(&options),
+            Command::Versions { archived, json } => recover::versions(&archived, json),
             Command::Adopt { place, new } => recover::adopt(&place, new).map(|()| 0),
             Command::Man { dir } => clap_mangen::generate_to(Program::command(), &dir)
                 .map(|()| 0)

@@ -17,9 +17,10 @@ use crate::context::{Context, Policy};
 use crate::copy::{self, Job};
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
+use crate::names;
 use crate::parallel::lock;
 use crate::release::{Requests, Review, release};
-use crate::report::{Activity, Report, log};
+use crate::report::{Activity, Report, THRESHOLDS, Thresholds, log};
 use crate::stage::{self, Stager};
 use crate::state::{self, REBUILD, STATUS};
 use crate::volume::Volume;
@@ -38,6 +39,7 @@ pub(crate) struct Daemon {
     pub(crate) path: PathBuf,
     pub(crate) target: Target,
     pub(crate) target_name: String,
+    pub(crate) endpoint: Option<String>,
     pub(crate) policy: Policy,
     pub(crate) poll: Duration,
     pub(crate) stage_poll: Duration,
@@ -94,6 +96,7 @@ impl Daemon {
         let mut report = cx.report();
         report.host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         (report.pid, report.target) = (std::process::id(), self.target_name.clone());
+        report.endpoint.clone_from(&self.endpoint);
         (report.high, report.low) = (self.policy.high, self.policy.low);
         (report.counters, report.problems) = (last.counters, last.problems);
         drop(report);
@@ -134,7 +137,7 @@ impl Session<'_> {
                 scope.spawn(|| self.release());
                 scope.spawn(|| self.serve_requests());
             };
-            scope.spawn(|| self.every(daemon.poll, || self.publish()));
+            scope.spawn(|| self.every(daemon.poll, || self.publish(mounted)));
             scope.spawn(|| self.every(daemon.poll, || mounted.maintain_lock()));
             for _ in 0..cx.policy.threads {
                 let to_finish = to_finish.clone();
@@ -249,19 +252,33 @@ impl Session<'_> {
         });
     }
 
-    /// Stores the report for `status`, if it has changed.
-    fn publish(&self) -> Result<()> {
-        let volume = self.cx.volume;
-        self.cx.report().expire_problems(now_ms());
-        let report = self.cx.report().clone().emit();
-        if volume.xattr(volume.lock_file(), STATUS.as_bytes())?.as_ref() == Some(&report) {
-            return Ok(());
-        }
-        match volume.set_xattr(volume.lock_file(), STATUS, &report) {
-            // The next round tries again.
-            Err(error) if error.is_transient() => Ok(()),
-            result => result,
-        }
+    /// Stores the report for `status`, and the thresholds for users.
+    fn publish(&self, volume: &Mounted) -> Result<()> {
+        let cx = self.cx;
+        cx.report().expire_problems(now_ms());
+        let report = cx.report().clone();
+        let Policy { high, low, pin_limit, min_resident_ms, .. } = cx.policy;
+        let (pinned_bytes, is_releasing) =
+            (report.pinned_bytes, cx.is_pressed.load(Ordering::Relaxed));
+        let thresholds =
+            Thresholds { high, low, pin_limit, min_resident_ms, pinned_bytes, is_releasing };
+        let thresholds = names::json(&(!report.stage_only).then_some(thresholds));
+        let report = report.emit();
+        let is_stored = |name: &str, value| {
+            Ok(volume.xattr(volume.lock_file(), name.as_bytes())?.as_ref() == Some(value))
+        };
+        let attempt = || -> Result<()> {
+            if !is_stored(STATUS, &report)? {
+                volume.set_xattr(volume.lock_file(), STATUS, &report)?;
+            }
+            if is_stored(THRESHOLDS, &thresholds)? {
+                Ok(())
+            } else {
+                volume.tell_users(&thresholds)
+            }
+        };
+        // The next round tries again.
+        attempt().or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 
     fn copy_jobs(&self, jobs: &Mutex<mpsc::Receiver<Job>>, done: &mpsc::Sender<Finished>) {

@@ -105,5 +105,7 @@ pub(crate) fn at(store: &dyn Store, head: Serial, time_ms: u64) -> Result<Header
         }
         names.truncate(first);
     }
-    Err(Error::Refused("the archive has no state of that time; choose a later one".into()))
+    let text = "the archive has no state of that time; choose a later one, as outrider archive \
+                versions lists them";
+    Err(Error::Refused(text.into()))
 }

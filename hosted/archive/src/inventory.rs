@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 pub(crate) struct Known {
     pub(crate) catalog: Serial,
     pub(crate) copy: Option<CopyKey>,
+    /// See [`Entry::owner_of_copy`].
+    pub(crate) owner: Option<(u32, u32)>,
     /// See [`Entry::doubtful`].
     pub(crate) is_doubtful: bool,
 }
@@ -40,6 +42,9 @@ impl Links {
 pub(crate) struct Inventory {
     inodes: BTreeMap<Ino, Known>,
     links: Links,
+    /// For the directories that this agent has described: their `meta_seq` then, and what their
+    /// lines count for.
+    directories: BTreeMap<Ino, (u64, usize)>,
     /// The newest quota limits, and their catalog.
     limits: Option<(Serial, Vec<Limit>)>,
     /// The highest catalog of format 1, which records no deletions and no projects.
@@ -107,12 +112,22 @@ impl Inventory {
 
     pub(crate) fn add(&mut self, catalog: Serial, entry: &Entry) {
         let copy = entry.copy.as_ref().map(|copy| copy.id.key());
-        self.inodes.insert(entry.ino, Known { catalog, copy, is_doubtful: entry.doubtful });
+        let (owner, is_doubtful) = (entry.owner_of_copy(), entry.doubtful);
+        self.inodes.insert(entry.ino, Known { catalog, copy, owner, is_doubtful });
         self.links.add(entry);
     }
 
     pub(crate) fn remove(&mut self, ino: Ino) {
         self.inodes.remove(&ino);
+        self.directories.remove(&ino);
+    }
+
+    pub(crate) fn directory(&self, ino: Ino) -> Option<(u64, usize)> {
+        self.directories.get(&ino).copied()
+    }
+
+    pub(crate) fn note_directory(&mut self, ino: Ino, meta_seq: u64, bytes: usize) {
+        self.directories.insert(ino, (meta_seq, bytes));
     }
 
     pub(crate) fn unlink(&mut self, dir: Ino, child: Ino) {

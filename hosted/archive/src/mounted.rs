@@ -5,7 +5,7 @@ mod lock_file;
 use crate::error::{During, Error, Result};
 use crate::parallel::lock;
 use crate::volume::{
-    BLOCK, Child, Extent, Feed, Ino, Limit, Page, Position, Reader, Space, Stat, Volume,
+    BLOCK, Child, Extent, Feed, Ino, LINKS_MAX, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
 use lock_file::LockFile;
 use outrider_api::xattr::IdentityRecord;
@@ -26,6 +26,7 @@ use zerocopy::FromBytes;
 /// The entries in one page of a search or an index.
 const PAGE_ENTRIES: usize = 1000;
 const SMALL_STAGE_BYTES: usize = 256 << 10;
+const BOUND: &str = "it is in a bind mount of a directory; use a mount of the whole volume";
 
 /// Names the call that an error of the API came from.
 pub(crate) trait Call<T> {
@@ -62,6 +63,9 @@ impl Mounted {
         }
         // This fails on a mount of a subdirectory, which must not get a lock file.
         api.stat(api::ROOT).map_err(|error| refused(&error))?;
+        if api.ino_at(api.path()).map_err(|error| refused(&error))? != api::ROOT {
+            return Err(refused(&BOUND));
+        }
         let lock = LockFile::open(&api, may_create).map_err(|error| refused(&error))?;
         let fsid = format!("{}-{:016x}", hex::encode(identity.uuid), identity.fsid);
         Ok(Mounted {
@@ -87,6 +91,11 @@ impl Mounted {
     /// What the active agent must do regularly for its lock.
     pub(crate) fn maintain_lock(&self) -> Result<()> {
         self.lock.maintain(&self.api)
+    }
+
+    /// Stores the [thresholds](crate::report::THRESHOLDS) that users read.
+    pub(crate) fn tell_users(&self, thresholds: &[u8]) -> Result<()> {
+        self.lock.tell_users(thresholds)
     }
 
     /// Whether an agent or a rebuild on any host holds that lock.
@@ -210,7 +219,7 @@ impl Volume for Mounted {
     }
 
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>> {
-        let names = self.api.names(api::Ino(ino)).call("find names")?;
+        let names = self.api.first_names(api::Ino(ino), LINKS_MAX).call("find names")?;
         Ok(names.into_iter().map(|(dir, name)| (dir.0, name.into_vec())).collect())
     }
 

@@ -14,6 +14,8 @@ pub(crate) enum Mutant {
     PruneTrustsItsClock,
     /// A catalog gets the time of the agent's wall clock, whatever that is.
     AgentTrustsItsClock,
+    /// Each catalog has all directories above its inodes, however costly they are.
+    AncestorsRepeated,
     /// A pinned file is released.
     PinIgnored,
     /// A file that is pinned during its release stays offline.

@@ -8,9 +8,11 @@
 //! * Quota limits are set after the last inode is created, so they refuse none.
 //! * No agent starts while the rebuild's attribute exists.
 
+mod attributes;
 pub(crate) mod choice;
 pub(crate) mod create;
 pub(crate) mod plan;
+mod time;
 
 use crate::adoption;
 use crate::catalog::{Catalog, Entry, Header};
@@ -25,13 +27,13 @@ use crate::report::log;
 use crate::state::{self, REBUILD, State};
 use crate::store::Store;
 use crate::volume::{LOCK_FILE, Limit, Volume};
+pub(crate) use attributes::{flags_of, set_flags};
 use choice::Choice;
 use create::Tree;
 use indicatif::ProgressBar;
 use outrider_api as api;
 use outrider_api::quota::{Account, Limits, place};
 use plan::{DISPLACED, Plan, displaced_name, is_uncopied};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const LACKS_QUOTAS: &str = "the quota limits and projects are left out; to get them, \
@@ -69,6 +71,8 @@ pub(crate) struct Rebuilt {
     pub(crate) failed: u64,
     /// The archive has quota limits or projects, but the volume lacks that feature.
     pub(crate) lacks_quotas: bool,
+    /// Sentences about quota limits, and about the files in `lost+found`.
+    pub(crate) remarks: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -234,7 +238,11 @@ impl Rebuilt {
         }
         if entry.outdated {
             self.outdated += 1;
-            log(&format!("{}: has the content of its last copy, which is older", path(entry)));
+            log(&format!(
+                "{}: has the content of its last copy, which is older, so only user {} may use it",
+                path(entry),
+                entry.uid
+            ));
         }
         self.files += 1;
         self.offline_bytes =
@@ -245,12 +253,9 @@ impl Rebuilt {
 
 /// Logs and counts an error that a repetition would meet again. Any other ends the rebuild.
 pub(crate) fn count_refusal(result: Result<()>, path: impl Fn() -> String) -> Result<u64> {
-    use Errno as E;
-    let refusals =
-        [E::INVAL, E::PERM, E::ACCESS, E::OPNOTSUPP, E::RANGE, E::TOOBIG, E::FBIG, E::MLINK];
     match result {
         Err(error)
-            if refusals.iter().any(|errno| error.is(*errno))
+            if attributes::is_refusal(&error)
                 || matches!(error, Error::Object { .. } | Error::Refused(_)) =>
         {
             log(&format!("{}: {error}", path()));

@@ -28,6 +28,7 @@ pub(crate) const RESTORED: &str = "scoutfs.hide.restored";
 /// The index of files that have been found without a good copy.
 pub(crate) const BAD: u8 = 252;
 pub(crate) const ACCESS_ACL: &str = "system.posix_acl_access";
+pub(crate) const CAPABILITY: &str = "security.capability";
 pub(crate) const DEFAULT_ACL: &str = "system.posix_acl_default";
 /// What is wrong with a file that [is stranded](Attributes::is_stranded).
 pub(crate) const STRANDED: &str =

@@ -12,12 +12,31 @@ const ERROR_BYTES_MAX: usize = 500;
 const PROBLEMS_MAX: usize = 32;
 const PROBLEM_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 
+/// The problem of an inode that does not fit in a line. Only its owner can end it.
+pub(crate) const INCOMPLETE: &str =
+    "it has too many names or extended attributes, so the archive has only some of them";
+/// The lock file's attribute with the [`Thresholds`]. Any user may read this namespace of any file.
+pub(crate) const THRESHOLDS: &str = "security.outrider.archive";
+
+/// What users must know to tell whether their files can stay online.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Thresholds {
+    pub(crate) high: u8,
+    pub(crate) low: u8,
+    pub(crate) pin_limit: u8,
+    pub(crate) min_resident_ms: u64,
+    pub(crate) pinned_bytes: u64,
+    pub(crate) is_releasing: bool,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
     pub(crate) host: String,
     pub(crate) pid: u32,
     pub(crate) target: String,
+    /// Its option `--endpoint`.
+    pub(crate) endpoint: Option<String>,
     pub(crate) high: u8,
     pub(crate) low: u8,
     /// Another volume owns the archive.

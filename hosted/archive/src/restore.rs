@@ -10,7 +10,11 @@
 //!   record or makes the restore fail.
 //! * A lost file is marked as [`RESTORING`](crate::record::RESTORING) until it is in place.
 
+pub(crate) mod found;
+mod limits;
+pub(crate) mod path;
 pub(crate) mod selection;
+pub(crate) mod versions;
 
 use crate::context::Context;
 use crate::error::{During, Error, Result};
@@ -18,9 +22,9 @@ use crate::history::Horizon;
 use crate::mounted::Mounted;
 use crate::names;
 use crate::parallel;
-use crate::rebuild::create::{Tree, flags_of, set_flags};
+use crate::rebuild::create::Tree;
 use crate::rebuild::plan::is_uncopied;
-use crate::rebuild::{Rebuilt, count_refusal};
+use crate::rebuild::{Rebuilt, count_refusal, flags_of, set_flags};
 use crate::record::DEFAULT_ACL;
 use crate::state::State;
 use indicatif::ProgressBar;
@@ -44,9 +48,7 @@ pub(crate) fn restore(
     let top = selection.take_flags_of_top();
     let (name, shown) = (&top.links[0].1.0[..], to.join(top.links[0].1.to_string()));
     let exists = || Error::Refused(format!("{} exists; choose another --to", shown.display()));
-    let dir = fs::open(to, DIRECTORY, Mode::empty())
-        .map(File::from)
-        .map_err(|errno| Error::Refused(format!("cannot open {}: {errno}", to.display())))?;
+    let dir = path::open_directory(to)?;
     if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
         return Err(exists());
     }
@@ -67,19 +69,23 @@ pub(crate) fn restore(
         if selection.head.is_none() {
             tree.mark_as_restoring();
         }
-        let restored = create(cx, &mut tree, &selection, bar)?;
+        let mut restored = create(cx, &mut tree, &selection, bar)?;
         fs::syncfs(&work).during("sync the restored files")?;
         check_kept()?;
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = || fs::openat(&work, name, flags, Mode::empty()).during("open a file");
         let protected = (!flags_of(&top).is_empty()).then(open).transpose()?;
-        match fs::renameat_with(&work, name, &dir, name, RenameFlags::NOREPLACE) {
+        match rename_new(&work, &dir, name) {
             Err(Errno::EXIST) => return Err(exists()),
             // The only file has failed.
             Err(Errno::NOENT) if restored.failed + restored.uncopied > 0 => {}
             result => result.during("rename the restored files")?,
         }
-        protected.map_or(Ok(()), |file| set_flags(&file.into(), flags_of(&top)))?;
+        if let Some(volume) = volume {
+            restored.remarks = limits::restore(volume, &tree, &selection, &dir)?;
+        }
+        let flagged = protected.map_or(Ok(()), |file| set_flags(&file.into(), flags_of(&top)));
+        restored.failed += count_refusal(flagged, || shown.display().to_string())?;
         fs::unlinkat(&dir, &work_name, AtFlags::REMOVEDIR).during("remove a directory")?;
         fs::fsync(&dir).during("sync the restored files")?;
         tree.end_restoring().map(|()| restored)
@@ -87,6 +93,22 @@ pub(crate) fn restore(
     finish().map_err(|error| {
         Error::Refused(format!("{error}; delete {}", to.join(&work_name).display()))
     })
+}
+
+/// Moves a name to another directory, in which it replaces nothing.
+fn rename_new(from: &File, to: &File, name: &[u8]) -> rustix::io::Result<()> {
+    match fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE) {
+        // NFS, for one, has no such flag. An empty file or directory then takes the name first.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
+        result => return result,
+    }
+    let mode = fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    match fs::FileType::from_raw_mode(mode).is_dir() {
+        true => fs::mkdirat(to, name, Mode::RWXU)?,
+        false => drop(fs::openat(to, name, flags, Mode::RWXU)?),
+    }
+    fs::renameat(from, name, to, name)
 }
 
 /// Creates a directory that only root can enter, although users may write to its parent.
@@ -106,7 +128,7 @@ fn private_directory(parent: &File, name: &str) -> Result<File> {
     }
 }
 
-fn create(
+pub(crate) fn create(
     cx: &Context<'_>,
     tree: &mut Tree<'_>,
     selection: &Selection,

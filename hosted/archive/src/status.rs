@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::mounted::{Call, Mounted};
 use crate::names::Serial;
 use crate::record::{BAD, RETRY};
-use crate::report::{Counters, Errors, Problem, Report};
+use crate::report::{Counters, Errors, INCOMPLETE, Problem, Report};
 use crate::state::{self, REBUILD, STATUS, State};
 use crate::volume::{BLOCK, Ino, Volume, path_of};
 use indicatif::HumanBytes;
@@ -145,9 +145,11 @@ impl Status {
         for (what, error) in held.into_iter().chain([("releasing", release)]) {
             reasons.extend(error.iter().map(|error| format!("{what} is held up: {error}")));
         }
+        // Otherwise any user could keep the alert on.
+        let is_failure = |each: &Located| each.problem.message != INCOMPLETE;
         if self.problems.iter().any(|each| each.problem.object.is_some()) {
             reasons.push("objects are missing or corrupt; run outrider archive verify".into());
-        } else if !self.problems.is_empty() || self.failing_files > 0 {
+        } else if self.problems.iter().any(is_failure) || self.failing_files > 0 {
             reasons.push(
                 "some files have failed; see the agent's log, and run outrider archive verify"
                     .into(),

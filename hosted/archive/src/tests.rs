@@ -12,3 +12,4 @@ mod recovery;
 mod refusals;
 mod stories;
 mod transfers;
+mod users;

@@ -13,6 +13,8 @@ pub(crate) const ROOT: Ino = 1;
 pub(crate) const BLOCK: u64 = 4096;
 /// The file in the root that agents lock. Its attributes hold their state.
 pub(crate) const LOCK_FILE: &str = ".outrider-archive";
+/// The most names of an inode that are listed.
+pub(crate) const LINKS_MAX: usize = 1 << 18;
 /// The most directories that are followed upwards.
 const DEPTH_MAX: usize = 2048;
 
@@ -121,7 +123,7 @@ pub(crate) trait Volume: Sync {
     /// The inodes of all committed entries of the metadata feed after a position, stable or not.
     fn changed_after(&self, after: Position) -> Result<Vec<Ino>>;
     fn stat(&self, ino: Ino) -> Result<Stat>;
-    /// The directory and the name of each link.
+    /// The directory and the name of each link, up to [`LINKS_MAX`].
     fn links(&self, ino: Ino) -> Result<Vec<(Ino, Vec<u8>)>>;
     /// The entries of a directory, as readdir(3) orders them. One that is renamed meanwhile may be
     /// missing.

@@ -5,21 +5,21 @@
 //! * Nothing that a user can do to an inode makes it fail, or gives it a line without a bound.
 //! * A lost record is given back only to the same file, with the same version and size.
 
-use super::{Line, Source};
+use super::{LINK_BYTES, Line, Source};
 use crate::catalog::{Catalog, Entry};
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{self, Text};
 use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, RESTORED, Record, bad_attribute};
 use crate::report::log;
-use crate::volume::{Ino, LOCK_FILE, Position, ROOT, Stat, Volume};
+use crate::volume::{Ino, LINKS_MAX, LOCK_FILE, Position, ROOT, Stat, Volume};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 
 /// The most bytes of extended attributes in a line.
 const XATTR_BYTES_MAX: usize = 1 << 20;
-pub(super) const INCOMPLETE: &str =
-    "it has too many extended attributes, so the archive has only its access control lists";
+/// The same for names. [`LINKS_MAX`] of them always exceed it.
+const NAME_BYTES_MAX: usize = LINKS_MAX * LINK_BYTES;
 
 #[derive(Debug, Default)]
 pub(super) struct Describer {
@@ -37,7 +37,7 @@ impl Describer {
     ) -> Result<Option<Line>> {
         let volume = from.cx.volume;
         let stat = volume.stat(ino)?;
-        let links = links(volume, ino, &stat)?;
+        let (links, lacks_names) = links(volume, ino, &stat)?;
         if ino != ROOT && links.is_empty() {
             return Ok(None);
         }
@@ -56,15 +56,15 @@ impl Describer {
             attributes = Attributes::list(volume, ino)?;
             copy = attributes.newest(volume, ino)?;
         }
-        let (xattrs, incomplete) = xattrs(volume, ino, attributes.others)?;
+        let (xattrs, lacks_xattrs) = xattrs(volume, ino, attributes.others)?;
         let is_current = copy.as_ref().is_some_and(|copy| copy.version >= stat.version);
         let is_marked = attributes.marks.iter().any(|mark| mark.version >= stat.version);
         let outdated = copy.is_some() && !is_current;
-        let is_distrusted = from.inventory.get(ino).is_some_and(|known| {
-            !from.trusts(known) && known.copy == copy.as_ref().map(|copy| copy.id.key())
-        });
+        let key = copy.as_ref().map(|copy| copy.id.key());
+        let known = from.inventory.get(ino).filter(|known| known.copy == key);
+        let is_distrusted = known.is_some_and(|known| !from.trusts(known));
         let is_restoring = attributes.is_restoring && !Mutant::UnfinishedRestoreRetires.is_active();
-        let entry = Entry {
+        let mut entry = Entry {
             ino,
             mode: stat.mode,
             uid: stat.uid,
@@ -83,11 +83,14 @@ impl Describer {
                 _ => Text::default(),
             },
             xattrs,
-            incomplete,
+            incomplete: lacks_names || lacks_xattrs,
             outdated,
             doubtful: is_restoring || outdated && (is_distrusted || stat.offline_blocks > 0),
             copy,
         };
+        if outdated {
+            entry.outdate(known.and_then(|known| known.owner));
+        }
         if let Some(fault) = entry.fault() {
             return Err(Error::Refused(format!("a catalog cannot hold it: {fault}")));
         }
@@ -139,9 +142,10 @@ impl Describer {
     }
 }
 
-fn links(volume: &dyn Volume, ino: Ino, stat: &Stat) -> Result<Vec<(Ino, Text)>> {
+/// The names that fit in a line, and whether there are more.
+fn links(volume: &dyn Volume, ino: Ino, stat: &Stat) -> Result<(Vec<(Ino, Text)>, bool)> {
     if ino == ROOT || ino == volume.lock_file() {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), false));
     }
     let mut links = volume.links(ino)?;
     // A rename during the listing can hide the only name, or show both.
@@ -155,7 +159,13 @@ fn links(volume: &dyn Volume, ino: Ino, stat: &Stat) -> Result<Vec<(Ino, Text)>>
     if stat.kind() == FileType::Directory {
         links.truncate(1);
     }
-    Ok(links.into_iter().map(|(parent, name)| (parent, Text(name))).collect())
+    let mut bytes = 0;
+    links.retain(|(_, name)| {
+        bytes += name.len() + LINK_BYTES;
+        bytes <= NAME_BYTES_MAX
+    });
+    let links = links.into_iter().map(|(parent, name)| (parent, Text(name)));
+    Ok((links.collect(), bytes > NAME_BYTES_MAX))
 }
 
 /// The attributes that are listed and these hidden ones, or, if they are too many, only the access

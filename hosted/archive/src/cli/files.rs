@@ -1,5 +1,6 @@
 //! The commands on files and trees. They need neither root nor the target.
 
+mod room;
 mod tree;
 mod waits;
 
@@ -125,7 +126,9 @@ fn files(mut nodes: Vec<Node>) -> Vec<Node> {
 
 pub(super) fn recall(Options { selection, timeout }: &Options) -> Result<u8> {
     let mut outcome = Outcome::default();
-    waits::recall(files(outcome.find(selection)), *timeout, &progress(BYTES_BAR), &mut outcome);
+    let files = files(outcome.find(selection));
+    outcome.failed.extend(room::check(&files, false));
+    waits::recall(files, *timeout, &progress(BYTES_BAR), &mut outcome);
     outcome.show(selection.json, Some("recalled"))
 }
 
@@ -147,7 +150,9 @@ pub(super) fn pin(Options { selection, timeout }: &Options) -> Result<u8> {
             };
         attempt().map_err(|error| outcome.failed.push(Failure::of(&node.shown, error))).is_ok()
     });
-    waits::recall(files(nodes), *timeout, &progress(BYTES_BAR), &mut outcome);
+    let files = files(nodes);
+    outcome.failed.extend(room::check(&files, true));
+    waits::recall(files, *timeout, &progress(BYTES_BAR), &mut outcome);
     outcome.show(selection.json, Some("recalled"))
 }
 

@@ -1,4 +1,5 @@
-//! The commands that bring files back from the archive: `rebuild`, `restore` and `adopt`.
+//! The commands that bring files back from the archive: `rebuild`, `restore`, `versions` and
+//! `adopt`.
 
 use super::{Place, code, progress, show};
 use crate::backend::{self, Target};
@@ -9,9 +10,12 @@ use crate::names::Text;
 use crate::rebuild::choice::Choice;
 use crate::rebuild::{self, Rebuilt};
 use crate::report::Report;
+use crate::restore::found;
+use crate::restore::path::Resolved;
 use crate::restore::selection::{LOST, Selection};
+use crate::restore::versions::{self, Version};
 use crate::state::{self, STATUS};
-use crate::{adoption, restore};
+use crate::{adoption, clock, restore};
 use indicatif::HumanBytes;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -20,15 +24,57 @@ use std::time::Duration;
 
 const BAR: &str = "{msg}: {wide_bar} {human_pos}/{human_len} inodes, {per_sec}, {eta}";
 
+/// A path of some time, and the archive that has it.
 #[derive(Debug, clap::Args)]
-#[group(id = "restore")]
-pub(super) struct Restore {
+#[group(id = "archived")]
+pub(super) struct Archived {
     /// The file or directory, by its path in the mount at that time. It need not exist now.
     path: PathBuf,
     /// The archive [default: that of the volume's last agent]
     target: Option<OsString>,
     #[command(flatten)]
     server: backend::Server,
+}
+
+impl Archived {
+    /// Also returns the whole path. No symlink in a volume is followed, since a directory may have
+    /// been in its place.
+    fn open(&self) -> Result<(Mounted, Target, PathBuf)> {
+        let found = Resolved::new(&self.path)?;
+        if !found.rest.components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(Error::Refused(format!(
+                "{}: `..` follows a symlink, or a directory that does not exist",
+                self.path.display()
+            )));
+        }
+        if found.is_at_symlink && outrider_api::Volume::open(&found.existing).is_err() {
+            return Err(found.symlink_error());
+        }
+        let volume = Mounted::open(&found.existing, false)?;
+        let (target, endpoint) = match (&self.target, state::read::<Report>(&volume, STATUS)?) {
+            (Some(target), _) => (target.clone(), None),
+            (None, Some(last)) => (last.target.into(), last.endpoint),
+            (None, None) => return Err(Error::Refused("no agent has run; specify TARGET".into())),
+        };
+        let server = self.server.or_endpoint(endpoint);
+        let store = Target::open(&backend::Options { target, server })?;
+        // This fails for the archive of another volume.
+        state::State::read(&volume)?.owns(&volume, &store)?;
+        Ok((volume, store, found.existing.join(found.rest)))
+    }
+}
+
+/// The names of a path from the volume's root.
+fn components(volume: &Mounted, whole: &Path) -> Vec<Text> {
+    let inside = whole.iter().skip(volume.api.path().iter().count());
+    inside.map(|name| Text(name.as_bytes().to_vec())).collect()
+}
+
+#[derive(Debug, clap::Args)]
+#[group(id = "restore")]
+pub(super) struct Restore {
+    #[command(flatten)]
+    archived: Archived,
     #[command(flatten)]
     choice: Choice,
     /// Restore all files that the volume has lost, as in a repair, to DIR/lost.
@@ -69,33 +115,28 @@ pub(super) fn rebuild(place: &Place, options: &rebuild::Options, json: bool) -> 
 }
 
 pub(super) fn restore(options: &Restore) -> Result<u8> {
-    let (existing, rest) = split_existing(&options.path)?;
-    let volume = Mounted::open(&existing, false)?;
-    let last = state::read::<Report>(&volume, STATUS)?.map(|report| report.target.into());
-    let target = options.target.clone().or(last);
-    let target = target.ok_or_else(|| Error::Refused("no agent has run; specify TARGET".into()))?;
-    let store = Target::open(&backend::Options { target, server: options.server.clone() })?;
+    let (volume, store, whole) = options.archived.open()?;
     let cx = Context::new(&volume, &store, Policy::with_threads(options.threads.into()));
-    // This fails for the archive of another volume.
-    state::State::read(&volume)?.owns(&volume, &store)?;
-    let (bar, whole) = (progress(BAR), existing.join(rest));
+    let bar = progress(BAR);
     bar.set_message("reading catalogs");
     let name =
         if options.lost { LOST.as_ref() } else { whole.file_name().unwrap_or("root".as_ref()) };
     let selection = match options.lost {
         true => Selection::of_lost(&cx, &bar)?,
         false => {
-            let text = |name: &std::ffi::OsStr| Text(name.as_bytes().to_vec());
-            let inside = whole.iter().skip(volume.api.path().iter().count());
-            let path: Vec<Text> = inside.map(text).collect();
-            let select = |head| Selection::of_path(&store, head, (&path, text(name)), &bar);
+            let (path, name) = (components(&volume, &whole), Text(name.as_bytes().to_vec()));
+            let select = |head| Selection::of_path(&store, head, (&path, name), &bar);
             Some(options.choice.head(&store).and_then(select).map_err(with_remedy)?)
         }
     };
+    let remarks = if options.lost { found::list(&cx)? } else { Vec::new() };
     let Some(selection) = selection else {
-        return report(options.json, &Rebuilt::default(), "no file is lost".into());
+        drop(bar);
+        let first = if remarks.is_empty() { "no file is lost" } else { "no file's data is lost" };
+        return report(options.json, &Rebuilt { remarks, ..Rebuilt::default() }, first.into());
     };
-    let done = restore::restore(&cx, &volume, selection, &options.to, &bar)?;
+    let mut done = restore::restore(&cx, &volume, selection, &options.to, &bar)?;
+    done.remarks.extend(remarks);
     drop(bar);
     let first = format!(
         "restored {} directories and {} files, with {}, to {}{}",
@@ -108,25 +149,31 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
     report(options.json, &done, first)
 }
 
-/// Divides a path into a directory that exists, without symlinks, and the names below it. No
-/// symlink in a volume is followed, since a directory may have been in its place.
-fn split_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
-    let refused =
-        |what: &dyn std::fmt::Display| Error::Refused(format!("{}: {what}", path.display()));
-    let path = std::path::absolute(path).map_err(|error| refused(&error))?;
-    let (mut existing, mut parts) = (PathBuf::new(), path.components().peekable());
-    while let Some(next) = parts.peek().map(|part| existing.join(part))
-        && next.is_dir()
-        && !(next.is_symlink() && outrider_api::Volume::open(&existing).is_ok())
-    {
-        existing = next.canonicalize().map_err(|error| refused(&error))?;
-        parts.next();
+pub(super) fn versions(archived: &Archived, json: bool) -> Result<u8> {
+    #[derive(serde::Serialize)]
+    struct Listing {
+        versions: Vec<Version>,
     }
-    let rest: PathBuf = parts.collect();
-    match rest.components().all(|part| matches!(part, Component::Normal(_))) {
-        true => Ok((existing, rest)),
-        false => Err(refused(&"`..` follows a symlink, or a directory that does not exist")),
+    let (volume, store, whole) = archived.open()?;
+    let bar = progress("{spinner} reading catalogs: {human_pos}, {elapsed}");
+    let versions = versions::list(&store, &components(&volume, &whole), &bar)?;
+    drop(bar);
+    if versions.is_empty() {
+        let text = format!("no kept state has {}; check the path", archived.path.display());
+        return Err(Error::Refused(text));
     }
+    let row = |[from, to, catalog, size, kind]: [&str; 5]| {
+        format!("{from:24}  {to:24}  {catalog:15}  {size:>11}  {kind}")
+    };
+    let line = |it: &Version| {
+        let [from, to] = [it.first_time_ms, it.time_ms].map(clock::shown);
+        let size = if it.kind == "file" { HumanBytes(it.size).to_string() } else { "-".into() };
+        let kind = format!("{}{}", it.kind, if it.current { ", current" } else { "" });
+        row([&from, &to, &it.catalog.to_string(), &size, &kind])
+    };
+    let head = row(["FROM", "TO", "CATALOG", "SIZE", "TYPE"]);
+    let lines: Vec<String> = std::iter::once(head).chain(versions.iter().map(line)).collect();
+    show(json, &Listing { versions }, &lines).map(|()| 0)
 }
 
 pub(super) fn adopt(place: &Place, is_new: bool) -> Result<()> {
@@ -148,8 +195,7 @@ fn with_remedy(error: Error) -> Error {
 }
 
 fn origin(done: &Rebuilt) -> String {
-    let time = std::time::UNIX_EPOCH + Duration::from_millis(done.time_ms.min(1 << 47));
-    format!("from catalog {} of {}", done.catalog, humantime::format_rfc3339_seconds(time))
+    format!("from catalog {} of {}", done.catalog, clock::shown(done.time_ms))
 }
 
 fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
@@ -163,6 +209,8 @@ fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
     let notes = notes.iter().filter(|(count, _)| *count > 0);
     let notes = notes.map(|(count, what)| format!("{count} files {what}"));
     let quotas = done.lacks_quotas.then(|| rebuild::LACKS_QUOTAS.into());
-    let lines: Vec<String> = std::iter::once(first).chain(notes).chain(quotas).collect();
+    let remarks = done.remarks.iter().cloned();
+    let lines: Vec<String> =
+        [first].into_iter().chain(notes).chain(quotas).chain(remarks).collect();
     show(json, done, &lines).map(|()| code(done.uncopied + done.failed == 0))
 }

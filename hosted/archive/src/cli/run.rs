@@ -100,7 +100,7 @@ impl Options {
         &self,
         path: PathBuf,
         target: Target,
-        name: &str,
+        (name, endpoint): (&str, Option<String>),
         policy: Policy,
     ) -> Daemon {
         let (poll, stage_poll) = (self.poll_interval, self.stage_interval);
@@ -108,6 +108,7 @@ impl Options {
             path,
             target,
             target_name: name.chars().take(200).collect(),
+            endpoint: endpoint.filter(|url| url.len() <= 200),
             policy,
             poll,
             stage_poll,

@@ -13,7 +13,7 @@ use super::Call;
 use crate::error::{During, Error, Result, unless_stale};
 use crate::names;
 use crate::parallel::lock;
-use crate::report::log;
+use crate::report::{THRESHOLDS, log};
 use crate::state::{REBUILD, STATE};
 use crate::volume::{Ino, LOCK_FILE};
 use outrider_api::{self as api, XattrMode};
@@ -21,7 +21,7 @@ use rustix::fs::{self, CWD, FlockOperation, Gid, Mode, OFlags, RenameFlags, Uid}
 use rustix::io::Errno;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
 const HOLDER: &str = "scoutfs.hide.archive.holder";
@@ -94,6 +94,19 @@ impl LockFile {
 
     pub(super) fn sync(&self) -> Result<()> {
         self.file.sync_all().during("sync the volume")
+    }
+
+    pub(super) fn tell_users(&self, thresholds: &[u8]) -> Result<()> {
+        static REFUSAL: Once = Once::new();
+        match fs::fsetxattr(&self.file, THRESHOLDS, thresholds, fs::XattrFlags::empty()) {
+            // A security module may forbid the name.
+            Err(errno @ (Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP)) => {
+                let effect = "recall and pin will not check that their files can stay online";
+                REFUSAL.call_once(|| log(&format!("cannot set {THRESHOLDS}: {errno}; {effect}")));
+                Ok(())
+            }
+            result => result.during("publish the watermarks"),
+        }
     }
 
     /// Takes the lock if it is free, and holds it until this is dropped.

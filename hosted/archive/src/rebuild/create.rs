@@ -8,6 +8,7 @@
 //! * Attributes are set through a descriptor of the new inode.
 //! * Directories get their modes and default ACLs last, so nothing inherits them.
 
+use super::attributes::{self, LeftOut, flags_of, set_flags};
 use super::plan::DISPLACED;
 use crate::catalog::Entry;
 use crate::error::{During, Error, Result, unless_stale};
@@ -17,13 +18,13 @@ use crate::objects;
 use crate::parallel::{self, lock};
 use crate::record::{MARKER, RESTORED, RESTORING, Record, gaps};
 use crate::store::Store;
-use crate::volume::{Ino, ROOT, Time, Volume};
+use crate::volume::{Ino, ROOT, Volume};
 use outrider_api as api;
+use outrider_api::owner::path_of;
 use rustix::fs::{self, AtFlags, CWD, FileType, Gid, IFlags, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::fs::File;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 
@@ -125,7 +126,7 @@ impl<'a> Tree<'a> {
     }
 
     /// Opens a directory by its old number.
-    fn open_directory(&self, mut old: Ino, flags: OFlags) -> Result<File> {
+    pub(crate) fn open_directory(&self, mut old: Ino, flags: OFlags) -> Result<File> {
         let (flags, mut names) = (flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Vec::new());
         let start = loop {
             match (self.directory(old)?, self.volume) {
@@ -185,11 +186,13 @@ impl<'a> Tree<'a> {
 
     pub(crate) fn finish_directory(&self, entry: &Entry) -> Result<()> {
         let directory = self.open_directory(entry.ino, OFlags::RDONLY)?;
-        if !flags_of(entry).is_empty() {
+        if self.volume.is_some() && !flags_of(entry).is_empty() {
             // An interrupted rebuild may have set them.
             set_flags(&directory, IFlags::empty())?;
         }
-        set_attributes(&directory, entry, self.volume.is_some()).and(completeness(entry))
+        let mut left = LeftOut::of(entry);
+        attributes::set(&directory, entry, self.volume.is_some(), &mut left)?;
+        left.into_result()
     }
 
     /// Creates any inode but a directory, with all its links.
@@ -229,16 +232,26 @@ impl<'a> Tree<'a> {
                 None
             }
         };
-        for (parent, name) in &entry.links[1..] {
-            let (parent, name) = (&self.open_directory(*parent, OFlags::PATH)?, &name.0[..]);
+        let mut left = LeftOut::of(entry);
+        for other in &entry.links[1..] {
+            let (parent, name) = (&self.open_directory(other.0, OFlags::PATH)?, &other.1.0[..]);
             let link = || fs::linkat(CWD, path_of(&file), parent, name, AtFlags::SYMLINK_FOLLOW);
-            replacing(parent, name, link)?;
+            let linked = replacing(parent, name, link);
+            if self.volume.is_some() {
+                left.note("some of its names", linked)?;
+            } else if left.note("its hard links, which are copies", linked)? {
+                match self.make_file(&Entry { links: vec![other.clone()], ..entry.clone() }) {
+                    // It lacks what the first file lacks.
+                    Ok(()) | Err(Error::Refused(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
         }
-        set_attributes(&file, entry, self.volume.is_some())?;
+        attributes::set(&file, entry, self.volume.is_some(), &mut left)?;
         // Last, so that a file with a bad list is otherwise complete.
         let Some((volume, (ino, copy))) = offline.filter(|(_, (_, copy))| copy.bytes < copy.size)
         else {
-            return completeness(entry);
+            return left.into_result();
         };
         let windows = objects::windows(self.store, &copy)?;
         let is_protected = !flags_of(entry).is_empty();
@@ -251,7 +264,7 @@ impl<'a> Tree<'a> {
         if is_protected {
             set_flags(&file, flags_of(entry))?;
         }
-        completeness(entry)
+        left.into_result()
     }
 
     /// Writes a copy's data into an empty file.
@@ -291,13 +304,6 @@ fn make_offline(volume: &Mounted, file: &File, entry: &Entry, copy: &Record) -> 
     volume.api.restore(file, &to).call("make a file offline")
 }
 
-fn completeness(entry: &Entry) -> Result<()> {
-    match entry.incomplete {
-        true => Err(Error::Refused("it had too many extended attributes, and lacks them".into())),
-        false => Ok(()),
-    }
-}
-
 fn open(parent: &File, name: &[u8], flags: OFlags) -> rustix::io::Result<File> {
     fs::openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, PRIVATE).map(File::from)
 }
@@ -324,48 +330,4 @@ fn replacing<T>(
     }
     .during("remove a file")?;
     create().during("create a file")
-}
-
-/// A path that leads to the descriptor's own inode, even if that is a symlink.
-fn path_of(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
-pub(crate) fn flags_of(entry: &Entry) -> IFlags {
-    let mut flags = IFlags::empty();
-    if matches!(entry.kind(), FileType::RegularFile | FileType::Directory) {
-        flags.set(IFlags::IMMUTABLE, entry.immutable);
-        flags.set(IFlags::APPEND, entry.append_only);
-    }
-    flags
-}
-
-pub(crate) fn set_flags(file: &File, flags: IFlags) -> Result<()> {
-    fs::ioctl_setflags(file, flags).during("set the flags")
-}
-
-/// The owner comes first, since a change of it clears the set-ID bits and the capabilities.
-fn set_attributes(file: &File, entry: &Entry, is_in_volume: bool) -> Result<()> {
-    let path = &path_of(file);
-    if (entry.uid, entry.gid) != (0, 0) {
-        let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
-        fs::chown(path, Some(uid), Some(gid)).during("set the owner")?;
-    }
-    for (name, value) in
-        entry.xattrs.iter().filter(|it| is_in_volume || !it.0.0.starts_with(b"scoutfs."))
-    {
-        fs::setxattr(path, &name.0[..], &value.0, fs::XattrFlags::empty())
-            .during("set an extended attribute")?;
-    }
-    if entry.kind() != FileType::Symlink {
-        fs::chmod(path, Mode::from_raw_mode(entry.mode)).during("set the mode")?;
-    }
-    let time = |(tv_sec, nsec): Time| fs::Timespec { tv_sec, tv_nsec: nsec.into() };
-    let times =
-        fs::Timestamps { last_access: time(entry.atime), last_modification: time(entry.mtime) };
-    fs::utimensat(CWD, path, &times, AtFlags::empty()).during("set the times")?;
-    match flags_of(entry) {
-        flags if flags.is_empty() => Ok(()),
-        flags => set_flags(file, flags),
-    }
 }

@@ -7,7 +7,7 @@
 //!
 //! * An inode's newest line or removal counts, and the newest claim to a name wins.
 //! * A removed file comes back only in place of one that has taken its name and was never copied.
-//! * Content that is older than its line gets no rights that it did not have.
+//! * Content that is older than its line is open only to its last owner.
 //! * No inode is dropped for that. One that is left without a place is *displaced*: it goes into
 //!   a directory of its own in the root, named by its old number.
 //! * The directories form a tree, and each comes after its parent.
@@ -17,7 +17,7 @@ use crate::catalog::{self, Catalog, Entry, Header};
 use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{Hash, Serial, Text};
-use crate::record::{ACCESS_ACL, Access};
+use crate::record::{ACCESS_ACL, CAPABILITY};
 use crate::store::Store;
 use crate::volume::{Ino, Limit, ROOT};
 use indicatif::ProgressBar;
@@ -141,7 +141,8 @@ impl Plan {
         }
         entries.retain_mut(|entry| match self.predecessors.get(&entry.ino) {
             Some((catalog, link)) if *catalog == index => {
-                (entry.links, entry.outdated) = (vec![entry.links.swap_remove(*link)], true);
+                entry.links = vec![entry.links.swap_remove(*link)];
+                entry.outdate(entry.owner_of_copy());
                 true
             }
             _ => self.seen.insert(entry.ino),
@@ -162,7 +163,9 @@ pub(crate) fn paths(directories: &[Entry], displaced: String) -> impl Fn(&Entry)
         directories.iter().map(|dir| (dir.ino, &dir.links[0])).collect();
     move |entry| {
         let mut names = Vec::new();
-        for (parent, name) in successors(entry.links.first(), |link| links.get(&link.0).copied()) {
+        let above = successors(entry.links.first(), |link| links.get(&link.0).copied());
+        // The bound ends a cycle.
+        for (parent, name) in above.take(links.len() + 1) {
             names.push(name.to_string());
             names.extend((*parent == DISPLACED).then(|| displaced.clone()));
         }
@@ -176,24 +179,18 @@ pub(crate) fn is_uncopied(entry: &Entry) -> bool {
     entry.kind() == FileType::RegularFile && entry.size > 0 && entry.copy.is_none()
 }
 
-/// Gives an outdated file the size and time of its copy, and no set-ID bits or capabilities. If its
-/// rights have changed since the copy, only its owner of that time may use it.
+/// Gives an outdated file the size and time of its copy. Only the last owner of that content may
+/// use it, since the directories that have kept others from it may have changed too.
 pub(crate) fn restrict(entry: &mut Entry) {
     let Some(copy) = entry.copy.as_ref().filter(|_| entry.outdated) else { return };
     (entry.size, entry.mtime) = (copy.size, copy.mtime);
     if Mutant::OldContentGetsNewRights.is_active() {
         return;
     }
-    let acl = entry.xattrs.iter().find(|(name, _)| name.0 == ACCESS_ACL.as_bytes());
-    let acl = acl.map(|(_, value)| Hash::of(&value.0));
-    let Entry { uid, gid, mode, .. } = *entry;
-    if copy.access != Some(Access { uid, gid, mode, acl }) {
-        (entry.uid, entry.gid) = copy.access.map_or((0, 0), |old| (old.uid, old.gid));
-        entry.mode &= copy.access.map_or(0o600, |old| old.mode & 0o700) | !0o7777;
-        entry.xattrs.retain(|(name, _)| name.0 != ACCESS_ACL.as_bytes());
-    }
-    entry.mode &= !0o6000;
-    entry.xattrs.retain(|(name, _)| name.0 != b"security.capability");
+    (entry.uid, entry.gid) = entry.owner_of_copy().unwrap_or((0, 0));
+    entry.mode &= copy.access.map_or(0o600, |old| old.mode & 0o700) | !0o7777;
+    let rights = [ACCESS_ACL, CAPABILITY].map(str::as_bytes);
+    entry.xattrs.retain(|(name, _)| !rights.contains(&&name.0[..]));
 }
 
 fn displaced(ino: Ino) -> Vec<(Ino, Text)> {

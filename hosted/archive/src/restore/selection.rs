@@ -1,6 +1,7 @@
 //! The inodes that a restore creates, as one tree.
 
 use crate::catalog::{Catalog, Entry, Header};
+use crate::clock;
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::ledger::{Fate, Ledger, Retention};
@@ -9,7 +10,7 @@ use crate::rebuild::plan::{self, DISPLACED, Plan, displaced_name, restrict};
 use crate::record::RESTORED;
 use crate::state::State;
 use crate::store::Store;
-use crate::volume::{Ino, ROOT};
+use crate::volume::{Ino, Limit, ROOT};
 use indicatif::ProgressBar;
 use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -28,6 +29,8 @@ pub(crate) struct Selection {
     pub(crate) directories: Vec<Entry>,
     pub(crate) files: Vec<Entry>,
     pub(crate) displaced_name: String,
+    /// All quota limits of that state.
+    pub(crate) limits: Vec<Limit>,
 }
 
 impl Selection {
@@ -42,9 +45,10 @@ impl Selection {
         let mut selection =
             Selection { displaced_name: displaced_name(&head), ..Selection::default() };
         let missing = Error::Refused(format!(
-            "that path is not in catalog {}, the last of that time; check it, or choose another \
-             time",
-            head.name
+            "that path is not in catalog {}, the state of {}; outrider archive versions PATH lists \
+             the times at which it existed",
+            head.name,
+            clock::shown(head.time_ms)
         ));
         let find = |parent: Ino, name: &Text| {
             let is_it = |dir: &&Entry| dir.links[0].0 == parent && dir.links[0].1 == *name;
@@ -84,7 +88,11 @@ impl Selection {
         }
         match selection.directories.is_empty() && selection.files.is_empty() {
             true => Err(missing),
-            false => Ok(Selection { head: Some(head), ..selection }),
+            false => Ok(Selection {
+                head: Some(head),
+                limits: plan.limits.unwrap_or_default(),
+                ..selection
+            }),
         }
     }
 

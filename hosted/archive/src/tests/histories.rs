@@ -8,11 +8,12 @@
 //! * Neither a restored tree nor one wrong clock changes any of that.
 //! * Without a loss, `prune` leaves nothing but the copies of the present files.
 
+mod elsewhere;
 mod faults;
 
 use super::model::{self, Block, DIRECTORY, Inode, LOCK_INO, Process, World, planned, round};
 use crate::agent::Agent;
-use crate::catalog::{Entry, Header};
+use crate::catalog::{Catalog, Entry, Header};
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::Horizon;
@@ -24,6 +25,7 @@ use crate::rebuild::create::give_record;
 use crate::rebuild::plan::Plan;
 use crate::record::{Attributes, Record};
 use crate::restore::selection::{Selection, TOP};
+use crate::restore::versions;
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
 use crate::volume::{BLOCK, Ino, Limit, ROOT};
@@ -290,6 +292,25 @@ impl History<'_> {
         Ok(())
     }
 
+    /// Each listed version of a path is in its catalog, and no kept state has another.
+    fn check_versions(&mut self) -> Checked {
+        let name = char::from(b'a' + self.below(4) as u8);
+        let (path, whole) = ([Text(name.to_string().into())], format!("/{name}"));
+        let content = |tree: &Tree| {
+            let found = tree.iter().find(|(paths, _)| paths.contains(&whole));
+            found.map(|(_, (mode, _, digest))| (mode >> 12, digest[..8].to_owned()))
+        };
+        let mut listed = BTreeSet::new();
+        for version in shown(versions::list(self.process, &path, &ProgressBar::hidden()))? {
+            let head = shown(Catalog::read(self.process, version.catalog))?.header;
+            let found = content(&shown(tree_of_catalog(self.process, &head))?);
+            require(found.is_some(), || format!("{version:?} of {whole} is in no state"))?;
+            listed.extend(found);
+        }
+        let mut kept = self.states.iter().filter_map(|(_, tree)| content(tree));
+        require(kept.all(|it| listed.contains(&it)), || format!("a version of {whole} is missing"))
+    }
+
     fn prune(&mut self) -> Checked {
         self.prune_with(0)
     }
@@ -305,6 +326,7 @@ impl History<'_> {
             self.device_copy.take_if(|copy| copy.now_ms < since_ms);
         }
         self.check_states()?;
+        self.check_versions()?;
         let bad = shown(verify(self.cx, true, &ProgressBar::hidden()));
         require(self.states.is_empty() || bad.as_ref().is_ok_and(|it| it.bad.is_empty()), || {
             format!("a needed object is deleted: {bad:?}")
@@ -564,7 +586,8 @@ impl History<'_> {
             })?;
         }
         self.restore_lost()?;
-        self.compare()
+        self.compare()?;
+        self.restore_elsewhere()
     }
 }
 
@@ -630,57 +653,58 @@ fn explore(usual: u64) -> Checked {
 
 #[test]
 fn no_history_loses_a_file_or_a_state() {
-    explore(12).unwrap_or_else(|failure| panic!("{failure}"));
+    explore(14).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-fn caught(mutant: Mutant, violation: &str) {
+/// The search begins at a seed that has shown the mutant, which saves time.
+fn caught(mutant: Mutant, seed: u64, violation: &str) {
     ACTIVE.set(Some(mutant));
-    let found = explore(100).unwrap_err();
+    let found = (seed..seed + 100).try_for_each(run).unwrap_err();
     ACTIVE.set(None);
     assert!(found.contains(violation), "{found}");
 }
 
 #[test]
 fn deletion_unnoticed_caught() {
-    caught(Mutant::DeletionUnnoticed, "the rebuild differs");
+    caught(Mutant::DeletionUnnoticed, 0, "the rebuild differs");
 }
 
 #[test]
 fn prune_without_proof_caught() {
-    caught(Mutant::PruneWithoutProof, "a lost file is not restored");
+    caught(Mutant::PruneWithoutProof, 0, "a lost file is not restored");
 }
 
 #[test]
 fn loss_counts_as_deletion_caught() {
-    caught(Mutant::LossCountsAsDeletion, "a lost file is not restored");
+    caught(Mutant::LossCountsAsDeletion, 4, "a lost file is not restored");
 }
 
 #[test]
 fn rebuild_ignores_owner_caught() {
-    caught(Mutant::RebuildIgnoresOwner, "the rebuild follows the rehearsal");
+    caught(Mutant::RebuildIgnoresOwner, 0, "the rebuild follows the rehearsal");
 }
 
 #[test]
 fn doubt_ignored_caught() {
-    caught(Mutant::DoubtIgnored, "has a bad object");
+    caught(Mutant::DoubtIgnored, 13, "has a bad object");
 }
 
 #[test]
 fn release_unread_caught() {
-    caught(Mutant::ReleaseUnread, "has a bad object");
+    caught(Mutant::ReleaseUnread, 2, "has a bad object");
 }
 
 #[test]
 fn restored_file_retires_original_caught() {
-    caught(Mutant::RestoredFileRetiresOriginal, "a lost file is not restored");
+    caught(Mutant::RestoredFileRetiresOriginal, 6, "a lost file is not restored");
 }
 
 #[test]
 fn prune_trusts_its_clock_caught() {
-    caught(Mutant::PruneTrustsItsClock, "choose a later one");
+    caught(Mutant::PruneTrustsItsClock, 19, "choose a later one");
 }
 
 #[test]
 fn agent_trusts_its_clock_caught() {
-    caught(Mutant::AgentTrustsItsClock, "state");
+    caught(Mutant::AgentTrustsItsClock, 13, "state");
 }

@@ -12,7 +12,7 @@ use crate::mutant::{ACTIVE, Mutant};
 use crate::names::DATA;
 use crate::parallel::lock;
 use crate::prune::{Request, prune};
-use crate::record::{ACCESS_ACL, RESTORING};
+use crate::record::{ACCESS_ACL, CAPABILITY, RESTORING};
 use crate::release::release;
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::verify::verify;
@@ -20,8 +20,6 @@ use crate::volume::{ROOT, Volume};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use std::sync::Mutex;
-
-const CAPABILITY: &str = "security.capability";
 
 fn data_objects(world: &Mutex<World>) -> usize {
     lock(world).objects.keys().filter(|name| name.starts_with(DATA)).count()
@@ -53,7 +51,7 @@ fn rebuilt_after_change(uid: u32, mode: u32) -> Entry {
 
 #[test]
 fn old_content_gets_no_newer_rights() {
-    for (now, wanted) in [((7, 0o640), 0o640), ((7, 0o644), 0o600), ((0, 0o4755), 0o600)] {
+    for (now, wanted) in [((7, 0o640), 0o600), ((7, 0o644), 0o600), ((0, 0o4755), 0o600)] {
         let file = rebuilt_after_change(now.0, now.1);
         assert_eq!((file.uid, file.mode & 0o7777, file.xattrs), (7, wanted, Vec::new()));
     }

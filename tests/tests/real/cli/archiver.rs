@@ -1,5 +1,5 @@
 //! `outrider archive`, with a directory and with an S3 server. The steps are in
-//! `scripts/archive.py` and `scripts/archive_recovery.py`.
+//! `scripts/archive.py`, `scripts/archive_recovery.py` and `scripts/archive_users.py`.
 //!
 //! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -51,4 +51,24 @@ fn files_that_a_repair_loses_survive_prune_and_come_back() {
 #[test]
 fn sync_covers_a_directory_that_keeps_changing() {
     run_test_of("archive_recovery.py", "busy");
+}
+
+#[test]
+fn restore_follows_no_symlink_of_a_user_and_no_bind_mount() {
+    run_test_of("archive_users.py", "paths");
+}
+
+#[test]
+fn deleted_file_is_found_and_printed_times_lead_back() {
+    run_test_of("archive_users.py", "versions");
+}
+
+#[test]
+fn restore_goes_on_where_features_are_missing() {
+    run_test_of("archive_users.py", "elsewhere");
+}
+
+#[test]
+fn restore_recall_and_pin_mind_their_limits() {
+    run_test_of("archive_users.py", "limits");
 }

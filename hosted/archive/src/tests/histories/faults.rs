@@ -7,7 +7,7 @@ use crate::record::BAD;
 use crate::tests::model;
 use crate::tests::stories::corrupt;
 use crate::verify::verify;
-use crate::volume::{Ino, Volume};
+use crate::volume::{Ino, ROOT, Volume};
 use indicatif::ProgressBar;
 use rustix::fs::FileType;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,10 @@ impl History<'_> {
         (0..2).for_each(|_| self.second());
         lock(self.world).violations.first().cloned().map_or(Ok(()), Err)?;
         if refusal == 2 {
-            self.change_tree();
+            let other = self.next_ino;
+            self.next_ino += 1;
+            self.write(other);
+            lock(self.world).link(other, ROOT, &other.to_string());
             self.sync()?;
         }
         refuse(0);
