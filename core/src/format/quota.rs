@@ -17,6 +17,12 @@ use zerocopy::little_endian::{I64, U64};
 /// The highest limit, in blocks or inodes: that many blocks have 2^63 bytes.
 pub const LIMIT_MAX: u64 = 1 << 51;
 
+/// Marks the [`top`](Limits::top) of a group as the *place* of the project with the same ID: its
+/// parent project in the lower half, and flags.
+pub const IS_PLACE: u64 = 1 << 63;
+/// The flag of a place whose project is never nested.
+pub const SEPARATE: u64 = 1 << 32;
+
 record! {
     /// The limits of an account.
     pub struct LimitsRecord [24] {
@@ -60,6 +66,14 @@ impl Limits {
             true => Ok(Limits { blocks, inodes, top: record.top.into() }),
             false => Err(Corruption::Value),
         }
+    }
+
+    /// Whether a project with these limits owes nothing to an enclosing one: it is separate, or has
+    /// limits and no parent. `group` has the limits of the group with its ID.
+    #[must_use]
+    pub fn is_independent(&self, group: &Limits) -> bool {
+        let place = if group.top.0 & IS_PLACE == 0 { 0 } else { group.top.0 };
+        place & SEPARATE != 0 || (place as u32 == 0 && [self.blocks, self.inodes] != [0; 2])
     }
 
     /// Encodes the limits as an item value.

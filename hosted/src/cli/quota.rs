@@ -2,6 +2,7 @@
 
 mod change;
 mod directory;
+mod join;
 mod limits_file;
 mod names;
 mod nesting;

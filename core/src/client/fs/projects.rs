@@ -4,7 +4,7 @@
 //!
 //! * A new inode gets its directory's project. Changing a project needs `CAP_SYS_ADMIN`.
 //! * No link or rename brings an inode into the tree of a project that has a limit, or takes a
-//!   charge out of such a project.
+//!   charge out of such a project. The exception is the top directory of an independent project.
 //! * A directory keeps its project, like the inodes below it. So only the top directory of a
 //!   project moves to a directory of another one.
 //! * Changes of limits that advance the [generation](Account::GENERATION) are totally ordered: each
@@ -82,8 +82,20 @@ impl OpAttempt<'_, '_, '_, '_> {
             false => self.may_cross(&[inode.project, target.project]),
             true if inode.project == source.project => Err(OpError::CrossDevice.into()),
             true if is_active(Mutant::ProjectMovesIntoLimit) => Ok(()),
+            true if self.is_independent(inode.project)? => Ok(()),
             true => self.may_cross(&[target.project]),
         }
+    }
+
+    /// Whether a project's limits apply instead of those of the tree that it is in.
+    fn is_independent(&mut self, id: u32) -> Result<bool, Stop> {
+        if id == 0 || !self.fs.accounts.is_enabled() {
+            return Ok(false);
+        }
+        let accounts = [Account::project(id), Account::group(id)];
+        self.view(&accounts)?;
+        let [project, group] = accounts.map(|account| self.fs.accounts.entry(account).limits);
+        Ok(project.is_independent(&group))
     }
 
     /// Checks that an inode may get a further name in `parent`, whose number is `dir`.

@@ -8,16 +8,16 @@ use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::Limits;
 use std::collections::BTreeMap;
 
-/// Keeps a place apart from inode numbers.
-pub const IS_PLACE: u64 = 1 << 63;
-/// The project is never nested.
-pub const SEPARATE: u64 = 1 << 32;
+pub use outrider_core::format::quota::{IS_PLACE, SEPARATE};
+
 /// Its limits outlast its inodes.
 pub const KEPT: u64 = 1 << 33;
 /// Not all inodes of its tree may have its ID yet.
 pub const UNFINISHED: u64 = 1 << 34;
 /// Its own limit of one block, or of one inode, stands for 0, which would mean none.
 pub const NOTHING_LEFT: [u64; 2] = [1 << 35, 1 << 36];
+/// Its own limit is not yet taken out of its parent's, which still pays for some of its inodes.
+pub const OVERLAPS: u64 = 1 << 37;
 
 /// The ID that a directory gets unless it is in use.
 #[must_use]

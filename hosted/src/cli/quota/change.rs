@@ -1,6 +1,7 @@
 //! `outrider quota set`, `clear`, `project` and `scan`.
 
 use super::directory::{Directory, is_shown};
+use super::join::Join;
 use super::limits_file;
 use super::names::{Selection, check_limitable, parse_blocks, parse_inodes};
 use super::nesting::Projects;
@@ -186,10 +187,17 @@ pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {
         .is_some_and(|dir| dir.ino == project.top && dir.parent_project != project.parent);
     let joining =
         dir.as_ref().filter(|dir| may_join && projects.get(dir.parent_project).is_limited());
-    if let Some(dir) = joining {
-        join_parent(&quotas, dir, id)?;
-        if is_bound(&projects) && !has_left {
-            return report_join(&quotas, dir, id);
+    let joining = joining.map(|dir| Join::survey(&quotas, dir, dir.parent_project)).transpose()?;
+    let joining = joining.map(Join::ending_limits);
+    // An independent tree whose files do not fit in the enclosing limit stays outside it.
+    let excess = joining.as_ref().and_then(|join| join.excess(&projects));
+    let is_nested = is_bound(&projects) && !has_left;
+    let stays_outside = excess.filter(|_| !is_nested);
+    let joining = joining.filter(|_| stays_outside.is_none());
+    if let Some(join) = &joining {
+        join.run(&quotas, Rules::default())?;
+        if is_nested {
+            return report_join(&quotas, join.dir, id);
         }
     }
     transaction::run(&quotas, (false, &|_| None), |projects| {
@@ -200,16 +208,22 @@ pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {
                 project.parent
             )));
         }
-        let is_unbound = options.separate || has_left;
+        let is_separate = options.separate || stays_outside.is_some();
+        let is_unbound = is_separate || has_left;
         remove_limits(projects, account);
         if account.kind == AccountKind::Project {
             let parent = if is_unbound { 0 } else { projects.get(id).parent };
-            projects.change(id, |it| (it.parent, it.is_separate) = (parent, options.separate));
+            projects.change(id, |it| (it.parent, it.is_separate) = (parent, is_separate));
         }
         Ok(())
     })?;
-    if let Some(dir) = joining {
-        return report_join(&quotas, dir, id);
+    if let Some(join) = joining {
+        return report_join(&quotas, join.dir, id);
+    }
+    if let Some(why) = stays_outside {
+        return say(&format!(
+            "{account}: no limits; it stays outside the enclosing limit, because {why}"
+        ));
     }
     say(&format!("{account}: no limits"))?;
     match dir.filter(|_| may_join) {
@@ -226,22 +240,16 @@ fn how_to_end(dir: &str, parent: u32) -> String {
     )
 }
 
-/// Gives the tree of the project `id` to the project of its parent directory.
-fn join_parent(quotas: &Quotas, dir: &Directory, id: u32) -> Result<(), Failure> {
-    request::check_join(quotas, dir, dir.parent_project, Rules::default())?;
-    // Its limits now end with its last inode.
-    transaction::run(quotas, (false, &|_| None), |projects| {
-        projects.change(id, |project| project.is_kept = false);
-        Ok(())
-    })?;
-    request::assign(quotas, &[(dir, dir.parent_project)], Rules::default()).map(drop)
-}
-
 fn report_join(quotas: &Quotas, dir: &Directory, id: u32) -> Result<(), Failure> {
     let (shown, parent) = (plain(dir.path.display()), dir.parent_project);
     let state = quotas.account(Account::project(id))?;
+    let is_nested = transaction::read(quotas)?.get(id).parent != 0;
     let note = match state.usage.inodes {
         0 => String::new(),
+        left if state.has_limits() && !is_nested => format!(
+            "; project {id} keeps separate limits while it has other inodes, such as deleted files \
+             that are open, now {left}"
+        ),
         left if state.has_limits() => {
             format!("; project {id} keeps its limits while it has other inodes, now {left}")
         }
@@ -276,8 +284,7 @@ pub(super) fn project(options: &ProjectOptions) -> Result<(), Failure> {
     let (quotas, id) = (Quotas::of(&options.dir)?, options.id);
     let (dir, shown) = (Directory::find(&quotas, &options.dir)?, plain(options.dir.display()));
     let changed = if [0, dir.parent_project].contains(&id) {
-        request::check_join(&quotas, &dir, id, options.rules)?;
-        request::assign(&quotas, &[(&dir, id)], options.rules)?
+        Join::survey(&quotas, &dir, id)?.run(&quotas, options.rules)?
     } else {
         let (target, subject) = (Target::Directory(dir, Some(id)), format!("project {id}"));
         request::set(&quotas, &[Request { target, limits: [None; 2], subject }], options.rules)?

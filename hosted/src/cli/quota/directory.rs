@@ -137,8 +137,10 @@ impl Directory {
     pub(super) fn place(&self, projects: &mut Projects, id: u32) -> Result<(), Refusal> {
         let parent = if projects.get(id).is_separate { 0 } else { self.parent_project };
         if may_nest(projects, (id, self.ino), parent)? {
-            let place = (parent, self.ino, true);
-            projects.change(id, |it| (it.parent, it.top, it.is_unfinished) = place);
+            projects.change(id, |project| {
+                (project.parent, project.top) = (parent, self.ino);
+                (project.is_unfinished, project.overlaps) = (true, true);
+            });
         }
         Ok(())
     }

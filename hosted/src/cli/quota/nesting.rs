@@ -4,9 +4,14 @@
 //! children leave of its *whole* limit. Only own limits and parents are stored, so whole limits are
 //! sums, and nothing can disagree with them.
 //!
+//! While a walk moves the inodes of a tree to a new child, a write there may be charged to either
+//! project. So the child *overlaps* its parent until the walk has ended: its part is reserved, but
+//! mounts still let the parent use it.
+//!
 //! # Invariants
 //!
 //! * `taken` is the sum of the children's `whole`, and parents form no cycle.
+//! * The stored limit of a project is its own, plus those of its overlapping children.
 //! * A resource that a project limits is limited in its children too, or [`Projects::check`] fails.
 //! * After each of [`Projects::steps`], no `taken` exceeds its `whole`. A step changes no whole
 //!   limit but that of the project that it is about, so a command may stop after any of them.
@@ -15,11 +20,12 @@ use super::names::{amount, bytes};
 use crate::size;
 use outrider_api::quota::AccountState;
 use outrider_api::quota::place::{
-    self, IS_PLACE, KEPT, NOTHING_LEFT, SEPARATE, UNFINISHED, usual_id,
+    self, IS_PLACE, KEPT, NOTHING_LEFT, OVERLAPS, SEPARATE, UNFINISHED, usual_id,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::{Limits, Usage};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks and inodes. As a limit, 0 means none.
@@ -43,6 +49,8 @@ pub(super) struct Project {
     pub(super) is_kept: bool,
     /// Not all inodes of its tree may have its ID yet.
     pub(super) is_unfinished: bool,
+    /// Its parent's stored limit still includes its own.
+    pub(super) overlaps: bool,
 }
 
 impl Project {
@@ -55,6 +63,7 @@ impl Project {
         is_separate: false,
         is_kept: true,
         is_unfinished: false,
+        overlaps: false,
     };
 
     pub(super) fn is_limited(&self) -> bool {
@@ -85,18 +94,26 @@ impl Project {
             is_separate: place & SEPARATE != 0,
             is_kept: place & KEPT != 0,
             is_unfinished: place & UNFINISHED != 0,
+            overlaps: place & OVERLAPS != 0,
         }
     }
 
-    /// Its stored limits and place.
-    fn emit(&self, id: u32) -> (Limits, Ino) {
-        let [blocks, inodes] = RESOURCES.map(|at| self.own(at).map_or(0, |own| own.max(1) as u64));
+    /// Its own limits, with 0 also for those of which nothing is left.
+    pub(super) fn own_limits(&self) -> Amounts {
+        RESOURCES.map(|at| self.whole[at].saturating_sub(self.taken[at]))
+    }
+
+    /// Its stored limits and place, given the own limits of its overlapping children.
+    fn emit(&self, id: u32, overlap: Amounts) -> (Limits, Ino) {
+        let stored = RESOURCES.map(|at| self.own(at).map(|own| own + i128::from(overlap[at])));
+        let [blocks, inodes] = stored.map(|limit| limit.map_or(0, |limit| limit.max(1) as u64));
         let flags = [
             (self.is_separate, SEPARATE),
             (self.is_kept, KEPT),
             (self.is_unfinished, UNFINISHED),
-            (self.own(0) == Some(0), NOTHING_LEFT[0]),
-            (self.own(1) == Some(0), NOTHING_LEFT[1]),
+            (self.overlaps, OVERLAPS),
+            (stored[0] == Some(0), NOTHING_LEFT[0]),
+            (stored[1] == Some(0), NOTHING_LEFT[1]),
         ];
         let flags: u64 = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum();
         let place = IS_PLACE | flags | u64::from(self.parent);
@@ -125,11 +142,11 @@ pub(super) fn check_usage(usage: Usage, old: Amounts, new: Amounts) -> Result<()
     ))
 }
 
-fn used(usage: Usage) -> Amounts {
+pub(super) fn used(usage: Usage) -> Amounts {
     [usage.blocks, usage.inodes].map(amount)
 }
 
-fn show(resource: usize, amount: u64) -> String {
+pub(super) fn show(resource: usize, amount: u64) -> String {
     if resource == 0 { size::show(bytes(amount)) } else { format!("{amount} inodes") }
 }
 
@@ -142,6 +159,8 @@ pub(super) struct Projects {
     stored: BTreeMap<Account, Limits>,
     /// The projects that have changed since.
     changed: BTreeSet<u32>,
+    /// The projects that overlap their parents.
+    overlapping: BTreeSet<u32>,
     steps: Vec<Vec<(Account, Limits)>>,
 }
 
@@ -149,8 +168,8 @@ impl Projects {
     pub(super) fn new(accounts: &[AccountState]) -> Projects {
         let stored: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.limits)).collect();
         let usage: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.usage)).collect();
-        let (all, before, changed, steps) = Default::default();
-        let mut projects = Projects { all, before, stored, changed, steps };
+        let (all, before, changed, overlapping, steps) = Default::default();
+        let mut projects = Projects { all, before, stored, changed, overlapping, steps };
         let is_project = |it: &&AccountState| match it.account.kind {
             AccountKind::Project => true,
             AccountKind::Group => it.account.id != 0 && it.limits.top != Ino(0),
@@ -167,11 +186,22 @@ impl Projects {
             let parent = if projects.is_within(project.parent, *id) { 0 } else { project.parent };
             projects.all.insert(*id, Project { parent, taken: [0; 2], ..*project });
         }
+        let mut own: BTreeMap<u32, Amounts> =
+            parsed.iter().map(|(id, project)| (*id, project.own_limits())).collect();
+        let mut overlapping = projects.select(|project| project.overlaps);
+        overlapping.sort_by_key(|id| Reverse(projects.lineage(*id).count()));
+        for id in &overlapping {
+            let part = own[id];
+            if let Some(parent) = own.get_mut(&projects.get(*id).parent) {
+                *parent = RESOURCES.map(|at| parent[at].saturating_sub(part[at]));
+            }
+        }
+        projects.overlapping.extend(overlapping);
         // Each own limit is a part of the whole limits above it.
-        for (id, project) in &parsed {
+        for (id, own) in &own {
             let above: Vec<u32> = projects.lineage(*id).skip(1).collect();
             for at in RESOURCES {
-                let own = project.whole[at] - project.taken[at];
+                let own = own[at];
                 for above in &above {
                     let above = projects.all.entry(*above).or_insert(Project::UNUSED);
                     above.taken[at] = above.taken[at].saturating_add(own);
@@ -184,8 +214,7 @@ impl Projects {
         for (id, project) in &parsed {
             let entry = projects.all.entry(*id).or_insert(Project::UNUSED);
             for at in RESOURCES.into_iter().filter(|at| project.whole[*at] > 0) {
-                let own = project.whole[at] - project.taken[at];
-                entry.whole[at] = own.saturating_add(entry.taken[at]).max(1);
+                entry.whole[at] = own[id][at].saturating_add(entry.taken[at]).max(1);
             }
         }
         projects.before = projects.all.clone();
@@ -249,7 +278,12 @@ impl Projects {
         let mut new = old;
         change(&mut new);
         assert!(id != 0 && !self.is_within(new.parent, id), "parents form no cycle");
+        new.overlaps &= new.is_unfinished && new.parent != 0;
         self.all.insert(id, new);
+        match new.overlaps {
+            true => self.overlapping.insert(id),
+            false => self.overlapping.remove(&id),
+        };
         let (give_back, take): (fn(u64, u64) -> u64, _) =
             (u64::saturating_sub, u64::saturating_add);
         for (child, apply) in [(old, give_back), (new, take)] {
@@ -261,12 +295,24 @@ impl Projects {
         self.changed.extend([id, old.parent, new.parent].into_iter().filter(|id| *id != 0));
         let fits = |id: &u32| RESOURCES.iter().all(|at| self.get(*id).own(*at).unwrap_or(0) >= 0);
         if self.changed.iter().all(fits) {
-            let records = std::mem::take(&mut self.changed).into_iter().flat_map(|id| {
-                let ((limits, top), group) = (self.get(id).emit(id), Account::group(id));
+            let mut changed = std::mem::take(&mut self.changed);
+            let overlapped = changed.intersection(&self.overlapping).map(|id| self.get(*id).parent);
+            changed.extend(overlapped.filter(|id| *id != 0).collect::<Vec<_>>());
+            let records = changed.into_iter().flat_map(|id| {
+                let (limits, top) = self.get(id).emit(id, self.overlap(id));
+                let group = Account::group(id);
                 [(Account::project(id), limits), (group, Limits { top, ..self.limits(group) })]
             });
             self.store(records.collect());
         }
+    }
+
+    /// The sum of the own limits of a project's overlapping children.
+    fn overlap(&self, id: u32) -> Amounts {
+        let children = self.overlapping.iter().map(|id| self.get(*id)).filter(|it| it.parent == id);
+        let add =
+            |sum: Amounts, part: Amounts| RESOURCES.map(|at| sum[at].saturating_add(part[at]));
+        children.map(|child| child.own_limits()).fold([0; 2], add)
     }
 
     fn store(&mut self, mut step: Vec<(Account, Limits)>) {
@@ -420,6 +466,30 @@ mod tests {
         projects.remove_empty();
         store(&projects, &mut stored);
         assert_eq!([own(&stored, OUTER), own(&stored, MIDDLE)], [100, 0]);
+    }
+
+    #[test]
+    fn parent_keeps_the_parts_of_overlapping_children_until_they_are_finished() {
+        const INNER: u32 = 3;
+        let limits = Limits { blocks: 1000, ..Limits::default() };
+        let mut stored = BTreeMap::from([(Account::project(OUTER), limits)]);
+        let mut change = |id, change: &dyn Fn(&mut Project)| {
+            let mut projects = read(&stored, 0);
+            projects.change(id, change);
+            store(&projects, &mut stored);
+            [OUTER, MIDDLE, INNER].map(|id| read(&stored, 0).limits(Account::project(id)).blocks)
+        };
+        let begin = |parent, limit| {
+            move |it: &mut Project| {
+                (it.parent, it.whole) = (parent, [limit, 0]);
+                (it.is_unfinished, it.overlaps) = (true, true);
+            }
+        };
+        assert_eq!(change(MIDDLE, &begin(OUTER, 1000)), [1000, 1000, 0]);
+        assert_eq!(change(MIDDLE, &|it| it.whole = [800, 0]), [1000, 800, 0]);
+        assert_eq!(change(INNER, &begin(MIDDLE, 300)), [700, 800, 300]);
+        assert_eq!(change(INNER, &|it| it.is_unfinished = false), [700, 500, 300]);
+        assert_eq!(change(MIDDLE, &|it| it.is_unfinished = false), [200, 500, 300]);
     }
 
     #[test]

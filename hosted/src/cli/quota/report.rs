@@ -2,7 +2,7 @@
 
 use super::directory::top_path;
 use super::names::{Selection, amount, bytes, name};
-use super::nesting::{Amounts, Projects};
+use super::nesting::{Amounts, Projects, show, used};
 use crate::admin::quotas::Quotas;
 use crate::cli::output;
 use crate::failure::Failure;
@@ -17,7 +17,7 @@ use outrider_core::format::quota::{Limits, Usage};
 use outrider_hosted::sys::escape::plain;
 use rustix::process::{getegid, geteuid, getgroups};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::path::PathBuf;
 
@@ -52,6 +52,39 @@ pub(super) struct Figures {
     /// The same with the projects nested in it, and the project that it is nested in, or 0. `None`
     /// if the caller may not read other projects.
     tree: Option<(Usage, Amounts, u32)>,
+    /// What can refuse or admit a write although the figures of the tree do not show it.
+    notes: Vec<String>,
+}
+
+/// The notes of a project: what its children leave to its own files, and an unfinished command.
+fn notes(projects: &Projects, id: u32, children: &[u32]) -> Vec<String> {
+    let (project, mut notes) = (projects.get(id), Vec::new());
+    let amounts = |amount: &dyn Fn(usize) -> String| {
+        let limited = (0..project.whole.len()).filter(|at| project.whole[*at] > 0);
+        limited.map(amount).collect::<Vec<_>>().join(" and ")
+    };
+    if project.is_limited() && !children.is_empty() {
+        let (own, used) = (project.own_limits(), used(project.usage));
+        notes.push(format!(
+            "the projects in it take {}; its other files use {}",
+            amounts(&|at| show(at, project.whole[at].saturating_sub(own[at]))),
+            amounts(&|at| format!("{} of {}", show(at, used[at]), show(at, own[at]))),
+        ));
+        let deleted = || children.iter().map(|id| projects.get(*id)).filter(|it| it.is_empty());
+        if deleted().next().is_some() {
+            notes.push(format!(
+                "deleted directories still take {}; outrider quota set on its top directory gives \
+                 that back",
+                amounts(&|at| show(at, deleted().map(|child| child.own_limits()[at]).sum())),
+            ));
+        }
+    }
+    if project.is_unfinished {
+        notes.push(
+            "a quota command for it is running, or was interrupted and must be repeated".into(),
+        );
+    }
+    notes
 }
 
 impl Figures {
@@ -59,6 +92,10 @@ impl Figures {
     fn of_all(accounts: &[AccountState]) -> Vec<Figures> {
         let projects = Projects::new(accounts);
         let usage = projects.whole_usage();
+        let mut children = BTreeMap::<u32, Vec<u32>>::new();
+        for id in projects.select(|project| project.parent != 0) {
+            children.entry(projects.get(id).parent).or_default().push(id);
+        }
         let figures = |own: &AccountState| {
             let Account { kind, id } = own.account;
             if kind != AccountKind::Project {
@@ -68,13 +105,15 @@ impl Figures {
             let project = projects.get(id);
             let is_shown = !project.is_empty() || project.is_kept && project.is_limited();
             let tree = Some((usage[&id], project.whole, project.parent));
-            is_shown.then_some(Figures { own: *own, tree })
+            let notes = notes(&projects, id, children.get(&id).map_or(&[], Vec::as_slice));
+            is_shown.then_some(Figures { own: *own, tree, notes })
         };
         accounts.iter().filter_map(figures).collect()
     }
 
     fn alone(own: AccountState) -> Figures {
-        Figures { own, tree: Some((own.usage, [own.limits.blocks, own.limits.inodes], 0)) }
+        let tree = Some((own.usage, [own.limits.blocks, own.limits.inodes], 0));
+        Figures { own, tree, notes: Vec::new() }
     }
 
     pub(super) fn read(quotas: &Quotas, account: Account) -> Result<Figures, Failure> {
@@ -82,7 +121,7 @@ impl Figures {
             return Ok(Figures::alone(quotas.account(account)?));
         }
         let Some(listing) = quotas.list_if_permitted(Account::group(1).number(), u64::MAX)? else {
-            return Ok(Figures { own: quotas.account(account)?, tree: None });
+            return Ok(Figures { own: quotas.account(account)?, tree: None, notes: Vec::new() });
         };
         let found =
             Figures::of_all(&listing.accounts).into_iter().find(|it| it.own.account == account);
@@ -95,6 +134,13 @@ impl Figures {
         let AccountState { limits, usage, .. } = self.own;
         self.tree
             .map_or((usage, [limits.blocks, limits.inodes]), |(usage, limits, _)| (usage, limits))
+    }
+
+    /// Appends its notes to a report, one to a line.
+    fn write_notes(&self, text: &mut String) {
+        for note in &self.notes {
+            let _ = writeln!(text, "{}: {note}", self.own.account);
+        }
     }
 
     /// Adds them to a JSON object.
@@ -178,6 +224,7 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
     }
     let mut text = String::new();
     output::table(&mut text, &rows);
+    accounts.iter().for_each(|figures| figures.write_notes(&mut text));
     if !is_complete {
         let at = plain(quotas.at.display());
         let _ = writeln!(
@@ -207,5 +254,7 @@ pub(super) fn du(options: &DuOptions) -> Result<(), Failure> {
         return output::show(&figures.add_to(value), true);
     }
     let whole = if is_top { "" } else { ", of which this is only a part" };
-    output::put(format!("{shown}: {figures} in project {project}{whole}\n").as_bytes())
+    let mut text = format!("{shown}: {figures} in project {project}{whole}\n");
+    figures.write_notes(&mut text);
+    output::put(text.as_bytes())
 }

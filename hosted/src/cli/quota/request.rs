@@ -2,16 +2,18 @@
 //!
 //! 1. A tree that becomes a project, or gets its first limit, is surveyed for its usage and for the
 //!    projects in it.
-//! 2. The limits are checked and stored. This reserves the ID of a new project, takes its part out
-//!    of its parent, and marks it as unfinished.
+//! 2. The limits are checked and stored. This reserves the ID of a new project and its part of
+//!    its parent, and marks it as unfinished.
 //! 3. The tree gets the ID.
-//! 4. Projects that were made in it meanwhile are nested too, and the mark is removed.
+//! 4. Projects that were made in it meanwhile are nested too. The mark is removed, and with it the
+//!    parent gives up the part.
 //!
 //! # Invariants
 //!
 //! * Everything is checked before the first change.
-//! * An inode leaves a project only after that has given up the part for it. So an interrupted
-//!   command loosens no enclosing limit, and is completed by repeating it.
+//! * While inodes move between two projects, each has the higher of its limits before and after the
+//!   command. So no write fails that fits both before and after, and the enclosing limit is too
+//!   high by at most the child's. An interrupted command is completed by repeating it.
 
 use super::directory::Directory;
 use super::nesting::{Amounts, Project, Projects, Refusal, check_usage};
@@ -23,20 +25,22 @@ use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::Usage;
-use outrider_hosted::sys::escape::plain;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// The options that relax the checks.
+/// The options that decide how limits are checked and nested.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct Rules {
     /// Set a limit even if the usage is above it. Nothing can then be added.
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
     /// Do not nest: take nothing out of the enclosing limits, and leave the projects in the tree
     /// outside the new ones.
     #[arg(long)]
-    separate: bool,
+    pub(super) separate: bool,
+    /// Nest an independent project in the one that it is in.
+    #[arg(long, conflicts_with = "separate")]
+    nest: bool,
 }
 
 /// What gets limits.
@@ -100,7 +104,9 @@ impl Request {
         let is_limited = self.applied_to(project.whole) != [0; 2];
         let is_first = self.is_first(&project);
         let dir = match &self.target {
-            Target::Account(_) if kind == AccountKind::Project && is_first && !rules.separate => {
+            Target::Account(_)
+                if kind == AccountKind::Project && (is_first || rules.nest) && !rules.separate =>
+            {
                 Directory::top_of(quotas, id, project.top)?
             }
             Target::Account(_) => None,
@@ -108,7 +114,8 @@ impl Request {
                 let is_settled = dir.account() == Some(Account::project(id))
                     && project.top == dir.ino
                     && [0, dir.parent_project].contains(&project.parent)
-                    && !project.is_unfinished;
+                    && !project.is_unfinished
+                    && !rules.nest;
                 (given.is_some() || is_first || !is_settled).then(|| dir.clone())
             }
         };
@@ -135,6 +142,7 @@ impl Request {
             if rules.separate {
                 (project.parent, project.is_separate) = (0, true);
             }
+            project.is_separate &= !rules.nest;
             if self.limits != [None; 2] || !old.is_limited() {
                 project.is_kept = matches!(self.target, Target::Account(_));
             }
@@ -240,31 +248,6 @@ impl Survey {
     }
 }
 
-/// Checks that a tree can get the project `id`, which is that of its parent or 0.
-pub(super) fn check_join(
-    quotas: &Quotas,
-    dir: &Directory,
-    id: u32,
-    rules: Rules,
-) -> Result<(), Failure> {
-    let (parent, mut projects) = (dir.parent_project, transaction::read(quotas)?);
-    if id != parent && !rules.separate && projects.get(parent).is_limited() {
-        return Err(Failure::new(format!(
-            "{} would escape the limits of project {parent}; give it that project, or add \
-             --separate",
-            plain(dir.path.display())
-        )));
-    }
-    if !projects.get(id).is_limited() {
-        return Ok(());
-    }
-    // The projects in the tree must fit in the limit that they come under.
-    projects.remove_empty();
-    finish(&mut projects, (dir, id), &dir.tree(id).measure()?.1, rules)
-        .and_then(|()| projects.check(true))
-        .map_err(|refusal| transaction::refused(quotas, &|_| None, &refusal))
-}
-
 /// Gives trees their projects, and finishes those. Returns the number of inodes that have changed.
 pub(super) fn assign(
     quotas: &Quotas,
@@ -281,6 +264,7 @@ pub(super) fn assign(
         for ((dir, id), (_, nested)) in trees.iter().zip(&walked) {
             finish(projects, (dir, *id), nested, rules).map_err(refused)?;
         }
+        projects.remove_empty();
         Ok(())
     })?;
     Ok(walked.iter().map(|(changed, _)| changed).sum())
@@ -297,9 +281,18 @@ fn finish(
         let top = if former == id { dir.ino } else { Ino(0) };
         projects.change(former, |it| (it.top, it.is_unfinished) = (top, false));
     }
-    if rules.separate && id != 0 {
-        return Ok(());
+    match rules.separate && id != 0 {
+        true => Ok(()),
+        false => nest_children(projects, (dir, id), nested),
     }
+}
+
+/// Nests the projects that were found in a tree in the project `id`.
+pub(super) fn nest_children(
+    projects: &mut Projects,
+    (dir, id): (&Directory, u32),
+    nested: &Nested,
+) -> Result<(), Refusal> {
     for child in dir.children(projects, id, nested)? {
         // The project that the tree has left keeps its own part while it has other inodes.
         if dir.account() == Some(Account::project(projects.get(child).parent)) {

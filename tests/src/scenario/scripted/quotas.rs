@@ -19,7 +19,7 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::quota::{NewLimitsRecord, QuotaOp};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, Reply, SetAttr, WriteAt};
 use outrider_core::format::account::Account;
-use outrider_core::format::quota::Limits;
+use outrider_core::format::quota::{IS_PLACE, Limits, SEPARATE};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use zerocopy::IntoBytes;
 
@@ -225,7 +225,8 @@ fn moved_away() -> Result<(), Violation> {
     cluster.verify()
 }
 
-/// Names cross the border of a project only while no limit is at stake.
+/// Names cross the border of a project only while no limit is at stake, or with an independent
+/// project.
 pub const BORDERS: Script = Script { name: "names cross the border of a project", run: borders };
 
 fn borders() -> Result<(), Violation> {
@@ -254,6 +255,17 @@ fn borders() -> Result<(), Violation> {
     expect(&mut cluster, link(file, other, "out"), false)?;
     expect(&mut cluster, rename(dir, "file", other, RenameMode::Replace), false)?;
     expect(&mut cluster, rename(ROOT, "8", dir, RenameMode::Replace), false)?;
+    cluster.limit(SECOND_PROJECT, 100, 0)?;
+    expect(&mut cluster, rename(ROOT, "8", dir, RenameMode::Replace), true)?;
+    let place = |place: u64| Limits { top: Ino(place), ..Limits::default() };
+    cluster.set_limits(Account::group(8), &place(IS_PLACE | 9))?;
+    expect(&mut cluster, rename(dir, "8", ROOT, RenameMode::Replace), true)?;
+    expect(&mut cluster, rename(ROOT, "8", dir, RenameMode::Replace), false)?;
+    cluster.limit(SECOND_PROJECT, 0, 0)?;
+    cluster.set_limits(Account::group(8), &place(IS_PLACE | SEPARATE))?;
+    expect(&mut cluster, rename(ROOT, "8", dir, RenameMode::Replace), true)?;
+    expect(&mut cluster, rename(dir, "8", ROOT, RenameMode::Replace), true)?;
+    cluster.set_limits(Account::group(8), &place(0))?;
     cluster.limit(PROJECT, 0, 0)?;
     expect(&mut cluster, rename(ROOT, "plain", dir, RenameMode::Replace), false)?;
     expect(&mut cluster, rename(dir, "file", other, RenameMode::Replace), true)?;

@@ -194,7 +194,11 @@ impl Cluster {
         blocks: u64,
         inodes: u64,
     ) -> Result<(), Violation> {
-        let record = NewLimitsRecord::new(of, &Limits { blocks, inodes, top: Ino(0) });
+        self.set_limits(of, &Limits { blocks, inodes, top: Ino(0) })
+    }
+
+    pub(super) fn set_limits(&mut self, of: Account, limits: &Limits) -> Result<(), Violation> {
+        let record = NewLimitsRecord::new(of, limits);
         let set = self.attempt(WRITER, Op::Quota(QuotaOp::SetLimits), record.as_bytes())?;
         self.require("the limits are set", set.is_ok())
     }

@@ -161,23 +161,127 @@ fn commands_on_two_mounts_take_each_part_and_id_once() {
     });
 }
 
+/// Starts a quota command on a directory, and kills it once its walk has begun. It may have ended.
+fn interrupt(dir: &Path, words: &str) {
+    let mut command = Command::new(program());
+    let mut command = command.arg("quota").args(words.split(' ')).arg(dir).spawn().unwrap();
+    until("the walk has begun", || {
+        let has_ended = command.try_wait().unwrap().is_some();
+        (has_ended || quota(dir, "list", 0).contains("must be repeated")).then_some(())
+    });
+    command.kill().unwrap();
+    command.wait().unwrap();
+}
+
 #[test]
-fn killed_command_keeps_the_enclosing_limit_and_can_be_repeated() {
+fn killed_command_reserves_its_part_and_can_be_repeated() {
     with_quotas(|here, there| {
         sh(
             here,
-            "mkdir -p t/a/deep; (cd t/a/deep; seq 2000 | xargs touch); $O quota set --bytes 9M t",
+            "mkdir -p t/a/deep t/b; (cd t/a/deep; seq 2000 | xargs touch)
+            $O quota set --bytes 9M t",
         );
-        let mut set = Command::new(program());
-        let mut set =
-            set.args(["quota", "set", "--bytes", "4M"]).arg(here.join("t/a")).spawn().unwrap();
-        until("the part is taken", || (limits(here, "t") == [5, 9]).then_some(()));
-        set.kill().unwrap();
-        set.wait().unwrap();
+        interrupt(&here.join("t/a"), "set --bytes 4M");
+        assert_eq!(limits(here, "t")[1], 9);
+        assert_fails(here, "$O quota set --bytes 6M t/b", "would take 10 MiB");
         quota(&there.join("t/a"), "set --bytes 4M", 0);
         assert_eq!([limits(here, "t"), limits(here, "t/a/deep")], [[5, 9], [4, 4]]);
         assert_eq!(report(&here.join("t/a"), "du")["inodes"], 2002);
         assert_eq!(projects(here).len(), 2);
+    });
+}
+
+#[test]
+fn no_write_fails_that_fits_before_and_after_a_command() {
+    with_quotas(|here, there| {
+        // The data is spread over the walk, so that both projects have some when it stops.
+        sh(
+            here,
+            "mkdir -p t/a t/b; $O quota set --bytes 10M t; cd t/a; seq 2000 | xargs touch
+            for n in $(seq 100 100 2000); do head -c 200K /dev/zero > $n; done",
+        );
+        // Each of these takes nearly all the room that the tighter of the two states leaves.
+        let writes = "for f in a/100 a/1000 a/2000 a/new; do
+                cp t/$f saved 2>/dev/null || : > saved; head -c 3M /dev/zero >> t/$f; cp saved t/$f
+            done; head -c 1500K /dev/zero > t/b/f; rm t/b/f";
+        let commands = [("set --bytes 8M", [2, 10]), ("clear", [10, 10])];
+        for (words, after) in commands {
+            let dir = here.join("t/a");
+            interrupt(&dir, words);
+            sh(there, writes);
+            if words != "clear" || id(here, "t/a") != id(here, "t") {
+                quota(&dir, words, 0);
+            }
+            sh(there, writes);
+            quota(&here.join("t"), "set", 0);
+            assert_eq!(limits(there, "t"), after);
+        }
+    });
+}
+
+#[test]
+fn independent_tree_that_does_not_fit_stays_outside_when_it_is_cleared() {
+    with_quotas(|here, _| {
+        sh(
+            here,
+            "mkdir -p t/a; $O quota set --bytes 1M t; $O quota set --separate --bytes 9M t/a
+            head -c 2M /dev/zero > t/a/f",
+        );
+        let join = format!("$O quota project t/a {}", id(here, "t"));
+        assert_fails(here, &join, "it uses 2 MiB, and project");
+        assert!(quota(&here.join("t/a"), "clear", 0).contains("stays outside"));
+        sh(here, "echo text > t/f; head -c 10M /dev/zero > t/a/f; : > t/a/f; $O quota clear t/a");
+        assert_eq!(id(here, "t/a"), id(here, "t"));
+    });
+}
+
+#[test]
+fn project_with_another_tree_keeps_its_part_when_one_is_cleared() {
+    with_quotas(|here, _| {
+        sh(
+            here,
+            "mkdir -p t/a t/b; for d in a b; do $O quota project t/$d 70; done
+            $O quota set --project 70 --bytes 8M .; $O quota set --bytes 10M t
+            head -c 3M /dev/zero > t/a/f",
+        );
+        assert_fails(here, "$O quota clear t/a", "does not fit in the enclosing limit");
+        sh(here, ": > t/a/f; $O quota clear t/a");
+        assert_eq!([limits(here, "t/a"), limits(here, "t/b")], [[2, 10], [8, 8]]);
+    });
+}
+
+#[test]
+fn reports_explain_what_children_leave_to_their_parent() {
+    with_quotas(|here, _| {
+        sh(
+            here,
+            "mkdir -p t/a t/b; $O quota set --bytes 10M t; $O quota set --bytes 6M t/a
+            $O quota set --bytes 3M t/b; head -c 1M /dev/zero > t/f; rmdir t/a",
+        );
+        await_projects(here, 2);
+        for words in ["du", "list"] {
+            let said = quota(&here.join("t"), words, 0);
+            assert!(said.contains("take 9 MiB; its other files use 1 MiB of 1 MiB"), "{said}");
+            assert!(said.contains("deleted directories still take 6 MiB"), "{said}");
+        }
+    });
+}
+
+#[test]
+fn project_keeps_its_limit_when_it_moves_between_limited_trees() {
+    with_quotas(|here, _| {
+        let rename = "python3 -c 'import os; os.rename(\"red/a\", \"blue/a\")'";
+        sh(
+            here,
+            "mkdir -p red/a blue; for d in red blue; do $O quota set --bytes 10M $d; done
+            $O quota set --bytes 4M red/a",
+        );
+        assert!(String::from_utf8_lossy(&try_sh(here, rename).stderr).contains("cross-device"));
+        // The steps of the manual.
+        sh(here, &format!("$O quota set --separate red/a; {rename}"));
+        assert_eq!(["red", "blue/a"].map(|dir| limits(here, dir)), [[10, 10], [4, 4]]);
+        sh(here, "$O quota set --nest blue/a");
+        assert_eq!(["blue", "blue/a"].map(|dir| limits(here, dir)), [[6, 10], [4, 4]]);
     });
 }
 
@@ -227,7 +331,7 @@ fn first_limit_of_several_trees_keeps_their_children() {
 #[test]
 fn middle_project_with_an_open_deleted_file_is_cleared() {
     with_quotas(|here, _| {
-        for (top, [middle, inner], left) in [("t", [8, 6], 2), ("full", [10, 10], 0)] {
+        for (top, [middle, inner], left) in [("t", [8, 6], 4), ("full", [10, 10], 0)] {
             sh(
                 here,
                 &format!(
