@@ -410,6 +410,39 @@ def sought():
     race((append, os.open(paths[0], os.O_WRONLY)), (seek, os.open(paths[1], os.O_RDONLY)))
 
 
+def attributes():
+    """stat shows the other host's last change, beside each kind of change on its own host."""
+    def look(paths):
+        for size in rounds():
+            os.truncate(paths[0], 2 * size)
+            time.sleep(random.random() / 1000)
+            seen = os.stat(paths[1]).st_size
+            assert seen % 2 or seen == 2 * size, (size, seen)
+
+    def repeat(path, change):
+        for _ in rounds():
+            change(path)
+            time.sleep(random.random() / 500)
+
+    def opened(change):
+        def run(path):
+            with open(path, "r+b", buffering=0) as file:
+                change(file.fileno())
+        return run
+
+    changes = {
+        "truncate": lambda path: os.truncate(path, 10**6 + 1),
+        "chmod": lambda path: os.chmod(path, 0o600),
+        "chown": lambda path: os.chown(path, 1, 1),
+        "utimes": os.utime,
+        "write": opened(lambda fd: os.pwrite(fd, b"x", 10**6)),
+        "fallocate": opened(lambda fd: os.posix_fallocate(fd, 10**6, 1)),
+    }
+    for name, change in changes.items():
+        paths = make(name, b"")
+        race((look, paths), (repeat, paths[1], change))
+
+
 def crowded():
     """More page reads than a mount has slots, while dirty pages need writeback."""
     paths = make("crowded", bytes(1500 * PAGE))

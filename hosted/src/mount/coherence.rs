@@ -16,8 +16,8 @@
 //!
 //! # Invariants
 //!
-//! * Only [`Coherence::run`] blocks. A notification can wait for a request in flight, so a thread
-//!   that reads requests never calls it, and every task gets a thread of its own.
+//! * Only the `async` methods block. A notification can wait for a request in flight, so a thread
+//!   that reads requests never calls them, and every task gets a thread of its own.
 //! * No mutex is held across a call into [`Kernel`] that can block.
 
 use super::mirror::Mirror;
@@ -48,6 +48,7 @@ mod listings;
 mod metadata;
 mod pages;
 mod records;
+mod resizes;
 
 pub(super) use linux::{Linux, block_on};
 
@@ -164,7 +165,12 @@ pub struct Tracked {
     listing: Listing,
     changed_dirs: [Option<Ino>; 2],
     changed_file: Option<Ino>,
+    resize: Option<resizes::Step>,
 }
+
+/// What a reply must [wait for](Coherence::await_delay) before it is written.
+#[derive(Debug)]
+pub struct Delay(Vec<resizes::Call>);
 
 /// The result of a request, as the core gave it.
 #[derive(Debug, Clone, Copy)]
@@ -209,7 +215,7 @@ impl Coherence {
             _ if is_ioctl => Subject::None,
             _ => Subject::of(op),
         };
-        self.metadata.begin(thread, op, &mut subject);
+        let resize = self.metadata.begin(thread, op, &mut subject);
         let role = Role::of(op);
         if let Role::WritesBack(ino) = role {
             locked(&self.pages).begin_write_back(id, ino);
@@ -231,7 +237,8 @@ impl Coherence {
             _ if Listings::concerns(op) => locked(&self.listings).begin(op),
             _ => Listing::None,
         };
-        Tracked { thread, subject, role, listing, changed_dirs: op.changed_dirs(), changed_file }
+        let changed_dirs = op.changed_dirs();
+        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
@@ -306,6 +313,18 @@ impl Coherence {
         }
     }
 
+    /// What the reply to a request must wait for, if the kernel would discard it now.
+    pub fn delay(&self, kernel: &impl Kernel, tracked: &Tracked, ttl: &ReplyTtl) -> Option<Delay> {
+        let request = (tracked.thread, &tracked.subject);
+        let resizes = self.metadata.resizes_before(kernel.now(), request, ttl);
+        (!resizes.is_empty()).then_some(Delay(resizes))
+    }
+
+    /// Waits until a delayed [reply](Self::reply) may be written, for at most half a second.
+    pub async fn await_delay(&self, kernel: &impl Kernel, Delay(resizes): Delay) {
+        self.metadata.await_resizes(kernel, resizes).await;
+    }
+
     /// Records a reply and has `write` send it, with the TTLs that it may carry and, for an open,
     /// the file's use of the page cache.
     pub fn reply(
@@ -371,6 +390,7 @@ impl Coherence {
         }
         let Tracked { thread, subject, .. } = tracked;
         self.metadata.reply(kernel, *thread, subject, outcome, |ttl| write(ttl, caching));
+        tracked.resize.into_iter().for_each(|step| self.metadata.end_step(kernel.now(), step));
         if let (Some(mirror), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
             (self.mirror.get(), outcome.result)
         {

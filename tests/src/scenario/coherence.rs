@@ -33,6 +33,7 @@ mod calls;
 mod host;
 pub mod listings;
 pub mod rejoin;
+pub(super) mod sizes;
 
 const HOSTS: u16 = 3;
 /// How long threads start new calls.

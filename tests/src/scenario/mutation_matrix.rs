@@ -260,6 +260,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::PagesOutliveLock | Mutant::PagesReadInInvalidation => {
             (None, Detector::Script(scripted::MAPPED_AND_WRITTEN))
         }
+        Mutant::ReplyOvertakesResize => (None, Detector::Script(scripted::STAT_BESIDE_RESIZE)),
         Mutant::AclOutlivesLock
         | Mutant::AclNotRecorded
         | Mutant::BarrierSkipped

@@ -78,6 +78,7 @@ pub const ALL: &[Script] = &[
     MAPPED_AND_WRITTEN,
     INVALIDATION_DURING_FAULT,
     KERNEL_CACHES,
+    STAT_BESIDE_RESIZE,
     STORED_AND_READ,
     READAHEAD_INVALIDATED,
     WRITE_LOST,
@@ -515,6 +516,10 @@ pub const CACHING_MOUNT_LEAVES: Script =
 /// The mount's coherence module runs against model kernels, for a few seeds.
 pub const KERNEL_CACHES: Script =
     Script { name: "hosts share what their kernels cache", run: super::coherence::first_seeds };
+
+/// One thread asks for a file's size, while others on its host and on another truncate the file.
+pub const STAT_BESIDE_RESIZE: Script =
+    Script { name: "stat runs beside a truncation", run: super::coherence::sizes::first_seeds };
 
 /// An invalidation waits for a thread that waits for a page.
 pub const INVALIDATION_DURING_FAULT: Script = Script {

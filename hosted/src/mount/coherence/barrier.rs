@@ -20,7 +20,7 @@
 
 use super::records::EntryKey;
 use outrider_core::client::acl::AclKind;
-use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::client::op::{Op, WriteAt, XattrNameBuf};
 use outrider_core::format::Ino;
 use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::client::epochs::Epoch;
@@ -52,7 +52,8 @@ pub(super) struct SentInode {
     pub(super) ino: Ino,
     /// Identifies the grant of the lock under which they were read.
     pub(super) grant: Epoch,
-    /// The request did not wait for a lock, so no invalidation overtook it in the mount.
+    /// The kernel has no known reason to discard them: the request did not wait for a lock, so no
+    /// invalidation overtook it in the mount, and no other thread resizes the file.
     pub(super) is_prompt: bool,
     /// Nothing of them stays cached if the inode is invalidated before they are applied.
     pub(super) is_discardable: bool,
@@ -167,7 +168,10 @@ impl Barrier {
             return false;
         };
         let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(&lock.widened()));
-        let discarded = inode.filter(|inode| inode.is_discardable && self.is_current(inode));
+        let discarded = inode.filter(|inode| {
+            let is_current = self.is_current(inode.ino, inode.grant);
+            inode.is_discardable && (is_current || is_active(Mutant::OnlyReplyDiscarded))
+        });
         let Some(SentInode { ino, .. }) = discarded else { return true };
         invalidate.push(ino);
         // Under a later grant, the attributes that the kernel keeps would no longer be current.
@@ -228,6 +232,11 @@ impl Barrier {
         Ok(())
     }
 
+    /// Whether the kernel is known to have attributes that were read under this grant.
+    pub(super) fn is_current(&self, ino: Ino, grant: Epoch) -> bool {
+        self.current.get(&(ino.0 % CURRENT_SLOTS)) == Some(&(ino, grant))
+    }
+
     fn find(&self, Awaited { thread, serial }: Awaited) -> Option<&Unapplied> {
         self.threads.get(&thread).filter(|last| last.serial == serial)
     }
@@ -238,22 +247,22 @@ impl Barrier {
             self.current.insert(ino.0 % CURRENT_SLOTS, (ino, grant));
         }
     }
+}
 
-    fn is_current(&self, SentInode { ino, grant, .. }: &SentInode) -> bool {
-        self.current.get(&(ino.0 % CURRENT_SLOTS)) == Some(&(*ino, *grant))
-            || is_active(Mutant::OnlyReplyDiscarded)
-    }
+/// Whether this is the attribute that the kernel reads before it changes a file's size or owner.
+pub(super) fn is_capability(name: &XattrNameBuf) -> bool {
+    name.bytes() == b"security.capability"
 }
 
 /// Whether a thread can send this request only after it has applied its previous reply.
-fn proves_applied(op: &Op, after_listing: bool) -> bool {
+pub(super) fn proves_applied(op: &Op, after_listing: bool) -> bool {
     match op {
         // Applying attributes can drop pages, which writes dirty ones back.
         Op::Write { at: WriteAt::Mapped(_), .. } => false,
         // These are sent in the background, from whichever thread drops the last reference.
         Op::Forget { .. } | Op::Release { .. } | Op::Releasedir { .. } => false,
         // Security modules read labels while an entry is being instantiated.
-        Op::Getxattr { name, .. } => AclKind::of(name.name()).is_some(),
+        Op::Getxattr { name, .. } => AclKind::of(name.name()).is_some() || is_capability(name),
         // Entries are applied while they are copied to the caller's buffer, which can fault.
         Op::ReadPages { .. } => !after_listing,
         _ => true,

@@ -6,6 +6,8 @@
 //!   that the core made before an invalidation, and that is written after it, gets no TTL.
 //! * A thread that the mount cannot identify gets no TTL.
 //! * Invalidation follows the [reply barrier](super::barrier).
+//! * Attributes that the kernel needs wait for the [resizes](super::resizes) that would make it
+//!   discard them.
 //! * An ACL is recorded when it is requested. It needs no barrier: the kernel does not cache an ACL
 //!   if the inode was invalidated after the request was sent.
 //! * Entries are expired, not dropped, so that mounts on or below them stay.
@@ -17,6 +19,7 @@
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{EntryKey, Records, Taken};
+use super::resizes::{Call, Resizes, Step};
 use super::{Action, Kernel, Observed, Outcome, Work};
 use crate::sync::locked;
 use outrider_core::client::acl::AclKind;
@@ -88,6 +91,7 @@ pub(super) struct Metadata(Mutex<State>);
 struct State {
     records: Records,
     barrier: Barrier,
+    resizes: Resizes,
     /// The number of the newest invalidation that has taken its records.
     last_invalidation: u64,
     /// Locks with an entry invalidation in progress, and the invalidation that waits for it.
@@ -96,8 +100,8 @@ struct State {
 }
 
 impl Metadata {
-    /// Records a request.
-    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &mut Subject) {
+    /// Records a request. Returns it as a step, if its call may resize a file.
+    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &mut Subject) -> Option<Step> {
         let state = &mut *locked(&self.0);
         state.barrier.on_request(thread, op);
         if matches!(op, Op::Getxattr { .. } | Op::Write { .. })
@@ -125,6 +129,49 @@ impl Metadata {
                 state.records.add_acl(*ino, thread);
             }
             (_, _) => {}
+        }
+        state.resizes.on_request(thread, op)
+    }
+
+    /// The reply to a step of a resize has been written.
+    pub(super) fn end_step(&self, now: Instant, step: Step) {
+        locked(&self.0).resizes.on_written(now, step);
+    }
+
+    /// The resizes that this reply must wait for.
+    pub(super) fn resizes_before(
+        &self,
+        now: Instant,
+        (thread, subject): (u32, &Subject),
+        ttl: &ReplyTtl,
+    ) -> Vec<Call> {
+        let Subject::Getattr(ino) = *subject else { return Vec::new() };
+        let state = locked(&self.0);
+        if state.barrier.is_current(ino, ttl.grant) || is_active(Mutant::ReplyOvertakesResize) {
+            return Vec::new();
+        }
+        state.resizes.of(now, ino, thread).collect()
+    }
+
+    /// Waits until these resizes have ended, or have been waited for long enough.
+    pub(super) async fn await_resizes(&self, kernel: &impl Kernel, mut calls: Vec<Call>) {
+        let mut pause = POLL_MIN;
+        loop {
+            let awaited = |call: &Call| locked(&self.0).resizes.awaited(kernel.now(), *call);
+            for call in &calls {
+                let Some(seen) = awaited(call).filter(|seen| seen.is_answered()) else { continue };
+                if kernel.observe(call.thread).await != Observed::Unknown {
+                    // It may sleep for a request that the mount has not read yet.
+                    kernel.drain_requests().await;
+                    locked(&self.0).resizes.on_left(*call, seen);
+                }
+            }
+            calls.retain(|call| awaited(call).is_some());
+            if calls.is_empty() {
+                return;
+            }
+            kernel.sleep(pause).await;
+            pause = POLL_MAX.min(2 * pause);
         }
     }
 
@@ -352,7 +399,8 @@ impl State {
             // After an invalidation, a LOOKUP reply can still create the inode again.
             let is_discardable = matches!(subject, Subject::Getattr(_))
                 || matches!(subject, Subject::Lookup(_)) && ttl.for_attr(attr).is_zero();
-            let (ino, grant, is_prompt) = (attr.ino, ttl.grant, ttl.is_prompt);
+            let (ino, grant) = (attr.ino, ttl.grant);
+            let is_prompt = ttl.is_prompt && self.resizes.of(now, ino, thread).next().is_none();
             sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable });
         }
         if !sent.locks.is_empty() {

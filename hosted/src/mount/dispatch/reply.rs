@@ -4,7 +4,7 @@ use super::pending::{Pending, RequestKind, Signal};
 use super::{Core, CoreHandle, Dispatcher};
 use crate::fuse::Replies;
 use crate::mount::buffers::PoolBuf;
-use crate::mount::coherence::Outcome;
+use crate::mount::coherence::{Outcome, block_on};
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
 use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
@@ -48,7 +48,19 @@ impl<H: CoreHandle> Dispatcher<H> {
                     this.send_reply(id, pending, result, op_buffer, ttl);
                 });
             }
-            Some(pending) => self.send_reply(id, pending, result, op_buffer, ttl),
+            Some(pending) => {
+                let kernel = self.kernel.get().filter(|_| result.is_ok());
+                let delay = kernel.and_then(|it| self.coherence.delay(it, &pending.tracked, &ttl));
+                match delay.and_then(|delay| Some((delay, self.this.upgrade()?))) {
+                    Some((delay, this)) => self.pool.run(move || {
+                        if let Some(kernel) = this.kernel.get() {
+                            block_on(this.coherence.await_delay(kernel, delay));
+                        }
+                        this.send_reply(id, pending, result, op_buffer, ttl);
+                    }),
+                    None => self.send_reply(id, pending, result, op_buffer, ttl),
+                }
+            }
             None => op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf)),
         }
     }

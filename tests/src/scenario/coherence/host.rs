@@ -18,7 +18,7 @@ use outrider_core::lock::LockName;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::{Caching, Notified};
 use outrider_hosted::mount::coherence::{
-    Action, Coherence, Kernel, Observed, Outcome, PagePolicy, Task, Tracked,
+    Action, Coherence, Delay, Kernel, Observed, Outcome, PagePolicy, Task, Tracked,
 };
 use readdir::Listing;
 use std::cell::{Cell, RefCell};
@@ -46,6 +46,8 @@ struct InFlight {
     submitted: Option<u64>,
     /// The core's reply, and when the mount gets round to writing it.
     finished: Option<(Replied, Instant)>,
+    /// The reply waits for the end of a [`Delay`].
+    is_delayed: bool,
 }
 
 #[derive(Default)]
@@ -55,7 +57,14 @@ struct Connection {
     in_flight: BTreeMap<u64, InFlight>,
     replies: BTreeMap<u64, (Replied, Option<Caching>)>,
     actions: VecDeque<Action>,
-    tasks: Vec<Task>,
+    tasks: Vec<Job>,
+}
+
+/// The work of one of the mount's threads.
+pub(super) enum Job {
+    Task(Task),
+    /// Waits for this, and then lets the reply to this request be written.
+    Delay(u64, Delay),
 }
 
 pub(super) struct Host {
@@ -155,7 +164,7 @@ impl Host {
     pub(super) fn has_work(&self, platform: &Platform) -> bool {
         let connection = self.connection.borrow();
         let is_due = |request: &InFlight| match &request.finished {
-            Some((_, at)) => *at <= self.now(),
+            Some((_, at)) => *at <= self.now() && !request.is_delayed,
             None => request.submitted.is_some_and(|call| platform.has_ended(call)),
         };
         !connection.queued.is_empty()
@@ -177,7 +186,8 @@ impl Host {
             let (caller, op) = (Caller::checked(0, 0, thread), call.op.clone());
             let request = Request { caller, now: call.now, op, buffer: None };
             let tracked = self.coherence.begin(RequestId(id), &request, false);
-            let in_flight = InFlight { call, tracked, submitted: None, finished: None };
+            let in_flight =
+                InFlight { call, tracked, submitted: None, finished: None, is_delayed: false };
             connection.in_flight.insert(id, in_flight);
             connection.actions.extend(self.coherence.enqueue(self, RequestId(id), request));
         }
@@ -188,7 +198,7 @@ impl Host {
                     let call = Call { op, ..request.call.clone() };
                     request.submitted = Some(platform.call_checked(call, caller.pid));
                 }
-                Action::Run(task) => connection.tasks.push(task),
+                Action::Run(task) => connection.tasks.push(Job::Task(task)),
                 Action::RepliesApplied(invalidation) | Action::Invalidated(invalidation)
                     if !platform.is_current(&invalidation) => {}
                 Action::RepliesApplied(invalidation) => {
@@ -213,6 +223,11 @@ impl Host {
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
             }
             let stall = self.draw_stall().filter(|_| self.is_mount_slow).unwrap_or_default();
+            let delay = self.coherence.delay(self, &request.tracked, &ttl);
+            if let Some(delay) = delay.filter(|_| result.is_ok()) {
+                request.is_delayed = true;
+                connection.tasks.push(Job::Delay(*id, delay));
+            }
             request.finished = Some(((result, ttl), self.now().plus(stall)));
         }
     }
@@ -220,6 +235,7 @@ impl Host {
     fn write_replies(&self, connection: &mut Connection) {
         let is_due = |_: &u64, request: &mut InFlight| {
             request.finished.as_ref().is_some_and(|(_, at)| *at <= self.now())
+                && !request.is_delayed
         };
         for (id, InFlight { tracked, finished, .. }) in connection.in_flight.extract_if(.., is_due)
         {
@@ -250,14 +266,21 @@ impl Host {
         connection.actions.push_back(self.coherence.invalidate_all(&held, number));
     }
 
-    pub(super) fn take_tasks(&self) -> Vec<Task> {
+    pub(super) fn take_tasks(&self) -> Vec<Job> {
         std::mem::take(&mut self.connection.borrow_mut().tasks)
     }
 
-    /// The body of an invalidation thread.
-    pub(super) async fn run_task(self: Rc<Self>, task: Task) {
+    /// The body of one of the mount's threads.
+    pub(super) async fn run_task(self: Rc<Self>, job: Job) {
         let perform = |action| self.connection.borrow_mut().actions.push_back(action);
-        self.coherence.run(&*self, task, perform).await;
+        match job {
+            Job::Task(task) => self.coherence.run(&*self, task, perform).await,
+            Job::Delay(id, delay) => {
+                self.coherence.await_delay(&*self, delay).await;
+                let in_flight = &mut self.connection.borrow_mut().in_flight;
+                in_flight.get_mut(&id).expect("it is in flight").is_delayed = false;
+            }
+        }
     }
 
     /// Checks that the mount's locks cover everything that the kernel would use.

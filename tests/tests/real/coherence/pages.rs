@@ -62,6 +62,11 @@ fn remote_truncation_exposes_no_zeros() {
 }
 
 #[test]
+fn size_is_current_beside_each_kind_of_local_change() {
+    run_cases(["cache", "cache"], &["attributes"]);
+}
+
+#[test]
 fn concurrent_transfers_stay_coherent() {
     run_cases(["cache", "cache"], &["appended", "streamed"]);
 }

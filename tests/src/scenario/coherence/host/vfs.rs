@@ -5,6 +5,8 @@
 //! * The calling thread applies a reply, some time after it was written. A TTL starts then.
 //! * Attributes are discarded if the inode's version has changed since the request was sent. An
 //!   inode that is not cached has no version, and the reply to LINK is never discarded.
+//! * They are also discarded while a truncation is in flight, which follows a read of the file's
+//!   capabilities. If it extends the file, stat(2) meanwhile shows at most the cached size.
 //! * A first LOOKUP, a listing and a change of names hold the directory's lock until they have
 //!   applied their reply. The LOOKUP that revalidates an entry holds no lock.
 //! * An ACL has no TTL. It is dropped by an invalidation, before GETATTR and by a revalidation, but
@@ -20,7 +22,8 @@ use crate::model::kernel::threads::until;
 use crate::scenario::coherence::CACHE_HITS;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
-    Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, ReplyTtl, WriteAt, XattrNameBuf,
+    Attr, EntryReader, Handle, NameBuf, Op, OpError, Reply, ReplyTtl, SetAttr, WriteAt,
+    XattrNameBuf,
 };
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
@@ -64,6 +67,8 @@ struct Inode {
     expiry: Instant,
     version: u64,
     acl: Acl,
+    /// The size that a truncation in flight asks for.
+    resizing_to: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -227,9 +232,10 @@ impl Host {
         let is_modified = {
             let caches = &mut *self.caches.borrow_mut();
             let (version, expiry) = (caches.next(), self.expiry(ttl.for_attr(attr)));
-            let new = Inode { attr: *attr, expiry, version: 0, acl: Acl::NotCached };
+            let new =
+                Inode { attr: *attr, expiry, version: 0, acl: Acl::NotCached, resizing_to: None };
             let inode = caches.inodes.entry(attr.ino).or_insert(new);
-            if inode.version > requested {
+            if inode.version > requested || inode.resizing_to.is_some() {
                 return;
             }
             let old = std::mem::replace(&mut inode.attr, *attr);
@@ -294,17 +300,42 @@ impl Host {
 
     /// The attributes by which the kernel checks permissions and seeks to the end of a file.
     pub(in crate::scenario::coherence) async fn attributes(&self, thread: u32, ino: Ino) -> Attr {
+        self.refresh(thread, ino).await;
+        self.caches.borrow().inodes[&ino].attr
+    }
+
+    /// The size that stat(2) shows.
+    pub(in crate::scenario::coherence) async fn size(&self, thread: u32, ino: Ino) -> u64 {
+        let replied = self.refresh(thread, ino).await;
+        let inode = &self.caches.borrow().inodes[&ino];
+        let (cached, size) = (inode.attr.size, replied.unwrap_or(inode.attr).size);
+        if inode.resizing_to.is_some_and(|to| to > cached) { size.min(cached) } else { size }
+    }
+
+    /// Truncates a cached inode.
+    pub(in crate::scenario::coherence) async fn truncate(&self, thread: u32, ino: Ino, size: u64) {
+        let name = XattrNameBuf::parse(b"security.capability").expect("a name");
+        self.call(thread, Op::Getxattr { ino, name }).await.0.expect_err("the file has none");
+        let mark = |to| self.caches.borrow_mut().inodes.get_mut(&ino).map(|it| it.resizing_to = to);
+        mark(Some(size));
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        let (result, ttl, _) = self.call(thread, Op::Setattr { ino, handle: None, set }).await;
+        let Ok(OpOutput { reply: Reply::Attr(attr), .. }) = result else { panic!("{result:?}") };
+        mark(None);
+        self.apply(thread, &attr, &ttl, u64::MAX).await;
+    }
+
+    /// Asks for the attributes unless they are cached, and returns the reply.
+    async fn refresh(&self, thread: u32, ino: Ino) -> Option<Attr> {
         if self.caches.borrow().inodes.get(&ino).is_some_and(|inode| inode.expiry > self.now()) {
             self.log.borrow_mut().count(CACHE_HITS);
-        } else {
-            self.caches.borrow_mut().forget_acl(ino);
-            let (result, ttl, version) = self.call(thread, Op::Getattr { ino }).await;
-            let Ok(OpOutput { reply: Reply::Attr(attr), .. }) = result else {
-                panic!("{result:?}")
-            };
-            self.apply(thread, &attr, &ttl, version).await;
+            return None;
         }
-        self.caches.borrow().inodes[&ino].attr
+        self.caches.borrow_mut().forget_acl(ino);
+        let (result, ttl, version) = self.call(thread, Op::Getattr { ino }).await;
+        let Ok(OpOutput { reply: Reply::Attr(attr), .. }) = result else { panic!("{result:?}") };
+        self.apply(thread, &attr, &ttl, version).await;
+        Some(attr)
     }
 
     /// The access ACL of a cached inode; empty if it has none.
