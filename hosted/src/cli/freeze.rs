@@ -11,6 +11,8 @@
 //!   a thaw until the leader answers, or says that the volume may still be frozen.
 //! * Once the volume is frozen, this host's cached pages of the device are dropped, or a warning
 //!   says that they were not.
+//! * What can be printed before the freeze is printed then, because the output may be a file on the
+//!   volume.
 
 use super::output;
 use super::status::names::client_by_id;
@@ -345,18 +347,18 @@ pub(crate) fn freeze(options: &FreezeOptions) -> Result<u8, Failure> {
         .map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?
         .fill(&mut token);
     let token = u64::from_le_bytes(token).max(1);
-    let mut signals =
-        Signals::catch().map_err(|error| Failure::new(format!("cannot catch signals: {error}")))?;
-    served.freeze(token, options.timeout, &mut signals)?;
-    for kept in page_cache::drop_all(&served.device) {
-        log::warn(&format!("{}; a copy of it is current only with dd iflag=direct", kept.what));
-    }
-    let Some((program, arguments)) = options.command.split_first() else {
-        // The volume is frozen, and can be thawed without the token.
+    if options.command.is_empty() {
+        // The volume can be thawed without the token.
         let printed = output::put(format!("{token:016x}\n").as_bytes());
         printed.unwrap_or_else(|failure| log::warn(&failure.what));
-        return Ok(0);
-    };
+    }
+    let warned = drop_cached_pages(&served.device, &[]);
+    log::flush();
+    let mut signals = Signals::catch_all()
+        .map_err(|error| Failure::new(format!("cannot catch signals: {error}")))?;
+    served.freeze(token, options.timeout, &mut signals)?;
+    drop_cached_pages(&served.device, &warned);
+    let Some((program, arguments)) = options.command.split_first() else { return Ok(0) };
     let code = run(Command::new(program).args(arguments), &mut signals);
     let thawed = served.thaw(token, Some(&mut signals));
     let program = Path::new(program).display();
@@ -370,6 +372,16 @@ pub(crate) fn freeze(options: &FreezeOptions) -> Result<u8, Failure> {
         }
     };
     Err(Failure::new(what))
+}
+
+/// Drops this host's cached pages of the device. Returns the reasons why some were kept, and warns
+/// of those that are not `known`.
+fn drop_cached_pages(device: &Path, known: &[String]) -> Vec<String> {
+    let kept: Vec<String> = page_cache::drop_all(device).into_iter().map(|it| it.what).collect();
+    for why in kept.iter().filter(|why| !known.contains(why)) {
+        log::warn(&format!("{why}; a copy of it is current only with dd iflag=direct"));
+    }
+    kept
 }
 
 /// Runs the command, and returns its exit code as a shell would. A signal ends the wait.

@@ -12,6 +12,7 @@
 use crate::platform::clock::BootClock;
 use crate::platform::wait::{Waker, wait};
 use crate::sys::procfs::Process;
+use nix::libc;
 use nix::sys::signal::{SigSet, Signal};
 use outrider_hal::{Clock, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -22,6 +23,23 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 const SHUTDOWN: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
+
+/// The other signals that end a process, except for the real-time ones and those of faults.
+const FATAL: [i32; 13] = [
+    libc::SIGABRT,
+    libc::SIGALRM,
+    libc::SIGIO,
+    libc::SIGPROF,
+    libc::SIGPWR,
+    libc::SIGQUIT,
+    libc::SIGSTKFLT,
+    libc::SIGSYS,
+    libc::SIGUSR1,
+    libc::SIGUSR2,
+    libc::SIGVTALRM,
+    libc::SIGXCPU,
+    libc::SIGXFSZ,
+];
 
 /// A signal within this time after a request is part of that request.
 const COALESCE_WINDOW: Duration = Duration::from_secs(1);
@@ -54,25 +72,37 @@ impl Signals {
     ///
     /// If a handler or its socket cannot be set up.
     pub fn catch() -> io::Result<Signals> {
-        let signals = Signals::install(false)?;
+        let signals = Signals::install(false, [])?;
         undefer().map(|()| signals)
     }
 
-    /// The same, but the signals stay pending except in [`wait`](Self::wait). Call it before the
-    /// process starts a thread.
+    /// The same, and every other signal that would end the process is a request too, unless it
+    /// reports a fault of the program or cannot be caught.
+    ///
+    /// # Errors
+    ///
+    /// As for [`catch`](Self::catch).
+    pub fn catch_all() -> io::Result<Signals> {
+        let others = FATAL.into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
+        let signals = Signals::install(false, others)?;
+        undefer().map(|()| signals)
+    }
+
+    /// As [`catch`](Self::catch), but the signals stay pending except in [`wait`](Self::wait). Call
+    /// it before the process starts a thread.
     ///
     /// # Errors
     ///
     /// As for [`catch`](Self::catch).
     pub fn catch_deferred() -> io::Result<Signals> {
-        defer().and_then(|()| Signals::install(true))
+        defer().and_then(|()| Signals::install(true, []))
     }
 
-    fn install(is_deferred: bool) -> io::Result<Signals> {
+    fn install(is_deferred: bool, others: impl IntoIterator<Item = i32>) -> io::Result<Signals> {
         let (socket, write) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let ignored = ignored()?;
-        for signal in SHUTDOWN.map(|signal| signal as i32) {
+        for signal in SHUTDOWN.map(|signal| signal as i32).into_iter().chain(others) {
             if ignored & bit(signal) == 0 {
                 pipe::register(signal, write.try_clone()?)?;
             }

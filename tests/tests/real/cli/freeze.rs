@@ -212,6 +212,17 @@ fn lost_answers_leave_no_freeze_and_discard_no_snapshot() {
 }
 
 #[test]
+fn freeze_holds_with_its_output_on_the_volume() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    let hooks = "$O freeze --timeout 30 . >> log 2>&1; $O thaw --token $(tail -1 log) .";
+    crate::cli::offline_data::sh(&at, hooks);
+    mount.stop();
+    server.stop();
+}
+
+#[test]
 fn signal_thaws_or_says_that_the_volume_may_stay_frozen() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
@@ -222,10 +233,12 @@ fn signal_thaws_or_says_that_the_volume_may_stay_frozen() {
         freeze.expect_line("copying");
         freeze
     };
-    let mut freeze = start();
-    freeze.signal(Signal::TERM);
-    freeze.expect_line("interrupted by a signal; discard");
-    assert!(freeze.wait().code() == Some(1) && !is_frozen(&volume));
+    for signal in [Signal::TERM, Signal::USR1, Signal::ALARM, Signal::XCPU] {
+        let mut freeze = start();
+        freeze.signal(signal);
+        freeze.expect_line("interrupted by a signal; discard");
+        assert!(freeze.wait().code() == Some(1) && !is_frozen(&volume), "{signal:?}");
+    }
 
     let mut freeze = start();
     server.kill();
