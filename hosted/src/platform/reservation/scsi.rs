@@ -3,6 +3,8 @@
 use super::command::{Command, Error, Port, Report, Reservation, warn_not_persistent};
 use super::ioctl::{self, ScsiResult};
 use std::fs::File;
+use std::thread::sleep;
+use std::time::Duration;
 
 const RESERVE_IN: u8 = 0x5e;
 const READ_KEYS: u8 = 0;
@@ -28,6 +30,7 @@ const ILLEGAL_REQUEST: u8 = 5;
 const UNIT_ATTENTION: u8 = 6;
 
 /// Additional sense codes, with their qualifiers.
+const PORT_IN_TRANSITION: (u8, u8) = (0x04, 0x0a);
 const PORT_UNAVAILABLE: (u8, u8) = (0x04, 0x0c);
 const COMMUNICATION_FAILURE: (u8, u8) = (0x08, 0);
 const INVALID_FIELD_IN_CDB: (u8, u8) = (0x24, 0);
@@ -36,6 +39,10 @@ const INSUFFICIENT_REGISTRATION_RESOURCES: (u8, u8) = (0x55, 0x04);
 
 /// A device reports each event, such as a preempt or a reset, in place of one command.
 const ATTEMPTS: u32 = 8;
+/// A port refuses commands while its array fails over. They are repeated for less than the time
+/// that one command may take.
+const TRANSITION_PAUSE: Duration = Duration::from_millis(100);
+const TRANSITION_PAUSES: u32 = 250;
 /// Room for 1023 keys. QEMU's reservation helper refuses a longer transfer.
 const KEYS_BYTES: u16 = 8 << 10;
 /// The most whole keys that the allocation length allows.
@@ -51,13 +58,8 @@ impl Disk {
         cdb: &[u8; 10],
         data: &mut [u8],
     ) -> Result<(ScsiResult, Result<(), Error>), Error> {
-        for _ in 0..ATTEMPTS {
-            let answer = ioctl::scsi(&self.0, cdb, data, cdb[0] == RESERVE_OUT)?;
-            if let Some(result) = judge(&answer) {
-                return Ok((answer, result));
-            }
-        }
-        Err(Error::Failed("the device stays busy".to_owned()))
+        let send = || Ok(ioctl::scsi(&self.0, cdb, data, cdb[0] == RESERVE_OUT)?);
+        repeat(send, || sleep(TRANSITION_PAUSE))
     }
 
     fn read(&self, action: u8, bytes: u16) -> Result<Vec<u8>, Error> {
@@ -92,6 +94,30 @@ impl Port for Disk {
         // The bit PTPL_A.
         Ok(self.read(REPORT_CAPABILITIES, 8)?[3] & 1 != 0)
     }
+}
+
+/// Repeats `send` until the device has executed the command, with a `pause` while its port is in
+/// transition. Returns the last answer, and its meaning.
+pub(super) fn repeat(
+    mut send: impl FnMut() -> Result<ScsiResult, Error>,
+    mut pause: impl FnMut(),
+) -> Result<(ScsiResult, Result<(), Error>), Error> {
+    let (mut attempts, mut pauses) = (0, 0);
+    while attempts < ATTEMPTS {
+        let answer = send()?;
+        let (_, code, qualifier) = parse_sense(&answer);
+        let is_in_transition =
+            answer.status == CHECK_CONDITION && (code, qualifier) == PORT_IN_TRANSITION;
+        if is_in_transition && pauses < TRANSITION_PAUSES {
+            pauses += 1;
+            pause();
+        } else if let Some(result) = judge(&answer) {
+            return Ok((answer, result));
+        } else {
+            attempts += 1;
+        }
+    }
+    Err(Error::Failed("the device stays busy".to_owned()))
 }
 
 /// The command block and the parameter list.

@@ -46,6 +46,21 @@ fn scsi_commands_have_the_bytes_of_the_standard() {
 }
 
 #[test]
+fn command_is_repeated_while_its_port_is_in_transition() {
+    let outcome = |refusals: u32| {
+        let (mut sent, mut pauses) = (0, 0);
+        let send = || {
+            let mut sense = [0; 32];
+            sense[..4].copy_from_slice(&[0x72, 2, 4, 0x0a]);
+            sent += 1;
+            Ok(ScsiResult { status: if sent <= refusals { 2 } else { 0 }, host_status: 0, sense })
+        };
+        (scsi::repeat(send, || pauses += 1).unwrap().1.is_ok(), pauses)
+    };
+    assert_eq!([0, 100, u32::MAX].map(outcome), [(true, 0), (true, 100), (false, 250)]);
+}
+
+#[test]
 fn only_good_scsi_status_is_success() {
     let judge = |status, host_status, start: &[u8]| {
         let mut sense = [0; 32];
