@@ -2,7 +2,7 @@
 
 use super::log_options::LogOptions;
 use crate::admin::remount::remount;
-use crate::daemon::mount::existing::is_mounted;
+use crate::daemon::mount::existing::Existing;
 use crate::daemon::mount::follow::follow;
 use crate::daemon::mount::lineage::{self, Lineage};
 use crate::daemon::mount::{self, Config, background};
@@ -178,8 +178,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let at = fuse::mount_point(dir).map_err(failed)?;
     let lock = if is_daemon { MountLock::take(&volume, &at) } else { Ok(MountLock::default()) };
     let lock = lock.map_err(failed)?;
-    if !options.fake && is_mounted(device, parsed.subdir.as_deref(), &at) {
-        return already_mounted(options, parsed.subdir.is_some());
+    if !options.fake
+        && let Some(existing) = Existing::find(device, parsed.subdir.as_deref(), &at)
+    {
+        return already_mounted(options, &parsed, &existing);
     }
     if let Some(slot) = parsed.quorum_slot {
         check_slot(device, &volume, slot)?;
@@ -202,11 +204,16 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 }
 
 /// The result of a mount that is already there.
-fn already_mounted(options: &Options, has_subdir: bool) -> Result<u8, Failure> {
+fn already_mounted(
+    options: &Options,
+    parsed: &MountOptions,
+    existing: &Existing,
+) -> Result<u8, Failure> {
     let (device, dir) = (options.device.display(), options.dir.display());
     // `mount -a` does not recognize the fstab line of a subdirectory or of a mapped device, and
     // repeats it.
-    let is_repeated = has_subdir || mount::source(&options.device).starts_with("/dev/dm-");
+    let is_mapped = mount::source(&options.device).starts_with("/dev/dm-");
+    let is_repeated = (parsed.subdir.is_some() || is_mapped) && existing.has_options(parsed);
     if !is_repeated || options.foreground {
         return Err(Failure::new(format!(
             "{device} is already mounted at {dir}; unmount it first, or use -o remount"

@@ -8,20 +8,51 @@ use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::mountinfo::MountEntry;
 use outrider_hosted::sys::mountinfo::marker::FoundMarker;
 use outrider_hosted::sys::procfs::Process;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// Whether the topmost mount at `dir` is the volume on `device`, or this directory of it.
-pub(crate) fn is_mounted(device: &Path, subdir: Option<&Path>, dir: &Path) -> bool {
-    topmost(device, dir).is_some_and(|there| {
-        there.root == Path::new("/").join(subdir.unwrap_or(Path::new("")))
-            || subdir.is_some_and(|subdir| subdir_option(&there).is_some_and(|it| it == subdir))
-    })
+/// A mount of the same volume, or of the same directory of it, at the same place.
+pub(crate) struct Existing {
+    entry: MountEntry,
+    /// The options of its process, if that can be found.
+    options: Option<MountOptions>,
 }
 
-/// The option `subdir` of a mount's process. The mount table has the path with its links resolved.
-fn subdir_option(mount: &MountEntry) -> Option<PathBuf> {
+impl Existing {
+    /// The topmost mount at `dir`, if it is the volume on `device`, or this directory of it.
+    pub(crate) fn find(device: &Path, subdir: Option<&Path>, dir: &Path) -> Option<Existing> {
+        let entry = topmost(device, dir)?;
+        let options = options_of(&entry);
+        // The mount table has the path with its links resolved.
+        let named = options.as_ref().and_then(|options| options.subdir.as_deref());
+        let is_same = entry.root == Path::new("/").join(subdir.unwrap_or(Path::new("")))
+            || (subdir.is_some() && named == subdir);
+        is_same.then_some(Existing { entry, options })
+    }
+
+    /// Whether it was mounted with these options, and no remount has lifted one of their
+    /// restrictions. The log's settings and the spelling of the directory do not count.
+    pub(crate) fn has_options(&self, wanted: &MountOptions) -> bool {
+        let essence = |options: &MountOptions| MountOptions {
+            subdir: None,
+            log: None,
+            log_level: None,
+            ..options.clone()
+        };
+        let has = |flag| self.entry.flags.split(',').any(|it| it == flag);
+        let restrictions = [
+            (wanted.read_only, "ro"),
+            (wanted.noexec, "noexec"),
+            (wanted.nosuid, "nosuid"),
+            (wanted.nodev, "nodev"),
+        ];
+        restrictions.into_iter().all(|(is_wanted, flag)| !is_wanted || has(flag))
+            && self.options.as_ref().is_none_or(|options| essence(options) == essence(wanted))
+    }
+}
+
+fn options_of(mount: &MountEntry) -> Option<MountOptions> {
     let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
     let arguments = Process::listed(pid).arguments();
     let lists = arguments.windows(2).filter(|pair| pair[0] == "-o").map(|pair| pair[1].as_str());
-    MountOptions::parse(&lists.collect::<Vec<_>>().join(","), true).ok()?.subdir
+    MountOptions::parse(&lists.collect::<Vec<_>>().join(","), true).ok()
 }

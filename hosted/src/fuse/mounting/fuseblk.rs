@@ -15,10 +15,13 @@
 //!
 //! * The loop device detaches itself when the superblock goes, or when mounting fails, even if
 //!   this process is killed.
+//! * Only a loop device that a mount has created is ever removed.
 //! * Its backing file is in memory, so it keeps no other file system busy.
 #![expect(unsafe_code, reason = "the loop ioctls and unshare(2) have no safe wrappers")]
 
 use crate::fuse::Connection;
+use crate::sys::host::runtime_dir;
+use crate::sys::mountinfo::marker;
 use nix::libc::{Ioctl, c_ulong, ioctl};
 use rustix::fs::{AtFlags, Dev, FileType, MemfdFlags, Mode, OFlags};
 use rustix::fs::{makedev, memfd_create, mknodat, openat, unlinkat};
@@ -55,6 +58,8 @@ const CANDIDATES: u32 = 4;
 /// How long the kernel and udev may keep a loop device busy after an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a mount searches for another that has its loop device.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often another process may take the free loop device first.
 const ATTEMPTS: u32 = 64;
 
@@ -120,17 +125,33 @@ fn attach_loop(control: &File, root: &OwnedFd, mount_id: u32) -> io::Result<Owne
     let backing = memfd_create("outrider", MemfdFlags::CLOEXEC)?;
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     for index in own_indexes(mount_id) {
-        while let Ok(_) | Err(Errno::EXIST) = loop_control(control, LOOP_CTL_ADD, index) {
+        let mut next_search = Instant::now();
+        while let added @ (Ok(_) | Err(Errno::EXIST)) = loop_control(control, LOOP_CTL_ADD, index) {
+            if added.is_ok() {
+                // Without its record the device stays after the unmount, and is used again.
+                let _ = record_of(index).and_then(File::create);
+            }
             match configure(root, index, &backing) {
                 Ok(device) => return Ok(device),
-                Err(error) if is_taken(&error) && Instant::now() < deadline => sleep(POLL_INTERVAL),
-                Err(error) if is_taken(&error) => break,
+                Err(error) if is_taken(&error) => {}
                 Err(_) => {
                     // A container may be allowed only some devices. At worst an unused one is left.
-                    let _ = loop_control(control, LOOP_CTL_REMOVE, index);
+                    let _ = remove_if_recorded(control, index);
                     break;
                 }
             }
+            let now = Instant::now();
+            if now >= deadline {
+                break;
+            }
+            // The mount of the same path in another namespace will not release it.
+            if now >= next_search {
+                if device_name(index).is_ok_and(|device| marker::is_mounted_for_daemon(&device)) {
+                    break;
+                }
+                next_search = now + SEARCH_INTERVAL;
+            }
+            sleep(POLL_INTERVAL);
         }
     }
     for _ in 0..ATTEMPTS {
@@ -192,7 +213,25 @@ fn loop_control(control: &File, request: Ioctl, index: u32) -> rustix::io::Resul
     u32::try_from(result).map_err(|_| Errno::from_raw_os_error(nix::errno::Errno::last_raw()))
 }
 
-/// Removes the loop device of a connection that has ended, if it was created for that mount.
+/// The file whose presence says that a mount has created this loop device.
+fn record_of(index: u32) -> io::Result<PathBuf> {
+    Ok(runtime_dir()?.join(format!("loop{index}")))
+}
+
+/// Removes a loop device, if a mount has created it. The kernel refuses if it is attached or open.
+fn remove_if_recorded(control: &File, index: u32) -> rustix::io::Result<()> {
+    let Some(record) = record_of(index).ok().filter(|record| record.exists()) else {
+        return Ok(());
+    };
+    loop_control(control, LOOP_CTL_REMOVE, index)?;
+    // Another process may have created it again, or be removing the record too.
+    if !Path::new(&format!("/sys/block/loop{index}")).exists() {
+        let _ = fs::remove_file(record);
+    }
+    Ok(())
+}
+
+/// Removes the loop device of a connection that has ended, if a mount has created it.
 /// Otherwise `losetup -f` could take it, and the next mount would get another number. Also removes
 /// the unused ones that other mounts have left.
 pub fn remove_loop_device(connection: Connection) {
@@ -204,22 +243,26 @@ pub fn remove_loop_device(connection: Connection) {
     let link = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
     let Some(index) = link.read_link().ok().and_then(|device| own_index(&device)) else { return };
     let (Ok(control), began) = (File::open(LOOP_CONTROL), Instant::now()) else { return };
-    let remove = |index| loop_control(&control, LOOP_CTL_REMOVE, index);
+    let remove = |index| remove_if_recorded(&control, index);
     // It stays busy under a dead mount, and when the next mount has taken it. Another process's
     // attempt to remove it hides it for a moment.
     while remove(index).is_err() && link.exists() && began.elapsed() < RELEASE_TIMEOUT {
         sleep(POLL_INTERVAL);
     }
     for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
-        // The kernel refuses one that is attached or open.
         let _ = own_index(&device.path()).map(remove);
     }
 }
 
-/// The device number of a loop device. The minor depends on the module parameter `max_part`.
+/// The `major:minor` of a loop device. The minor depends on the module parameter `max_part`.
+fn device_name(index: u32) -> io::Result<String> {
+    Ok(fs::read_to_string(format!("/sys/block/loop{index}/dev"))?.trim_end().to_owned())
+}
+
+/// The device number of a loop device.
 fn number(index: u32) -> io::Result<Dev> {
-    let text = fs::read_to_string(format!("/sys/block/loop{index}/dev"))?;
-    let numbers = text.trim_end().split_once(':');
+    let text = device_name(index)?;
+    let numbers = text.split_once(':');
     let number = numbers.and_then(|(major, minor)| major.parse().ok().zip(minor.parse().ok()));
     number.map(|(major, minor)| makedev(major, minor)).ok_or(io::ErrorKind::InvalidData.into())
 }

@@ -1,4 +1,4 @@
-//! The lock that orders two commands that mount one volume at one path.
+//! The lock that orders two commands that mount one volume at one path of one mount namespace.
 //!
 //! # Invariants
 //!
@@ -7,6 +7,7 @@
 
 use super::{mount_id, runtime_dir, write_lock};
 use crate::platform::clock::BootClock;
+use crate::sys::procfs::Process;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use outrider_core::format::super_block::Super;
@@ -36,7 +37,9 @@ impl MountLock {
     pub fn take(volume: &Super, at: &Path) -> io::Result<MountLock> {
         let open = |dir: &Path| File::options().append(true).create(true).open(dir.join("mounts"));
         let Ok(file) = runtime_dir().and_then(open) else { return Ok(MountLock::default()) };
-        let byte = write_lock(mount_id(volume, at).into());
+        // Without `/proc`, all namespaces share one lock. Their numbers differ in the low bits.
+        let namespace = Process::current().namespace("mnt").unwrap_or(0) % (1 << 30);
+        let byte = write_lock(namespace.cast_signed() << 32 | i64::from(mount_id(volume, at)));
         let deadline = BootClock.now().plus(TIMEOUT);
         loop {
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte)) {

@@ -7,7 +7,7 @@
 //! A process that will wait for the daemon by itself holds a shared flock on the marker. The daemon
 //! then does not hold that process's umount(2) call, in which no signal would reach it.
 
-use super::MountEntry;
+use super::{MountEntry, mounts_of};
 use crate::sys::procfs::{Process, is_own_namespace, memfd_target};
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::Pid;
@@ -81,6 +81,16 @@ impl FoundMarker {
     pub fn is_present(&self) -> bool {
         fs::read_link(&self.link).is_ok_and(|target| target == self.name)
     }
+}
+
+/// Whether the file system with this `major:minor` is mounted in its daemon's mount namespace.
+#[must_use]
+pub fn is_mounted_for_daemon(device: &str) -> bool {
+    let name = memfd_target(&format!("{PREFIX}{device}"));
+    let mut daemons = Process::all(Path::new("/proc"))
+        .filter(|(pid, _)| descriptors(*pid).any(|(_, target)| target == name))
+        .filter_map(|(pid, _)| Pid::from_raw(pid.try_into().ok()?));
+    daemons.any(|pid| mounts_of(pid).is_ok_and(|all| all.iter().any(|it| it.device == device)))
 }
 
 /// Whether the process has the marker of any mount.

@@ -51,10 +51,45 @@ fn second_mount_at_the_same_place_is_refused() {
     }
     namespace.sh("mkdir -p $D/at/one/two; ln -s one $D/at/link; umount $D/at");
     assert_eq!((at_once("subdir=link"), count()), ("0 0 0".into(), "1".into()));
+    let mount_link = |options| {
+        let mount = format!("mount -t outrider -o subdir=link,{options} $D/volume $D/at");
+        (namespace.try_sh(&mount).status.code(), count())
+    };
+    for (options, code) in [("ro", 32), ("noexec", 32), ("nocache", 32), ("log=debug", 0)] {
+        assert_eq!(mount_link(options), (Some(code), "1".into()), "{options}");
+    }
     // Another directory is another mount, as with bind mounts.
     namespace.sh("mount -t outrider -o subdir=link/two $D/volume $D/at");
     assert_eq!(count(), "2");
     namespace.sh("umount $D/at; umount $D/at");
+    server.stop();
+}
+
+#[test]
+fn mounts_at_one_path_in_several_namespaces_do_not_wait_for_each_other() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let (one, two) = (Namespace::new(&volume), Namespace::new(&volume));
+    volume.at("at");
+    // Both get as far as to wait for the server, each with the lock of its own namespace.
+    let mut mounts = [&one, &two].map(|namespace| {
+        let mut mount = namespace.command(program());
+        mount
+            .args(["mount", "-f", "-o", "noserver=wait"])
+            .arg(volume.device())
+            .arg(volume.at("at"));
+        let mount = Process::start(&mut mount);
+        until("it has the lock, and starts its watchdog", || mount.watchdog());
+        mount
+    });
+    let mut server = volume.serve();
+    for namespace in [&one, &two] {
+        until("it is mounted", || {
+            namespace.try_sh("mountpoint $D/at").status.success().then_some(())
+        });
+    }
+    one.sh("echo text > $D/at/file; umount -i $D/at");
+    assert_eq!(two.sh("cat $D/at/file; umount -i $D/at"), "text");
+    mounts.iter_mut().for_each(|mount| assert!(mount.wait().success()));
     server.stop();
 }
 

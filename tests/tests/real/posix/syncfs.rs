@@ -155,6 +155,26 @@ fn table_shows_the_volume_and_the_loop_device_detaches_after_a_crash() {
 }
 
 #[test]
+fn unmount_removes_its_own_loop_device_and_no_other() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let control = |request: u32, index: u32| {
+        let call =
+            format!("import fcntl; fcntl.ioctl(open('/dev/loop-control'), {request}, {index})");
+        Command::new("python3").args(["-c", &call]).output().unwrap().status.success()
+    };
+    let (add, remove) = (0x4c80, 0x4c81);
+    let other = (5000..6000).find(|index| control(add, *index)).unwrap();
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    let number = fs::metadata(&at).unwrap().dev();
+    let sys = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    mount.stop();
+    until("its device is removed", || (!Path::new(&sys).exists()).then_some(()));
+    server.stop();
+    assert!(control(remove, other), "loop{other} is gone");
+}
+
+#[test]
 fn plain_mount_warns_and_writes_its_journal_when_idle() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
