@@ -137,11 +137,6 @@ impl<'a> Agent<'a> {
         }))
     }
 
-    /// Whether space is short or a user waits, so that nothing is put off.
-    fn is_urgent(&self) -> bool {
-        self.cx.is_pressed.load(Ordering::Relaxed) || self.sync_request > self.state.synced
-    }
-
     /// Whether the chain of this state needs no sweep to describe the volume.
     fn is_exact(&self, state: &State) -> bool {
         state.is_complete() && self.inventory.is_exact(state.base)
@@ -167,8 +162,9 @@ impl<'a> Agent<'a> {
             return Ok(false);
         }
         self.backlog.read_retries(cx, self.state.data, self.next)?;
-        let settle_ms = if self.is_urgent() { 0 } else { cx.policy.settle_ms };
-        let has_more = self.backlog.read_feed(cx, now_ms, settle_ms, self.next)?;
+        let is_pressed = cx.is_pressed.load(Ordering::Relaxed);
+        let urgent = if is_pressed { u64::MAX } else { self.sync_request };
+        let has_more = self.backlog.read_feed(cx, now_ms, urgent, self.next)?;
         cx.report().queued = self.backlog.len() as u64;
         Ok(has_more)
     }
@@ -189,6 +185,9 @@ impl<'a> Agent<'a> {
             return Ok(());
         }
         let pause_ms = cx.policy.retry_file_ms.min(if is_leased { LEASE_MS } else { u64::MAX });
+        // If the file cannot be examined, the repetition reports that.
+        let is_unchanged = |seq| !cx.volume.stat(ino).is_ok_and(|stat| stat.data_seq != seq);
+        let was_early = result == Ok(false) && self.backlog.was_early(job, is_unchanged);
         let result = match result {
             Ok(true) => {
                 self.pending.insert(ino);
@@ -204,7 +203,7 @@ impl<'a> Agent<'a> {
                 self.retry_at(ino, cx.wall_ms(now_ms).saturating_add(pause_ms.max(1)))
             }),
         };
-        self.backlog.finish(job, result.is_err());
+        self.backlog.finish(job, result.is_err() || was_early);
         if result.is_err() || self.pending.contains(&ino) || self.backlog.len() == 0 {
             cx.report().set_error(Activity::Copy, result.as_ref().err());
         }
@@ -231,9 +230,13 @@ impl<'a> Agent<'a> {
     pub(crate) fn catalog(&mut self, now_ms: u64) -> Result<bool> {
         let cx = self.cx;
         self.pending.append(&mut lock(&cx.staged));
+        // A catalog before that would describe the files of the sync once more.
+        let are_copies_done =
+            self.backlog.len() == 0 || self.backlog.done() >= Position::end_of(self.sync_request);
         let is_due = cx.is_catalog_wanted.swap(false, Ordering::Relaxed)
             || now_ms >= self.catalog_due_ms
-            || self.is_urgent()
+            || cx.is_pressed.load(Ordering::Relaxed)
+            || self.sync_request > self.state.synced && are_copies_done
             || self.pending.len() >= cx.policy.catalog_inodes
             || self.sweep_request > self.state.swept
             || !self.is_exact(&self.state);
@@ -396,12 +399,13 @@ impl<'a> Agent<'a> {
 
     /// Schedules the files that the data feed has passed in vain, because they had no name then.
     fn schedule_missed(&mut self, now_ms: u64, batch: &Batch) -> Result<()> {
-        for Position(seq, ino) in batch.lines().into_iter().filter_map(|line| line.uncopied) {
-            let is_passed = Position(seq, ino) <= self.backlog.read;
+        for entry in batch.lines().into_iter().filter_map(|line| line.uncopied) {
             let (resume, above) = (self.state.data, self.described_for);
-            if is_passed && self.backlog.schedule_missed(ino, resume, above, self.next) {
+            if entry <= self.backlog.read
+                && self.backlog.schedule_missed(entry, resume, above, self.next)
+            {
                 // For a successor, since no feed leads to this file again.
-                self.retry_at(ino, self.cx.wall_ms(now_ms))?;
+                self.retry_at(entry.1, self.cx.wall_ms(now_ms))?;
             }
         }
         Ok(())

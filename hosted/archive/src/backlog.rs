@@ -20,20 +20,23 @@ const JOBS_MAX: usize = 1024;
 const DEFERRED_MS_MAX: u64 = 5000;
 const DEFERRED_MAX: usize = JOBS_MAX / 4;
 
-/// What a job holds back until it has run.
+/// A file that the feed has passed, and that a catalog has found without a copy.
 #[derive(Debug, Clone, Copy)]
-struct Hold {
-    /// Where a successor must resume the feed to meet this file.
-    resume: Position,
-    /// The requests for a sync above this one need the copy, wherever the feed is.
+struct Missed {
+    /// Its `data_seq`, until its job has been repeated.
+    seq: Option<u64>,
+    /// The requests for a sync above this one wait for its job.
     above: u64,
 }
 
 #[derive(Debug)]
 struct Scheduled {
-    hold: Hold,
+    /// Where a successor must resume the feed to meet this file.
+    resume: Position,
+    /// The same for the entry that has named it again.
+    again: Option<Position>,
+    missed: Option<Missed>,
     begun: Serial,
-    again: Option<Hold>,
     /// When it was first deferred.
     deferred_ms: Option<u64>,
 }
@@ -64,7 +67,7 @@ impl Backlog {
     }
 
     pub(crate) fn done(&self) -> Position {
-        self.jobs.values().map(|job| job.hold.resume).fold(self.read, Position::min)
+        self.jobs.values().map(|job| job.resume).fold(self.read, Position::min)
     }
 
     /// The lowest name that a copy in progress can have, if new ones get `next`.
@@ -74,49 +77,57 @@ impl Backlog {
 
     /// Whether a request for a sync must wait for a file that the feed has missed.
     pub(crate) fn holds_back(&self, request: u64) -> bool {
-        let mut holds = self.jobs.values().flat_map(|job| job.again.into_iter().chain([job.hold]));
-        holds.any(|hold| hold.above < request)
+        self.jobs.values().any(|job| job.missed.is_some_and(|missed| missed.above < request))
     }
 
-    /// Schedules a file that the feed has passed, for the requests above one. Returns whether it
-    /// had no job.
+    /// Schedules the file of an entry that the feed has passed, for the requests above one. Returns
+    /// whether it had no job.
     pub(crate) fn schedule_missed(
         &mut self,
-        ino: Ino,
+        Position(seq, ino): Position,
         resume: Position,
         above: u64,
         begun: Serial,
     ) -> bool {
-        self.add(ino, Hold { resume, above }, begun)
+        let is_new = !self.jobs.contains_key(&ino);
+        if is_new {
+            self.schedule(ino, resume, begun);
+        }
+        self.jobs.entry(ino).and_modify(|job| {
+            let above = job.missed.map_or(above, |old| old.above);
+            job.missed = Some(Missed { seq: Some(seq), above });
+        });
+        is_new
     }
 
     fn schedule(&mut self, ino: Ino, resume: Position, begun: Serial) {
-        self.add(ino, Hold { resume, above: u64::MAX }, begun);
-    }
-
-    fn add(&mut self, ino: Ino, hold: Hold, begun: Serial) -> bool {
         if let Some(job) = self.jobs.get_mut(&ino) {
-            let old = job.again.unwrap_or(Hold { above: u64::MAX, ..job.hold });
-            let (resume, above) = (old.resume.max(hold.resume), old.above.min(hold.above));
-            job.again = Some(Hold { resume, above });
-            return false;
+            job.again = Some(resume);
+            return;
         }
-        self.jobs.insert(ino, Scheduled { hold, begun, again: None, deferred_ms: None });
+        let (again, missed, deferred_ms) = Default::default();
+        self.jobs.insert(ino, Scheduled { resume, again, missed, begun, deferred_ms });
         self.ready.push_back(Job { ino, begun });
-        true
     }
 
     pub(crate) fn take(&mut self) -> Option<Job> {
         self.ready.pop_front()
     }
 
+    /// Whether a job that has made no copy must be repeated, because it may have run before a
+    /// missed file got its name. `is_unchanged` tells whether the file still has a `data_seq`.
+    pub(crate) fn was_early(&mut self, job: Job, is_unchanged: impl FnOnce(u64) -> bool) -> bool {
+        let seq = self.jobs.get_mut(&job.ino).and_then(|job| job.missed.as_mut()?.seq.take());
+        seq.is_some_and(is_unchanged)
+    }
+
     pub(crate) fn finish(&mut self, job: Job, must_repeat: bool) {
         if let Some(scheduled) = self.jobs.get_mut(&job.ino).filter(|_| !must_repeat) {
-            let Some(next) = scheduled.again.take() else {
+            let Some(resume) = scheduled.again.take() else {
                 self.jobs.remove(&job.ino);
                 return;
             };
-            scheduled.hold = next;
+            (scheduled.resume, scheduled.missed) = (resume, None);
         }
         self.ready.push_back(job);
     }
@@ -136,29 +147,27 @@ impl Backlog {
         self.ready.extend(self.deferred.drain(..));
     }
 
-    /// Schedules the files whose last change was stable `settle_ms` ago. Returns whether there are
-    /// more.
+    /// Schedules the files whose last change has settled, or is in a transaction up to `urgent`.
+    /// Returns whether there are more.
     pub(crate) fn read_feed(
         &mut self,
         cx: &Context<'_>,
         now_ms: u64,
-        settle_ms: u64,
+        urgent: u64,
         begun: Serial,
     ) -> Result<bool> {
-        let is_old = |(time_ms, _): &(u64, u64), age| now_ms.saturating_sub(*time_ms) >= age;
+        let is_old =
+            |(time_ms, _): &&(u64, u64)| now_ms.saturating_sub(*time_ms) >= cx.policy.settle_ms;
         while self.jobs.len() < JOBS_MAX {
             let page = cx.volume.changes(Feed::Data, self.read)?;
             if self.stable.back().is_none_or(|(_, stable)| *stable < page.stable) {
                 self.stable.push_back((now_ms, page.stable));
             }
-            while self.stable.get(1).is_some_and(|next| is_old(next, cx.policy.settle_ms)) {
+            while self.stable.get(1).is_some_and(|next| is_old(&next)) {
                 self.stable.pop_front();
             }
-            let Some((_, seq)) = self.stable.iter().rfind(|sample| is_old(sample, settle_ms))
-            else {
-                return Ok(false);
-            };
-            let limit = Position::end_of(page.stable.min(*seq));
+            let settled = self.stable.iter().rfind(is_old).map_or(0, |(_, seq)| *seq);
+            let limit = Position::end_of(page.stable.min(settled.max(urgent)));
             for entry in page.entries.iter().take_while(|entry| **entry <= limit) {
                 self.schedule(entry.1, self.read, begun);
                 self.read = *entry;

@@ -119,6 +119,22 @@ fn sync_ends_beside_a_file_that_is_written_again_and_again() {
 }
 
 #[test]
+fn sync_hastens_no_copy_of_what_is_written_after_it() {
+    let world = world_with("a");
+    let process = Process::new(&world);
+    let mut cx = process.context();
+    (cx.policy.high, cx.policy.settle_ms) = (100, 1_000_000);
+    let mut agent = Agent::start(&cx).unwrap().unwrap();
+    sync_slowly(&world, &cx, &mut agent, |world| {
+        // The first transaction is that of the request.
+        world.tick();
+        world.write(FILE + 1, "b");
+        world.link(FILE + 1, ROOT, "busy");
+    });
+    assert_eq!(cx.report().counters.copied_files, 1);
+}
+
+#[test]
 fn sync_waits_for_a_file_that_gets_its_name_behind_many_changes() {
     let world = World::new();
     let process = Process::new(&world);
@@ -134,6 +150,24 @@ fn sync_waits_for_a_file_that_gets_its_name_behind_many_changes() {
     lock(&world).link(100, 29, "file");
     sync_slowly(&world, &cx, &mut agent, |_| {});
     assert!(rebuilt(&world).unwrap()[&100].copy.is_some());
+}
+
+#[test]
+fn job_that_ran_before_its_file_got_a_name_is_repeated() {
+    let world = World::new();
+    let process = Process::new(&world);
+    let cx = process.context();
+    let mut agent = Agent::start(&cx).unwrap().unwrap();
+    lock(&world).write(FILE, "a");
+    lock(&world).tick();
+    agent.follow(0).unwrap();
+    let job = agent.take_job().unwrap();
+    assert_eq!(copy(&cx, job), Ok(false));
+    lock(&world).link(FILE, ROOT, "file");
+    lock(&world).tick();
+    while agent.catalog(0).unwrap() {}
+    agent.finish(0, job, Ok(false)).unwrap();
+    assert_eq!(copy(&cx, agent.take_job().unwrap()), Ok(true));
 }
 
 #[test]
