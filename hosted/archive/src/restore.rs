@@ -17,7 +17,8 @@ pub(crate) mod selection;
 pub(crate) mod versions;
 
 use crate::context::Context;
-use crate::error::{During, Error, Result};
+use crate::doubt;
+use crate::error::{During, Error, Result, unless_stale};
 use crate::history::Horizon;
 use crate::mounted::Mounted;
 use crate::names;
@@ -25,7 +26,8 @@ use crate::parallel;
 use crate::rebuild::create::Tree;
 use crate::rebuild::plan::is_uncopied;
 use crate::rebuild::{Rebuilt, count_refusal, flags_of, set_flags};
-use crate::record::DEFAULT_ACL;
+use crate::record::{DEFAULT_ACL, Record};
+use crate::report::log;
 use crate::state::State;
 use indicatif::ProgressBar;
 use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
@@ -150,6 +152,15 @@ pub(crate) fn create(
     let failed = parallel::map(cx.policy.threads, files, |entry| {
         bar.inc(1);
         let made = if is_uncopied(entry) { Ok(()) } else { tree.make_file(entry) };
+        if let (Err(Error::Object { .. }), Some(copy)) = (&made, &entry.copy) {
+            // The original may still have that copy, and good data.
+            let own = unless_stale(Record::read(cx.volume, entry.ino, copy.version));
+            let is_shared = own.map(|own| own.flatten().is_some_and(|own| own.id == copy.id));
+            let mark = || doubt::mark(cx.volume, entry.ino, copy.version);
+            if let Err(error) = is_shared.and_then(|it| if it { mark() } else { Ok(()) }) {
+                log(&format!("{}: its original may still be released: {error}", path(entry)));
+            }
+        }
         count_refusal(made, || path(entry))
     })?;
     let finish = |entry: &_| count_refusal(tree.finish_directory(entry), || path(entry));

@@ -5,11 +5,14 @@ use super::recall::{FILE, offline, world_with};
 use super::stories::{corrupt, object, work};
 use crate::adoption::begin_again;
 use crate::context::Context;
+use crate::names::Text;
 use crate::parallel::lock;
+use crate::rebuild::create::Tree;
 use crate::record::BAD;
-use crate::state;
+use crate::restore::selection::{Selection, TOP};
 use crate::verify::verify;
 use crate::volume::Volume;
+use crate::{history, restore, state};
 use indicatif::ProgressBar;
 use std::sync::Mutex;
 
@@ -68,6 +71,21 @@ fn copy_that_cannot_be_rewritten_holds_up_no_other_file() {
     work(&world, &process.context(), 3);
     assert_eq!((offline(&world).len(), process.index(BAD, (0, 0)).unwrap().len()), (3, 0));
     assert_eq!(lock(&world).violations, [""; 0]);
+}
+
+#[test]
+fn restore_that_meets_a_bad_object_keeps_the_original_online() {
+    let world = world_with(FILE..FILE + 1, "a");
+    let process = Process::new(&world);
+    let (cx, dir, hidden) = (copied(&process), tempfile::tempdir().unwrap(), ProgressBar::hidden());
+    corrupt(&world, &object(&world, ".0"));
+    let head = history::current(&process).unwrap().unwrap();
+    let path = ["dir".into(), FILE.to_string()].map(|name| Text(name.into()));
+    let selection = Selection::of_path(&process, head, (&path, path[1].clone()), &hidden).unwrap();
+    let top = (TOP, std::fs::File::open(dir.path()).unwrap());
+    let mut tree = Tree::new(None, &process, top, String::new());
+    assert_eq!(restore::create(&cx, &mut tree, &selection, &hidden).unwrap().failed, 1);
+    assert_eq!(process.index(BAD, (0, 0)).unwrap(), [(1, FILE)]);
 }
 
 #[test]
