@@ -7,6 +7,7 @@ pub(crate) mod device;
 pub(crate) mod direct_device;
 pub(crate) mod exclusive;
 pub(crate) mod features;
+mod given_up;
 pub(crate) mod journals;
 pub(crate) mod mkfs;
 pub(crate) mod page_cache;

@@ -13,6 +13,7 @@ use crate::device::{read_each, requests};
 use crate::error::Error;
 use crate::fixed::Fixed;
 use crate::items::Plan;
+use crate::lost_roots::COMMITS_SKIPPED;
 use crate::options::Phase;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
@@ -38,9 +39,6 @@ use zerocopy::IntoBytes;
 
 /// No counter of a working volume gets this high.
 const NUMBER_MAX: u64 = 1 << 60;
-/// The distance from the last known commit to the new one. A later scan must not confuse the new
-/// nodes with those of a commit that was in flight.
-const COMMITS_SKIPPED: u64 = 3;
 /// The most blocks of runs that get parity under one root.
 const BATCH_BLOCKS: u64 = 1 << 18;
 
@@ -61,7 +59,7 @@ pub(crate) struct Build<'a> {
     pub(crate) fixed: &'a Fixed,
     pub(crate) goal: Goal,
     pub(crate) cluster_key: [u8; 32],
-    /// The blocks that the device failed to write.
+    /// The blocks that the device failed to write, or to read back.
     pub(crate) unwritable: &'a BTreeSet<BlockNo>,
 }
 
@@ -130,7 +128,7 @@ impl Build<'_> {
         let (generation, voters) = (volume.generation(), volume.settings().voters);
         let settings = Settings { generation, voters, ..*cx.volume.settings() };
         root.settings = SettingsRecord::new(Some(&settings).filter(|it| it.sequence > 0));
-        root.term = self.fixed.next_term(commit, self.unwritable)?.into();
+        root.term = self.fixed.next_term(commit, self.unwritable, cx.device.unreadable())?.into();
         (root.next_client, root.next_ino) = (next.client.into(), plan.next_ino.into());
         (root.next_run, root.next_job) = (writer.next_run.into(), next.job.into());
         // The server derives the order of a new run from this number.

@@ -1,19 +1,18 @@
 //! The synchronous block device that repair works on.
 
-use crate::error::Error;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::slice::from_mut;
+use std::slice::{from_mut, from_ref};
 use std::time::Duration;
 
 /// The largest request that repair issues, in blocks.
 pub const REQUEST_BLOCKS: u64 = 256;
 
 /// What stands for the contents of an unreadable block. No verification accepts it, and it is not
-/// blank, because a blank block of a ring is known to hold no root.
+/// blank, because a blank block of a ring is no sign of a lost root.
 pub(crate) const UNREADABLE: Block = Block([0xee; BLOCK_BYTES]);
 
 /// A block device, or the file that holds an [`Overlay`](crate::Overlay). A file grows when it is
@@ -35,6 +34,14 @@ pub trait Device {
     fn pause(&mut self, duration: Duration) {
         std::thread::sleep(duration);
     }
+
+    /// Whether another reader in this process has given this block up.
+    fn is_given_up(&self, _: BlockNo) -> bool {
+        false
+    }
+
+    /// Records that for the other readers, or takes it back.
+    fn mark_given_up(&mut self, _: BlockNo, _is_given_up: bool) {}
 }
 
 impl<D: Device + ?Sized> Device for &mut D {
@@ -56,6 +63,14 @@ impl<D: Device + ?Sized> Device for &mut D {
 
     fn pause(&mut self, duration: Duration) {
         (**self).pause(duration);
+    }
+
+    fn is_given_up(&self, blkno: BlockNo) -> bool {
+        (**self).is_given_up(blkno)
+    }
+
+    fn mark_given_up(&mut self, blkno: BlockNo, is_given_up: bool) {
+        (**self).mark_given_up(blkno, is_given_up);
     }
 }
 
@@ -86,22 +101,18 @@ pub(crate) fn read_each(
     unreadable
 }
 
-/// Writes consecutive blocks in one request or, if that fails, one by one. It tries them
-/// all; the error names the first that cannot be written.
+/// Writes consecutive blocks in one request or, if that fails, one by one. Returns the blocks that
+/// cannot be written.
 pub(crate) fn write_each(
     device: &mut dyn Device,
     start: BlockNo,
     blocks: &[Block],
-) -> Result<(), Error> {
+) -> Vec<(BlockNo, IoError)> {
     if blocks.len() > 1 && device.write(start, blocks).is_ok() {
-        return Ok(());
+        return Vec::new();
     }
-    let results = blocks.iter().enumerate().map(|(index, block)| {
-        let blkno = start.plus(index as u64);
-        let result = device.write(blkno, std::slice::from_ref(block));
-        result.map_err(|error| Error::Write { blkno, error })
-    });
-    results.collect::<Vec<_>>().into_iter().collect()
+    let failure = |(blkno, block)| Some((blkno, device.write(blkno, from_ref(block)).err()?));
+    (start.0..).map(BlockNo).zip(blocks).filter_map(failure).collect()
 }
 
 /// Splits an extent into requests.

@@ -76,6 +76,10 @@ pub enum Error {
         /// The device's error.
         error: IoError,
     },
+    /// A block was written without an error, but cannot be read back.
+    ReadBack(BlockNo),
+    /// The operation is complete, but this block, which it has written, cannot be read back.
+    StillBad(BlockNo),
     /// A flush of the device failed.
     Flush(IoError),
     /// This error occurred after a part of the changes had been written.
@@ -86,7 +90,8 @@ impl Error {
     /// Whether the device may have been written. The same operation can then be run again.
     #[must_use]
     pub fn is_device_written(&self) -> bool {
-        matches!(self, Error::Write { .. } | Error::Flush(_) | Error::Interrupted(_))
+        use Error::{Flush, Interrupted, ReadBack, StillBad, Write};
+        matches!(self, Write { .. } | ReadBack(_) | StillBad(_) | Flush(_) | Interrupted(_))
     }
 
     /// The same error, for a device that has been written.
@@ -176,6 +181,9 @@ impl fmt::Display for Error {
             ),
             Error::Write { blkno, error } => {
                 write!(f, "block {blkno} cannot be written: {}", describe(*error))
+            }
+            Error::ReadBack(blkno) | Error::StillBad(blkno) => {
+                write!(f, "block {blkno} was written, but cannot be read back")
             }
             Error::Flush(error) => write!(f, "the device failed to flush: {}", describe(*error)),
             Error::Interrupted(error) => error.fmt(f),

@@ -78,15 +78,19 @@ pub(crate) struct Fixed {
     round_max: u64,
     /// The positions in the first ring that may have had a root, and have no valid copy of it.
     lost_roots: Vec<BlockNo>,
+    /// All positions in the first ring that have no valid copy of a root, be they bad or blank.
+    rootless: Vec<BlockNo>,
     /// The super block is bad, or an interrupted repair may have replaced a bad one.
     is_super_lost: bool,
     is_spare_lost: bool,
+    /// The super block is lost, and not merely unreadable.
+    is_super_overwritten: bool,
     /// The blocks that must be blank on a volume without roots, and are not.
     to_erase: Vec<BlockNo>,
 }
 
 /// How many roots newer than the newest valid one may be lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LostRoots {
     None,
     /// At most that of the next commit.
@@ -110,6 +114,8 @@ impl Fixed {
             commit_max: 0,
             round_max: 0,
             lost_roots: Vec::new(),
+            rootless: Vec::new(),
+            is_super_overwritten: cx.volume.is_closed(),
             is_super_lost: cx.volume.is_closed(),
             is_spare_lost: cx.volume.is_closed(),
             to_erase: Vec::new(),
@@ -150,6 +156,10 @@ impl Fixed {
             if !is_expected && (is_read || !unreadable.contains(&(blkno.0 as usize))) {
                 fixed.to_erase.push(blkno);
             }
+            if is_read && unreadable.contains(&(blkno.0 as usize)) {
+                let text = "a fixed block without data is unreadable; written again";
+                cx.note(NoteKind::SuperBlock, Some(blkno), text);
+            }
         }
         fixed
     }
@@ -162,6 +172,7 @@ impl Fixed {
             let found = read_one(cx.device, blkno);
             if !found.as_ref().is_ok_and(|block| block.0 == expected.0) {
                 self.is_super_lost |= blkno == SUPER_BLKNO;
+                self.is_super_overwritten |= blkno == SUPER_BLKNO && found.is_ok();
                 self.is_spare_lost |= blkno == spare;
                 let fault = if found.is_ok() { "corrupt or outdated" } else { "unreadable" };
                 let text = format!("the {name} is {fault}; restored from the other copy");
@@ -173,7 +184,7 @@ impl Fixed {
     fn read_rings(&mut self, cx: &mut Context<'_, '_>) {
         // For each position: whether a copy is valid or known to be unused, and whether one is bad.
         let mut positions = [(false, false); RING_BLOCKS as usize];
-        let mut bad = Vec::new();
+        let (mut bad, mut has_root) = (Vec::new(), [false; RING_BLOCKS as usize]);
         let mirror = cx.volume.mirror_ring().map(|ring| ring.start());
         // What overwrote a super block may have blanked the ring next to it.
         let mirror = mirror.map(|start| (start, self.is_spare_lost));
@@ -192,7 +203,7 @@ impl Fixed {
                     positions[at].1 = true;
                     continue;
                 };
-                positions[at].0 = true;
+                (positions[at].0, has_root[at]) = (true, true);
                 self.commit_max = self.commit_max.max(root.commit().0);
                 self.round_max = self.round_max.max(root.term().round());
                 if self.root.is_none_or(|newest| newest.rank() < root.rank()) {
@@ -202,6 +213,8 @@ impl Fixed {
         }
         let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, true));
         self.lost_roots = lost.map(|(at, _)| ROOT_BLKNO.plus(at)).collect();
+        let rootless = (0..).zip(has_root).filter(|(_, has_root)| !has_root);
+        self.rootless = rootless.map(|(at, _)| ROOT_BLKNO.plus(at)).collect();
         for fault in ["corrupt", "unreadable"] {
             let such: Vec<_> = bad.iter().filter(|blkno| cx.fault(**blkno) == fault).collect();
             let text = match such.len() {
@@ -219,44 +232,72 @@ impl Fixed {
         records.map(|record| record.confirmed).max().unwrap_or_default()
     }
 
-    /// Whether [`root`](Self::root) is the newest root that was ever written.
+    /// Whether all quorum blocks are valid.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.slots.iter().all(Result::is_ok)
+    }
+
+    /// Whether an older root is in the place of the commit that would follow the newest root's.
+    pub(crate) fn has_root_in_next_place(&self) -> bool {
+        let place = |root: Root| root_blkno(root.term(), CommitNo(root.commit().0 ^ 1));
+        self.root.is_some_and(|root| !self.rootless.contains(&place(root)))
+    }
+
+    /// Whether [`root`](Self::root) is the newest root that was ever written, as far as the fixed
+    /// blocks show it.
     pub(crate) fn lost_roots(&self, volume: &Super) -> LostRoots {
-        let Some(root) = &self.root else { return LostRoots::Any };
-        let has_quorum = self.slots.iter().all(Result::is_ok);
         // An overwritten start of the device may have turned newer roots into blank blocks.
-        if self.is_super_lost && !has_quorum && !volume.is_redundant() {
-            return LostRoots::Any;
+        match self.is_super_overwritten && !self.has_quorum() && !volume.is_redundant() {
+            true => LostRoots::Any,
+            false => self.newer_roots_in(&self.lost_roots),
         }
+    }
+
+    /// The same, if each blank block has lost a root. After a clean stop of all servers, the quorum
+    /// blocks name the newest commit.
+    pub(crate) fn possibly_lost_roots(&self) -> LostRoots {
+        let mut records = self.slots.iter().flatten().flatten();
+        match self.has_quorum() && records.all(|record| record.state == State::Stopped) {
+            true => self.newer_roots_in(&self.lost_roots),
+            false => self.newer_roots_in(&self.rootless),
+        }
+    }
+
+    /// How many newer roots there may have been, if those of these positions are lost.
+    fn newer_roots_in(&self, positions: &[BlockNo]) -> LostRoots {
+        let Some(root) = &self.root else { return LostRoots::Any };
         let (round, next) = (root.term().round(), CommitNo(root.commit().0.saturating_add(1)));
-        let later_rounds = if has_quorum { self.round_max - round } else { ROOT_PAIRS };
+        let later_rounds = if self.has_quorum() { self.round_max - round } else { ROOT_PAIRS };
         let may_be_newer = |blkno: &&BlockNo| {
             let pair = (blkno.0 - ROOT_BLKNO.0) / 2;
             let distance = (pair + ROOT_PAIRS - 1 - round % ROOT_PAIRS) % ROOT_PAIRS + 1;
             **blkno == root_blkno(root.term(), next) || distance <= later_rounds
         };
         let confirmed = self.confirmed();
-        match self.lost_roots.iter().filter(may_be_newer).count() {
+        match positions.iter().filter(may_be_newer).count() {
             0 if confirmed <= root.rank() => LostRoots::None,
             0 | 1 if confirmed.1 <= next => LostRoots::One,
             _ => LostRoots::Any,
         }
     }
 
-    /// The term for the new root of this commit.
+    /// The term for the new root of this commit. Its place is readable, if any is.
     pub(crate) fn next_term(
         &self,
         commit: CommitNo,
         unwritable: &BTreeSet<BlockNo>,
+        unreadable: &BTreeSet<BlockNo>,
     ) -> Result<Term, Error> {
         if self.round_max >= ROUND_MAX / 2 {
             return Err(Error::NoNumbers);
         }
         let taken = self.root.map(|root| root.term().round() % ROOT_PAIRS);
         let rounds = (1..=ROOT_PAIRS).map(|later| self.round_max + later);
-        let mut terms = rounds
+        let terms = rounds
             .filter(|round| Some(round % ROOT_PAIRS) != taken)
             .map(|round| Term::new(round, 0));
-        terms.find(|term| !unwritable.contains(&root_blkno(*term, commit))).ok_or(Error::NoSpace)
+        let terms = terms.filter(|term| !unwritable.contains(&root_blkno(*term, commit)));
+        terms.min_by_key(|it| unreadable.contains(&root_blkno(*it, commit))).ok_or(Error::NoSpace)
     }
 
     /// Writes all fixed blocks of `volume`, with this root as the only one. If the repair

@@ -16,6 +16,7 @@
 //!
 //! * Until the new root is durable, no block of the old state is written, except for the mark of a
 //!   closed volume. An interrupted repair can be run again.
+//! * No root is written before the new blocks that it refers to have been read back.
 //! * A read error never costs data without the caller's consent.
 //! * After a repair the checker finds nothing, and a second repair writes nothing.
 //! * A file that no bad block describes keeps its path, number, attributes and contents.
@@ -32,6 +33,7 @@ mod holdings;
 mod items;
 mod journals;
 mod levels;
+mod lost_roots;
 mod lost_runs;
 mod operations;
 mod options;
@@ -52,9 +54,9 @@ mod writer;
 
 pub use device::{Device, Memory, REQUEST_BLOCKS};
 pub use error::{Error, OUTAGE_MAX};
-pub use operations::{Enabled, Survey, enable_redundancy, plan, repair, survey};
+pub use operations::{Enabled, Survey, enable_redundancy, plan, repair, salvage, survey};
 pub use options::{Options, Phase, Progress};
 pub use overlay::{Overlay, View};
 pub use publish::Undo;
-pub use retry::Retrying;
+pub use retry::{Kept, Retrying};
 pub use revert::revert;

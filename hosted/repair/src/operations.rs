@@ -1,4 +1,4 @@
-//! The operations that start from a device: survey, plan, repair, and enabling redundancy.
+//! The operations that start from a device: survey, plan, salvage, repair and enabling redundancy.
 //!
 //! # Invariants
 //!
@@ -17,18 +17,18 @@ use crate::overlay::{Overlay, Stage};
 use crate::plan::{Planned, Request, unreadable};
 use crate::publish::{Applied, Undo, apply, restore};
 use crate::report::Report;
-use crate::retry::Retrying;
+use crate::retry::{Kept, Retrying};
 use outrider_core::error::Corruption;
-use outrider_core::format::ClientId;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::records::ClientRecord;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::{BlockNo, ClientId};
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of unwritable blocks at which a device counts as failed.
-const UNWRITABLE_MAX: usize = 16;
+/// The number of plans around failed blocks after which a device counts as failed.
+const REPLANS_MAX: usize = 16;
 
 /// What the caller needs in order to prove that the volume is not in use.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub(crate) fn with_retries<'m, T>(
     progress: &'m mut dyn FnMut(Progress),
     operation: impl FnOnce(&mut Disk<'m>, &mut Meter<'m>) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let mut device = Retrying::new(device);
+    let mut device = Retrying::keeping(device);
     operation(&mut device, &mut Meter::new(progress)).map_err(|error| match device.is_down() {
         true if error.is_device_written() => Error::Outage.after_writes(),
         true => Error::Outage,
@@ -83,11 +83,24 @@ pub fn plan(
     options: &Options,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Report, Error> {
-    let request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
-    with_retries(device, progress, |device, meter| Ok(request.plan(device, overlay, meter)?.report))
+    salvage(device, overlay, options, progress).map(|(report, _)| report)
 }
 
-/// Plans and applies a repair, and plans again around blocks that cannot be written.
+/// Like [`plan`], for a caller that goes on to read the result. It needs the kept blocks too, with
+/// the overlay on top of them, because the device may not deliver them again.
+pub fn salvage(
+    device: &mut dyn Device,
+    overlay: &mut Overlay<'_>,
+    options: &Options,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(Report, Kept), Error> {
+    let request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
+    with_retries(device, progress, |device, meter| {
+        Ok((request.plan(device, overlay, meter)?.report, device.take_kept()))
+    })
+}
+
+/// Plans and applies a repair, and plans again around blocks that cannot be written or read back.
 ///
 /// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before
 /// the first write, and again if a later plan has other losses. It decides whether the old contents
@@ -102,7 +115,9 @@ pub fn repair(
     let mut request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
     let mut confirm = |report: &Report, blocks| confirm(report, blocks).ok_or(Error::Cancelled);
     with_retries(device, progress, |device, meter| {
-        Ok(plan_and_apply(device, overlay, &mut request, &mut confirm, meter)?.report)
+        let done = plan_and_apply(device, overlay, &mut request, &mut confirm, meter)?;
+        let report = Report { avoided: request.unwritable.into_iter().collect(), ..done.report };
+        done.still_bad.map_or(Ok(report), |blkno| Err(Error::StillBad(blkno)))
     })
 }
 
@@ -138,17 +153,20 @@ fn plan_and_apply<'m>(
     }
     let mut undo = confirm(&planned.report, overlay.len())?;
     let mut applied = apply(device, overlay, undo, meter)?;
+    let mut replans = 0;
     loop {
-        let (blkno, error) = match applied {
-            Applied::Published(result) => return result.map(|()| planned),
-            Applied::Blocked(blkno, error) => (blkno, error),
+        let (blknos, error) = match applied {
+            Applied::Published(result) => return Ok(Planned { still_bad: result?, ..planned }),
+            Applied::Blocked(blknos, error) => (blknos, error),
         };
-        if request.unwritable.len() == UNWRITABLE_MAX || !request.unwritable.insert(blkno) {
+        if replans == REPLANS_MAX || blknos.iter().all(|at| request.unwritable.contains(at)) {
             return Err(error);
         }
+        request.unwritable.extend(blknos);
+        replans += 1;
         // The next undo file will not have these blocks.
         if undo == Undo::Save {
-            restore(device, overlay, &Stage::UNPUBLISHED, true, meter)?;
+            restore(device, overlay, &Stage::UNPUBLISHED, &|_| true, meter)?;
         }
         let again = plan_to_write(device, overlay, request, meter).map_err(Error::after_writes)?;
         let (old, new) = (&planned.report, &again.report);
@@ -161,12 +179,14 @@ fn plan_and_apply<'m>(
 }
 
 /// The result of [`enable_redundancy`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Enabled {
     /// Whether the feature was off before.
     pub was_off: bool,
     /// The number of runs that were rewritten with a parity block.
     pub runs_rewritten: u64,
+    /// As [`Report::avoided`].
+    pub avoided: Vec<BlockNo>,
 }
 
 /// Enables redundancy, and rewrites the runs that have no parity block. `scratch` holds each batch
@@ -188,16 +208,19 @@ pub fn enable_redundancy(
     };
     with_retries(device, progress, |device, meter| {
         let volume = find_super(device).map_err(|error| unreadable(device).unwrap_or(error))?;
-        let mut enabled = Enabled { was_off: !volume.is_redundant(), runs_rewritten: 0 };
+        let mut enabled = Enabled { was_off: !volume.is_redundant(), ..Enabled::default() };
+        let mut still_bad = None;
         for step in 0.. {
             let planned = plan_and_apply(device, scratch, &mut request, &mut confirm, meter);
             let planned =
                 planned.map_err(|error| if step > 0 { error.after_writes() } else { error })?;
             enabled.runs_rewritten += planned.runs_converted;
+            still_bad = still_bad.or(planned.still_bad);
             if scratch.is_empty() || step > 0 && planned.runs_converted == 0 {
                 break;
             }
         }
-        Ok(enabled)
+        enabled.avoided.extend(request.unwritable);
+        still_bad.map_or(Ok(enabled), |blkno| Err(Error::StillBad(blkno)))
     })
 }

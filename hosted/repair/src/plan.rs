@@ -39,7 +39,7 @@ const EXCESS: u64 = 10;
 pub(crate) struct Request<'a> {
     pub(crate) options: &'a Options,
     pub(crate) goal: Goal,
-    /// The blocks that the device failed to write.
+    /// The blocks that the device failed to write, or to read back.
     pub(crate) unwritable: BTreeSet<BlockNo>,
 }
 
@@ -48,6 +48,8 @@ pub(crate) struct Request<'a> {
 pub(crate) struct Planned {
     pub(crate) report: Report,
     pub(crate) runs_converted: u64,
+    /// Once it is applied, a fixed block that could not be read back.
+    pub(crate) still_bad: Option<BlockNo>,
 }
 
 impl Request<'_> {
@@ -69,7 +71,9 @@ impl Request<'_> {
                     device.distrust(blkno);
                     device.unreadable().len() > known
                 }
-                Ok(_) | Err(_) => restarts < RESTARTS_MAX && device.recover(),
+                _ if restarts == RESTARTS_MAX => false,
+                Ok(ref planned) => device.recover(planned.report.has_loss()),
+                Err(_) => device.recover(true),
             };
             match result {
                 _ if device.is_down() => {
@@ -122,7 +126,7 @@ impl Request<'_> {
             if let Some(Ok(inodes)) = checked {
                 let report =
                     Report { inodes, is_closed: cx.volume.is_closed(), ..Report::default() };
-                return Ok(Planned { report, runs_converted: 0 });
+                return Ok(Planned { report, ..Planned::default() });
             }
             self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
             let Some(mut plan) = self.correct(cx, &mut state, run_blocks)? else { continue };
@@ -158,7 +162,7 @@ impl Request<'_> {
                 missing_blocks: built.missing_blocks,
                 ..Report::default()
             };
-            return Ok(Planned { report, runs_converted: built.runs_converted });
+            return Ok(Planned { report, runs_converted: built.runs_converted, still_bad: None });
         }
         Err(Error::NoManifest)
     }
@@ -170,8 +174,14 @@ impl Request<'_> {
             Goal::Repair => true,
             Goal::Redundancy => cx.volume.is_redundant() && state.runs.iter().all(is_redundant),
         };
-        // The checker knows which bad blocks of two rings matter.
-        let is_harmless = |note: &Note| note.kind == NoteKind::Root && !note.may_lose_data;
+        // The checker knows which corrupt blocks of two rings matter. A write may heal an
+        // unreadable one.
+        let is_unreadable = |blkno| cx.device.unreadable().contains(&blkno);
+        let is_harmless = |note: &Note| {
+            note.kind == NoteKind::Root
+                && !note.may_lose_data
+                && !note.blkno.is_some_and(is_unreadable)
+        };
         is_reached && cx.notes.iter().all(is_harmless) && !state.is_scanned
     }
 

@@ -30,6 +30,8 @@ pub struct Report {
     pub missing_blocks: u64,
     /// The blocks that could not be read, in ascending order.
     pub unreadable: Vec<BlockNo>,
+    /// The blocks that failed when the repair wrote them, and that it then did without.
+    pub avoided: Vec<BlockNo>,
     /// The number of requests that failed during the plan, whether or not a repetition worked.
     pub io_errors: u64,
 }

@@ -8,7 +8,8 @@
 //!
 //! Nothing is written unless all of this holds:
 //!
-//! * Each sector of each block in the file has its old or its new contents.
+//! * Each sector of each block in the file has its old or its new contents, or the block was
+//!   unreadable and still is.
 //! * The stages before the last one that is begun are complete.
 //! * The other blocks of the rings are blank, as the repair found them.
 //! * The reserves of the new root hold no node of a later commit.
@@ -45,6 +46,8 @@ enum Found {
     Old,
     Torn,
     New,
+    /// It was unreadable and still is, whether or not the repair has written it.
+    Unknown,
 }
 
 /// Puts back the old contents from an undo file. The repair, or an earlier revert, may have been
@@ -68,7 +71,9 @@ pub fn revert(
         for blkno in undo.blocks().collect::<Vec<_>>() {
             unknown.extend((saved(undo, blkno, Version::Old)?.0 == UNREADABLE.0).then_some(blkno));
         }
-        restore(device, undo, &Stage::ALL, false, meter).map(|()| unknown)
+        let was_unreadable = |blkno: &BlockNo| unknown.binary_search(blkno).is_ok();
+        let still_bad = restore(device, undo, &Stage::ALL, &was_unreadable, meter)?;
+        still_bad.map_or(Ok(unknown), |blkno| Err(Error::StillBad(blkno)))
     })
 }
 
@@ -126,7 +131,9 @@ fn compare(
             return Err(Error::Changed(blkno));
         }
         // One copy of the root publishes the repair.
-        if stage.is_required() || stage == Stage::Root && first(&[Found::New]).is_none() {
+        if stage.is_required()
+            || stage == Stage::Root && first(&[Found::New, Found::Unknown]).is_none()
+        {
             skipped = skipped.or(first(&[Found::Old, Found::Torn]));
         }
         let old = found.iter().filter(|(_, it)| matches!(it, Found::Same | Found::Old));
@@ -153,6 +160,7 @@ fn read_stage(
             let [now, old, new] = [block, &old, &new].map(|it| it.0.as_chunks::<SECTOR_BYTES>().0);
             let is_either = |at: usize| now[at] == old[at] || now[at] == new[at];
             let found = match (now == old, now == new) {
+                (true, _) if unreadable.contains(&index) => Found::Unknown,
                 (true, true) => Found::Same,
                 (true, false) => Found::Old,
                 (false, true) => Found::New,

@@ -157,6 +157,11 @@ impl Found {
         self.nodes.first().map(|node| node.at.blkno())
     }
 
+    /// The nodes of all trees.
+    pub(crate) fn all_nodes(&self) -> impl Iterator<Item = BlockRef> {
+        self.nodes.iter().map(|node| node.at)
+    }
+
     /// The nodes of a tree.
     pub(crate) fn nodes(&self, tree: Tree) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(move |node| node.kind == tree as u8)

@@ -17,14 +17,15 @@ use crate::block_map::BlockMap;
 use crate::context::Context;
 use crate::error::Error;
 use crate::fixed::{Fixed, LostRoots};
-use crate::holdings::{self, Counters, Holdings, raise};
+use crate::holdings::{Counters, Holdings, raise};
 use crate::journals::Journals;
+use crate::lost_roots;
 use crate::lost_runs::{self, Recovered};
 use crate::options::Phase;
 use crate::order;
 use crate::report::NoteKind;
 use crate::run::{self, Run, seq_max};
-use crate::scan::{Found, scan};
+use crate::scan::Found;
 use crate::tree::{self, Tree, Walked};
 use outrider_core::format::BlockNo;
 use outrider_core::format::btree::TreeRoot;
@@ -100,16 +101,7 @@ fn read_runs(cx: &mut Context<'_, '_>, records: &[(ManifestKey, ManifestEntry)])
 
 impl Search {
     pub(crate) fn new(cx: &mut Context<'_, '_>, fixed: &Fixed) -> Search {
-        let (root, lost_roots) = (fixed.root, fixed.lost_roots(&cx.volume));
-        let commit = root.map_or(0, |root| root.commit().0);
-        let mut found = match (lost_roots, &root) {
-            (LostRoots::None, _) => Found::default(),
-            (LostRoots::One, Some(root)) => scan(cx, &holdings::reserves(root).collect::<Vec<_>>()),
-            (LostRoots::One | LostRoots::Any, _) => scan(cx, &[cx.area()]),
-        };
-        // If one root is lost, nodes of still later commits are those of an interrupted repair.
-        found
-            .retain_commits(|at| at > commit && (lost_roots == LostRoots::Any || at - 1 == commit));
+        let (root, (lost_roots, found)) = (fixed.root, lost_roots::search(cx, fixed));
         let confirmed = fixed.confirmed();
         let is_outdated =
             root.is_none_or(|root| root.rank() < confirmed) || found.commit_max().is_some();

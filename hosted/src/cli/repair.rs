@@ -183,6 +183,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
         publish(options, &mut outputs, &report, overlay.len())?;
         return Ok(if overlay.is_empty() { CLEAN } else { ERRORS_LEFT });
     }
+    repair::warn_of_avoided(path, &report.avoided);
     let repaired = format!("{} is repaired", plain(path.display()));
     if !options.json
         && let Err(failure) = output::put(format!("{repaired}\n").as_bytes())

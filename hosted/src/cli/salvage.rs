@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! * The device is only opened read-only. What a repair would write is in a scratch file.
+//!   So is the metadata that the device delivered only after a failure.
 //! * The quorum blocks are read from the device, so that a server that starts is detected as by any
 //!   snapshot mount. Once the mount watches them, they are compared with those from before the
 //!   plan.
@@ -27,6 +28,7 @@ use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,26 +89,31 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     mount::run_checked(&config, lineage, lock, || target.device.check_unused(device)).map(|()| 0)
 }
 
-/// Plans the repair, prints its report, and returns the blocks that it would write.
+/// Plans the repair, prints its report, and returns the blocks that it would write, with those
+/// of weak sectors.
 fn plan(options: &Options, target: &mut Target) -> Result<Overlay, Failure> {
     let failed = |error| explain(&options.device, &error);
     let (mut store, inputs) = (scratch_file()?, repair::options()?);
     let mut planned = outrider_repair::Overlay::new(&mut store);
-    let report = Progress::during(|progress| {
-        outrider_repair::plan(&mut target.device, &mut planned, &inputs, progress)
+    let done = Progress::during(|progress| {
+        outrider_repair::salvage(&mut target.device, &mut planned, &inputs, progress)
     });
-    let (report, blocks) = (&report.map_err(failed)?, planned.len());
+    let (report, kept) = &done.map_err(failed)?;
+    let blocks = planned.len();
     let plan = Plan { device: &options.device, report, blocks, is_dry_run: true, undo: None };
     output::put(plan.render(options.json).as_bytes())?;
 
     let is_quorum = |blkno| Slot::ALL.iter().any(|slot| slot.blkno(QUORUM_BLKNO) == blkno);
-    let blknos: Vec<BlockNo> = planned.blocks().filter(|blkno| !is_quorum(*blkno)).collect();
+    let blknos = planned.blocks().chain(kept.keys().copied());
+    let blknos: BTreeSet<BlockNo> = blknos.filter(|blkno| !is_quorum(*blkno)).collect();
     let (mut overlay, mut block) = (Overlay::new(scratch_file()?), Box::new(Block::ZERO));
     for blkno in blknos {
-        planned.read(blkno, &mut block).map_err(failed)?;
-        overlay.insert(blkno, &block).map_err(|error| {
-            Failure::new(format!("cannot write a temporary file: {error}; make room in TMPDIR"))
-        })?;
+        let is_planned = planned.read(blkno, &mut block).map_err(failed)?;
+        overlay.insert(blkno, if is_planned { &block } else { &kept[&blkno] }).map_err(
+            |error| {
+                Failure::new(format!("cannot write a temporary file: {error}; make room in TMPDIR"))
+            },
+        )?;
     }
     Ok(overlay)
 }

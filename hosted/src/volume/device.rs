@@ -112,8 +112,9 @@ impl DeviceReader {
     /// Like [`open`](Self::open), but failed reads are repeated, and outages are waited for.
     pub(crate) fn open_with_retries(path: &Path) -> Result<DeviceReader, Failure> {
         let reader = DeviceReader::open(path)?;
-        let file = reader.file.try_clone().map_err(|error| system_error(path, "open", &error))?;
-        Ok(DeviceReader { rereads: Some(Rereads::new(file, reader.blocks)), ..reader })
+        let rereads = reader.file.try_clone().and_then(|file| Rereads::new(file, reader.blocks));
+        let rereads = rereads.map_err(|error| system_error(path, "open", &error))?;
+        Ok(DeviceReader { rereads: Some(rereads), ..reader })
     }
 
     /// Wraps an open device.

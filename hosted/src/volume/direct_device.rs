@@ -13,6 +13,7 @@
 //! * One that was unreadable and becomes readable counts as changed, unless it was written here.
 
 use super::device::system_error;
+use super::given_up::GivenUp;
 use crate::failure::Failure;
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use outrider_core::format::quorum::Slot;
@@ -33,6 +34,7 @@ const SECTOR_BYTES: usize = 512;
 pub(crate) struct DirectDevice {
     file: File,
     blocks: u64,
+    given_up: GivenUp,
     watched: Vec<Watched>,
     /// The index of a watched block that another process has written, or may have.
     changed: Option<usize>,
@@ -68,20 +70,21 @@ impl Watched {
 impl DirectDevice {
     /// Opens the device. The proof that no server is running must come after this.
     pub(crate) fn open(path: &Path, volume: &Super, access: Access) -> Result<Self, Failure> {
-        let file = open_file(path, access).map_err(|error| system_error(path, "open", &error))?;
-        Ok(DirectDevice::new(file, volume.blocks()))
+        let device = open_file(path, access).and_then(|it| DirectDevice::new(it, volume.blocks()));
+        device.map_err(|error| system_error(path, "open", &error))
     }
 
-    fn new(file: File, blocks: u64) -> DirectDevice {
+    fn new(file: File, blocks: u64) -> io::Result<DirectDevice> {
         let slots = Slot::ALL.map(Some).into_iter().chain([None]);
         let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: true });
-        let mut device = DirectDevice { file, blocks, watched: watched.collect(), changed: None };
+        let (given_up, watched) = (GivenUp::of(&file)?, watched.collect());
+        let mut device = DirectDevice { file, blocks, given_up, watched, changed: None };
         let found = device.read_watched();
         for (watched, block) in device.watched.iter_mut().zip(found) {
             watched.was_readable = block.is_some();
             watched.versions.extend(block);
         }
-        device
+        Ok(device)
     }
 
     /// The failure to report in place of an I/O error, if another user of the volume caused it.
@@ -204,6 +207,14 @@ impl Device for DirectDevice {
     fn flush(&mut self) -> Result<(), IoError> {
         self.file.sync_data().map_err(|error| transfer_error(&error))
     }
+
+    fn is_given_up(&self, blkno: BlockNo) -> bool {
+        self.given_up.contains(blkno)
+    }
+
+    fn mark_given_up(&mut self, blkno: BlockNo, is_given_up: bool) {
+        self.given_up.mark(blkno, is_given_up);
+    }
 }
 
 #[cfg(test)]
@@ -218,7 +229,7 @@ mod tests {
     fn nothing_is_written_after_another_writer_of_a_quorum_block() {
         let (file, block) = (tempfile::tempfile().unwrap(), BLOCK_BYTES as u64);
         file.set_len(300 * block).unwrap();
-        let mut device = DirectDevice::new(file.try_clone().unwrap(), 300);
+        let mut device = DirectDevice::new(file.try_clone().unwrap(), 300).unwrap();
         let ones = vec![Block([1; BLOCK_BYTES]); 3];
         device.write(BlockNo(QUORUM_BLKNO.0 - 1), &ones).unwrap();
         device.write(BlockNo(256), &ones).unwrap();
@@ -240,7 +251,7 @@ mod tests {
     fn device_of(blocks: u64) -> (tempfile::NamedTempFile, DirectDevice) {
         let file = tempfile::NamedTempFile::new().unwrap();
         end_at(file.as_file(), blocks);
-        let device = DirectDevice::new(file.reopen().unwrap(), 300);
+        let device = DirectDevice::new(file.reopen().unwrap(), 300).unwrap();
         (file, device)
     }
 

@@ -16,9 +16,10 @@ use crate::failure::Failure;
 use outrider_core::format::item::Time;
 use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::quorum::ManualFence;
-use outrider_hal::Entropy;
+use outrider_hal::{BlockNo, Entropy};
 use outrider_hosted::platform::clock::SystemEntropy;
 use outrider_hosted::platform::disk::Access;
+use outrider_hosted::sys::log;
 use outrider_repair::{Error, Options, survey};
 use std::fs::File;
 use std::io;
@@ -106,6 +107,7 @@ pub(crate) fn options() -> Result<Options, Failure> {
 /// The message for an error on the device at `path`: its cause, the device's state, and the remedy.
 pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
     let state = match error.is_device_written() {
+        true if matches!(error, Error::StillBad(_)) => "has all other changes",
         true => "is partly written, and the command can be run again",
         false => "is unchanged",
     };
@@ -114,6 +116,18 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
     match error {
         Error::Write { .. } | Error::Flush(_) => refused_write(path, what),
         _ => Failure::new(what),
+    }
+}
+
+/// Warns of the blocks that failed when they were written. The volume has no list of bad blocks.
+pub(crate) fn warn_of_avoided(path: &Path, blknos: &[BlockNo]) {
+    if let Some(first) = blknos.first() {
+        log::warn(&format!(
+            "{} has bad blocks in its free space ({} from block {first}). They were avoided, but a \
+             server will use them: copy the device with ddrescue and use the copy",
+            path.display(),
+            blknos.len()
+        ));
     }
 }
 
@@ -138,6 +152,9 @@ fn remedy(error: &Error) -> &'static str {
         }
         Error::Unstable(_) | Error::Unproven(_) | Error::Write { .. } | Error::Flush(_) => {
             "See the system log; if the device is failing, copy it with ddrescue and use the copy"
+        }
+        Error::ReadBack(_) | Error::StillBad(_) => {
+            "See the system log; the device is failing: copy it with ddrescue and use the copy"
         }
         Error::NotClean(_) => "This is a bug: keep an image of the device, and report it",
         Error::NeedsRepair | Error::Cancelled => "Run outrider repair",

@@ -7,11 +7,13 @@
 //! * Once the device is down, read errors say nothing about blocks. The command must then end with
 //!   [`failing`], whatever it has concluded.
 
+use super::given_up::GivenUp;
 use crate::failure::Failure;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use outrider_repair::{Device, OUTAGE_MAX, Retrying};
 use std::cell::RefCell;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::slice::from_mut;
 
@@ -23,8 +25,9 @@ pub(super) const UNREADABLE_REMEDY: &str =
 pub(super) struct Rereads(RefCell<Retrying<ReadOnly>>);
 
 impl Rereads {
-    pub(super) fn new(file: File, blocks: u64) -> Rereads {
-        Rereads(RefCell::new(Retrying::new(ReadOnly { file, blocks })))
+    pub(super) fn new(file: File, blocks: u64) -> io::Result<Rereads> {
+        let given_up = GivenUp::of(&file)?;
+        Ok(Rereads(RefCell::new(Retrying::new(ReadOnly { file, blocks, given_up }))))
     }
 
     /// Repeats a failed read, and returns whether it has succeeded.
@@ -59,6 +62,7 @@ pub(super) fn failing(name: &str) -> Failure {
 struct ReadOnly {
     file: File,
     blocks: u64,
+    given_up: GivenUp,
 }
 
 impl Device for ReadOnly {
@@ -79,5 +83,13 @@ impl Device for ReadOnly {
 
     fn flush(&mut self) -> Result<(), IoError> {
         Ok(())
+    }
+
+    fn is_given_up(&self, blkno: BlockNo) -> bool {
+        self.given_up.contains(blkno)
+    }
+
+    fn mark_given_up(&mut self, blkno: BlockNo, is_given_up: bool) {
+        self.given_up.mark(blkno, is_given_up);
     }
 }

@@ -9,7 +9,8 @@
 //! * The configuration is derived from the fixed blocks, so a change is refused if one of them was
 //!   unreadable and has no copy.
 //! * A failed write is repeated, unless a server has started meanwhile. After a write that fails
-//!   for good, or a failed flush, nothing more is written. The same command completes the change.
+//!   for good, a failed flush, or a block that cannot be read back after it, nothing more is
+//!   written. The same command completes the change.
 
 use crate::failure::Failure;
 use crate::volume::device::{carved, corruption_name};
@@ -25,10 +26,11 @@ use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::node::OnDevice;
 use outrider_core::quorum::{ManualFence, folded_voters};
 use outrider_core::tune::{Tune, may_be_reused};
-use outrider_hal::{BlockOp, BlockRequest, Completion};
+use outrider_hal::{Block, BlockOp, BlockRequest, Completion, IoError};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_repair::{Device, Enabled, Overlay, Progress, Retrying};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::slice::from_ref;
 
@@ -98,6 +100,7 @@ impl<'a> Unused<'a> {
             outrider_repair::enable_redundancy(&mut self.device, &mut scratch, &inputs, progress);
         self.device.interruption(self.path).map_or(Ok(()), Err)?;
         let enabled = enabled.map_err(|error| explain(self.path, &error))?;
+        repair::warn_of_avoided(self.path, &enabled.avoided);
         let Volume { device, super_block } = &mut self.volume;
         *super_block = device.volume_to_use()?;
         let slots = self.offline.check_servers(device, super_block, self.overrides.fenced);
@@ -161,15 +164,24 @@ fn apply(
         Failure::new(format!("invalid volume configuration ({})", corruption_name(what)))
     })?;
     tune.forget(forgotten);
-    let mut device = Retrying::new(device);
+    let (mut device, mut written) = (Retrying::new(device), BTreeMap::new());
     while let Some(BlockRequest { tag, op }) = tune.poll_request() {
-        let (result, doing) = match &op {
+        let (mut result, mut doing) = match &op {
             BlockOp::Write(blkno, block) => {
+                written.insert(*blkno, Box::new(Block(block.0)));
                 (device.write(*blkno, from_ref(block)), format!("write block {blkno} of"))
             }
             BlockOp::Flush => (device.flush(), "flush".to_owned()),
             BlockOp::Read(..) | BlockOp::Discard(..) => unreachable!("tune only writes"),
         };
+        if result.is_ok() && matches!(op, BlockOp::Flush) {
+            let mut blocks = std::mem::take(&mut written).into_iter();
+            let failed =
+                blocks.find_map(|(at, block)| device.read_back(at, from_ref(&block)).pop());
+            if let Some(blkno) = failed {
+                (result, doing) = (Err(IoError::Device), format!("read back block {blkno} of"));
+            }
+        }
         if result.is_err() {
             return Err(refused_write(
                 path,

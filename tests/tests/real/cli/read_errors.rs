@@ -268,5 +268,7 @@ fn tune_needs_no_block_that_repair_passes_over() {
         let repaired = run_in(dir.path(), "repair --fenced any DEV", &device.path());
         let tuned = run_in(dir.path(), "tune -L new DEV", &device.path());
         assert!(repaired.status <= 1 && tuned.status == 0, "{fault:?}: {repaired:?} {tuned:?}");
+        let checked = run_in(dir.path(), "check DEV", &device.path());
+        assert_eq!(checked.status, 0, "{fault:?}: {repaired:?} {checked:?}");
     });
 }

@@ -1,6 +1,7 @@
 //! Repair of the structures that hold the items, its interruption, and its reversal.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod bad_sectors;
 pub(crate) mod disk;
 mod full;
 mod io_errors;
@@ -11,3 +12,4 @@ mod power_cuts;
 mod several_blocks;
 mod stale_undo;
 mod structures;
+mod zeroed_ranges;

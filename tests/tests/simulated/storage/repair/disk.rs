@@ -52,6 +52,16 @@ pub(crate) enum Fault {
     Flaky,
 }
 
+/// A sector that a write does not heal, although the write succeeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sector {
+    Unreadable,
+    /// One read in ten succeeds.
+    Weak,
+    /// It keeps its old contents.
+    DropsWrites,
+}
+
 pub(crate) struct Disk {
     pub(crate) image: DiskImage,
     pub(crate) recording: Recording,
@@ -59,6 +69,9 @@ pub(crate) struct Disk {
     /// The number of reads that each of these blocks survives. A write makes it good again.
     pub(crate) reads_left: BTreeMap<u64, u32>,
     pub(crate) unwritable: BTreeSet<u64>,
+    pub(crate) sectors: BTreeMap<u64, Sector>,
+    /// The number of reads that those sectors have failed.
+    pub(crate) failed_reads: u64,
     /// Writes of this block take effect, but report an error.
     pub(crate) times_out: Option<u64>,
     /// The fault that begins with the request of this kind and number.
@@ -66,7 +79,7 @@ pub(crate) struct Disk {
     active: Option<Fault>,
     /// The block that the fault has made unreadable.
     pub(crate) bad_sector: Option<u64>,
-    rng: Rng,
+    pub(crate) rng: Rng,
     /// The number of requests so far, by kind.
     pub(crate) requests: [u64; 3],
     /// The reports that repairs have shown before they wrote.
@@ -83,6 +96,8 @@ impl Disk {
             options: OPTIONS,
             reads_left,
             unwritable,
+            sectors: BTreeMap::new(),
+            failed_reads: 0,
             times_out: None,
             planned: None,
             active: None,
@@ -183,6 +198,15 @@ impl Device for Disk {
             if let Some(left) = self.reads_left.get_mut(&blkno) {
                 *left = left.checked_sub(1).ok_or(IoError::Device)?;
             }
+            let fails = match self.sectors.get(&blkno) {
+                Some(Sector::Unreadable) => true,
+                Some(Sector::Weak) => self.rng.below(10) > 0,
+                Some(Sector::DropsWrites) | None => false,
+            };
+            if fails {
+                self.failed_reads += 1;
+                return Err(IoError::Device);
+            }
             block.0 = self.image.block(blkno).0;
         }
         Ok(())
@@ -196,6 +220,9 @@ impl Device for Disk {
             return Err(IoError::Device);
         }
         for (blkno, block) in (start.0..).zip(blocks) {
+            if self.sectors.get(&blkno) == Some(&Sector::DropsWrites) {
+                continue;
+            }
             self.reads_left.remove(&blkno);
             self.recording.write(blkno, block.clone());
             self.image.write(blkno, Rc::new(block.clone()));
@@ -223,11 +250,16 @@ pub(crate) fn spoiled(image: &DiskImage, blknos: impl IntoIterator<Item = u64>) 
     image
 }
 
+/// The image with zeroes in these blocks.
+pub(crate) fn zeroed(image: &DiskImage, blknos: impl IntoIterator<Item = u64>) -> DiskImage {
+    let (mut image, zeroes) = (image.clone(), Rc::new(Block::ZERO));
+    blknos.into_iter().for_each(|blkno| image.write(blkno, Rc::clone(&zeroes)));
+    image
+}
+
 /// The image with zeroes in the first MiB.
 pub(crate) fn wiped(image: &DiskImage) -> DiskImage {
-    let mut image = image.clone();
-    (0..FIRST_BLKNO.0).for_each(|blkno| image.write(blkno, Rc::new(Block::ZERO)));
-    image
+    zeroed(image, 0..FIRST_BLKNO.0)
 }
 
 /// The blocks in which two images differ.

@@ -77,7 +77,7 @@ fn fail_each_request(
     Ok(())
 }
 
-fn require(holds: bool, what: impl std::fmt::Debug) -> Result<(), String> {
+pub(super) fn require(holds: bool, what: impl std::fmt::Debug) -> Result<(), String> {
     holds.then_some(()).ok_or_else(|| format!("{what:?}"))
 }
 
@@ -86,16 +86,16 @@ fn may_stop(disk: &Disk, case: Case, error: &Error) -> Result<(), String> {
     require(!is_transient(case), ("it stops", error))?;
     require(error.is_device_written() || !disk.is_written(), ("it has written", error))?;
     let is_device_blamed = |error: &Error| {
-        use Error::{Flush, Outage, Unproven, Unreadable, Unstable, Write};
+        use Error::{Flush, Outage, ReadBack, StillBad, Unproven, Unreadable, Unstable, Write};
         matches!(error, Outage | Unreadable { .. } | Unproven(_) | Unstable(_))
-            || matches!(error, Write { .. } | Flush(_))
+            || matches!(error, Write { .. } | ReadBack(_) | StillBad(_) | Flush(_))
     };
     let cause = if let Error::Interrupted(cause) = error { cause } else { error };
     require(is_device_blamed(cause), ("it blames the volume", error))
 }
 
 /// Volumes that take each path through a repair.
-fn volumes() -> Vec<(&'static str, DiskImage)> {
+pub(super) fn volumes() -> Vec<(&'static str, DiskImage)> {
     let redundant = BaseVolume::new().unwrap().image().clone();
     let mirror = root(&redundant).fields().manifest.node.blkno().0 + 1;
     let item = runs(&redundant)[0].1.blkno.get();
@@ -107,7 +107,7 @@ fn volumes() -> Vec<(&'static str, DiskImage)> {
     ]
 }
 
-fn is_clean_with(image: &DiskImage, expected: &Contents) -> Result<(), String> {
+pub(super) fn is_clean_with(image: &DiskImage, expected: &Contents) -> Result<(), String> {
     let findings = check(image, &volume(image).ok_or("no super block")?);
     require(findings.is_empty(), findings)?;
     require(contents(image) == *expected, "files are lost that a healthy device keeps")

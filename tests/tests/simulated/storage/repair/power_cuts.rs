@@ -43,7 +43,7 @@ pub(super) fn corrupt(others: &[u64]) -> DiskImage {
 }
 
 /// Whether a second repair completes each interrupted one, with the same result.
-fn repair_resumes(image: &DiskImage) -> Result<(), String> {
+pub(super) fn repair_resumes(image: &DiskImage) -> Result<(), String> {
     let mut whole = Disk::new(image);
     whole.repair_cleanly()?;
     let expected = contents(&whole.image);
@@ -158,7 +158,8 @@ fn interrupted_enabling_of_redundancy_opens_and_completes() {
     let (expected, files) = (contents(base.image()), tree(base.image().clone(), base.volume(), 2));
     let mut whole = Disk::new(base.image());
     let converted = runs(base.image()).len() as u64;
-    assert_eq!(whole.enable_redundancy(), Ok(Enabled { was_off: true, runs_rewritten: converted }));
+    let enabled = Enabled { was_off: true, runs_rewritten: converted, avoided: Vec::new() };
+    assert_eq!(whole.enable_redundancy(), Ok(enabled));
     assert_eq!(tree(whole.image.clone(), &volume(&whole.image).unwrap(), 2), files);
     cut_each_write(&whole.recording, |cut, image| {
         let last = cut.steps.checked_sub(1).and_then(|step| whole.recording.blkno(step));

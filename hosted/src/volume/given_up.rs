@@ -1,0 +1,41 @@
+//! The unreadable blocks that this process has given up.
+//!
+//! A command opens its device several times, and a failed read can take seconds. So only the first
+//! reader repeats the read of a bad block. The others try it once.
+
+use outrider_hal::BlockNo;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+static BLOCKS: Mutex<BTreeSet<(GivenUp, BlockNo)>> = Mutex::new(BTreeSet::new());
+
+/// The blocks of one device or image file, which its inode identifies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct GivenUp {
+    dev: u64,
+    ino: u64,
+}
+
+impl GivenUp {
+    pub(super) fn of(file: &File) -> io::Result<GivenUp> {
+        file.metadata().map(|found| GivenUp { dev: found.dev(), ino: found.ino() })
+    }
+
+    pub(super) fn contains(self, blkno: BlockNo) -> bool {
+        blocks().contains(&(self, blkno))
+    }
+
+    pub(super) fn mark(self, blkno: BlockNo, is_given_up: bool) {
+        match is_given_up {
+            true => blocks().insert((self, blkno)),
+            false => blocks().remove(&(self, blkno)),
+        };
+    }
+}
+
+fn blocks() -> MutexGuard<'static, BTreeSet<(GivenUp, BlockNo)>> {
+    BLOCKS.lock().unwrap_or_else(PoisonError::into_inner)
+}
