@@ -119,9 +119,10 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
 
 /// Refuses to overwrite anything that a quick look shows, and a device that it cannot read.
 fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> {
-    let has_spare = || !search::at_round_sizes(reader).is_empty();
-    let Some(what) = reader.signature()?.or_else(|| has_spare().then_some(signature::REST)) else {
-        return refuse_if_unreadable(reader);
+    let what = match reader.signature()? {
+        Some(what) => what,
+        None if search::has_current_spare(reader)? => signature::REST,
+        None => return refuse_if_unreadable(reader),
     };
     let is_corrupt = signature::is_ours(what) && reader.volume_to_use().is_err();
     let keep = if is_corrupt { "outrider repair -n shows what can be recovered, and " } else { "" };

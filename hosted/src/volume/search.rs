@@ -72,6 +72,24 @@ pub(super) fn at_round_sizes(reader: &DeviceReader) -> Vec<Spare> {
     blknos.filter_map(|at| Spare::of(at, &*reader.read(at).ok()?, reader.blocks())).collect()
 }
 
+/// Whether a spare at a round size may be the current one of its volume, or leads to that. Growth
+/// leaves the previous spare in place, and no volume can be repaired from it.
+pub(super) fn has_current_spare(reader: &DeviceReader) -> Result<bool, Failure> {
+    let spares = at_round_sizes(reader);
+    if spares.is_empty() {
+        return Ok(false);
+    }
+    let mut search = Search::new(reader);
+    search.scan(0..BLOCKS_MIN.min(reader.blocks()), &mut |_| ())?;
+    for spare in spares {
+        let last = reader.amend(&spare.volume, spare.end()).0.blocks() - 1;
+        let last = last.max(search.furthest.as_ref().map_or(0, Metadata::reach));
+        search.add(spare);
+        search.scan(last..last.saturating_add(BLOCKS_MIN).min(reader.blocks()), &mut |_| ())?;
+    }
+    Ok(search.spares.values().any(|spare| !search.has_outgrown(spare)))
+}
+
 /// Searches the device, unless its volume is found without that. Every [`DeviceReader`] that this
 /// process opens for `path` then finds the volume.
 pub(crate) fn locate_volume(

@@ -129,6 +129,21 @@ fn old_spare_of_a_grown_volume_is_not_taken() {
 }
 
 #[test]
+fn grown_volume_that_was_discarded_needs_no_force() {
+    for options in [&[][..], &["--no-redundancy"]] {
+        let Some(volume) = Volume::empty() else { return };
+        make(&volume, 64 * MIB, options);
+        open(&volume).set_len(ODD).unwrap();
+        mounted(&volume, |_| drop(expect(&["resize"], &volume.device(), 0, "")));
+        enlarge_and_wipe(&volume);
+        expect(&["mkfs"], &volume.device(), 1, "outrider repair -n");
+        open(&volume).write_all_at(&[0; BLOCK as usize], ODD - BLOCK).unwrap();
+        expect(&["mkfs"], &volume.device(), 0, "160 MiB");
+        assert!(read_spare(&volume, 64 * MIB) == [0; BLOCK as usize]);
+    }
+}
+
+#[test]
 fn earlier_volume_is_not_taken() {
     // The earlier volume is smaller, larger, or fills the enlarged device.
     for earlier in [64 * MIB, 128 * MIB, 160 * MIB] {
