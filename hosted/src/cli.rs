@@ -9,6 +9,7 @@ mod enable;
 mod fenced;
 mod findings;
 mod freeze;
+pub(crate) mod help;
 mod ino_path;
 mod locks;
 mod log_level;
@@ -23,6 +24,8 @@ mod print;
 mod probe;
 mod progress;
 mod quota;
+#[cfg(test)]
+mod reference;
 mod reload;
 mod repair;
 mod reserve;
@@ -34,8 +37,6 @@ mod servers;
 mod stat;
 mod status;
 mod tags;
-#[cfg(test)]
-mod tests;
 mod trim;
 mod tune;
 mod umount;
@@ -58,6 +59,17 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// A cluster file system on one shared block device.
+///
+/// Reports go to standard output, and with --json are one JSON object. An error is one line on
+/// standard error. Control characters in labels, host names and paths are escaped.
+///
+/// The exit code is 0 for success, 1 for a failure and 2 for a usage error, except where a command
+/// states its own. As mount.outrider, the program follows mount(8): 1 for a usage error, and 32 for
+/// a failure. As fsck.outrider it is check, or with -y repair.
+///
+/// A block device can also be given as LABEL=... or UUID=...; an ambiguous label is an error. A
+/// size is a number of bytes, or a number with the binary suffix K, M, G, T or P, such as 1.5G.
+/// 100MB is refused as ambiguous.
 #[derive(Debug, Parser)]
 #[command(name = "outrider", version, long_version = LONG_VERSION.as_str())]
 #[command(max_term_width = 100, subcommand_required = true)]
@@ -116,6 +128,7 @@ pub(crate) enum Command {
     // A running daemon of version 0.1 may start this program under the alias.
     #[command(hide = true, alias = "witness")]
     Watchdog(watchdog::Options),
+    Commands(help::CommandsOptions),
     Completions(man_pages::CompletionsOptions),
     Man(man_pages::ManOptions),
 }
@@ -170,6 +183,7 @@ impl Command {
             | Command::ReadXattrIndex(_)
             | Command::ReadXattrTotals(_)
             | Command::Watchdog(_)
+            | Command::Commands(_)
             | Command::Completions(_)
             | Command::Man(_) => None,
         }
@@ -240,6 +254,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::MoveBlocks(options) => offline::move_blocks(&options).map(|()| 0),
         Command::Archive(options) => Err(archive::run(&options)),
         Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
+        Command::Commands(_) => help::commands().map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),
         Command::Man(options) => man_pages::man(&options).map(|()| 0),
     }

@@ -18,7 +18,7 @@ mod volume;
 
 use crate::failure::{Failure, USAGE};
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use cli::{Program, output};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
@@ -41,7 +41,9 @@ fn main() -> ExitCode {
 /// Runs a command line and returns the exit code.
 fn run(args: Vec<OsString>) -> u8 {
     let args = expand_helper(args);
-    let done = match Program::try_parse_from(&args) {
+    let matches = cli::help::definition().try_get_matches_from(&args);
+    let parsed = matches.and_then(|matches| Program::from_arg_matches(&matches));
+    let done = match parsed {
         Ok(program) => cli::run(program),
         Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
             output::put(help.to_string().as_bytes()).map(|()| 0)

@@ -5,6 +5,7 @@
 //! * An unresponsive leader is reported as `outrider_up 0`; the mount's metrics are still included.
 //! * Names that users choose appear only as label values, which the format quotes.
 
+pub(crate) mod definitions;
 mod mount_metrics;
 mod page;
 mod quota_metrics;
@@ -16,6 +17,7 @@ use crate::admin::reachability::unreachable;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use definitions as m;
 pub(crate) use mount_metrics::MountMetrics;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::layout::QUORUM_BLKNO;
@@ -42,12 +44,8 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
     let proven = leader.and_then(|leader| connection::verify_leader(&reader, &found, &leader).ok());
     let answer = proven.and_then(|leader| LeaderStatus::query(&found, &leader).ok());
     let up = f64::from(u8::from(answer.is_some()));
-    page.gauge("outrider_up", "Whether the leader responds", &[(&[], up)]);
-    page.gauge(
-        "outrider_device_read_seconds",
-        "Latency of the slowest block read of this scrape",
-        &[(&[], reader.slowest_read().as_secs_f64())],
-    );
+    page.add(&m::UP, &[(&[], up)]);
+    page.add(&m::DEVICE_READ_SECONDS, &[(&[], reader.slowest_read().as_secs_f64())]);
     servers(&mut page, &found, &QuorumBlocks::read(&reader)?);
     let accounts = mount.and_then(|mount| mount.accounts.as_ref());
     let accounts = accounts.filter(|_| found.has_quotas() && answer.is_some());
@@ -77,33 +75,16 @@ fn bytes(blocks: u64) -> f64 {
 /// Adds the metrics that the leader reports.
 fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
     let LeaderStatus { status, space, clients, waits, .. } = answer;
-    page.gauge("outrider_volume_bytes", "Size of the volume", &[(&[], bytes(found.blocks()))]);
-    page.gauge(
-        "outrider_free_bytes",
-        "Space available to files",
-        &[(&[], bytes(space.blocks_free))],
-    );
-    page.gauge(
-        "outrider_quarantined_bytes",
-        "Space quarantined until evicted clients are fenced",
-        &[(&[], bytes(status.blocks_quarantined))],
-    );
-    page.counter(
-        "outrider_commits_total",
-        "Commits since the volume was created",
-        &[(&[], float(status.commit.0))],
-    );
-    page.gauge(
-        "outrider_leader_seconds",
-        "Time since the leader was elected",
-        &[(&[], Duration::from_millis(status.leading_ms).as_secs_f64())],
-    );
+    page.add(&m::VOLUME_BYTES, &[(&[], bytes(found.blocks()))]);
+    page.add(&m::FREE_BYTES, &[(&[], bytes(space.blocks_free))]);
+    page.add(&m::QUARANTINED_BYTES, &[(&[], bytes(status.blocks_quarantined))]);
+    page.add(&m::COMMITS_TOTAL, &[(&[], float(status.commit.0))]);
+    page.add(&m::LEADER_SECONDS, &[(&[], Duration::from_millis(status.leading_ms).as_secs_f64())]);
     let count = |is: fn(&ClientStatusRecord) -> bool| {
         float(clients.iter().filter(|client| is(client)).count() as u64)
     };
-    page.gauge(
-        "outrider_mounts",
-        "Clients by state: connected, silent (unresponsive) or cut_off (evicted)",
+    page.add(
+        &m::MOUNTS,
         &[
             (
                 &[("state", "connected")],
@@ -116,30 +97,16 @@ fn volume(page: &mut Page, found: &Super, answer: &LeaderStatus) {
             (&[("state", "cut_off")], count(ClientStatusRecord::is_evicted)),
         ],
     );
-    page.gauge(
-        "outrider_locks",
-        "Cluster locks held by clients",
-        &[(&[], f64::from(status.locks))],
-    );
-    page.gauge(
-        "outrider_lock_waits",
-        "Requests waiting for a cluster lock",
-        &[(&[], f64::from(status.lock_waiters))],
-    );
-    page.gauge(
-        "outrider_data_waiters",
-        "Requests waiting for offline data, as the leader lists them",
-        &[(&[], f64::from(status.data_waiters))],
-    );
-    page.gauge(
-        "outrider_longest_data_wait_seconds",
-        "Age of the oldest request waiting for offline data",
+    page.add(&m::LOCKS, &[(&[], f64::from(status.locks))]);
+    page.add(&m::LOCK_WAITS, &[(&[], f64::from(status.lock_waiters))]);
+    page.add(&m::DATA_WAITERS, &[(&[], f64::from(status.data_waiters))]);
+    page.add(
+        &m::LONGEST_DATA_WAIT_SECONDS,
         &[(&[], Duration::from_millis(status.data_wait_ms.into()).as_secs_f64())],
     );
     let longest = waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0);
-    page.gauge(
-        "outrider_longest_lock_wait_seconds",
-        "Age of the oldest waiting lock request",
+    page.add(
+        &m::LONGEST_LOCK_WAIT_SECONDS,
         &[(&[], Duration::from_millis(longest.into()).as_secs_f64())],
     );
 }
@@ -151,69 +118,32 @@ fn servers(page: &mut Page, found: &Super, blocks: &QuorumBlocks) {
         let at = found.voter(slot.number())?;
         (record.state != State::Stopped).then_some((slot, at))
     });
-    page.gauge(
-        "outrider_unreachable_servers",
-        "Servers that were not shut down and accept no connection from this host",
-        &[(&[], float(unreachable(started).len() as u64))],
-    );
+    page.add(&m::UNREACHABLE_SERVERS, &[(&[], float(unreachable(started).len() as u64))]);
 }
 
 /// Adds the metrics of the leader's health.
 fn health(page: &mut Page, answer: &LeaderStatus, health: &Health) {
     let courtesy = answer.clients.iter().filter(|client| answer.is_courtesy(client));
-    page.gauge(
-        "outrider_courtesy_mounts",
-        "Unresponsive clients that are kept until another client needs their locks",
-        &[(&[], float(courtesy.count() as u64))],
-    );
-    page.counter(
-        "outrider_evictions_total",
-        "Clients that the leader's server has evicted since it started",
-        &[(&[], float(health.evictions))],
-    );
-    page.gauge(
-        "outrider_leader_link_down",
-        "Whether the leader's network link is down",
-        &[(&[], u8::from(health.is_link_down).into())],
-    );
-    page.gauge(
-        "outrider_frozen",
-        "Whether the volume is frozen",
-        &[(&[], u8::from(health.frozen_ms > 0).into())],
-    );
+    page.add(&m::COURTESY_MOUNTS, &[(&[], float(courtesy.count() as u64))]);
+    page.add(&m::EVICTIONS_TOTAL, &[(&[], float(health.evictions))]);
+    page.add(&m::LEADER_LINK_DOWN, &[(&[], u8::from(health.is_link_down).into())]);
+    page.add(&m::FROZEN, &[(&[], u8::from(health.frozen_ms > 0).into())]);
 }
 
 /// Adds the metrics of the leader's list of bad blocks.
 fn bad_blocks(page: &mut Page, list: &BadBlockList) {
     let summary = &list.summary;
-    page.gauge(
-        "outrider_bad_blocks",
-        "Bad metadata blocks by state: lost, or recoverable and being rewritten",
+    page.add(
+        &m::BAD_BLOCKS,
         &[
             (&[("state", "lost")], summary.lost.get().into()),
             (&[("state", "recoverable")], summary.recoverable.get().into()),
         ],
     );
-    page.counter(
-        "outrider_bad_blocks_found_total",
-        "Bad metadata blocks that the leader's server has found since it started",
-        &[(&[], float(summary.found.get()))],
-    );
-    page.counter(
-        "outrider_bad_blocks_healed_total",
-        "Bad metadata blocks that the leader's server has rewritten since it started",
-        &[(&[], float(summary.healed.get()))],
-    );
+    page.add(&m::BAD_BLOCKS_FOUND_TOTAL, &[(&[], float(summary.found.get()))]);
+    page.add(&m::BAD_BLOCKS_HEALED_TOTAL, &[(&[], float(summary.healed.get()))]);
     if let Some(ms) = list.scrubbed_ms() {
-        page.gauge(
-            "outrider_scrub_timestamp_seconds",
-            "End of the last scrub, since the Unix epoch",
-            &[(&[], Duration::from_millis(ms).as_secs_f64())],
-        );
-        page.gauge(
-            "outrider_scrub_errors",
-            "Findings of the last scrub that need outrider repair",
-            &[(&[], summary.scrub_findings.get().into())],
-        );
+        page.add(&m::SCRUB_TIMESTAMP_SECONDS, &[(&[], Duration::from_millis(ms).as_secs_f64())]);
+        page.add(&m::SCRUB_ERRORS, &[(&[], summary.scrub_findings.get().into())]);
     }
 }

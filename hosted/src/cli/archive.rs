@@ -9,6 +9,8 @@ use std::process::Command;
 const PROGRAM: &str = "outrider-archive";
 
 /// Move file data to a directory or an S3 bucket, and back on demand.
+///
+/// Runs the program outrider-archive, from this program's directory or else from PATH.
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Options {

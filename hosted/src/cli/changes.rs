@@ -24,6 +24,10 @@ const NO_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 /// Print a line of JSON, with paths, for each inode that any host has changed.
 ///
 /// Inodes are ordered by their last change. A removal appears as a change of the directory.
+///
+/// Each line has the position `at`, the number `ino`, and `paths`: the inode's current paths from
+/// the volume's root, which is `.`. An unlinked inode has none. If one is not UTF-8, `path_bytes`
+/// has them all as lists of numbers. Needs `CAP_DAC_READ_SEARCH`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Wait for more changes at the end, until interrupted.

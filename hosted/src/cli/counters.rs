@@ -11,6 +11,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 /// Show a mount's event counters, one name and value per line.
+///
+/// Needs root. The set of names is not stable.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

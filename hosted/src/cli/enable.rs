@@ -8,23 +8,27 @@ use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
 use outrider_core::format::features::{
-    Feature, INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+    Feature, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
 };
 use outrider_core::format::settings::Settings;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Enable a feature of a volume while it is in use.
+/// Enable a feature, or a set of them, while the volume is in use.
 ///
 /// Every mount and every running server must support the feature; the command names those that do
 /// not, and then changes nothing. A feature cannot be disabled, and versions without it refuse the
-/// volume from then on. The feature `settings` must be the first.
+/// volume from then on. If the volume has the feature already, the command succeeds.
+///
+/// The set 0.2 has all that version 0.2 has added, except for redundancy and quotas. Its feature
+/// acls needs outrider tune; the command says so if the volume lacks it. Of single features,
+/// settings must be the first.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The feature. outrider --version lists them.
+    /// The set 0.2, quotas, or a single feature; outrider --version lists those.
     #[arg(value_parser = features::parse)]
     feature: Feature,
     /// A path in a mount, or the block device or image file of a volume with a running server.
@@ -32,44 +36,63 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let Feature { bit, name: feature, is_online, .. } = options.feature;
+    let Feature { bit: wanted, name: feature, is_online, .. } = options.feature;
     let target = Target::find(&options.path)?;
     let reader = DeviceReader::open(&target.device)?;
     let (volume, name) = (reader.volume()?, reader.name());
     let found = *volume.settings();
+    let offline = |names: &str| {
+        format!(
+            "{names} cannot be enabled while a volume is in use; unmount it everywhere, stop its \
+             servers, and run outrider tune -O {feature} {name}"
+        )
+    };
     // The leader completes an interrupted change. Without the feature `settings` there is none.
-    let is_settled = volume.has_feature(bit) && !(is_online && volume.has_settings());
+    let is_settled = found.features & wanted == wanted && !(is_online && volume.has_settings());
     let Changed { before, after } = match is_online {
         _ if is_settled => Changed { before: found, after: found },
-        true => settings::change(&target, |current| {
-            // The super block has the feature `settings` before the leader does.
-            let features = current.features | bit | found.features & INCOMPAT_SETTINGS;
-            Ok(Settings { features, ..*current })
-        })?,
-        false => {
-            return Err(Failure::new(format!(
-                "{feature} cannot be enabled while a volume is in use; unmount it everywhere, stop \
-                 its servers, and run outrider tune -O {feature} {name}"
-            )));
-        }
+        true => enable(&target, found.features, wanted & INCOMPAT_ONLINE)?,
+        false => return Err(Failure::new(offline(feature))),
     };
-    let is_new = before.features & bit == 0;
+    let (new, missing) = (wanted & after.features & !before.features, wanted & !after.features);
     if options.json {
         let value = json!({
             "device": target.device.display().to_string(),
             "feature": feature,
-            "changed": is_new,
+            "changed": new != 0,
             "features": features::names(after.features),
+            "missing": features::names(missing),
         });
         return output::show(&value, true);
     }
-    let line = match bit {
-        _ if !is_new => format!("{name}: {feature} is already enabled\n"),
-        INCOMPAT_JOURNALS => format!("{name}: enabled {feature}; later mounts use them\n"),
-        INCOMPAT_QUOTAS => {
-            format!("{name}: enabled {feature}; outrider quota scan counts the existing files\n")
-        }
-        _ => format!("{name}: enabled {feature}\n"),
+    let note = match new {
+        _ if new & INCOMPAT_JOURNALS != 0 => "; later mounts use the journals",
+        INCOMPAT_QUOTAS => "; outrider quota scan counts the existing files",
+        _ => "",
     };
-    output::put(line.as_bytes())
+    let text = match (missing, new) {
+        (0, 0) => format!("{name}: {feature} is already enabled\n"),
+        (0, _) => format!("{name}: enabled {feature}{note}\n"),
+        _ => {
+            let missing = features::names(missing).join(", ");
+            format!("{name}: enabled {feature} without {missing}{note}\n{}\n", offline(&missing))
+        }
+    };
+    output::put(text.as_bytes())
+}
+
+/// Enables the `wanted` features of a volume whose super block has those `found`.
+fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
+    // The super block has the feature `settings` before the leader does.
+    let add = |bits: u64| {
+        settings::change(target, |current| {
+            let features = current.features | bits | found & INCOMPAT_SETTINGS;
+            Ok(Settings { features, ..*current })
+        })
+    };
+    if wanted & !found & INCOMPAT_SETTINGS == 0 || wanted == INCOMPAT_SETTINGS {
+        return add(wanted);
+    }
+    let before = add(INCOMPAT_SETTINGS)?.before;
+    Ok(Changed { before, ..add(wanted)? })
 }

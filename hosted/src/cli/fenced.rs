@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Timeout for the leader's reply. Releasing large loans takes time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Confirm that a client is fenced, and release its quarantined space and locks.
+/// Confirm that a client is fenced, and release its space and locks.
 ///
 /// The preallocated space of a dead client, and the files that it could still write, are
 /// quarantined until it is fenced. Run this command only if its host is powered off, has rebooted,

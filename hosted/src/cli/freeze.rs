@@ -50,7 +50,7 @@ const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 /// Poll interval for the command's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Stop all writes to a volume on all hosts, for a snapshot of its device.
+/// Stop the writes of all hosts, for a snapshot of the device.
 ///
 /// Every mount commits its changes, including dirty mapped pages. Until the thaw, a copy of the
 /// device shows one instant, even if the copy is not atomic. Reads continue, and writers block.
@@ -58,11 +58,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// With COMMAND, the volume is thawed when that exits. The exit code is the command's, or 1 if the
 /// freeze did not hold until then. Without COMMAND, a token is printed: pass it to outrider thaw
 /// --token, and check the exit code of that.
+///
+/// The command fails, and names them, if there are clients that are unresponsive, evicted but not
+/// fenced, or of a version that cannot freeze.
 #[derive(Debug, Args)]
 pub(crate) struct FreezeOptions {
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     pub(super) path: PathBuf,
-    /// The freeze ends by itself after this time, in seconds or with the suffix s, m or h.
+    /// The freeze ends by itself this long after the request: seconds, or a number with the suffix
+    /// s, m or h, up to 24h.
     #[arg(long, value_name = "TIME", default_value = "60", value_parser = parse_timeout)]
     timeout: u32,
     /// The program that takes the snapshot, with its arguments. It must not write to the volume.

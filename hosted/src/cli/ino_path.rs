@@ -11,6 +11,9 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 /// Print all paths of an inode, relative to the volume's root.
+///
+/// Names are escaped only if the output is a terminal. The root and a deleted file have no path.
+/// Needs `CAP_DAC_READ_SEARCH`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

@@ -20,6 +20,8 @@ use std::path::PathBuf;
 /// ino-path), call, kind, first byte, last byte and pid.
 ///
 /// With --holders, each line is a holder or waiter of such a lock on the file PATH, on any host.
+///
+/// Needs `CAP_DAC_READ_SEARCH`, and with --holders read access to the device.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

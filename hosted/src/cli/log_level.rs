@@ -24,6 +24,9 @@ use std::path::{Path, PathBuf};
 ///
 /// After each change the process logs its pending requests and lock revocations, if their topics
 /// are at debug level. Only root and the owner of a process can change its filter.
+///
+/// The command sends no request to the mount, so it works on one that hangs. A change lasts until
+/// the process exits.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// A path in a mount, for that mount and its embedded server. Or a device, for all its

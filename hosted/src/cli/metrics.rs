@@ -14,6 +14,10 @@ use std::path::PathBuf;
 /// Prints the leader's metrics of the volume and, for a path in a mount, that mount's counters and
 /// latencies. Without --listen they are printed once, as for the node exporter's textfile
 /// collector.
+///
+/// Those of a mount need root. The HTTP server ignores a query string. It keeps up to 64
+/// connections, and a further one replaces the oldest. A peer has 5 s to send its request, of at
+/// most 16 KiB, and 5 s to read the response.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Serve the metrics at http://ADDRESS:PORT/metrics until interrupted. A port alone listens on

@@ -22,59 +22,15 @@ use std::path::{Path, PathBuf};
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// The end of `--help`. Its lines are not wrapped, so they are at most 100 columns wide.
-const MOUNT_OPTIONS: &str = "\
-Mount options:
-  ro, rw                 Read-only or writable. Default: rw
-  snapshot               Read an unused copy of a volume without a server. Implies ro
-  subdir=PATH            Mount this directory of the volume instead of its root. Needs root
-  remount                Change ro, nodev, nosuid and noexec of an existing mount
-  nosuid                 Ignore set-user-ID and set-group-ID bits
-  noexec                 Do not allow programs to be executed
-  dev, nodev             Allow or refuse device files. Default: nodev, but dev through mount(8)
-  noallow_other          Admit only the user that mounted. Default: allow_other
-  idmap                  Allow idmapped mounts, as containers use them (Linux 6.12)
-  noatime, relatime      Do not update access times, or use the relatime rule. Default: noatime
-  nodiratime             Do not update the access times of directories
-  context=LABEL          SELinux label; also fscontext=, defcontext= and rootcontext=
-  acl, user_xattr        Accepted, without effect
-  noserver=wait          Block requests while no server is reachable (the default), and wait
-                         indefinitely for the first server instead of 60 s
-  noserver=eio:SECONDS   Fail requests with EIO once no server has been reachable for this long
-  offline=wait           Block a request for offline data until it is staged (the default)
-  offline=error          Fail it with ENODATA
-  rejoin=auto            After an eviction, join again (the default). Files that were open for
-                         writing or locked fail with EIO until they are closed; until then, a
-                         process that has lost a lock, and its children, can change nothing
-  rejoin=strict          The same, but no process can change anything until then
-  rejoin=always          The same, but only those files fail
-  rejoin=never           After an eviction, fail every request with EIO. After a crash, start no
-                         new process
-  sync_timeout=SECONDS   Time limit for sync, syncfs and umount(2). Default: 30
-  fuseblk, nofuseblk     Fail without a loop device, or use none. Default: use one if possible
-  nojournal              Make each fsync wait for the server instead of writing to a journal
-  discard, nodiscard     Give freed space back to the device within seconds. Default: nodiscard
-  locallocks             Apply flock and fcntl locks only among the processes of this host
-  nocache                Do not let the kernel cache dentries and attributes
-  pagecache              Serve read(2) of all read-only opens from the page cache. Faster for data
-                         that is read often, but a read that races with a change of the file's
-                         size can end early or return zeros. Default: cache only snapshots,
-                         immutable files and programs
-  nopagecache            Do not cache even those
-  datacache=MIB          Memory for file data that was read or written recently. Default: 64
-  quorum_slot_nr=NR      Also run the server of this quorum slot
-  fence=PROGRAM          Fencing program of that server; see outrider server --fence
-  courtesy_ms=MS         When that server evicts an unresponsive client without a conflict; see
-                         outrider server --courtesy-ms
-  nowatchdog             Run without a watchdog
-  metrics=ADDRESS:PORT   Serve metrics at http://ADDRESS:PORT/metrics. A port alone binds loopback
-  verbose, quiet         The same as -v and -q
-  log=FILTER             Log filter as for outrider log-level, with + in place of each comma";
-
 /// Mount a volume.
 ///
 /// Returns once the mount is usable. A client process stays in the background and logs to the
 /// system log. To unmount, run outrider umount or umount(8), or send SIGTERM to that process.
+///
+/// If the volume is already mounted at DIR, the command fails, as mount(8) does for a disk. But
+/// mount(8) repeats a line of fstab that has -o subdir or a device-mapper device. So with the same
+/// options and without -f, such a command succeeds and does nothing. Of two commands that root
+/// starts at once in one mount namespace, one waits for the other, and fails after 10 s.
 ///
 /// A writable mount by root has the type fuseblk.outrider, on an empty loop device of its own. Then
 /// umount(2) waits until all changes are durable, and so do sync and syncfs on kernels that forward
@@ -92,16 +48,17 @@ Mount options:
 /// server. That server exits with the mount. If it is the only server and other clients need it, it
 /// stays until they have unmounted or it receives SIGTERM.
 #[derive(Debug, Args)]
-#[command(after_long_help = MOUNT_OPTIONS)]
+#[command(after_long_help = super::help::mount_options())]
 pub(crate) struct Options {
-    /// Mount options, separated by commas; --help lists them.
+    /// Mount options, separated by commas; --help lists them. Of two that conflict, the last wins.
     #[arg(short = 'o', value_name = "OPTS")]
     options: Vec<String>,
-    /// Stay in the foreground, for use as a service. Replaces a dead mount, and stands in for a
-    /// process that the watchdog has restarted.
+    /// Stay in the foreground and log to standard error, for use as a service. Replaces a dead
+    /// mount, and stands in for a process that the watchdog has restarted.
     #[arg(short)]
     foreground: bool,
-    /// Mount in this mount namespace: a pid, or a file such as /proc/PID/ns/mnt.
+    /// Mount in this mount namespace: a pid, or a file such as /proc/PID/ns/mnt. Both paths are
+    /// resolved there, and its /proc must show this process.
     #[arg(short = 'N', long, value_name = "NS")]
     namespace: Option<PathBuf>,
     #[command(flatten)]

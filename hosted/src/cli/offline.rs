@@ -28,6 +28,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The version then names one content of the file, whatever crashes. Seal a file before you copy
 /// it to an archive, and release it with that version.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct SealOptions {
     /// Report as JSON.
@@ -58,6 +60,8 @@ struct Region {
 ///
 /// The data is lost unless you have a copy of this version. Programs that need it wait until it is
 /// staged. Holes, offline blocks and a region past the end are skipped.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseOptions {
     #[command(flatten)]
@@ -69,6 +73,8 @@ pub(crate) struct ReleaseOptions {
 /// Bring offline data back from a copy.
 ///
 /// Blocks that are online stay as they are, and so do the file's times and version.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct StageOptions {
     #[command(flatten)]
@@ -80,6 +86,10 @@ pub(crate) struct StageOptions {
 }
 
 /// Give an empty file a data version, a size and times, as when it is restored from an archive.
+///
+/// The file is sealed. The version must be above the present one, and below 2^63. --size needs a
+/// version, and --offline a size. The change time is now, unless it is given. Needs
+/// `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct SetattrOptions {
     /// Report as JSON.
@@ -105,6 +115,8 @@ pub(crate) struct SetattrOptions {
 }
 
 /// Turn the offline blocks of a region into holes.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct PunchOptions {
     /// Report as JSON.
@@ -124,6 +136,8 @@ pub(crate) struct PunchOptions {
 }
 
 /// Move blocks from one file into a hole of another, without copying them.
+///
+/// Both files must be in one mount, and have no offline data. Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct MoveOptions {
     /// Report as JSON.

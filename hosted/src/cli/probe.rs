@@ -25,6 +25,10 @@ const RULE: &str = include_str!("probe/outrider.rules");
 ///
 /// Install the output of `outrider probe --rule` as /etc/udev/rules.d/61-outrider.rules so that
 /// lsblk and installers recognize the volume, and /dev/disk has links for its label and UUID.
+///
+/// The udev properties are `ID_FS_TYPE`, `ID_FS_USAGE`, `ID_FS_UUID` and `ID_FS_LABEL`, the last
+/// two also with `_ENC`. Only the first two are printed if both super blocks are corrupt or the
+/// volume has unknown features, and none if its start was wiped.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print udev properties; nothing if the device holds no volume.

@@ -13,9 +13,11 @@ mod transaction;
 use crate::failure::Failure;
 use clap::{Args, Subcommand};
 
-/// Limit and show the space and inodes of directory trees, users and groups.
+/// Limit the space and inodes of directory trees, users and groups.
 ///
 /// The volume needs the feature `quotas`: see outrider enable.
+///
+/// Changes need `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

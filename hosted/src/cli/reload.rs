@@ -17,7 +17,7 @@ use outrider_hosted::sys::reload_channel::{Reloaded, Requester};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// Make a mount continue with the program that is installed now, without unmounting.
+/// Let a mount continue with the installed program, without unmounting.
 ///
 /// The mount's process runs the file that is now at the path from which it was started. It keeps
 /// its process id, its open files and its locks. Programs that use the mount see a short pause, and
@@ -26,6 +26,8 @@ use std::path::{Path, PathBuf};
 /// If the new program is missing or cannot take over, or if the mount reaches no server, the mount
 /// goes on unchanged, and the command says why. Only root and the owner of the process can reload
 /// it.
+///
+/// Exits with 1 if a mount was not reloaded. A snapshot mount cannot be reloaded.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Reload all mounts on this host, one after the other.

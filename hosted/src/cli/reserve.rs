@@ -17,6 +17,9 @@ use std::path::PathBuf;
 /// Each host registers with the device, which then refuses the writes of all others. When a host is
 /// evicted, a mount on another host removes its registration, and its files and space are free at
 /// once. A host that returns registers again by itself. All actions need root.
+///
+/// on needs a running server. Without one, off needs the volume to be offline, as for outrider
+/// tune. status exits with 1 if reservations are on and do not work.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// What to do.

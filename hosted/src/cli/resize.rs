@@ -17,6 +17,8 @@ use std::path::PathBuf;
 ///
 /// First grow the device, and rescan it on every host that has a mount or a server. The command
 /// names any host that still sees the old size, and then changes nothing. A volume cannot shrink.
+///
+/// The size is rounded down to whole blocks. If the volume has it already, the command succeeds.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

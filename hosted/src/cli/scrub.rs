@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 const CORRECTED: u8 = 1;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Read all metadata of a volume in use, and have the leader heal the bad blocks.
+/// Check a volume in use, and have the leader heal bad blocks.
 ///
 /// Runs the checks of `outrider check` at a limited rate. The leader rewrites each bad block whose
 /// contents are available from other blocks, and `outrider status` shows the rest. File data has no
@@ -37,6 +37,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 ///
 /// Exit codes follow fsck(8): 0 clean, 1 nothing is lost and no repair is needed, 4 errors left, 8
 /// the scrub failed or is incomplete.
+///
+/// With --all, the exit codes are ORed. A usage error gives 2. The rate is at least 64K.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

@@ -37,6 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// To add a server, start it with outrider server --slot NR --address ADDR:PORT, then add its slot.
 /// To move one, stop it and start it with another --address. To remove one, stop it, then remove
 /// its slot.
+///
+/// A server that is added must be reachable from this host. Adding one twice, or removing a slot
+/// that has none, succeeds and changes nothing. The list needs no running server.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

@@ -13,6 +13,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// Show a file's sequence numbers, data version and block counts.
+///
+/// `meta_seq` and `data_seq` are the transactions that last changed the file and its data.
+/// `offline_blocks` are only in an archive. Extents are given in blocks of 4 KiB.
 #[derive(Debug, Args)]
 pub(crate) struct StatOptions {
     /// Report as JSON.
@@ -31,6 +34,8 @@ pub(crate) struct StatOptions {
 }
 
 /// Show a mount's volume ID, client ID, commit position and block counts.
+///
+/// Needs root.
 #[derive(Debug, Args)]
 pub(crate) struct StatfsOptions {
     /// Report as JSON.

@@ -46,13 +46,28 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// Clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Show the health of a volume, then its servers, clients and lock waits.
+/// Show the health of a volume, its servers and its clients.
 ///
 /// The first line gives the state, and for a problem the remedy. The leader and each client are
 /// listed with their version and the volume features that they support.
 ///
 /// Exits with 0 if the leader responds, and 3 otherwise. With --brief: 0 healthy, 1 degraded, 2
 /// down.
+///
+/// healthy means that no request is blocked, and that every client and every server that was
+/// started is reachable.
+///
+/// degraded means that files are usable, but: requests are blocked or soon will be; a client is
+/// unresponsive, or was evicted in the last minute; a server is dead, or unreachable from this
+/// host; the leader's link is down; a local mount is dead; the volume is closed, frozen, full or
+/// nearly full; a metadata block is bad; a device read took 0.5 s; or clocks differ.
+///
+/// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
+/// quorum block is corrupt.
+///
+/// The command ends within seconds even if the leader or a mount hangs. A standby's version is
+/// unknown to it, and version 0.1 does not report its features; outrider --version shows both on
+/// that host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

@@ -35,6 +35,8 @@ struct Common {
 /// List a file's extended attributes that have the tag hide.
 ///
 /// These are the names that begin with "scoutfs." and that getfattr does not list.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct HiddenOptions {
     /// Report as JSON, one object per line.
@@ -47,6 +49,8 @@ pub(crate) struct HiddenOptions {
 /// Print the numbers of the inodes that have an extended attribute with the tag srch.
 ///
 /// The answer includes all earlier changes on all hosts. outrider ino-path finds the paths.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct SearchOptions {
     #[command(flatten)]
@@ -58,6 +62,8 @@ pub(crate) struct SearchOptions {
 /// Print the index of the extended attributes with the tag indx.
 ///
 /// Each line is "MAJOR.MINOR = INODE", in that order. In a bound, -1 is the highest number.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct IndexOptions {
     #[command(flatten)]
@@ -74,6 +80,8 @@ pub(crate) struct IndexOptions {
 ///
 /// Each line is "A.B.C = SUM, COUNT", in the order of the names. In a bound, -1 is the highest
 /// number.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct TotalsOptions {
     #[command(flatten)]

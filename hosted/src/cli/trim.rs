@@ -13,11 +13,13 @@ use serde_json::json;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Give a volume's free space back to a thin device, an SSD or a sparse file.
+/// Give free space back to a thin device, an SSD or a sparse file.
 ///
 /// Does the same as fstrim(8), with clearer errors. Run it on one host: it trims the free space of
 /// the whole volume, while all hosts keep working. The mount option discard trims freed space
 /// continuously.
+///
+/// Needs `CAP_SYS_ADMIN`. The minimum is raised to the discard granularity of the device.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

@@ -32,6 +32,8 @@ impl Mount {
 ///
 /// Each line is "ino INODE iblock BLOCK ops OPS", in the order of inode and block. OPS lists read,
 /// write and change_size; the last two need the whole file.
+///
+/// Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct ListOptions {
     /// Report as JSON, with each waiter's client and age.
@@ -50,6 +52,8 @@ pub(crate) struct ListOptions {
 /// Make the programs that wait for a file's offline data fail, on all hosts.
 ///
 /// They fail within two seconds. Later requests wait again.
+///
+/// The error cannot be EINTR or ENOSYS. Needs `CAP_SYS_ADMIN`.
 #[derive(Debug, Args)]
 pub(crate) struct RefuseOptions {
     /// Report as JSON.

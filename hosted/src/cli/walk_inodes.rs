@@ -20,6 +20,8 @@ use std::path::PathBuf;
 /// committed_seq of `outrider statfs`, no inode is added later. An inode moves to a later position
 /// when it changes again. Changes by other clients appear within seconds, unless a client is
 /// unresponsive.
+///
+/// Needs `CAP_DAC_READ_SEARCH`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

@@ -38,7 +38,7 @@ use outrider_core::server::Server;
 use outrider_hal::Endpoint;
 use outrider_hosted::platform::memory::keep_resident;
 use outrider_hosted::platform::node::Runner;
-use outrider_hosted::platform::pause::start_detection;
+use outrider_hosted::platform::pause::{start_detection, warn_if_undetectable};
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::{self, control};
@@ -144,6 +144,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     link::watch(address, move |is_up| node.with(|server, _| server.set_link(is_up)))
         .map_err(failed)?;
     start_detection().map_err(failed)?;
+    warn_if_undetectable();
     keep_resident();
 
     let outcome = match config.embedded {

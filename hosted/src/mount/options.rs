@@ -1,17 +1,20 @@
-//! Mount options: parsing of the `-o` list. `docs/internals/routes.md` has the steps to add one.
+//! Mount options: parsing of the `-o` list. To add one, give it a field and a row of the table.
 //!
 //! # Invariants
 //!
 //! * An unknown option is rejected. If it were ignored, that would be noticed only when it is
 //!   needed.
 
+mod table;
+
 use super::rejoin::RejoinPolicy;
 use crate::sys::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
+use table::Effect;
+pub use table::{MOUNT_OPTIONS, MountOption};
 
 /// The behaviour of requests while no server is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -175,6 +178,9 @@ impl std::fmt::Display for OptionError {
 
 impl std::error::Error for OptionError {}
 
+/// Options of other file systems that are refused.
+const UNSUPPORTED: [&str; 5] = ["sync", "dirsync", "mand", "strictatime", "lazytime"];
+
 /// Options that are ignored: they describe every mount, or are meant for other readers of fstab.
 const IGNORED: &[&str] = &[
     "defaults",
@@ -188,7 +194,6 @@ const IGNORED: &[&str] = &[
     "nofail",
     "_netdev",
     "async",
-    "user_xattr",
     "seclabel",
     "nostrictatime",
     "nolazytime",
@@ -244,99 +249,18 @@ impl MountOptions {
     }
 
     fn take(&mut self, option: &str) -> Result<(), OptionError> {
-        let wrong = || OptionError::Value(option.to_owned());
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (option, None),
         };
-        match (name, value) {
-            ("ro", None) => self.read_only = true,
-            ("rw", None) => self.read_only = false,
-            ("snapshot", None) => self.snapshot = true,
-            ("subdir", value) => {
-                self.subdir = Some(value.and_then(unquoted).ok_or_else(wrong)?.into());
-            }
-            ("allow_other", None) => self.allow_other = true,
-            ("noallow_other", None) => self.allow_other = false,
-            ("dev", None) => self.nodev = false,
-            ("nodev", None) => self.nodev = true,
-            ("suid", None) => self.nosuid = false,
-            ("nosuid", None) => self.nosuid = true,
-            ("exec", None) => self.noexec = false,
-            ("noexec", None) => self.noexec = true,
-            ("fuseblk", None) => self.fuseblk = Some(true),
-            ("nofuseblk", None) => self.fuseblk = Some(false),
-            ("sync_timeout", value) => {
-                let seconds = value.and_then(|value| value.parse::<NonZeroU32>().ok());
-                self.sync_timeout = Duration::from_secs(seconds.ok_or_else(wrong)?.get().into());
-            }
-            ("context" | "fscontext" | "defcontext" | "rootcontext", value) => {
-                let label = value.and_then(unquoted).ok_or_else(wrong)?;
-                self.contexts.retain(|other| other.split('=').next() != Some(name));
-                self.contexts.push(format!("{name}=\"{label}\""));
-            }
-            ("acl", None) => self.acl = true,
-            ("atime" | "relatime", None) => self.relatime = true,
-            ("noatime" | "norelatime", None) => self.relatime = false,
-            ("diratime", None) => self.nodiratime = false,
-            ("nodiratime", None) => self.nodiratime = true,
-            ("clusterlocks", None) => self.cluster_locks = true,
-            ("locallocks", None) => self.cluster_locks = false,
-            ("journal", None) => self.journal = true,
-            ("nojournal", None) => self.journal = false,
-            ("discard", None) => self.discard = true,
-            ("nodiscard", None) => self.discard = false,
-            ("watchdog" | "witness", None) => self.watchdog = true,
-            ("nowatchdog" | "nowitness", None) => self.watchdog = false,
-            ("cache", None) => self.cache = true,
-            ("nocache", None) => self.cache = false,
-            ("pagecache", None) => self.page_cache = Some(true),
-            ("nopagecache", None) => self.page_cache = Some(false),
-            ("datacache", value) => {
-                self.data_cache_mib = value.and_then(|mib| mib.parse().ok()).ok_or_else(wrong)?;
-            }
-            ("idmap", None) => self.idmap = true,
-            ("noidmap", None) => self.idmap = false,
-            ("verbose", None) => self.log_level = Some(Level::Info),
-            ("quiet", None) => self.log_level = Some(Level::Warning),
-            ("log", value) => {
-                let more = self.log.unwrap_or_default().and(value.unwrap_or_default());
-                self.log = Some(more.map_err(|_| wrong())?);
-            }
-            ("noserver", Some(value)) => self.no_server = Some(no_server(value).ok_or_else(wrong)?),
-            ("offline", Some("wait")) => self.fails_offline = false,
-            ("offline", Some("error")) => self.fails_offline = true,
-            ("offline", _) => return Err(wrong()),
-            ("rejoin", value) => {
-                self.rejoin = match value {
-                    Some("auto") => RejoinPolicy::Auto,
-                    Some("strict") => RejoinPolicy::Strict,
-                    Some("always") => RejoinPolicy::Always,
-                    Some("never") => RejoinPolicy::Never,
-                    Some(_) | None => return Err(wrong()),
-                };
-            }
-            ("quorum_slot_nr", Some(value)) => {
-                let slot = value.parse().ok().and_then(Slot::new);
-                self.quorum_slot = Some(slot.ok_or_else(wrong)?);
-            }
-            ("fence", Some(value)) if value.starts_with('/') => {
-                self.fence = Some(PathBuf::from(value));
-            }
-            ("courtesy_ms", value) => {
-                self.courtesy_ms = Some(value.and_then(|ms| ms.parse().ok()).ok_or_else(wrong)?);
-            }
-            ("metrics", Some(value)) => {
-                self.metrics = Some(metrics_address(value).ok_or_else(wrong)?);
-            }
-            ("remount", None) => self.remount = true,
-            ("sync" | "dirsync" | "mand" | "strictatime" | "lazytime", _) => {
-                return Err(OptionError::Unsupported(name.to_owned()));
-            }
-            ("fence", _) | ("noserver" | "quorum_slot_nr" | "metrics", None) => {
-                return Err(wrong());
-            }
-            _ => return self.ignore(option),
+        if UNSUPPORTED.contains(&name) {
+            return Err(OptionError::Unsupported(name.to_owned()));
+        }
+        match (MountOption::find(name).map(|known| known.effect), value) {
+            (Some(Effect::Flag(set)), None) => set(self, name),
+            (Some(Effect::Value(set)), value) => set(self, name, value.unwrap_or_default())
+                .ok_or_else(|| OptionError::Value(option.to_owned()))?,
+            (Some(Effect::Flag(_)) | None, _) => self.ignore(option)?,
         }
         Ok(())
     }

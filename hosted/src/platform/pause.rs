@@ -11,6 +11,7 @@
 //!   second, and either clock may be adjusted slightly.
 
 use crate::platform::clock::add_paused_time;
+use crate::sys::host::runtime_dir;
 use crate::sys::log::notice;
 use rustix::time::{ClockId, DynamicClockId, clock_gettime, clock_gettime_dynamic};
 use std::fs::{self, File};
@@ -26,19 +27,40 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The `clock_name` of hypervisors' PTP devices.
 const HYPERVISORS: [&str; 2] = ["KVM virtual PTP", "hyperv"];
 
-/// Starts pause detection. Returns false in a virtual machine without a suitable clock.
+/// The warning for a host that cannot detect pauses, with the remedy.
+pub const UNDETECTABLE: &str = "this virtual machine cannot notice that it was paused; give it a \
+    real-time clock or load the module ptp_kvm, or do not pause it while it uses a volume";
+
+/// Whether this host is a virtual machine without a suitable clock.
+#[must_use]
+pub fn is_undetectable() -> bool {
+    is_guest() && host_clock().is_none()
+}
+
+/// Logs [`UNDETECTABLE`] if it applies, and no process has logged it since the host has booted.
+pub fn warn_if_undetectable() {
+    let mark = || File::create_new(runtime_dir()?.join("warned-of-pauses"));
+    if is_undetectable() && !mark().is_err_and(|it| it.kind() == io::ErrorKind::AlreadyExists) {
+        notice(UNDETECTABLE);
+    }
+}
+
+fn is_guest() -> bool {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    info.split_whitespace().any(|flag| flag == "hypervisor")
+}
+
+fn host_clock() -> Option<HostClock> {
+    HostClock::find(Path::new("/sys/class"), Path::new("/dev"))
+}
+
+/// Starts pause detection, in a virtual machine with a suitable clock.
 ///
 /// # Errors
 ///
 /// If the thread cannot be started.
-fn spawn_detector() -> io::Result<bool> {
-    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    if !info.split_whitespace().any(|flag| flag == "hypervisor") {
-        return Ok(true);
-    }
-    let Some(host) = HostClock::find(Path::new("/sys/class"), Path::new("/dev")) else {
-        return Ok(false);
-    };
+pub fn start_detection() -> io::Result<()> {
+    let Some(host) = is_guest().then(host_clock).flatten() else { return Ok(()) };
     let compare = move || {
         let mut last = None;
         loop {
@@ -51,23 +73,7 @@ fn spawn_detector() -> io::Result<bool> {
             thread::sleep(POLL_INTERVAL);
         }
     };
-    thread::Builder::new().name("pause".into()).spawn(compare)?;
-    Ok(true)
-}
-
-/// Starts pause detection, and logs a warning if it is unavailable.
-///
-/// # Errors
-///
-/// If the thread cannot be started.
-pub fn start_detection() -> io::Result<()> {
-    if !spawn_detector()? {
-        notice(
-            "this virtual machine has no clock that keeps running while it is paused (ptp_kvm, or \
-             a real-time clock); do not pause it while it uses a volume",
-        );
-    }
-    Ok(())
+    thread::Builder::new().name("pause".into()).spawn(compare).map(drop)
 }
 
 fn since_boot() -> Duration {

@@ -1,6 +1,23 @@
-//! Names of a volume's incompatible features.
+//! Names of a volume's incompatible features, and of the sets in which versions have added them.
 
-use outrider_core::format::features::{FEATURES, Feature, INCOMPAT_KNOWN};
+use outrider_core::format::features::{
+    FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_DECLARATIONS,
+    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS,
+};
+
+/// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
+/// is, and its `bit` has all of its members.
+const SET_0_2: Feature = Feature {
+    bit: INCOMPAT_ACLS
+        | INCOMPAT_JOURNALS
+        | INCOMPAT_SETTINGS
+        | INCOMPAT_DECLARATIONS
+        | INCOMPAT_ARCHIVE
+        | INCOMPAT_INODE_LOCKS,
+    name: "0.2",
+    is_online: true,
+    is_default: true,
+};
 
 /// The names of the features in `incompat`. A feature of a newer version is named `bitN`.
 pub(crate) fn names(incompat: u64) -> Vec<String> {
@@ -11,10 +28,22 @@ pub(crate) fn names(incompat: u64) -> Vec<String> {
     (0..u64::BITS).filter(|bit| incompat & (1 << bit) != 0).map(name).collect()
 }
 
-/// Parses the name of a feature.
+/// The same in few words: the newest whole set, and the features beyond it. The set 0.1 is empty.
+pub(crate) fn summary(incompat: u64) -> String {
+    let (set, rest) = match incompat & SET_0_2.bit == SET_0_2.bit {
+        true => (SET_0_2.name, incompat & !SET_0_2.bit),
+        false => ("0.1", incompat),
+    };
+    [vec![set.to_owned()], names(rest)].concat().join(",")
+}
+
+/// Parses the name of a feature, or of a set.
 pub(crate) fn parse(name: &str) -> Result<Feature, String> {
-    FEATURES.iter().find(|feature| feature.name == name).copied().ok_or_else(|| {
-        format!("unknown feature {name:?}; the features are {}", names(INCOMPAT_KNOWN).join(", "))
+    let found = FEATURES.iter().chain([&SET_0_2]).find(|feature| feature.name == name);
+    found.copied().ok_or_else(|| {
+        let (all, members) = (summary(INCOMPAT_KNOWN), names(SET_0_2.bit).join(", "));
+        let all = all.replace(',', ", ");
+        format!("unknown feature {name:?}; the features are {all}; the set 0.2 has {members}")
     })
 }
 
@@ -47,7 +76,7 @@ impl Choice {
 
 #[cfg(test)]
 mod tests {
-    use super::names;
+    use super::{names, parse, summary};
     use outrider_core::format::super_block::INCOMPAT_KNOWN;
 
     #[test]
@@ -55,5 +84,12 @@ mod tests {
         assert_eq!(names(INCOMPAT_KNOWN)[..4], ["acls", "journals", "settings", "redundancy"]);
         assert_eq!(names(1 | 1 << 63), ["acls", "bit63"]);
         assert!(names(0).is_empty());
+    }
+
+    #[test]
+    fn whole_set_is_shown_by_its_name() {
+        assert_eq!(summary(INCOMPAT_KNOWN), "0.2,redundancy,quotas");
+        assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
+        assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);
     }
 }

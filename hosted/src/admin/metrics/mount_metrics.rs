@@ -4,6 +4,7 @@
 //!
 //! * A hung or dead mount does not block a scrape. It is reported in `outrider_mount_works`.
 
+use super::definitions as m;
 use super::float;
 use super::page::Page;
 use super::quota_metrics;
@@ -84,57 +85,37 @@ impl MountMetrics {
                 _ => groups.push((group, name, float(value.parse().unwrap_or(0)))),
             }
         }
-        page.gauge(
-            "outrider_mount_works",
-            "Whether the client is active; the label gives its state",
+        page.add(
+            &m::MOUNT_WORKS,
             &[(&[("state", state)], f64::from(u8::from(state == "mounted")))],
         );
-        for (group, family, label, help) in [
-            (
-                "sent",
-                "outrider_mount_requests_sent_total",
-                "kind",
-                "Requests sent to servers, by kind",
-            ),
-            ("mount", "outrider_mount_events_total", "event", "Events in the client, by kind"),
-            (
-                "compaction",
-                "outrider_mount_compactions_total",
-                "event",
-                "Compaction work that the client did for the leader",
-            ),
+        for (group, family, label) in [
+            ("sent", &m::MOUNT_REQUESTS_SENT_TOTAL, "kind"),
+            ("mount", &m::MOUNT_EVENTS_TOTAL, "event"),
+            ("compaction", &m::MOUNT_COMPACTIONS_TOTAL, "event"),
         ] {
             let of = groups.iter().filter(|(of, ..)| *of == group);
             let labels: Vec<_> = of.map(|(_, name, value)| ([(label, *name)], *value)).collect();
             let samples: Vec<_> =
                 labels.iter().map(|(labels, value)| (&labels[..], *value)).collect();
-            page.counter(family, help, &samples);
+            page.add(family, &samples);
         }
         for (_, name, value) in groups.iter().filter(|(of, ..)| *of == "file_locks") {
-            let (family, help) = match *name {
-                "held" => (
-                    "outrider_mount_file_locks_held",
-                    "flock and fcntl locks held through this mount",
-                ),
-                "awaited" => (
-                    "outrider_mount_file_locks_awaited",
-                    "flock and fcntl locks awaited through this mount",
-                ),
+            let family = match *name {
+                "held" => &m::MOUNT_FILE_LOCKS_HELD,
+                "awaited" => &m::MOUNT_FILE_LOCKS_AWAITED,
                 _ => continue,
             };
-            page.gauge(family, help, &[(&[], *value)]);
+            page.add(family, &[(&[], *value)]);
         }
         for (.., value) in groups.iter().filter(|(of, ..)| *of == "retained") {
-            let help = "Requests that wait because an evicted client may still write their file";
-            page.gauge("outrider_mount_awaiting_fence", help, &[(&[], *value)]);
+            page.add(&m::MOUNT_AWAITING_FENCE, &[(&[], *value)]);
         }
         for (.., value) in groups.iter().filter(|(of, ..)| *of == "offline") {
-            let help = "Requests that wait for offline data on this mount";
-            page.gauge("outrider_mount_awaiting_data", help, &[(&[], *value)]);
+            page.add(&m::MOUNT_AWAITING_DATA, &[(&[], *value)]);
         }
         for (.., value) in groups.iter().filter(|(of, ..)| *of == "lost_files") {
-            let help = "Open files that fail with EIO since an eviction";
-            page.gauge("outrider_mount_lost_files_open", help, &[(&[], *value)]);
+            page.add(&m::MOUNT_LOST_FILES_OPEN, &[(&[], *value)]);
         }
         let took = self.latencies.lines().filter_map(|line| {
             let mut words = line.split(' ');

@@ -1,5 +1,6 @@
 //! The metrics page, in Prometheus' text format 0.0.4.
 
+use super::definitions::{Definition, MOUNT_OPERATION_SECONDS};
 use crate::volume::device::uuid;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::mount::bucket_bound;
@@ -39,7 +40,7 @@ impl Page {
         Metric::from_label(all.map(pair).collect())
     }
 
-    fn add(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
+    fn add_family(&mut self, &Definition { name, kind, help }: &Definition, metrics: Vec<Metric>) {
         if metrics.is_empty() {
             return;
         }
@@ -51,30 +52,23 @@ impl Page {
         self.families.push(family);
     }
 
-    /// Adds a gauge.
-    pub(super) fn gauge(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
+    /// Adds the samples of a gauge or a counter.
+    pub(super) fn add(&mut self, definition: &Definition, samples: &[Sample<'_>]) {
         let metric = |(labels, value): &Sample<'_>| {
-            let mut gauge = Gauge::default();
-            gauge.set_value(*value);
             let mut metric = self.metric(labels);
-            metric.set_gauge(gauge);
+            if definition.kind == MetricType::COUNTER {
+                let mut counter = Counter::default();
+                counter.set_value(*value);
+                metric.set_counter(counter);
+            } else {
+                let mut gauge = Gauge::default();
+                gauge.set_value(*value);
+                metric.set_gauge(gauge);
+            }
             metric
         };
         let metrics = samples.iter().map(metric).collect();
-        self.add(name, help, MetricType::GAUGE, metrics);
-    }
-
-    /// Adds a counter.
-    pub(super) fn counter(&mut self, name: &str, help: &str, samples: &[Sample<'_>]) {
-        let metric = |(labels, value): &Sample<'_>| {
-            let mut counter = Counter::default();
-            counter.set_value(*value);
-            let mut metric = self.metric(labels);
-            metric.set_counter(counter);
-            metric
-        };
-        let metrics = samples.iter().map(metric).collect();
-        self.add(name, help, MetricType::COUNTER, metrics);
+        self.add_family(definition, metrics);
     }
 
     /// Adds the latency histogram. Each item is an operation, its total time in nanoseconds, and
@@ -100,8 +94,7 @@ impl Page {
             metric
         };
         let metrics = took.map(metric).collect();
-        let help = "Operation latency, from the kernel's request to the reply";
-        self.add("outrider_mount_operation_seconds", help, MetricType::HISTOGRAM, metrics);
+        self.add_family(&MOUNT_OPERATION_SECONDS, metrics);
     }
 
     /// Encodes the page.

@@ -4,6 +4,7 @@
 //!
 //! * A mount that cannot list the accounts, because no leader answers, does not block a scrape.
 
+use super::definitions as m;
 use super::page::Page;
 use super::{bytes, float};
 use crate::admin::quotas::Quotas;
@@ -34,32 +35,20 @@ pub(super) fn query(at: &Path) -> Option<Listing> {
 }
 
 pub(super) fn show(page: &mut Page, listing: &Listing) {
-    page.gauge(
-        "outrider_quota_complete",
-        "Whether every inode is counted in the usage of its user and group",
-        &[(&[], f64::from(u8::from(listing.is_complete)))],
-    );
+    page.add(&m::QUOTA_COMPLETE, &[(&[], f64::from(u8::from(listing.is_complete)))]);
     let accounts: Vec<_> = listing.accounts.iter().filter(|it| it.is_in_use()).collect();
     let ids: Vec<String> = accounts.iter().map(|it| it.account.id.to_string()).collect();
     let named = accounts.iter().zip(&ids);
     let labels: Vec<_> =
         named.map(|(it, id)| [("kind", it.account.kind.name()), ("id", id)]).collect();
-    let mut gauge = |name, help, value: fn(&AccountState) -> Option<f64>| {
+    let mut gauge = |family, value: fn(&AccountState) -> Option<f64>| {
         let values = accounts.iter().zip(&labels);
         let samples: Vec<_> =
             values.filter_map(|(it, labels)| Some((&labels[..], value(it)?))).collect();
-        page.gauge(name, help, &samples);
+        page.add(family, &samples);
     };
-    gauge("outrider_quota_used_bytes", "Space used by a user, group or project", |it| {
-        Some(bytes(it.usage.blocks.max(0).unsigned_abs()))
-    });
-    gauge("outrider_quota_used_inodes", "Inodes of a user, group or project", |it| {
-        Some(float(it.usage.inodes.max(0).unsigned_abs()))
-    });
-    gauge("outrider_quota_limit_bytes", "Limit on the space of a user, group or project", |it| {
-        (it.limits.blocks > 0).then(|| bytes(it.limits.blocks))
-    });
-    gauge("outrider_quota_limit_inodes", "Limit on the inodes of a user, group or project", |it| {
-        (it.limits.inodes > 0).then(|| float(it.limits.inodes))
-    });
+    gauge(&m::QUOTA_USED_BYTES, |it| Some(bytes(it.usage.blocks.max(0).unsigned_abs())));
+    gauge(&m::QUOTA_USED_INODES, |it| Some(float(it.usage.inodes.max(0).unsigned_abs())));
+    gauge(&m::QUOTA_LIMIT_BYTES, |it| (it.limits.blocks > 0).then(|| bytes(it.limits.blocks)));
+    gauge(&m::QUOTA_LIMIT_INODES, |it| (it.limits.inodes > 0).then(|| float(it.limits.inodes)));
 }

@@ -10,6 +10,7 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::output::{heading, table};
 use crate::size;
+use crate::volume::features;
 use crate::volume::journals::Journal;
 use crate::volume::servers::SlotState;
 use outrider_core::format::BLOCK_BYTES;
@@ -17,6 +18,7 @@ use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, LockWaitRecord};
 use outrider_core::quorum::Leader;
+use outrider_hosted::platform::pause;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
@@ -52,7 +54,8 @@ pub(super) fn page(
         label => format!(", LABEL={label}"),
     };
     let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
-    let title = format!("{}{label}{mounted}", observations.device);
+    let features = features::summary(volume.settings().features);
+    let title = format!("{}{label}{mounted}, features {features}", observations.device);
     let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
 
     let answer = observations.leader.ok();
@@ -91,6 +94,9 @@ pub(super) fn page(
     file_locks(&mut text, observations.mounts_here);
     if let Some(answer) = answer {
         text += &bad_blocks::text(answer.bad_blocks.as_ref(), observations.clock_ms);
+    }
+    if pause::is_undetectable() {
+        let _ = writeln!(text, "\nNote: {}.", pause::UNDETECTABLE);
     }
     if verdict.state == State::Down && answer.is_none() {
         text.push_str("\nClients cannot be listed without a leader.\n");

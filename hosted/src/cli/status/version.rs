@@ -1,6 +1,7 @@
 //! A node's version and supported volume features, as far as `status` can know them.
 
 use crate::volume::features;
+use outrider_core::format::features::INCOMPAT_KNOWN;
 use outrider_core::format::wire::message::{ClientInfo, Program};
 
 /// The version of a node's program, as far as it is known.
@@ -39,9 +40,13 @@ impl Version {
         }
     }
 
-    /// The VERSION and FEATURES cells of a table row.
+    /// The VERSION and FEATURES cells of a table row. `all` stands for those of this program.
     pub(super) fn cells(self) -> [String; 2] {
-        let features = self.features().map(|names| names.join(","));
+        let features = match self {
+            Version::Reported(Program { incompat: INCOMPAT_KNOWN, .. }) => Some("all".to_owned()),
+            Version::Reported(program) => Some(features::summary(program.incompat)),
+            Version::Unreported | Version::Unknown => None,
+        };
         [self.number(), features].map(|cell| cell.unwrap_or_else(|| "unknown".to_owned()))
     }
 }
@@ -54,8 +59,8 @@ mod tests {
 
     #[test]
     fn versions_of_mixed_cluster_are_shown() {
-        let features = "acls,journals,settings,redundancy,quotas,declarations,archive,inode-locks";
-        let current = [env!("CARGO_PKG_VERSION"), features];
+        // A node reports only the numbers of its version.
+        let current = [env!("CARGO_PKG_VERSION").split('-').next().unwrap(), "all"];
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
         let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };
         let old = ClientInfo { client: 2.into(), ..ClientInfo::new_zeroed() };

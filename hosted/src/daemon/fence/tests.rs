@@ -54,7 +54,12 @@ fn only_exit_code_zero_confirms_a_fence() {
 #[test]
 fn program_gets_the_client_in_its_environment() {
     let (dir, path) = script("echo $#:$1; env | grep OUTRIDER_ | sort");
-    let output = program(&path, Duration::from_secs(60)).command(&FENCE).output().unwrap();
+    let mut command = program(&path, Duration::from_secs(60)).command(&FENCE);
+    // The program also inherits the variables with which the tests were started.
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("OUTRIDER_")) {
+        command.env_remove(name);
+    }
+    let output = command.output().unwrap();
     let expected = format!(
         "1:7\nOUTRIDER_BOOT_ID={}\nOUTRIDER_CLIENT=7\nOUTRIDER_DEVICE=/dev/sd a\n\
          OUTRIDER_FAILURES=3\nOUTRIDER_HOST_ID={}\nOUTRIDER_OWN_BOOT=0\nOUTRIDER_UUID={}\n",

@@ -107,6 +107,9 @@ pub(super) fn serve(
         log::notice(&format!("{} is mounted at {}", config.device.display(), config.dir.display()));
         Ok(())
     };
+    if !config.options.snapshot {
+        outrider_hosted::platform::pause::warn_if_undetectable();
+    }
     signals.unwatch_reader();
     // If the parent process has not learned of the mount, undo it.
     let mut request = reported.is_err().then_some(Request::First);

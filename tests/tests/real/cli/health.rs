@@ -45,10 +45,7 @@ fn verdict_names_the_problem() {
     let (mut mount, at) = volume.mount("at");
     await_verdict(&volume, 0, "healthy: 1 client active");
     // The leader's row and the client's row show the version and the features.
-    let version = Command::new(program()).arg("--version").output().unwrap().stdout;
-    let version = String::from_utf8(version).unwrap();
-    let features = version.trim().rsplit_once(": ").unwrap().1.replace(", ", ",");
-    let cells = format!(" {} {features} ", env!("CARGO_PKG_VERSION"));
+    let cells = format!(" {} all ", env!("CARGO_PKG_VERSION").split('-').next().unwrap());
     until("status shows both versions", || {
         let output = Command::new(program()).arg("status").arg(&at).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();

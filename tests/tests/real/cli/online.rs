@@ -215,3 +215,23 @@ fn features_are_selected_by_name() {
     assert_eq!(features(), 0x60);
     volume.check();
 }
+
+#[test]
+fn whole_set_of_features_is_enabled_by_its_name() {
+    let Some(volume) = Volume::empty() else { return };
+    let (device, voter) = (volume.device(), format!("0,127.0.0.1,{}", unused_port()));
+    outrider(&device, &["mkfs", "-s", "64M", "--compat", "0.1", "-Q", &voter, "PATH"], 0);
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    assert!(outrider(&at, &["status", "PATH"], 0).contains(", features 0.1\n"));
+    let said = outrider(&at, &["enable", "0.2", "PATH"], 0);
+    assert!(said.contains("enabled 0.2 without acls") && said.contains("tune -O 0.2"), "{said}");
+    let again = json(&at, &["enable", "--json", "0.2", "PATH"]);
+    assert_eq!((&again["changed"], &again["missing"][0]), (&false.into(), &"acls".into()));
+    assert_eq!(again["features"].as_array().unwrap().len(), 5);
+    mount.stop();
+    server.stop();
+    outrider(&device, &["tune", "-O", "0.2", "PATH"], 0);
+    assert!(outrider(&device, &["status", "PATH"], 3).contains(", features 0.2\n"));
+    volume.check();
+}

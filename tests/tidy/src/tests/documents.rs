@@ -301,7 +301,7 @@ fn dead_links_are_reported() {
     {
         assert!(link_resolves(from, link, &files), "{link}");
     }
-    for link in ["README.md", "../../x", "/etc", "#nowhere", "start.md#nowhere", "reference#times"]
+    for link in ["Cargo.toml", "../../x", "/etc", "#nowhere", "start.md#nowhere", "reference#times"]
     {
         assert!(!link_resolves(from, link, &files), "{link}");
     }
