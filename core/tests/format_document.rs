@@ -1,193 +1,169 @@
-//! Compares the format pages in `docs/internals/format` with the code. Every record must have a
-//! table with the same fields, offsets and sizes, and every message kind a row.
+//! The generator of the pages in `docs/internals/format` that list records and messages, and the
+//! test that they are current.
 //!
-//! `OUTRIDER_BLESS=1 cargo test --test format_document` regenerates the derived
-//! cells. The descriptions of fields and messages are written by hand.
+//! Offsets, sizes and numbers come from the compiled definitions. Meanings come from the doc
+//! comments in `core/src/format`, which are read as text.
+//! `OUTRIDER_BLESS=1 cargo test --test format_document` rewrites the pages.
 
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
-    block, btree, extent, item, journal, key, parity, quorum, records, root, run, super_block,
+    block, btree, extent, item, journal, key, parity, quorum, quota, records, root, run, settings,
+    super_block, tags,
 };
-use std::fmt::Write as _;
-
-/// The table of one record: a heading, then a row for each field, meanings taken from `document`.
-fn section(structure: &Structure, document: &str) -> String {
-    let heading = format!("### {} ({} bytes)", structure.name, structure.bytes);
-    let old = old_section(document, structure.name);
-    let mut text =
-        format!("{heading}\n\n| offset | bytes | field | meaning |\n|---|---|---|---|\n");
-    for field in structure.fields {
-        let meaning = old.and_then(|old| old_meaning(old, field.name)).unwrap_or("?");
-        writeln!(text, "| {} | {} | {} | {meaning} |", field.offset, field.bytes, field.name)
-            .expect("writing to a string cannot fail");
-    }
-    text
-}
-
-fn old_section<'d>(document: &'d str, name: &str) -> Option<&'d str> {
-    let start = document.find(&format!("### {name} ("))?;
-    let rest = &document[start..];
-    let end = rest[3..].find("\n#").map_or(rest.len(), |end| end + 4);
-    Some(&rest[..end])
-}
-
-fn old_meaning<'d>(section: &'d str, field: &str) -> Option<&'d str> {
-    let row = section.lines().find(|row| row.split('|').nth(3).map(str::trim) == Some(field))?;
-    row.split('|').nth(4).map(str::trim)
-}
-
-fn old_table(section: &str) -> String {
-    let table = section
-        .lines()
-        .take_while(|line| line.starts_with("###") || line.starts_with('|') || line.is_empty());
-    let mut text: String = table.map(|line| format!("{line}\n")).collect();
-    text.truncate(text.trim_end().len());
-    text.push('\n');
-    text
-}
-
-/// Fields follow each other without gaps and fill the structure.
-fn assert_every_byte_has_a_name(structure: &Structure) {
-    let mut end = 0;
-    for field in structure.fields {
-        assert_eq!(field.offset, end, "{} {}", structure.name, field.name);
-        end += field.bytes;
-    }
-    assert_eq!(end, structure.bytes);
-}
+use std::path::{Path, PathBuf};
 
 macro_rules! structures {
-    ($name:ident: $($record:ty),* $(,)?) => {
-        fn $name() -> Vec<Structure> {
-            vec![$( Structure::of::<$record>() ),*]
-        }
-    };
+    ($($record:ty),* $(,)?) => { &[$( Structure::of::<$record>() ),*] };
 }
 
-structures! { fixed_blocks:
-    block::BlockHeader,
-    super_block::SuperBlock,
-    super_block::ClusterLimits,
-    super_block::VoterSlot,
-    quorum::QuorumBlock,
-    root::RootBlock,
-    extent::Extent,
-    outrider_core::format::settings::SettingsRecord,
-}
+/// The sections of the page of disk records.
+const DISK: &[(&str, &[Structure])] = &[
+    (
+        "Fixed blocks",
+        structures![
+            block::BlockHeader,
+            super_block::SuperBlock,
+            super_block::ClusterLimits,
+            super_block::VoterSlot,
+            quorum::QuorumBlock,
+            root::RootBlock,
+            extent::Extent,
+            settings::SettingsRecord,
+        ],
+    ),
+    (
+        "Trees",
+        structures![
+            btree::BlockRef,
+            btree::TreeRoot,
+            btree::NodeHeader,
+            btree::NodeItemHeader,
+            records::BlockKey,
+            records::LengthKey,
+            records::Length,
+            records::ManifestKey,
+            records::ManifestEntry,
+            records::ZoneRange,
+            records::ClientKey,
+            records::ClientRecord,
+            records::LoanKey,
+            records::OpenSeqKey,
+            records::OpenSeq,
+            records::FreedKey,
+            records::QuarantineKey,
+        ],
+    ),
+    (
+        "Items",
+        structures![
+            key::KeyBytes,
+            item::TimeRecord,
+            item::InodeRecord,
+            item::DirentRecord,
+            item::XattrRecord,
+            item::ExtentRecord,
+            quota::LimitsRecord,
+            quota::UsageRecord,
+            tags::TotalRecord,
+        ],
+    ),
+    ("Runs", structures![run::RunHeader, run::RunItemHeader, parity::ParityHeader]),
+    (
+        "Journals",
+        structures![journal::EntryHeader, journal::EvictionEpochBlock, journal::EvictionEpoch],
+    ),
+];
 
-structures! { trees:
-    btree::BlockRef,
-    btree::TreeRoot,
-    btree::NodeHeader,
-    btree::NodeItemHeader,
-    records::BlockKey,
-    records::LengthKey,
-    records::Length,
-    records::ManifestKey,
-    records::ManifestEntry,
-    records::ZoneRange,
-    records::ClientKey,
-    records::ClientRecord,
-    records::LoanKey,
-    records::OpenSeqKey,
-    records::OpenSeq,
-    records::FreedKey,
-    records::QuarantineKey,
-}
+/// The sections of the page of the records that make up a connection.
+const CONNECTION: &[(&str, &[Structure])] = &[
+    ("Framing", structures![wire::RecordHeader, wire::FrameHeader, wire::blocks::PackedHeader]),
+    (
+        "Greeting",
+        structures![greeting::Hello, greeting::Challenge, greeting::Proof, greeting::Welcome],
+    ),
+];
 
-structures! { items:
-    key::KeyBytes,
-    item::TimeRecord,
-    item::InodeRecord,
-    item::DirentRecord,
-    item::XattrRecord,
-    item::ExtentRecord,
-    outrider_core::format::quota::LimitsRecord,
-    outrider_core::format::quota::UsageRecord,
-    outrider_core::format::tags::TotalRecord,
-    run::RunHeader,
-    run::RunItemHeader,
-    parity::ParityHeader,
-}
+/// The sections of the page of messages. Each has the header and the records of one module.
+const PAYLOADS: &[(&str, &str)] = &[
+    ("Locks", "wire/message/lock.rs"),
+    ("File locks", "wire/message/file_lock.rs"),
+    ("Declarations", "file_set.rs"),
+    ("Space, runs and roots", "wire/message/space.rs"),
+    ("Compaction", "wire/message/compact.rs"),
+    ("Pins", "wire/message/pin.rs"),
+    ("Bad blocks", "wire/message/bad_block.rs"),
+    ("Settings", "wire/message/settings.rs"),
+    ("Quotas", "wire/message/quota.rs"),
+    ("Trimming", "wire/message/trim.rs"),
+    ("Waiters", "wire/message/waiter.rs"),
+    ("Reservations", "wire/message/reservation.rs"),
+    ("Fencing", "wire/message/fenced.rs"),
+    ("Freezing", "wire/message/freeze.rs"),
+    ("Status", "wire/message/status.rs"),
+    ("Health", "wire/message/health.rs"),
+    ("Client information", "wire/message/client_info.rs"),
+];
 
-structures! { journals:
-    journal::EntryHeader,
-    journal::EvictionEpoch,
-    journal::EvictionEpochBlock,
-}
-
-structures! { conversation:
-    wire::RecordHeader,
-    wire::FrameHeader,
-    wire::blocks::PackedHeader,
-    greeting::Hello,
-    greeting::Challenge,
-    greeting::Proof,
-    greeting::Welcome,
-}
-
-/// The structures in requests and replies.
-fn messages() -> Vec<Structure> {
-    let mut all = Vec::new();
-    for structure in Kind::ALL.into_iter().flat_map(Kind::records).flatten() {
-        if !all.contains(structure) {
-            all.push(*structure);
-        }
-    }
-    all
+#[test]
+fn disk_records_page_is_current() {
+    let intro = "The layout of each record on the device. [The format](disk.md) has the \
+                 conventions, and says where\nthe records are and when they are valid.";
+    check("disk-records.md", "On-disk format: records", intro, &sections(DISK));
 }
 
 #[test]
-fn documents_match_structures() {
-    check("disk.md", |document| sections(&fixed_blocks(), document));
-    check("trees.md", |document| sections(&trees(), document));
-    check("items.md", |document| sections(&items(), document));
-    check("journal.md", |document| sections(&journals(), document));
-    check("wire.md", |document| {
-        let mut all = sections(&conversation(), document);
-        all.push(table("ErrorCode", ERRORS, document, errors));
-        all
-    });
-    check("wire-messages.md", |document| {
-        let mut all = sections(&messages(), document);
-        all.push(table("Kind", KINDS, document, kinds));
-        all
-    });
+fn wire_records_page_is_current() {
+    let intro = "The layout of the records that make up a connection. [The protocol](wire.md) says \
+                 how they are used.";
+    let mut body = sections(CONNECTION);
+    body.extend(["## Errors".to_owned(), errors()]);
+    check("wire-records.md", "Wire protocol: records and errors", intro, &body);
 }
 
-/// A section's name, its current text if it exists, and its expected text.
-type Section = (String, Option<String>, String);
-
-fn sections(structures: &[Structure], document: &str) -> Vec<Section> {
-    let section = |structure| {
-        assert_every_byte_has_a_name(structure);
-        let old = old_section(document, structure.name).map(old_table);
-        (structure.name.to_owned(), old, section(structure, document))
-    };
-    structures.iter().map(section).collect()
+#[test]
+fn wire_messages_page_is_current() {
+    let intro = "[The protocol](wire.md) covers framing, sessions and feature bits. The numbers of \
+                 errors are listed\nwith [the records](wire-records.md#errors). A payload that is \
+                 a single number has 8 bytes.";
+    let mut body = kinds();
+    body.extend(payloads());
+    check("wire-messages.md", "Wire protocol: messages", intro, &body);
 }
 
-/// The table with this header, which ends at an empty line, and its expected text.
-fn table(name: &str, head: &str, document: &str, new: fn(&str) -> String) -> Section {
-    let start = document.find(head).unwrap_or_else(|| panic!("there is a table of {name}"));
-    let end = document[start..].find("\n\n").map_or(document.len(), |end| start + end + 1);
-    let old = &document[start..end];
-    (name.to_owned(), Some(old.to_owned()), new(old))
+/// Compares a page with its expected paragraphs, or rewrites it when blessing.
+fn check(file: &str, title: &str, intro: &str, body: &[String]) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/format").join(file);
+    let note = "<!-- Generated from core/src/format. Edit that, not this page. -->";
+    let expected = format!("# {title}\n\n{note}\n\n{intro}\n\n{}\n", body.join("\n\n"));
+    if std::env::var_os("OUTRIDER_BLESS").is_some() {
+        std::fs::write(&path, &expected).expect("the page can be written");
+    }
+    assert!(
+        std::fs::read_to_string(&path).expect("the page exists") == expected,
+        "{file} is out of date; run `OUTRIDER_BLESS=1 cargo test --test format_document`"
+    );
 }
 
-/// The header of the table of kinds.
-const KINDS: &str = "| kind | number | sender | window | one term only | request | bytes \
-                     | answer | bytes |\n|---|---|---|---|---|---|---|---|---|\n";
+fn sections(sections: &[(&str, &[Structure])]) -> Vec<String> {
+    let sources = sources(&format_dir());
+    let mut body = Vec::new();
+    for (title, structures) in sections {
+        body.push(format!("## {title}"));
+        body.extend(structures.iter().map(|structure| record(structure, &sources)));
+    }
+    body
+}
 
-/// Generates the table of kinds, keeping the descriptions from `old`.
-fn kinds(old: &str) -> String {
-    let mut text = KINDS.to_owned();
+/// The table of all kinds, and a description of each.
+fn kinds() -> Vec<String> {
+    let source = read(&format_dir().join("wire/message.rs"));
+    let mut rows = vec![
+        "| kind | number | sender | window | one term only | request bytes | reply bytes |".into(),
+        "|---|---|---|---|---|---|---|".to_owned(),
+    ];
+    let mut descriptions = Vec::new();
     for kind in Kind::ALL {
-        let name = format!("{kind:?}");
-        let cells = |row: &'_ str| row.split('|').map(|cell| cell.trim().to_owned()).collect();
-        let row = old.lines().map(cells).find(|row: &Vec<String>| row[1] == name);
-        let described = |cell: usize| row.as_ref().map_or("?", |row| &row[cell]);
         let sender = match (kind.sender(), kind.is_for_admin()) {
             (Party::Client, false) => "client",
             (Party::Client, true) => "client, admin",
@@ -198,63 +174,122 @@ fn kinds(old: &str) -> String {
             Window::Shared => "shared",
         };
         let term = if kind.is_term_scoped() { "yes" } else { "no" };
+        let (request, reply) = (size(kind.request_bytes()), size(kind.answer_bytes()));
         let number = kind as u16;
-        write!(text, "| {name} | {number} | {sender} | {window} | {term} ")
-            .expect("writing to a string");
-        let parts = [(6, kind.request_bytes()), (8, kind.answer_bytes())];
-        for ((cell, bytes), structures) in parts.into_iter().zip(kind.records()) {
-            for structure in structures {
-                let named = described(cell).contains(&format!("`{}`", structure.name));
-                assert!(
-                    named || described(cell) == "?",
-                    "{name}: the row does not mention {}",
-                    structure.name
-                );
-            }
-            write!(text, "| {} | {} ", described(cell), size(bytes)).expect("writing to a string");
+        rows.push(format!(
+            "| {kind:?} | {number} | {sender} | {window} | {term} | {request} | {reply} |"
+        ));
+        let description = doc_comment(&source, &format!("{kind:?} = {number},"));
+        for Structure { name, .. } in kind.records().into_iter().flatten() {
+            assert!(description.contains(&format!("`{name}`")), "{kind:?} does not mention {name}");
         }
-        text.push_str("|\n");
+        descriptions.push(format!("### {kind:?}\n\n{description}"));
     }
-    text
+    let window = "The window limits outstanding requests: *one* of this kind, or a *shared* limit \
+                  negotiated in the\ngreeting.";
+    let mut body = vec!["## Kinds of messages".to_owned(), rows.join("\n"), window.to_owned()];
+    body.extend(descriptions);
+    body
 }
 
 fn size(Bytes { min, max }: Bytes) -> String {
     if min == max { max.to_string() } else { format!("{min} to {max}") }
 }
 
-/// The header of the table of errors.
-const ERRORS: &str = "| number | means |\n|---|---|\n";
-
-/// The table of errors.
-fn errors(_: &str) -> String {
-    let rows = ErrorCode::ALL.iter().map(|code| format!("| {} | {code} |\n", code.to_wire()));
-    let unknown = format!("| others, and {} | unknown |\n", ErrorCode::Unknown.to_wire());
-    format!("{ERRORS}{}{unknown}", rows.collect::<String>())
+/// The records of all requests and replies, each in the section of its module.
+fn payloads() -> Vec<String> {
+    let sources = sources(&format_dir());
+    let mut left: Vec<&Structure> = Vec::new();
+    for structure in Kind::ALL.into_iter().flat_map(Kind::records).flatten() {
+        if !left.contains(&structure) {
+            left.push(structure);
+        }
+    }
+    let mut body = Vec::new();
+    for (title, file) in PAYLOADS {
+        let source = read(&format_dir().join(file));
+        let header = source.lines().map_while(|line| line.strip_prefix("//!"));
+        let summary = markdown(header.take_while(|line| !line.starts_with(" #")));
+        body.extend([format!("## {title}"), summary.trim_end().to_owned()]);
+        let mut here: Vec<&Structure>;
+        (here, left) = left.into_iter().partition(|next| source.contains(&definition(next)));
+        here.sort_by_key(|structure| source.find(&definition(structure)));
+        body.extend(here.into_iter().map(|structure| record(structure, &sources)));
+    }
+    assert!(left.is_empty(), "add the modules of these records to PAYLOADS: {left:?}");
+    body
 }
 
-/// Compares the sections of a document with their expected text, or rewrites them when blessing.
-fn check(file: &str, sections: impl Fn(&str) -> Vec<Section>) {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../docs/internals/format")
-        .join(file);
-    let mut document = std::fs::read_to_string(&path).expect("the document exists");
-    let bless = std::env::var_os("OUTRIDER_BLESS").is_some();
-    let mut wrong = Vec::new();
-    for (name, old, new) in sections(&document) {
-        if old.as_deref() == Some(new.as_str()) && !new.contains("| ? |") {
-            continue;
-        }
-        if bless {
-            document = match old {
-                Some(old) => document.replace(&old, &new),
-                None => format!("{document}\n{new}"),
-            };
-        }
-        wrong.push(format!("{name}: {file} should say\n\n{new}"));
+fn errors() -> String {
+    let mut rows = vec!["| number | name | means |\n|---|---|---|".to_owned()];
+    let row = |code: &ErrorCode| format!("| {} | `{code:?}` | {code} |", code.to_wire());
+    rows.extend(ErrorCode::ALL.iter().map(row));
+    rows.push(format!("| others, and {} | `Unknown` | unknown |", ErrorCode::Unknown.to_wire()));
+    rows.join("\n")
+}
+
+/// The start of the line that defines a record.
+fn definition(structure: &Structure) -> String {
+    format!("pub struct {} [", structure.name)
+}
+
+/// The heading, description and table of a record, whose fields must fill it without gaps.
+fn record(structure: &Structure, sources: &[String]) -> String {
+    let Structure { name, bytes, fields } = structure;
+    let start = definition(structure);
+    let source = sources.iter().find(|source| source.contains(&start)).expect(name);
+    let (_, rest) = source.split_once(&start).expect(name);
+    let mut lines = vec![
+        format!("### {name} ({bytes} bytes)\n\n{}\n", doc_comment(source, &start)),
+        "| offset | bytes | field | meaning |\n|---|---|---|---|".to_owned(),
+    ];
+    let mut end = 0;
+    for field in *fields {
+        assert_eq!(field.offset, end, "{name} {}", field.name);
+        let meaning = doc_comment(rest, &format!("{}:", field.name));
+        let meaning = meaning.trim_end_matches('.').replace('\n', " ").replace('|', "\\|");
+        lines.push(format!("| {end} | {} | {} | {meaning} |", field.bytes, field.name));
+        end += field.bytes;
     }
-    if bless {
-        std::fs::write(&path, &document).expect("the document can be written");
-        return;
+    assert_eq!(end, *bytes, "{name}");
+    lines.join("\n")
+}
+
+/// The doc comment above the first line that starts with `start`.
+fn doc_comment(source: &str, start: &str) -> String {
+    let lines: Vec<&str> = source.lines().map(str::trim_start).collect();
+    let end = lines.iter().position(|line| line.starts_with(start)).expect(start);
+    let above = lines[..end].iter().rev().skip_while(|line| line.starts_with("#["));
+    let comment: Vec<&str> = above.map_while(|line| line.strip_prefix("///")).collect();
+    assert!(!comment.is_empty(), "`{start}` has no doc comment");
+    markdown(comment.into_iter().rev())
+}
+
+/// Joins the lines of a comment, and replaces each of rustdoc's links with its text.
+fn markdown<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+    let lines: Vec<&str> = lines.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
+    let comment = lines.join("\n");
+    let (mut text, mut rest) = (String::new(), comment.as_str());
+    while let Some((before, link)) = rest.split_once('[') {
+        let (label, after) = link.split_once(']').expect("a link ends");
+        text.extend([before, label]);
+        let target = after.strip_prefix('(').and_then(|target| target.split_once(')'));
+        rest = target.map_or(after, |(_, after)| after);
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    text + rest
+}
+
+fn format_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/format")
+}
+
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).expect("the source can be read")
+}
+
+/// The text of each file below a directory.
+fn sources(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).expect("the directory can be listed");
+    let paths = entries.map(|entry| entry.expect("the directory can be listed").path());
+    paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![read(&path)] }).collect()
 }

@@ -18,6 +18,8 @@ pub const FILE_RANGES_MAX: usize = 32;
 
 record! {
     /// Consecutive inode numbers.
+    ///
+    /// The ranges of a list ascend, and neither overlap nor touch.
     pub struct FileRange [16] {
         /// The first inode.
         first: U64,

@@ -54,19 +54,22 @@ const _: () = assert!(INCOMPAT_KNOWN & PREEMPTIBLE == 0);
 record! {
     /// The record at the start of a quorum block. The rest of the block is zero.
     pub struct QuorumBlock [512] {
-        /// Magic [`Magic::Quorum`]; `seq` counts the writes of the slot.
+        /// `magic` is `ORqu`. `seq` counts the writes of the slot up to 2^48, and then restarts at
+        /// 1.
         header: BlockHeader,
         /// The term claimed, held, or last held: (round << 8 | slot), 0 for none.
         term: U64,
         /// The last term the slot was elected in, 0 for none.
         held: U64,
-        /// The highest round that the writer has seen.
+        /// The highest round that the writer has seen, at most 2^48.
         highest_round: U64,
         /// Generation of the quorum configuration that the writer uses.
         config_gen: U64,
-        /// The newest commit that any voter has seen confirmed; `confirmed_term` is its leader's.
+        /// The newest commit that any voter has seen confirmed, ordered by term and then by number,
+        /// as roots are; 0 for none.
         confirmed: U64,
-        /// Duration of the writer's lease from the submission of this write, in milliseconds.
+        /// Duration of the writer's lease from the submission of this write, in milliseconds: 1 to
+        /// 60000.
         lease_ms: U32,
         /// Number of mounts that can reach the writer, including its own.
         mounts: U32,
@@ -88,7 +91,8 @@ record! {
         flags: u8,
         /// Zero.
         reserved: [u8; 3],
-        /// The term of the leader that confirmed `confirmed`.
+        /// The term of the leader that confirmed `confirmed`; 0 for none. Its round is at most
+        /// `highest_round`, and its slot 0 to 6.
         confirmed_term: U64,
         /// The newest confirmed settings that the writer knows. Zero, like all later fields, on a
         /// volume without the feature `settings`.
@@ -97,7 +101,8 @@ record! {
         device_blocks: U64,
         /// The incompatible features that the writer supports, and [`PREEMPTIBLE`].
         features_known: U64,
-        /// The IPv6 or IPv4-mapped address to which clients connect; zero if none is published.
+        /// The IPv6 or IPv4-mapped address to which clients connect, in every state; zero if none
+        /// is published.
         voter_addr: [u8; 16],
         /// Its TCP port; 0 if none is published.
         voter_port: U16,

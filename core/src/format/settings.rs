@@ -31,13 +31,14 @@ record! {
         sequence: U64,
         /// Generation of the super block that these settings amend.
         generation: U64,
-        /// Size of the volume in blocks.
+        /// Size of the volume in blocks, within the same bounds as the super block's.
         blocks: U64,
         /// The incompatible features.
         features: U64,
-        /// Options that are turned on and off: [`SWITCH_RESERVATIONS`], [`SWITCH_RESERVED`].
+        /// Bit 0, [`SWITCH_RESERVATIONS`]: hosts register for persistent reservations. Bit 1,
+        /// [`SWITCH_RESERVED`]: the device is also reserved.
         switches: U32,
-        /// One bit for each slot that has a voter.
+        /// One bit for each slot that has a voter; not 0.
         voters: u8,
         /// Zero.
         reserved: [u8; 3],

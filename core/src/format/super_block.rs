@@ -73,7 +73,7 @@ record! {
     pub struct SuperBlock [4096] {
         /// `magic` is `ORsb`, `fsid` the file system ID, `seq` the generation; `crc` is not seeded.
         header: BlockHeader,
-        /// [`SIGNATURE`].
+        /// [`SIGNATURE`]: the text `Outrider volume` and a line feed.
         signature: [u8; 16],
         /// Identifies the volume to operators and tools.
         uuid: [u8; 16],
@@ -89,7 +89,7 @@ record! {
         blocks: U64,
         /// Seed of every other checksum: a secret, never 0.
         crc_seed: U32,
-        /// The switches of the settings, as of the last offline change.
+        /// The switches of the settings, as of the last offline change; 0 without that feature.
         switches: U32,
         /// Secret key for name hashing.
         name_key: [u8; 16],
@@ -118,8 +118,8 @@ record! {
         /// The recovery window: how long a listening leader waits for an unresponsive client before
         /// evicting it, in milliseconds.
         recovery_ms: U32,
-        /// The time for which an evicted client keeps its write locks unless it is fenced, in
-        /// milliseconds.
+        /// How long the declared files or the write locks of an evicted client are retained unless
+        /// it is fenced, in milliseconds.
         io_lifetime_ms: U32,
         /// Zero.
         reserved: [u8; 8],

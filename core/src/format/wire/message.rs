@@ -1,8 +1,8 @@
 //! Requests and replies: a closed set for each direction.
 //!
 //! The table below declares every kind, and all code that depends on the kind is generated from it.
-//! `docs/internals/format/wire-messages.md` specifies the payloads, and a test compares it with the
-//! table.
+//! `docs/internals/format/wire-messages.md` is generated from the doc comments of the table, of the
+//! modules below and of their records.
 //!
 //! # Exactly-once execution across failovers
 //!
@@ -99,102 +99,212 @@ messages! {
     ClientRequest,
     /// A reply from the server.
     ServerAnswer, sent by Client {
-        /// Requests, releases or downgrades a lock. Answered immediately.
+        /// Requests, releases or downgrades a lock.
+        ///
+        /// * Request: a `LockRecord`.
+        /// * Reply: nothing, immediately.
         LockRequest = 1, SHARED.term_scoped(), (lock: LockRecord) -> ();
         /// Asks which of some orphans no client uses.
+        ///
+        /// * Request: 1 to 64 inode numbers of 8 bytes.
+        /// * Reply: 8 bytes, in which bit n is set if no client uses the n-th inode.
         Orphans = 2, ONE, (inos: Inos<'p>) -> (unused: InoSet);
-        /// Records what a client transaction wrote. Answered when it is durable.
+        /// Records what a client transaction wrote.
+        ///
+        /// * Request: a `TransactionRecord`, its `RunRecord`s, then the `PoolPartRecord`s of the
+        ///   used extents and those of the freed extents.
+        /// * Reply: a `TransactionDoneRecord`, once the transaction is durable.
         Transaction = 3, ONE, (transaction: Transaction<'p>) -> (done: TransactionDone);
-        /// Requests space and numbers, and returns unused ones. Answered when it is durable.
+        /// Requests space and numbers, and returns unused ones.
+        ///
+        /// * Request: a `LoanRequestRecord`, then the returned `PoolPartRecord`s.
+        /// * Reply: a `LoanRecord`, then the lent `PoolPartRecord`s, once the loan is durable.
         Loan = 4, ONE, (loan: LoanRequest<'p>) -> (loan: Loan<'p>);
         /// Requests the current manifest root.
+        ///
+        /// * Reply: a `RootNowRecord`.
         Root = 5, SHARED, () -> (root: RootNow);
         /// Requests the volume's space usage.
+        ///
+        /// * Reply: a `StatfsRecord`.
         Statfs = 6, SHARED.for_admin(), () -> (statfs: Statfs);
-        /// Ends the session: the client leaves the volume. Answered when it is durable.
+        /// Ends the session: the client leaves the volume.
+        ///
+        /// * Reply: nothing, once all the client's resources are durably reclaimed. A quorum block
+        ///   with the flag `VACANT` can replace the reply.
         Farewell = 7, ONE.and_last(), () -> ();
         /// Requests the leader's status.
+        ///
+        /// * Reply: a `StatusRecord`.
         Status = 8, SHARED.for_admin(), () -> (status: Status);
-        /// Reports that no earlier compaction is running, and how many the client accepts. Answered
-        /// when the loans of earlier compactions are reclaimed.
+        /// Reports that no earlier compaction is running, and how many the client accepts.
+        ///
+        /// * Request: a `CompactReadyRecord`.
+        /// * Reply: nothing, once the loans of earlier compactions are reclaimed.
         CompactReady = 9, ONE.term_scoped(), (ready: CompactReady) -> ();
-        /// Reports the result of a compaction. Answered when it is durable.
+        /// Reports the result of a compaction.
+        ///
+        /// * Request: a `CompactedRecord`, then its `RunRecord`s.
+        /// * Reply: nothing, once the result is recorded.
+        /// * Errors: `Busy` if the client must resend it.
         Compacted = 10, ONE.term_scoped(), (compacted: Compacted<'p>) -> ();
-        /// Confirms that a client is fenced. Answered when the end of all waits for that client is
-        /// durable.
+        /// Confirms that a client is fenced.
+        ///
+        /// * Request: a `FenceRecord`.
+        /// * Reply: nothing, once the end of all waits for that client is durable.
+        /// * Errors: `NotFound` if there is no such client; `Busy` if it is connected.
         Fence = 11, ONE.for_admin(), (fenced: FenceConfirmation) -> ();
-        /// Lists the status of clients, starting at this one. An empty list is the end.
+        /// Lists the status of clients.
+        ///
+        /// * Request: the first client ID.
+        /// * Reply: up to 16 `ClientStatusRecord`s, by ID. An empty list is the end.
         Clients = 12, ONE.for_admin(), (from: ClientId) -> (clients: ClientList<'p>);
-        /// Lists waiting lock requests, skipping this many. An empty list is the end.
+        /// Lists waiting lock requests.
+        ///
+        /// * Request: the number of requests to skip.
+        /// * Reply: up to 16 `LockWaitRecord`s. An empty list is the end.
         Waits = 13, ONE.for_admin(), (skip: u64) -> (waits: WaitList<'p>);
-        /// Creates, renews or releases a pin. A new pin is issued when a root that it can be used
-        /// for is durable.
+        /// Creates, renews or releases a pin.
+        ///
+        /// * Request: a `PinRequestRecord`.
+        /// * Reply: a `PinRecord`. A new pin is issued once a root that it can be used for is
+        ///   durable.
+        /// * Errors: `NotFound` if there is no such pin; `NoSpace` if space is short; `Invalid` if
+        ///   the request names another root; `Busy` if the pin was lost before it was issued;
+        ///   `TooMany` if there are too many pins.
         Pin = 14, ONE.term_scoped().for_admin(), (request: PinRequest) -> (pin: Pin);
         /// Sends the client's information for status reports. Requires `FEATURE_CLIENT_INFO`.
+        ///
+        /// * Request: the sender's `ClientInfo`.
+        /// * Reply: nothing, immediately.
         SetClientInfo = 15, ONE.term_scoped(), (info: ClientInfo) -> ();
-        /// Lists client information, starting at this client. An empty list is the end. Requires
-        /// `FEATURE_CLIENT_INFO`.
+        /// Lists client information. Requires `FEATURE_CLIENT_INFO`.
+        ///
+        /// * Request: the first client ID.
+        /// * Reply: up to 16 `ClientInfo`s, by ID, without the clients that sent none. An empty
+        ///   list is the end.
         ListClientInfo = 16, ONE.for_admin(), (from: ClientId) -> (infos: ClientInfoList<'p>);
-        /// Requests, reports and releases flock(2) and fcntl(2) locks. The reply to each record is
-        /// at the same index. Requires `FEATURE_FILE_LOCKS`.
+        /// Requests, reports and releases flock(2) and fcntl(2) locks. Requires
+        /// `FEATURE_FILE_LOCKS`.
+        ///
+        /// * Request: up to 32 `FileLockRecord`s.
+        /// * Reply: as many `FileLockRecord`s, immediately. Each answers the record at the same
+        ///   index.
         FileLocks = 17, ONE.term_scoped(),
             (requests: FileLockList<'p>) -> (replies: FileLockList<'p>);
         /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks. Requires
         /// `FEATURE_HOLDERS`.
+        ///
+        /// * Request: a `HoldersRecord`.
+        /// * Reply: up to 32 `FileLockRecord`s, immediately.
         Holders = 18, ONE.for_admin(), (query: HoldersRecord) -> (holders: FileLockList<'p>);
-        /// Changes the settings whose sequence number it names. Answered when that is durable, or
-        /// with the nodes that prevent it. Requires `FEATURE_SETTINGS`.
+        /// Changes the settings. Requires `FEATURE_SETTINGS`.
+        ///
+        /// * Request: the wanted `SettingsRecord`, with the sequence number of the settings that it
+        ///   replaces.
+        /// * Reply: nothing, once the change is durable; or up to 8 `ObstacleRecord`s for the nodes
+        ///   that prevent it.
+        /// * Errors: `Io` if the spare super block was not written; `Invalid` if the change is
+        ///   invalid; `Busy` if another is in progress; `Stale` if the settings have changed;
+        ///   `BadFeature` if a feature is unsupported.
         Configure = 19, ONE.term_scoped().for_admin(),
             (wanted: Settings) -> (obstacles: ObstacleList<'p>);
-        /// Reports a block that is corrupt or unreadable. Answered when the leader has checked it.
-        /// Requires `FEATURE_BAD_BLOCKS`.
+        /// Reports a block that is corrupt or unreadable. Requires `FEATURE_BAD_BLOCKS`.
+        ///
+        /// * Request: a `BadBlockRecord`.
+        /// * Reply: the verdict, once the leader has checked the block.
+        /// * Errors: `Invalid` if the address is invalid; `Busy` if the client must resend it
+        ///   later; `TooMany` if the list is full.
         ReportBadBlock = 20, ONE.term_scoped().for_admin(), (bad: BadBlock) -> (verdict: Verdict);
-        /// Requests the first listed bad block at or after this address. Requires
+        /// Requests the first listed bad block at or after an address. Requires
         /// `FEATURE_BAD_BLOCKS`.
+        ///
+        /// * Request: the address.
+        /// * Reply: a `BadBlockSummary`, then the block's `BadBlockRecord` if there is one.
         ListBadBlocks = 21, SHARED.for_admin(), (from: u64) -> (entry: BadBlockEntry);
         /// Reports that a scrub has read all metadata and reported all bad blocks. Requires
         /// `FEATURE_BAD_BLOCKS`.
+        ///
+        /// * Request: a `ScrubRecord`.
+        /// * Reply: nothing, immediately.
         ScrubFinished = 22, SHARED.term_scoped().for_admin(), (scrub: ScrubRecord) -> ();
         /// Requests the confirmed settings. Requires `FEATURE_SETTINGS`.
+        ///
+        /// * Reply: a `SettingsRecord`.
         GetSettings = 23, SHARED.for_admin(), () -> (settings: Settings);
-        /// Replaces the client's declaration of the files that it writes. Answered when it is
-        /// durable. Sent only after a [`Kind::RetainedFiles`].
+        /// Replaces the client's declaration of the files that it writes. Sent only after a
+        /// [`Kind::RetainedFiles`].
+        ///
+        /// * Request: up to 32 `FileRange`s.
+        /// * Reply: nothing, once the declaration is durable.
         Declare = 24, ONE, (files: FileRanges<'p>) -> ();
-        /// Reports that the client's host has registered. Answered when a commit has confirmed that
-        /// the client is not evicted. Sent only once reservations were turned on.
+        /// Reports that the client's host has registered. Sent only once reservations were turned
+        /// on.
+        ///
+        /// * Request: a `RegisteredRecord`.
+        /// * Reply: nothing, once a commit has confirmed that the client is not evicted.
         Registered = 27, ONE, (registered: Registered) -> ();
-        /// Asks for a preempt of the command's own host, as a test. Answered immediately.
+        /// Asks for a preempt of the sender's own host, as a test.
+        ///
+        /// * Request: the reservation key of that host.
+        /// * Reply: nothing, immediately.
+        /// * Errors: `NotFound` if no other host has a mount; `Invalid` if reservations are not on.
         TestPreempt = 28, ONE.term_scoped().for_admin(), (key: ReservationKey) -> ();
         /// Requests what the leader knows about evictions, its link and a freeze. Requires
         /// `FEATURE_HEALTH`.
+        ///
+        /// * Reply: a `HealthRecord`.
         Health = 29, SHARED.for_admin(), () -> (health: Health);
-        /// Freezes the volume. Answered when no node writes. Requires `FEATURE_FREEZE`.
+        /// Freezes the volume. Requires `FEATURE_FREEZE`.
+        ///
+        /// * Request: a `FreezeRecord`.
+        /// * Reply: a `FreezeReportRecord`, once no node writes.
         Freeze = 30, ONE.term_scoped().for_admin(),
             (request: FreezeRequest) -> (report: FreezeReport);
-        /// Ends the freeze with this token, or any if it is 0. Answered when it is known whether
-        /// the freeze has held. Requires `FEATURE_FREEZE`.
+        /// Ends a freeze. Requires `FEATURE_FREEZE`.
+        ///
+        /// * Request: the token of the freeze, or 0 for the last freeze. With 0, the request
+        ///   succeeds only if it ends that freeze.
+        /// * Reply: a `FreezeReportRecord`, once it is known whether the freeze has held.
+        /// * Errors: `Busy` if another thaw is in progress.
         Thaw = 31, ONE.term_scoped().for_admin(), (token: u64) -> (report: FreezeReport);
-        /// Requests the client's shard of the usage counters. Answered when it is durable. Sent
-        /// only on a volume with `INCOMPAT_QUOTAS`.
+        /// Requests the client's shard of the usage counters. Sent only on a volume with the
+        /// feature `quotas` or `archive`.
+        ///
+        /// * Reply: a `ShardRecord`, once the assignment is durable.
         Shard = 33, ONE, () -> (grant: ShardGrant);
-        /// With 1, announces committed changes of quota limits, or the need for current counters.
-        /// The reply is the number of clients that have yet to acknowledge; 0 only asks for that.
+        /// Announces committed changes of quota limits, or the need for current counters.
+        ///
+        /// * Request: 1 to announce, or 0 only to ask for the reply.
+        /// * Reply: the number of clients that have yet to acknowledge the announcement.
         AnnounceLimits = 34, ONE, (is_new: u64) -> (waiting: u64);
-        /// Returns the extents that the client has discarded, and borrows the next. Answered when
-        /// it is durable. Requires `FEATURE_TRIM`.
+        /// Returns the extents that the client has discarded, and borrows the next. Requires
+        /// `FEATURE_TRIM`.
+        ///
+        /// * Request: a `TrimRequestRecord`.
+        /// * Reply: a `TrimLoanRecord`, then up to 24 `Extent`s, once the loan is durable.
         Trim = 35, ONE.term_scoped(), (request: TrimRequest) -> (loan: TrimLoan<'p>);
         /// Reports the client's waiters for offline data that are new, due for renewal, or have
-        /// ended. The reply lists those that were refused. Sent only on a volume with
-        /// `INCOMPAT_ARCHIVE`, like the next two.
+        /// ended.
+        ///
+        /// * Request: up to 64 `WaiterRecord`s.
+        /// * Reply: the `WaiterRecord`s of those that were refused, each with its error.
         ReportWaiters = 40, ONE.term_scoped(),
             (report: WaiterList<'p>) -> (refused: WaiterList<'p>);
-        /// Lists the waiters of all clients, from this one on. A list that is not full is the end.
+        /// Lists the waiters of all clients.
+        ///
+        /// * Request: the first `WaiterRecord`, without time, error and flags.
+        /// * Reply: up to 64 `WaiterRecord`s, by inode, block, kind and client. A list that is not
+        ///   full is the end.
         ListWaiters = 41, ONE, (from: WaiterKey) -> (waiters: WaiterList<'p>);
-        /// Makes waiters fail. The reply is their number.
+        /// Makes waiters fail.
+        ///
+        /// * Request: a `RefusalRecord`.
+        /// * Reply: the number of waiters that the request has marked.
         RefuseWaiters = 42, ONE, (refusal: Refusal) -> (count: u64);
-        /// Answered when a waiter is new since the client's last listing, when a file that the
-        /// client waits for was staged, or after an empty report of the client. The reply lists its
-        /// waiters for such files. Requires `FEATURE_WATCH`.
+        /// Waits for the next event that concerns waiters. Requires `FEATURE_WATCH`.
+        ///
+        /// * Reply: up to 64 `WaiterRecord`s of the client, for files that were staged.
         WatchWaiters = 43, ONE.term_scoped(), () -> (staged: WaiterList<'p>);
     }
 
@@ -202,39 +312,83 @@ messages! {
     ServerRequest,
     /// A reply from a client.
     ClientAnswer, sent by Server {
-        /// Grants, revokes, downgrades or refuses a lock. Answered immediately.
+        /// Grants, revokes, downgrades or refuses a lock.
+        ///
+        /// * Request: a `LockRecord`. In a grant, a `RootRecord` follows.
+        /// * Reply: nothing, immediately.
         LockNotify = 129, SHARED.term_scoped(), (notice: LockNotify) -> ();
-        /// Asks which locks a client holds, starting at this key. An empty list is the end.
+        /// Asks which locks a client holds.
+        ///
+        /// * Request: the first lock name, as a `KeyBytes`.
+        /// * Reply: a `HeldLocksRecord`, then up to 128 `HeldRecord`s in order. An empty list is
+        ///   the end.
         Recover = 130, ONE.term_scoped(), (from: KeyBytes) -> (held: HeldLocks<'p>);
-        /// Asks for unused loans back. The reply is the number of blocks that the next loan request
-        /// will return.
+        /// Asks for unused loans back.
+        ///
+        /// * Reply: the number of blocks that the next loan request will return.
         Recall = 131, ONE.term_scoped(), () -> (blocks: u64);
         /// Asks which of some orphans a client uses.
+        ///
+        /// * Request: 1 to 64 inode numbers of 8 bytes.
+        /// * Reply: 8 bytes, in which bit n is set if the client uses the n-th inode.
         InUse = 132, ONE.term_scoped(), (inos: Inos<'p>) -> (used: InoSet);
-        /// Delivers the results of file lock requests that had to wait, and recalls files. Sent
-        /// only to clients that have requested file locks.
+        /// Delivers the results of file lock requests that had to wait, and recalls delegations.
+        /// Sent only to clients that have sent a [`Kind::FileLocks`].
+        ///
+        /// * Request: up to 32 `FileLockRecord`s.
+        /// * Reply: nothing, immediately.
         FileLockNotify = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
-        /// Announces the confirmed settings, and any that are proposed. Requires
+        /// Announces the confirmed settings, and any that are proposed. Sent for each proposal and
+        /// its end, and after each welcome once the settings have changed. Requires
         /// `FEATURE_SETTINGS`.
+        ///
+        /// * Request: a `SettingsNoticeRecord`.
+        /// * Reply: a `ReadinessRecord`.
         SettingsNotify = 134, ONE.term_scoped(),
             (notice: SettingsNotice) -> (readiness: Readiness);
-        /// Asks the client to preempt a host. Answered with the request if that proves it fenced.
+        /// Asks the client to preempt a host.
+        ///
+        /// * Request: a `PreemptRecord`.
+        /// * Reply: the same `PreemptRecord`, once a preempt proves those nodes fenced.
+        /// * Errors: `Io` if there is no proof; `Busy` if the client cannot preempt now.
         Preempt = 135, ONE.term_scoped(), (preempt: Preempt) -> (proof: Preempt);
         /// Replaces the set of files that evicted clients may still write. Sent only on a volume
-        /// with `INCOMPAT_DECLARATIONS`, before the lock messages that depend on it.
+        /// with the feature `declarations`: in each term and after each change, before further lock
+        /// messages.
+        ///
+        /// * Request: up to 32 `FileRange`s.
+        /// * Reply: nothing, immediately.
         RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();
-        /// Asks the client to commit everything and write nothing, for at most this many
-        /// milliseconds. Answered when it has. Requires `FEATURE_FREEZE`.
+        /// Asks the client to commit everything and write nothing. Requires `FEATURE_FREEZE`.
+        ///
+        /// * Request: the milliseconds after which the client resumes by itself.
+        /// * Reply: nothing, once the client has committed everything and writes nothing.
+        /// * Errors: `Busy` if the freeze ended first; `Stopping` if the client's farewell follows.
         Quiesce = 138, ONE.term_scoped(), (ms: u64) -> ();
-        /// Lets the client write again. Fails unless it has written nothing since it answered
-        /// [`Kind::Quiesce`].
+        /// Lets the client write again.
+        ///
+        /// * Reply: nothing, immediately.
+        /// * Errors: `Stale` unless the client has been frozen ever since it answered
+        ///   [`Kind::Quiesce`].
         Unfreeze = 139, ONE.term_scoped(), () -> ();
         /// Delivers a manifest with new quota limits. Sent only to clients that have a shard.
+        ///
+        /// * Request: a `RootRecord`.
+        /// * Reply: nothing, once the client's counters are committed, or after 2 s.
         LimitsChanged = 140, ONE.term_scoped(), (root: ManifestRoot) -> ();
-        /// Requests a compaction. Answered immediately; [`Kind::Compacted`] reports the result.
+        /// Requests a compaction. [`Kind::Compacted`] reports the result.
+        ///
+        /// * Request: a `CompactRecord`, the `CompactRunRecord`s of the upper runs and of the lower
+        ///   runs, then the `CompactSpaceRecord`s.
+        /// * Reply: nothing, immediately: the compaction has started. After an error it never
+        ///   starts.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
         /// Grants the lock of an inode group without some of its inodes. Sent only on a volume with
-        /// `INCOMPAT_INODE_LOCKS`. Answered immediately.
+        /// the feature `inode-locks`.
+        ///
+        /// * Request: the grant's `LockRecord`, a `RootRecord`, and 128 bytes in which bit n is set
+        ///   if the grant excludes the group's n-th inode.
+        /// * Reply: nothing, immediately.
         PartialGrant = 150, ONE.term_scoped(), (grant: PartialGrant) -> ();
     }
 }

@@ -1,6 +1,16 @@
 //! Payloads about bad blocks: reports to the leader, and the leader's list.
 //!
 //! A report is a hint. The leader reads the block itself before it lists it.
+//!
+//! The leader's verdict is one of these:
+//!
+//! * 1: the block is bad, and its contents are lost.
+//! * 2: it is bad, and its contents are recoverable.
+//! * 3: it is valid when the leader reads it.
+//! * 4: this version is not in use.
+//!
+//! Quorum, journal entry and eviction epoch blocks always get 4. A super block gets 2 on a volume
+//! with redundancy and otherwise 1, and is listed once the voter has confirmed it.
 
 use super::super::{Malformed, exact, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -20,9 +30,12 @@ record! {
         seq: U64,
         /// The `magic` that its header should have.
         magic: U32,
-        /// 1 if the device cannot read it; from 2 on, the check that it fails.
+        /// 1 if the device cannot read it. Otherwise the failed check: 2 checksum, 3 kind, 4
+        /// volume, 5 address, 6 version, 7 bounds, 8 key order, 9 tree level, 10 reserved bytes, 11
+        /// a field's value, 12 agreement with another structure.
         cause: u8,
-        /// [`RECOVERABLE`](BadBlockRecord::RECOVERABLE).
+        /// 1, [`RECOVERABLE`](BadBlockRecord::RECOVERABLE): the contents are available from other
+        /// blocks.
         flags: u8,
         /// Zero.
         reserved: [u8; 2],
@@ -32,7 +45,8 @@ record! {
     pub struct ScrubRecord [24] {
         /// The wall clock at its end, in milliseconds since the Unix epoch.
         finished_ms: U64,
-        /// Its duration in milliseconds, until this request.
+        /// Its duration in milliseconds, until this request. Listed blocks that were not reported
+        /// in that time are checked again, or dropped if the leader cannot check them.
         duration_ms: U64,
         /// Number of its findings that need a repair, whether or not they are bad blocks.
         findings: U32,

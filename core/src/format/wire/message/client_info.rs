@@ -17,6 +17,9 @@ use zerocopy::little_endian::U64;
 record! {
     /// Client information for status reports. Each string ends at its first NUL or at the end of
     /// its field.
+    ///
+    /// A list that starts at client 0 begins with the leader's own entry, which has client 0, empty
+    /// strings and no clock.
     pub struct ClientInfo [256] {
         /// The client ID; zero when a client sends its own information, and in the leader's entry.
         client: U64,
@@ -25,7 +28,9 @@ record! {
         /// The host name.
         host: [u8; 64],
         /// The mount point. If the path is too long, its tail is kept. From version 0.2 on, the
-        /// last 12 bytes are a NUL and the sender's [`Program`].
+        /// path has at most 164 bytes, byte 164 is zero, and the sender's [`Program`] follows: its
+        /// major, minor and patch version in bytes 165 to 167, and the incompatible volume features
+        /// that it supports in bytes 168 to 175.
         at: [u8; 176],
     }
 }

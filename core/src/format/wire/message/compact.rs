@@ -1,4 +1,18 @@
 //! Payloads for remote compaction, in which a client merges runs for the server.
+//!
+//! A client sends `CompactReady` once in each term, when no write of an earlier server's compaction
+//! is in flight. The server then reclaims the client's loans for earlier compactions, and sends it
+//! no compaction before that.
+//!
+//! `Compact` requests a merge. There are at most 24 upper runs and 8 lower runs (those of the
+//! target level, in key order), at most 24 together, and at most 30 including the output extents.
+//! For each key the item of the newest run wins, even if it is a tombstone. Each output run starts
+//! at the beginning of one of the extents, and has the ID given for it.
+//!
+//! The client sends `Compacted` once all output blocks are written and flushed. After a failure it
+//! sends `Compacted` with an error, once no write is in flight. It keeps the result until it is
+//! answered. An unknown compaction ID, or a result that the server rejects, is answered and changes
+//! nothing.
 
 use super::super::{ErrorCode, Malformed, exact, nonzero, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -39,7 +53,8 @@ record! {
         /// The target level. The upper runs come from the level above it, or from level 0 if the
         /// target is 0.
         target: u8,
-        /// [`COMPACT_DROP_TOMBSTONES`], [`COMPACT_TAIL`].
+        /// 1, [`COMPACT_DROP_TOMBSTONES`]: tombstones before the tail are dropped, because no level
+        /// below the target has older items. 2, [`COMPACT_TAIL`]: there is a tail.
         flags: u8,
         /// Number of upper runs, from the source level.
         uppers: U16,
@@ -67,7 +82,7 @@ record! {
         run: U64,
         /// The extent's first block.
         start: U64,
-        /// Length in blocks.
+        /// Length in blocks; at most a segment.
         count: U32,
         /// Zero.
         reserved: [u8; 4],
@@ -78,7 +93,7 @@ record! {
     pub struct CompactedRecord [16] {
         /// The compaction ID.
         id: U64,
-        /// Number of output runs.
+        /// Number of output runs, at most 29.
         runs: U16,
         /// An [`ErrorCode`] if the compaction failed, otherwise 0.
         error: u8,

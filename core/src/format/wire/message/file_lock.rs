@@ -8,10 +8,35 @@ use zerocopy::little_endian::{U32, U64};
 
 record! {
     /// A message about a file lock, or about a file's locks.
+    ///
+    /// The operations of a client are:
+    ///
+    /// * 1 Try: lock without waiting.
+    /// * 2 Wait: lock when possible.
+    /// * 3 Test: find a conflicting lock.
+    /// * 4 Unlock.
+    /// * 5 Cancel a waiting request.
+    /// * 6 Held: report a held lock.
+    /// * 7 Delegated: the client manages the file's locks itself.
+    /// * 8 Return: the delegation ends, and the file's locks have been reported.
+    /// * 9 Reported: the report to a new leader is complete.
+    ///
+    /// Those of the server are:
+    ///
+    /// * 1 Done.
+    /// * 2 Granted.
+    /// * 3 Refused, because of this conflicting lock or a cancellation.
+    /// * 4 Free: no lock conflicts.
+    /// * 5 Queued: the result follows in a `FileLockNotify`.
+    /// * 6 Delegate the file to the client.
+    /// * 7 Full: the tables have no room.
+    /// * 8 Deadlock.
+    /// * 9 Recall the delegation.
     pub struct FileLockRecord [56] {
         /// The file.
         ino: U64,
-        /// The client that holds the lock; 0 for this session's client.
+        /// In a Refused, the holder of the conflicting lock. Otherwise 0, or the session's own
+        /// client.
         client: U64,
         /// The client's ID for the process or open file that owns the lock.
         owner: U64,
@@ -19,15 +44,13 @@ record! {
         first: U64,
         /// The last byte that is locked.
         last: U64,
-        /// The client's ID for the request that this message refers to; 0 if none.
+        /// The client's ID for the request, which the reply echoes; 0 if none.
         request: U64,
         /// The PID, on its own host, of the process that took the lock.
         pid: U32,
-        /// From clients: 1 Try, 2 Wait, 3 Test, 4 Unlock, 5 Cancel, 6 Held, 7 Delegated, 8 Return,
-        /// 9 Reported. From the server: 1 Done, 2 Granted, 3 Refused, 4 Free, 5 Queued, 6 Delegate,
-        /// 7 Full, 8 Deadlock, 9 Recall.
+        /// The operation.
         what: u8,
-        /// 1 for flock(2) locks, 2 for fcntl(2) locks.
+        /// 1 for flock(2) locks, 2 for fcntl(2) locks. The two never conflict.
         family: u8,
         /// 1 shared, 2 exclusive.
         kind: u8,
@@ -38,6 +61,11 @@ record! {
 
 record! {
     /// A query for the holders of a file's locks.
+    ///
+    /// The reply uses the operations of a client: Delegated for a client with a delegation, Held
+    /// for each lock, Wait for each waiting request, and Reported at the end. A delegation is
+    /// recalled, so a later reply lists its locks. The request fails with `Busy` until all clients
+    /// have reported their locks to a new leader.
     pub struct HoldersRecord [16] {
         /// The file.
         ino: U64,

@@ -1,4 +1,6 @@
 //! Payloads for freezing and thawing a volume.
+//!
+//! A freeze that is not yet reached ends with the connection that requested it.
 
 use super::super::{Malformed, exact, nonzero, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -22,13 +24,15 @@ record! {
 
     /// The result of a freeze or a thaw.
     pub struct FreezeReportRecord [128] {
-        /// A [`FreezeResult`].
+        /// A [`FreezeResult`]: 0 success, 1 already frozen, 2 no such freeze, 3 clients lack the
+        /// feature, 4 clients are disconnected, 5 clients are evicted, 6 the timeout has expired, 7
+        /// another command has thawed, 8 not confirmed.
         result: u8,
         /// Zero.
         reserved: [u8; 3],
         /// The number of clients that caused a failure.
         count: U32,
-        /// The first of those clients; the rest is 0.
+        /// The first 15 of those clients; the rest is 0.
         clients: [U64; NAMED_MAX],
     }
 }

@@ -22,9 +22,10 @@ record! {
         limit_ms: U32,
         /// Time until the freeze ends by itself, in milliseconds; 0 if there is none.
         frozen_ms: U32,
-        /// The [`EvictionCause`] of that eviction.
+        /// The [`EvictionCause`] of that eviction: 0 other, 1 the limit, 2 a cluster lock, 3 lock
+        /// recovery, 4 a file lock, 5 space, 6 a record, 7 a reboot, 8 a preempt of its host.
         cause: u8,
-        /// [`LINK_DOWN`](HealthRecord::LINK_DOWN).
+        /// 1, [`LINK_DOWN`](HealthRecord::LINK_DOWN): the leader's network link is down.
         flags: u8,
         /// Zero.
         reserved: [u8; 6],

@@ -20,6 +20,12 @@ pub const HELD_LOCKS_MAX: usize = 128;
 
 record! {
     /// A message about a lock.
+    ///
+    /// The modes are 0 null, 1 read, 2 write and 3 write-only. The lock of a single inode is named
+    /// by that inode's key.
+    ///
+    /// A Release answers the Revoke of the same grant, even if the two cross. That Revoke gets no
+    /// other answer.
     pub struct LockRecord [38] {
         /// From clients: 1 Request, 2 Release. From the server: 3 Grant, 4 Revoke, 5 Refuse.
         kind: u8,
@@ -30,7 +36,8 @@ record! {
         name: KeyBytes,
         /// Release, Grant and Revoke: the generation of the grant. Otherwise 0.
         generation: U64,
-        /// Refuse: the reason. Otherwise 0.
+        /// In a Refuse, the reason: 1 the server's table is full, 2 the client has reached its
+        /// limit, 3 the free entries are reserved for recovering clients. Otherwise 0.
         refusal: u8,
     }
 

@@ -5,6 +5,19 @@
 //!   reader -----------> reads the ring, ----------------------------------> End
 //!                       picks a root
 //! ```
+//!
+//! The reader uses an admin connection, and the pin outlives that connection. An all-zero
+//! `PinRequestRecord` requests a new pin. While the pin holds, neither the leader nor a client
+//! overwrites the tree nodes and runs reachable from the root of the reply's `commit`, or of a
+//! later commit in the same term. File data is not preserved. The reader then reads the ring and
+//! takes the newest root, which must be of that term and not older than that commit. It renews the
+//! pin with that root's commit, after which the pin covers only that root.
+//!
+//! A pin ends `lease_ms` after its last renewal, when it is released, when the leader is short of
+//! space or cannot track the preserved blocks, and with the term. The next renewal then fails with
+//! `NotFound`. Pin numbers are unique within a term, so a successful renewal shows that the pin has
+//! held since its creation. Everything read before that renewal was sent is therefore valid,
+//! provided that the ring, read afterwards, has no root of a later term.
 
 use super::super::{Malformed, exact, nonzero, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -20,9 +33,9 @@ record! {
         /// The pin number; 0 to request a new pin.
         number: U64,
         /// The commit of the root being read, not older than the pin's commit; 0 if none is chosen
-        /// yet.
+        /// yet, or it was reported before. Once set, it never changes.
         commit: U64,
-        /// [`END`](PinRequestRecord::END).
+        /// 1, [`END`](PinRequestRecord::END): the reader has finished, and `commit` is 0.
         flags: u8,
         /// Zero.
         reserved: [u8; 7],
@@ -36,8 +49,8 @@ record! {
         number: U64,
         /// The oldest commit whose root the pin may be used for. This commit is durable.
         commit: U64,
-        /// The pin expires after this many milliseconds unless it is renewed, or earlier if its
-        /// space is needed.
+        /// The pin expires after this many milliseconds unless it is renewed or ends earlier; 0 if
+        /// it was released.
         lease_ms: U32,
         /// Zero.
         reserved: [u8; 4],

@@ -1,4 +1,6 @@
 //! Persistent reservations: a client's registration, and the preempt of a host's key.
+//!
+//! These messages need no feature bit: the volume's settings enable them.
 
 use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -20,7 +22,8 @@ record! {
 
     /// The preempt of a host's key, and the nodes that it fences.
     pub struct PreemptRecord [24] {
-        /// The host's reservation key; not 0.
+        /// The host's reservation key: the first 8 bytes of its ID, read as a big-endian number;
+        /// not 0.
         key: U64,
         /// The host's newest evicted client; 0 if none.
         client: U64,

@@ -40,7 +40,10 @@ record! {
         detail: U64,
         /// 0 for a client, 1 for a voter.
         is_voter: u8,
-        /// A [`Reason`].
+        /// A [`Reason`]: 1 the node has not answered; 2 it lacks the features in `detail`; 3 its
+        /// device has only `detail` blocks; 4 it cannot access block `detail`; 16 a voter to be
+        /// added is not running; 17 a voter to be removed is running; 18 it was not shut down
+        /// cleanly. A receiver accepts any value.
         reason: u8,
     }
 }

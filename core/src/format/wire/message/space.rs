@@ -38,12 +38,16 @@ record! {
     }
 
     /// An extent of a pool: blocks or numbers.
+    ///
+    /// In a loan, the journal's run IDs follow its blocks. The compaction pool never appears in
+    /// these records.
     pub struct PoolPartRecord [16] {
         /// The first block or number.
         start: U64,
         /// The length.
         count: U32,
-        /// The [`Pool`] that the extent belongs to.
+        /// The [`Pool`]: 1 blocks for file data, 2 blocks for runs, 3 inode numbers, 4 run IDs, 6
+        /// journal blocks.
         pool: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -101,9 +105,12 @@ record! {
         run_ids: U32,
         /// Number of extents returned.
         returned: U16,
-        /// Blocks requested for a journal.
+        /// Blocks requested for a journal, only together with something else; 0 on volumes without
+        /// that feature.
         journal_blocks: U16,
-        /// A [`LoanPurpose`].
+        /// A [`LoanPurpose`]: 1 prefetch, 2 growth, 3 writes into preallocated extents and the
+        /// archiver's attributes, 4 deletes. 0 without `FEATURE_LOAN_PURPOSE`, also in a request
+        /// that is resent to another server.
         purpose: u8,
         /// Zero.
         reserved: [u8; 3],

@@ -57,14 +57,16 @@ record! {
         boot_id: [u8; 16],
         /// Blocks quarantined until the client is fenced.
         blocks_quarantined: U64,
-        /// For a mounted but disconnected client, milliseconds until its eviction; otherwise 0.
+        /// For a mounted but disconnected client, milliseconds until its eviction without a
+        /// conflict; otherwise 0.
         awaited_ms: U32,
         /// For an evicted client, milliseconds for which its declared files or its write locks are
         /// retained unless it is fenced earlier, and the maximum for no limit; otherwise 0.
         locked_ms: U32,
         /// Number of failed attempts to fence the client in this term.
         fences_failed: U16,
-        /// A [`ClientLifecycle`].
+        /// A [`ClientLifecycle`]: 1 being recorded, 2 mounted, 3 leaving, 4 being evicted, 5
+        /// evicted.
         standing: u8,
         /// Bit 0: connected. Bit 1: its locks are still to be recovered.
         flags: u8,
@@ -85,7 +87,7 @@ record! {
         name: KeyBytes,
         /// The requested mode: 1 read, 2 write, 3 write-only.
         wanted: u8,
-        /// The holder's mode.
+        /// The holder's mode; 0 if there is no holder.
         held: u8,
         /// Bit 0: the holder was evicted, and may still write.
         flags: u8,

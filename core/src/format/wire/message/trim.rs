@@ -1,4 +1,7 @@
 //! Payloads for trimming: a mount borrows free extents, discards them and returns them.
+//!
+//! Each request first returns the client's whole trim loan. A request with an empty range only does
+//! that.
 
 use super::super::{Malformed, exact, nonzero, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -21,7 +24,8 @@ record! {
         end: U64,
         /// Shorter free extents are skipped. At least 1.
         min_blocks: U64,
-        /// [`RECENT`](TrimRequestRecord::RECENT).
+        /// 1, [`RECENT`](TrimRequestRecord::RECENT): search only the regions in which space was
+        /// freed recently.
         flags: u8,
         /// Zero.
         reserved: [u8; 7],

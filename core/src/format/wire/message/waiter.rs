@@ -1,4 +1,14 @@
 //! Payloads about the requests that wait for offline data.
+//!
+//! These messages are sent only on a volume with the feature `archive`. Only `WatchWaiters` and the
+//! flag `STAGED` also need `FEATURE_WATCH`.
+//!
+//! The leader answers `WatchWaiters` at the first of these events since its last such answer:
+//!
+//! * The table has gained a waiter since the client's `ListWaiters`. Each listing allows one such
+//!   event.
+//! * Another client has reported, with the flag `STAGED`, a file for which this client has waiters.
+//! * The client has sent an empty `ReportWaiters`.
 
 use super::super::{Malformed, exact, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -23,9 +33,11 @@ record! {
         waited_ms: U32,
         /// The error number with which they were refused; otherwise 0.
         errno: U16,
-        /// A [`WaitKind`].
+        /// A [`WaitKind`]: 1 read, 2 write, 4 change of size.
         kind: u8,
-        /// [`ENDED`](WaiterRecord::ENDED), [`STAGED`](WaiterRecord::STAGED), or 0.
+        /// 0, or in a report: 1, [`ENDED`](WaiterRecord::ENDED): no such request waits any more; 2,
+        /// [`STAGED`](WaiterRecord::STAGED): the record is no waiter, and the client has staged
+        /// blocks of this file.
         flags: u8,
     }
 
@@ -37,7 +49,7 @@ record! {
         first: U64,
         /// The last such block.
         last: U64,
-        /// The error number, as in Linux: 1 to 133, but not EINTR or ENOSYS.
+        /// The error number, as in Linux: 1 to 133, but not 4 (EINTR) or 38 (ENOSYS).
         errno: U16,
         /// The sum of the kinds that get it.
         kinds: u8,
