@@ -25,7 +25,7 @@ use std::time::Duration;
 const SHUTDOWN: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
 
 /// The other signals that end a process, except for the real-time ones and those of faults.
-const FATAL: [i32; 13] = [
+const FATAL: [i32; 14] = [
     libc::SIGABRT,
     libc::SIGALRM,
     libc::SIGIO,
@@ -34,6 +34,7 @@ const FATAL: [i32; 13] = [
     libc::SIGQUIT,
     libc::SIGSTKFLT,
     libc::SIGSYS,
+    libc::SIGTRAP,
     libc::SIGUSR1,
     libc::SIGUSR2,
     libc::SIGVTALRM,

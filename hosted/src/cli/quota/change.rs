@@ -167,6 +167,13 @@ pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {
         Some(account) => (account, None),
         None => {
             let dir = Directory::find(&quotas, &options.path)?;
+            if dir.account().is_none() && dir.unfinished(&transaction::read(&quotas)?).is_some() {
+                let shown = plain(options.path.display());
+                return Err(Failure::new(format!(
+                    "a quota command for {shown} is running, or was interrupted; complete it with \
+                     outrider quota set {shown}, and then clear it"
+                )));
+            }
             (dir.require_account()?, Some(dir))
         }
     };

@@ -92,11 +92,15 @@ impl Directory {
         })
     }
 
+    /// The project that an unfinished command has chosen for it.
+    pub(super) fn unfinished(&self, projects: &Projects) -> Option<u32> {
+        projects.select(|it| it.top == self.ino && it.is_unfinished).pop()
+    }
+
     /// The project that it has as a top, or that an interrupted command has chosen for it, or a new
     /// one.
     pub(super) fn choose_id(&self, projects: &Projects) -> u32 {
-        let chosen = || projects.select(|it| it.top == self.ino && it.is_unfinished).pop();
-        let known = self.account().map(|account| account.id).or_else(chosen);
+        let known = self.account().map(|account| account.id).or_else(|| self.unfinished(projects));
         known.unwrap_or_else(|| projects.unused_id(self.ino))
     }
 

@@ -29,23 +29,28 @@ impl Existing {
         is_same.then_some(Existing { entry, options })
     }
 
-    /// Whether it was mounted with these options, and no remount has lifted one of their
-    /// restrictions. The log's settings and the spelling of the directory do not count.
+    /// Whether it has these options. A restriction may have been added by a remount, and must not
+    /// have been lifted by one. The log's settings and the spelling of the directory do not count.
     pub(crate) fn has_options(&self, wanted: &MountOptions) -> bool {
         let essence = |options: &MountOptions| MountOptions {
             subdir: None,
             log: None,
             log_level: None,
+            read_only: false,
+            noexec: false,
+            nosuid: false,
+            nodev: false,
             ..options.clone()
         };
         let has = |flag| self.entry.flags.split(',').any(|it| it == flag);
-        let restrictions = [
-            (wanted.read_only, "ro"),
-            (wanted.noexec, "noexec"),
-            (wanted.nosuid, "nosuid"),
-            (wanted.nodev, "nodev"),
-        ];
-        restrictions.into_iter().all(|(is_wanted, flag)| !is_wanted || has(flag))
+        let restrictions = |options: &MountOptions| {
+            [options.read_only, options.noexec, options.nosuid, options.nodev]
+        };
+        let original = self.options.as_ref().map_or([false; 4], restrictions);
+        let mut flags = ["ro", "noexec", "nosuid", "nodev"]
+            .into_iter()
+            .zip(restrictions(wanted).into_iter().zip(original));
+        flags.all(|(flag, (is_wanted, was_given))| if is_wanted { has(flag) } else { !was_given })
             && self.options.as_ref().is_none_or(|options| essence(options) == essence(wanted))
     }
 }

@@ -58,6 +58,8 @@ fn second_mount_at_the_same_place_is_refused() {
     for (options, code) in [("ro", 32), ("noexec", 32), ("nocache", 32), ("log=debug", 0)] {
         assert_eq!(mount_link(options), (Some(code), "1".into()), "{options}");
     }
+    namespace.sh("mount -i -o remount,ro $D/at");
+    assert_eq!(mount_link("ro"), (Some(0), "1".into()));
     // Another directory is another mount, as with bind mounts.
     namespace.sh("mount -t outrider -o subdir=link/two $D/volume $D/at");
     assert_eq!(count(), "2");
