@@ -45,13 +45,13 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// Read at most SIZE bytes per second.
+    /// Read at most SIZE bytes per second; at least 64K.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<NonZeroU64>,
     /// Refused: `outrider repair` does that.
     #[arg(long, short = 'r', alias = "yes", short_alias = 'y', hide = true)]
     repair: bool,
-    /// Only verify that the volume is usable, as fsck(8) does at boot.
+    /// Only verify that the volume is usable, as fsck(8) does at boot. If it is not, check all.
     ///
     /// As with a journaling file system, a crash leaves the volume consistent.
     #[arg(short = 'a', short_alias = 'p', action = clap::ArgAction::Count)]

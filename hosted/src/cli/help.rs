@@ -97,7 +97,7 @@ pub(crate) fn definition() -> Command {
         let _ = writeln!(text, "{}: {}", group.purpose, group.commands.join(", "));
     }
     text += "Low-level commands for archivers: see outrider commands\n";
-    text += "outrider COMMAND --help describes a command; outrider --version gives the version\n";
+    text += "See also: outrider COMMAND --help, outrider --version\n";
     program.override_help(text)
 }
 
@@ -154,7 +154,7 @@ fn wrap(text: &mut String, paragraph: &str, indent: usize) {
 
 #[cfg(test)]
 mod tests {
-    use super::{COLUMNS, GROUPS, definition};
+    use super::{GROUPS, definition};
 
     #[test]
     fn each_command_is_in_one_group() {
@@ -171,6 +171,6 @@ mod tests {
     fn help_fits_one_screen() {
         let help = definition().render_long_help().to_string();
         assert!(help.lines().count() <= 40, "{help}");
-        assert_eq!(help.lines().find(|line| line.len() > COLUMNS), None);
+        assert_eq!(help.lines().find(|line| line.len() > 80), None);
     }
 }

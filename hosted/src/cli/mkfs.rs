@@ -22,6 +22,13 @@ use std::path::PathBuf;
 use uuid::Uuid;
 
 /// Create a volume on a block device or in a file.
+///
+/// A device that is in use on this host is always refused. Before -f overwrites a volume, the
+/// command watches its quorum blocks for two leases, to detect a running server on any host. A
+/// device with unreadable blocks does not count as empty, and needs -f twice unless its volume is
+/// found.
+///
+/// A new volume has the features 0.2 and redundancy. Add -O quotas for quotas.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Overwrite existing data on the device. Given twice, also overwrite a volume whose server is

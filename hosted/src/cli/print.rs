@@ -34,6 +34,9 @@ use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
 /// Dump a volume's metadata without mounting it.
+///
+/// The volume may be in use. A key is six numbers, separated by dots. The section items leaves out
+/// the runs of journals, which segment shows.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

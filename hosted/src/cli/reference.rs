@@ -26,8 +26,8 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../debugging.md", &["log-level", "locks"]),
     ("../offline.md", &["seal", "release", "stage", "data-waiting"]),
     ("../offline.md", &["data-wait-err", "setattr", "punch-offline", "move-blocks"]),
-    ("../tags.md", &["list-hidden-xattrs", "search-xattrs"]),
-    ("../tags.md", &["read-xattr-index", "read-xattr-totals"]),
+    ("../offline.md", &["list-hidden-xattrs", "search-xattrs"]),
+    ("../offline.md", &["read-xattr-index", "read-xattr-totals"]),
 ];
 
 fn title(title: &str, source: &str) -> String {

@@ -52,6 +52,8 @@ const ERRORS_LEFT: u8 = 4;
 ///
 /// Exit codes follow fsck(8): 0 clean, 1 repaired, 4 errors left, 8 the command failed, 16 usage
 /// error.
+///
+/// If the report cannot be printed, nothing is written. A revert exits with 0.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Only report what a repair would do. The device is opened read-only.

@@ -33,7 +33,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Mount what is intact of a corrupt volume, read-only, without writing to its device.
+/// Mount what is intact of a corrupt volume, without writing to it.
 ///
 /// Plans a repair in a temporary file in TMPDIR, by default /var/tmp, prints its report, and mounts
 /// the result as -o snapshot would. No server may be running, and the device may be read-only.

@@ -22,11 +22,14 @@ use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
 use std::path::PathBuf;
 
-/// Change the servers, label, timeouts or features of a volume that is not in use.
+/// Change the servers, label, timeouts or features of an unused volume.
 ///
 /// Unmount all clients and shut down all servers first. The change is atomic: if the command is
 /// interrupted, the volume has either the old or the new configuration. Restart any process that
 /// was started before the change.
+///
+/// The command is refused while a quorum block, or a root without a copy, is unreadable. After a
+/// failed write or flush, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// A quorum slot, as for mkfs. The given slots replace all existing ones, so to add or change
@@ -64,10 +67,11 @@ pub(crate) struct Options {
     ///
     /// Rewrites all metadata, before any other change is made. If that is interrupted, the volume
     /// is usable, and the same command completes it.
+    /// Refused if the volume would be too full to delete a file.
     #[arg(long, conflicts_with = "forget_commits")]
     redundancy: bool,
-    /// Enable these features, separated by commas. outrider --version lists them, and every host
-    /// must support them. A feature cannot be disabled.
+    /// Enable these features or the set 0.2, separated by commas. outrider --version lists the
+    /// features, and every host must support them. A feature cannot be disabled.
     #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = features::parse)]
     features: Vec<Feature>,
