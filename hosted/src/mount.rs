@@ -91,5 +91,7 @@ pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
 pub use mirror::Mirror;
-pub use options::{MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError, metrics_address};
+pub use options::{
+    MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError, metrics_address,
+};
 pub use state::State;
