@@ -203,6 +203,33 @@ def limits():
         said = site.archive("restore", "--json", team / "alice", at, "--to", small)["remarks"]
         assert "alice has not got its quota limit back" in said[0] and "exceeds" in said[1], said
 
+        # A limit is given only once, also a separate one, and never at the cost of other users.
+        def restore(path, to):
+            to.mkdir(exist_ok=True)
+            return " ".join(site.archive("restore", "--json", path, at, "--to", to)["remarks"])
+
+        home = mount.at / "home"
+        for name in ("over", "apart", "large"):
+            (home / name).mkdir(parents=True)
+        (home / "over/file").write_bytes(b"x" * MIB)
+        run(OUTRIDER, "quota", "set", home, "--bytes=9M")
+        run(OUTRIDER, "quota", "set", home / "over", "--bytes=100K", "--force")
+        run(OUTRIDER, "quota", "set", home / "apart", "--bytes=9M", "--separate")
+        run(OUTRIDER, "quota", "set", home / "large", "--bytes=6M")
+        site.sync(mount)
+        at = f"--catalog={site.status(mount)['catalog']}"
+        for name in ("over", "apart"):
+            assert "still has it" in restore(home / name, home / "beside")
+            shutil.rmtree(home / name)
+            said = restore(home / name, home)
+            assert "not got" not in said and ("exceeds" in said) == (name == "over"), said
+            assert "still has it" in restore(home / name, home / "again")
+        shutil.rmtree(home / "large")
+        run(OUTRIDER, "quota", "set", home, "--bytes=7M", "--force")
+        said = restore(home / "large", home)
+        assert "run outrider quota set --bytes=6291456" in said and "exceeds its" not in said, said
+        shutil.rmtree(home)
+
         for number in range(4):
             (job / str(number)).write_bytes(b"x" * 8 * MIB)
         run("chown", "-R", USER, job)

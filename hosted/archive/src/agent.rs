@@ -22,6 +22,7 @@ use crate::catalog::{self, Catalog, Changes, Header};
 use crate::clock::Clock;
 use crate::context::Context;
 use crate::copy::Job;
+use crate::doubt::Search;
 use crate::error::{Error, Result, unless_stale};
 use crate::history::{self, Horizon};
 use crate::inventory::Inventory;
@@ -53,6 +54,7 @@ pub(crate) struct Agent<'a> {
     inventory: Inventory,
     backlog: Backlog,
     clock: Clock,
+    search: Search,
     pending: BTreeSet<Ino>,
     /// Everything that was done before its start is in transactions up to this one.
     barrier: u64,
@@ -121,7 +123,8 @@ impl<'a> Agent<'a> {
             archive: owner.archive,
             next: Serial { term: term.0, number: 1 },
             backlog: Backlog::new(state.data),
-            clock: Clock::after(stored),
+            clock: Clock::after(stored, state::read(volume, state::AGE)?),
+            search: Search::default(),
             state,
             inventory,
             pending,
@@ -146,7 +149,8 @@ impl<'a> Agent<'a> {
     pub(crate) fn follow(&mut self, now_ms: u64) -> Result<bool> {
         let cx = self.cx;
         self.term.check(cx.volume)?;
-        self.clock.start(now_ms);
+        self.clock.publish(cx, now_ms)?;
+        self.search.step(cx)?;
         let wall_ms = cx.wall_ms(now_ms);
         let request = state::read(cx.volume, SYNC_REQUEST)?.unwrap_or(0);
         self.sweep_request = state::read(cx.volume, SWEEP_REQUEST)?.unwrap_or(0);

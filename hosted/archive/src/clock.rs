@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::mutant::Mutant;
 use crate::names::{CLOCK, Serial};
 use crate::report::log;
+use crate::state::{self, AGE};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Clocks that differ by this much still agree.
@@ -30,8 +31,10 @@ pub(crate) fn shown(time_ms: u64) -> String {
 
 /// The time that has certainly passed between two catalogs, but for [`UNMEASURED_MS_MAX`].
 pub(crate) fn elapsed_ms(earlier: &Header, later: &Header) -> u64 {
-    let unmeasured = later.time_ms.saturating_sub(earlier.time_ms).min(UNMEASURED_MS_MAX);
-    later.elapsed_ms.unwrap_or(unmeasured)
+    let dated_ms = later.time_ms.saturating_sub(earlier.time_ms);
+    let elapsed_ms = later.elapsed_ms.unwrap_or(dated_ms.min(UNMEASURED_MS_MAX));
+    // The agent may have taken the earlier one for failed, and measured from before it.
+    if later.parent == Some(earlier.name) { elapsed_ms } else { elapsed_ms.min(dated_ms) }
 }
 
 #[derive(Debug, Default)]
@@ -42,18 +45,31 @@ pub(crate) struct Clock {
     last_ms: u64,
     /// The monotonic time of that catalog, or that of the agent's first step.
     since_ms: Option<u64>,
-    has_stamped: bool,
+    /// How long agents had run since `stored` at `since_ms`, and what [`AGE`] says of that.
+    age_ms: u64,
+    published_ms: u64,
+    has_stored: bool,
     is_overruled: bool,
 }
 
 impl Clock {
-    /// A clock that goes on from a stored catalog and its time.
-    pub(crate) fn after(stored: Option<(Serial, u64)>) -> Clock {
-        Clock { stored, last_ms: stored.map_or(0, |(_, time_ms)| time_ms), ..Clock::default() }
+    /// A clock that goes on from a stored catalog and its time, and from the value of [`AGE`].
+    pub(crate) fn after(stored: Option<(Serial, u64)>, age: Option<(Serial, u64)>) -> Clock {
+        let age_ms = stored.zip(age).filter(|(it, age)| it.0 == age.0).map_or(0, |(_, age)| age.1);
+        let last_ms = stored.map_or(0, |(_, time_ms)| time_ms);
+        Clock { stored, last_ms, age_ms, published_ms: age_ms, ..Clock::default() }
     }
 
-    pub(crate) fn start(&mut self, now_ms: u64) {
-        self.since_ms.get_or_insert(now_ms);
+    /// Starts the clock, and keeps [`AGE`] right to within a catalog interval or one percent.
+    pub(crate) fn publish(&mut self, cx: &Context<'_>, now_ms: u64) -> Result<()> {
+        let measured_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
+        let age_ms = self.age_ms.saturating_add(measured_ms);
+        let step_ms = cx.policy.catalog_ms.max(age_ms / 100).max(1000);
+        let is_due = age_ms.saturating_sub(self.published_ms) > step_ms;
+        let Some((name, _)) = self.stored.filter(|_| is_due) else { return Ok(()) };
+        self.published_ms = age_ms;
+        state::write(cx.volume, AGE, &(name, age_ms))
+            .or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
     }
 
     /// Returns the time of the next catalog, and its [`elapsed_ms`](Header::elapsed_ms).
@@ -74,15 +90,17 @@ impl Clock {
                 shown(time_ms)
             ));
         }
-        let downtime_ms = if self.has_stamped { 0 } else { time_ms.saturating_sub(last_ms) };
+        let stored = self.stored.filter(|_| !self.has_stored);
+        let downtime_ms = stored.map_or(0, |(_, stored_ms)| time_ms.saturating_sub(stored_ms));
         (self.last_ms, self.since_ms) = (time_ms, Some(now_ms));
-        (self.has_stamped, self.is_overruled) = (true, is_overruled);
-        Ok((time_ms, measured_ms.max(downtime_ms.min(UNMEASURED_MS_MAX))))
+        (self.age_ms, self.is_overruled) = (self.age_ms.saturating_add(measured_ms), is_overruled);
+        Ok((time_ms, self.age_ms.max(downtime_ms.min(UNMEASURED_MS_MAX))))
     }
 
     /// Notes that the catalog with the last stamp is stored.
     pub(crate) fn note_stored(&mut self, name: Serial) {
-        self.stored = Some((name, self.last_ms));
+        (self.stored, self.has_stored) = (Some((name, self.last_ms)), true);
+        (self.age_ms, self.published_ms) = (0, 0);
     }
 
     /// The present time, by the wall clock unless the target's contradicts that. By the monotonic

@@ -5,22 +5,30 @@
 //! * A file whose copy has a bad object is entered in the index [`BAD`](crate::record::BAD),
 //!   whether it is online or not. If it is online, the agent's retries then [`mend`] the copy.
 //! * The entry goes only when the whole copy has been read and is good, or with its record.
-//! * A release needs a file without that entry, and a byte of each object.
+//! * Restored files share copies. So the lock file names a bad copy from before that entry, until
+//!   the copy is good or a [`Search`] has entered each of its files that has online data.
+//! * A release needs a copy that is not named there, a file without that entry, and a byte of each
+//!   object.
 
 use crate::content::{rewrite_list, rewrite_window};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::mutant::Mutant;
+use crate::names::CopyId;
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, Record, Window, bad_attribute, retry_attribute};
+use crate::record::{Attributes, MARKER, Record, Window, bad_attribute, retry_attribute};
 use crate::report::log;
 use crate::volume::{Ino, Volume};
 use indicatif::ProgressBar;
 use rustix::io::Errno;
+use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+/// Begins the name of the lock file's attribute for a bad copy.
+const SUSPECT: &str = "scoutfs.hide.archive.suspect.";
 
 /// A missing, corrupt or unreadable object.
 pub(crate) struct Fault {
@@ -29,8 +37,76 @@ pub(crate) struct Fault {
     pub(crate) is_rewritten: bool,
 }
 
+/// Records that a copy is bad, whichever files name it.
+pub(crate) fn suspect(volume: &dyn Volume, id: CopyId) -> Result<()> {
+    volume.create_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"), &[]).map(drop)
+}
+
+fn is_suspect(volume: &dyn Volume, id: CopyId) -> Result<bool> {
+    Ok(volume.xattr(volume.lock_file(), format!("{SUSPECT}{id}").as_bytes())?.is_some())
+}
+
+/// The bad copies whose files are not all found yet.
+pub(crate) fn suspects(volume: &dyn Volume) -> Result<HashSet<String>> {
+    let id = |name: &Vec<u8>| Some(str::from_utf8(name).ok()?.strip_prefix(SUSPECT)?.to_owned());
+    Ok(volume.hidden_xattr_names(volume.lock_file())?.iter().filter_map(id).collect())
+}
+
+/// A pass over all files with records, which finds those of the [`suspects`].
+#[derive(Default)]
+pub(crate) struct Search {
+    ids: HashSet<String>,
+    after: Ino,
+}
+
+impl Search {
+    /// Looks at a catalog's worth of files, if any copy is suspect.
+    pub(crate) fn step(&mut self, cx: &Context<'_>) -> Result<()> {
+        let (volume, mut count) = (cx.volume, 0);
+        if self.ids.is_empty() {
+            *self = Search { ids: suspects(volume)?, after: 0 };
+        }
+        while !self.ids.is_empty() && count < cx.policy.catalog_inodes {
+            let found = volume.search(MARKER, self.after)?;
+            for id in self.ids.extract_if(|_| found.is_empty()) {
+                volume.remove_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"))?;
+            }
+            for ino in found {
+                match unless_stale(self.visit(volume, ino)) {
+                    // The next step tries again.
+                    Err(error) if error.is_transient() => return Ok(()),
+                    // A file whose record is unreadable is not released.
+                    Err(_) => volume.sync()?,
+                    Ok(_) => {}
+                }
+                (self.after, count) = (ino, count + 1);
+            }
+        }
+        Ok(())
+    }
+
+    fn visit(&self, volume: &dyn Volume, ino: Ino) -> Result<()> {
+        let stat = volume.stat(ino)?;
+        let record = Record::read(volume, ino, stat.version)?.filter(|_| stat.online_blocks > 0);
+        match record.filter(|record| self.ids.contains(&record.id.to_string())) {
+            Some(record) if is_suspect(volume, record.id)? => enter(volume, ino, record.version),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
 /// Records that the copy of a version is bad.
 pub(crate) fn mark(volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
+    match unless_stale(Record::read(volume, ino, version)) {
+        Ok(Some(Some(record))) => suspect(volume, record.id)?,
+        Ok(_) | Err(Error::Refused(_)) => {}
+        Err(error) => return Err(error),
+    }
+    enter(volume, ino, version)
+}
+
+/// Enters one file in the index, and has the agent mend its copy if it is online.
+fn enter(volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
     let attempt = || {
         let (stat, found) = (volume.stat(ino)?, Attributes::list(volume, ino)?);
         if !found.bad.contains(&version) {
@@ -51,7 +127,16 @@ pub(crate) fn mark_offline(volume: &dyn Volume, ino: Ino) -> Result<()> {
 }
 
 /// Ends the doubt about a copy that [`inspect`] has left good.
-pub(crate) fn clear(volume: &dyn Volume, ino: Ino, version: u64, found: &Attributes) -> Result<()> {
+pub(crate) fn clear(
+    volume: &dyn Volume,
+    ino: Ino,
+    record: &Record,
+    found: &Attributes,
+) -> Result<()> {
+    let Record { id, version, .. } = *record;
+    if is_suspect(volume, id)? {
+        volume.remove_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"))?;
+    }
     if found.bad.contains(&version) && volume.stat(ino)?.version == version {
         found.remove_retries(volume, ino)?;
     }
@@ -143,15 +228,17 @@ pub(crate) fn mend(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
         log(&format!("inode {ino}: object {object}: {problem}; wrote it again"));
     }
     cx.report().problems.retain(|old| old.ino != ino);
-    clear(cx.volume, ino, record.version, &Attributes::list(cx.volume, ino)?)
+    clear(cx.volume, ino, record, &Attributes::list(cx.volume, ino)?)
 }
 
 /// Whether a file may be released for all that is known about its copy, which this probes.
 pub(crate) fn allows_release(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<bool> {
-    let is_in_doubt = Attributes::list(cx.volume, ino)?.bad.contains(&record.version);
+    // In this order, since a search enters the file first.
+    let is_in_doubt = is_suspect(cx.volume, record.id)?
+        || Attributes::list(cx.volume, ino)?.bad.contains(&record.version);
     if is_in_doubt && !Mutant::DoubtIgnored.is_active() {
         // It had no retry if it was offline when it was marked.
-        return mark(cx.volume, ino, record.version).map(|()| false);
+        return enter(cx.volume, ino, record.version).map(|()| false);
     }
     let probe = |window: &Window| {
         let name = record.id.object(window.start());

@@ -23,7 +23,7 @@ use crate::mutant::Mutant;
 use crate::names::{CopyId, CopyKey, Serial};
 use crate::objects;
 use crate::record::{Attributes, MARKER, RESTORED};
-use crate::state::State;
+use crate::state::{self, AGE, State};
 use crate::volume::Ino;
 use indicatif::ProgressBar;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -32,7 +32,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 /// The states to keep: those that either field asks for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retention {
-    /// Those of this time before the newest catalog, as the agents have measured it.
+    /// Those of this recent time, as the agents have measured it.
     pub(crate) keep_ms: u64,
     /// Those whose objects the target dates after this time.
     pub(crate) since_ms: u64,
@@ -130,7 +130,8 @@ impl Ledger {
         // Without a complete chain of its own, the volume may still need any other.
         let mut oldest = state.base.unwrap_or_default();
         let young = listed.iter().position(|(_, time_ms)| *time_ms > since_ms);
-        let mut walk = Walk { next_own: state.head, ..Walk::default() };
+        let published = state::read(cx.volume, AGE)?;
+        let mut walk = Walk { next_own: state.head, published, ..Walk::default() };
         for (index, (name, _)) in listed.into_iter().enumerate().rev() {
             let catalog = Catalog::read(cx.store, name);
             catalog.iter().for_each(|catalog| walk.go_back_to(&catalog.header));
@@ -302,9 +303,11 @@ struct Walk {
     described: HashSet<Ino>,
     /// For catalogs that are still to come, the highest base of their descendants.
     later_bases: HashMap<Serial, Option<Serial>>,
-    /// The last catalog that was read, and how much older it is than the first.
+    /// The last catalog that was read, and how old it is at least.
     last: Option<Header>,
     age_ms: u64,
+    /// The value of [`AGE`].
+    published: Option<(Serial, u64)>,
     /// For each inode, the last catalog that was read with it, if that retires any copy.
     ends: HashMap<Ino, Serial>,
     retirements: HashSet<(Serial, CopyKey)>,
@@ -314,7 +317,8 @@ impl Walk {
     fn go_back_to(&mut self, header: &Header) {
         let later = self.last.replace(header.clone());
         let elapsed_ms = later.map_or(0, |later| clock::elapsed_ms(header, &later));
-        self.age_ms = self.age_ms.saturating_add(elapsed_ms);
+        let published_ms = self.published.filter(|it| it.0 == header.name).map_or(0, |it| it.1);
+        self.age_ms = self.age_ms.saturating_add(elapsed_ms).max(published_ms);
     }
 
     fn note_retirements(&mut self, catalog: &Catalog) {

@@ -105,7 +105,13 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
         Ok(())
     })?;
     deletions.delete(&mut garbage)?;
-    store_horizon(ledger.horizon)?;
+    store_horizon(ledger.horizon).map_err(|error| match error {
+        Error::Store(cause) => Error::Store(format!(
+            "{cause}; if it is full, too few copies have expired: prune with a shorter --keep \
+             while an agent runs, or enlarge it"
+        )),
+        error => error,
+    })?;
     if let Some((count, cause)) = lock(&deletions.refused).take() {
         return Err(Error::Refused(format!(
             "deleted {} objects, but the target has refused to delete {count}: {cause}; allow \

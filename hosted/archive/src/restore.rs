@@ -84,7 +84,7 @@ pub(crate) fn restore(
             result => result.during("rename the restored files")?,
         }
         if let Some(volume) = volume {
-            restored.remarks = limits::restore(volume, &tree, &selection, &dir)?;
+            restored.remarks = limits::restore(volume, &tree, &selection, (&dir, to))?;
         }
         let flagged = protected.map_or(Ok(()), |file| set_flags(&file.into(), flags_of(&top)));
         restored.failed += count_refusal(flagged, || shown.display().to_string())?;
@@ -157,7 +157,9 @@ pub(crate) fn create(
             let own = unless_stale(Record::read(cx.volume, entry.ino, copy.version));
             let is_shared = own.map(|own| own.flatten().is_some_and(|own| own.id == copy.id));
             let mark = || doubt::mark(cx.volume, entry.ino, copy.version);
-            if let Err(error) = is_shared.and_then(|it| if it { mark() } else { Ok(()) }) {
+            if let Err(error) = is_shared
+                .and_then(|it| if it { mark() } else { doubt::suspect(cx.volume, copy.id) })
+            {
                 log(&format!("{}: its original may still be released: {error}", path(entry)));
             }
         }

@@ -32,6 +32,8 @@ pub(crate) const UNVERIFIED: &str = "scoutfs.hide.archive.unverified";
 pub(crate) const VERIFY_REMEDY: &str = "the target may lack copies; run outrider archive verify";
 /// A horizon that a full target has refused.
 pub(crate) const HORIZON: &str = "scoutfs.hide.archive.horizon";
+/// The last stored catalog, and for how many milliseconds agents have run since.
+pub(crate) const AGE: &str = "scoutfs.hide.archive.age";
 /// The progress of a rebuild that is not complete.
 pub(crate) const REBUILD: &str = "scoutfs.hide.archive.rebuild";
 

@@ -78,7 +78,7 @@ pub(crate) fn failing_files(volume: &Mounted, state: &State) -> Result<u64> {
             failing.extend(entries.iter().map(|(_, ino)| *ino));
         }
     }
-    Ok(failing.len() as u64)
+    Ok(failing.len().max(crate::doubt::suspects(volume)?.len()) as u64)
 }
 
 impl Status {

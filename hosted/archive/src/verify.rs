@@ -144,7 +144,7 @@ impl Verifier<'_> {
             found.bytes += record.bytes;
             drop(found);
             match is_good && !self.dry_run {
-                true => doubt::clear(volume, ino, record.version, &attributes),
+                true => doubt::clear(volume, ino, &record, &attributes),
                 false => Ok(()),
             }
         };

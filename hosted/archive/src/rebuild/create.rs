@@ -117,7 +117,7 @@ impl<'a> Tree<'a> {
     }
 
     /// The new number of a directory, or 0 if it was not created.
-    pub(super) fn number(&self, old: Ino) -> Ino {
+    pub(crate) fn number(&self, old: Ino) -> Ino {
         match self.directories.get(&old) {
             Some(Directory::Top) => ROOT,
             Some(Directory::Number(new)) => *new,

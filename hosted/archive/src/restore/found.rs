@@ -1,14 +1,13 @@
 //! The files that a repair has left only in `lost+found`. Their copies are not lost, since the
 //! catalogs have that as a rename.
 
-use crate::catalog::{self, Catalog, Entry};
+use super::selection::Ancestry;
+use crate::catalog::{self, Catalog};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::names::Text;
-use crate::rebuild::plan::paths;
 use crate::report::log;
 use crate::volume::{Ino, ROOT};
-use rustix::fs::FileType;
 use std::collections::BTreeMap;
 
 const NAME: &str = "lost+found";
@@ -25,25 +24,25 @@ pub(crate) fn list(cx: &Context<'_>) -> Result<Vec<String>> {
             found.insert(child.ino, Text(child.name));
         }
     }
-    let fsid = volume.fsid();
+    let (fsid, mut ancestry) = (volume.fsid(), Ancestry::default());
     for (name, _) in catalog::list(cx.store)?.into_iter().rev() {
         if found.is_empty() {
             break;
         }
-        let entries = match Catalog::read(cx.store, name) {
+        let Catalog { header, entries, .. } = match Catalog::read(cx.store, name) {
             Ok(catalog) if catalog.header.fsid.as_ref().is_some_and(|it| *it != fsid) => continue,
             Err(error @ Error::Object { .. }) => {
                 log(&error.to_string());
                 continue;
             }
-            catalog => catalog?.entries,
+            catalog => catalog?,
         };
-        let is_directory = |it: &&Entry| it.kind() == FileType::Directory && it.ino != ROOT;
-        let directories: Vec<Entry> = entries.iter().filter(is_directory).cloned().collect();
-        let path = paths(&directories, String::new());
         for entry in entries.iter().filter(|it| it.links.first().is_some_and(|it| it.0 != dir)) {
-            let remark = |name| format!("{} is only in {NAME}, as {name}", path(entry));
-            remarks.extend(found.remove(&entry.ino).map(remark));
+            let Some(name) = found.remove(&entry.ino) else { continue };
+            let above = ancestry.path(cx.store, &header, entry.links[0].0)?;
+            let path: Vec<_> =
+                above.iter().chain([entry]).map(|it| it.links[0].1.to_string()).collect();
+            remarks.push(format!("{} is only in {NAME}, as {name}", path.join("/")));
         }
     }
     remarks.sort();

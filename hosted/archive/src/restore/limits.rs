@@ -1,22 +1,32 @@
 //! The quota limits of a restored tree.
 //!
 //! `outrider quota set` sets them, since it takes each out of the limit of the enclosing tree.
+//!
+//! # Invariants
+//!
+//! * A limit is not given back while its old directory exists, or another that has got it back.
+//! * No limit is taken out of an enclosing one that would then be below its usage.
 
 use super::selection::Selection;
-use crate::error::Result;
+use crate::catalog::Entry;
+use crate::error::{Result, unless_stale};
 use crate::mounted::{Call, Mounted};
 use crate::rebuild::create::Tree;
-use crate::volume::{BLOCK, Limit, Volume};
+use crate::rebuild::plan::is_uncopied;
+use crate::volume::{BLOCK, Ino, Limit, Volume};
 use indicatif::HumanBytes;
 use outrider_api::owner::path_of;
-use outrider_api::quota::place::{IS_PLACE, NOTHING_LEFT, SEPARATE};
+use outrider_api::quota::place::{IS_PLACE, NOTHING_LEFT, OVERLAPS, SEPARATE};
 use outrider_api::quota::{Account, AccountKind, AccountState};
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 const PROGRAM: &str = "outrider";
+/// With the old project's ID, the attribute of a directory that has got its limit back.
+const HEIR: &str = "scoutfs.hide.srch.restored.project.";
 
 /// A project's limits on blocks and inodes, with those of the projects nested in it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -32,7 +42,7 @@ pub(super) fn restore(
     volume: &Mounted,
     tree: &Tree<'_>,
     selection: &Selection,
-    to: &File,
+    (to, shown): (&File, &Path),
 ) -> Result<Vec<String>> {
     let project_of = |dir: &File| {
         let ino = volume.api.ino_of(dir).call("find a directory")?;
@@ -41,21 +51,92 @@ pub(super) fn restore(
     let (projects, path, mut remarks) =
         (projects(&selection.limits), selection.paths(), Vec::new());
     let mut charged = BTreeSet::from([project_of(to)?]);
+    let sizes = sizes(selection);
     for dir in &selection.directories {
         let project = projects.get(&dir.project).filter(|it| it.top == dir.ino);
-        if let Some(project) = project.filter(|it| it.whole != [0; 2]) {
-            let opened = tree.open_directory(dir.ino, OFlags::PATH)?;
-            if let Err(cause) = set(&opened, project) {
-                remarks.push(format!("{} has not got its quota limit back: {cause}", path(dir)));
-            }
-            charged.insert(project_of(&opened)?);
+        let Some(project) = project.filter(|it| it.whole != [0; 2]) else { continue };
+        let (opened, options) = (tree.open_directory(dir.ino, OFlags::PATH)?, project.options());
+        let accounts = volume.api.accounts().call("read the quotas")?;
+        let find = |account| accounts.iter().find(|it| it.account == account);
+        let top = find(Account::project(dir.project)).map(|it| it.limits.top.0);
+        let result = if is_in_use(volume, selection, dir, top)? {
+            Err("another directory still has it".into())
+        } else {
+            let must_force = project.may_force(sizes[&dir.ino], find(project_of(&opened)?));
+            set(&opened, &options, must_force)
+        };
+        if let Err(cause) = result {
+            let (name, options) = (path(dir), options.join(" "));
+            let quoted = shown.join(&name).display().to_string().replace('\'', r"'\''");
+            remarks.push(format!(
+                "{name} has not got its quota limit back: {cause}; to set it, run outrider quota \
+                 set {options} '{quoted}'"
+            ));
+        } else {
+            volume.set_xattr(tree.number(dir.ino), &format!("{HEIR}{}", dir.project), &[])?;
         }
+        charged.insert(project_of(&opened)?);
     }
     let inodes = selection.directories.iter().chain(&selection.files);
     charged.extend(inodes.flat_map(|it| [Account::user(it.uid), Account::group(it.gid)]));
     let accounts = volume.api.accounts().call("read the quotas")?;
     remarks.extend(accounts.iter().filter(|it| charged.contains(&it.account)).filter_map(excess));
     Ok(remarks)
+}
+
+/// Whether a project's old top directory exists, its present one, or an [`HEIR`].
+fn is_in_use(
+    volume: &Mounted,
+    selection: &Selection,
+    dir: &Entry,
+    top: Option<Ino>,
+) -> Result<bool> {
+    // A rebuild changes the inode numbers, and keeps the projects.
+    let is_same = selection.head.as_ref().is_some_and(|head| head.fsid == Some(volume.fsid()));
+    let heirs = volume.search(&format!("{HEIR}{}", dir.project), 0)?;
+    for ino in heirs.into_iter().chain(top).chain(is_same.then_some(dir.ino)).filter(|it| *it > 0) {
+        if unless_stale(volume.stat(ino))?.is_some_and(|stat| stat.nlink > 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The blocks and inodes that the tree of each directory has at least.
+fn sizes(selection: &Selection) -> BTreeMap<Ino, [u64; 2]> {
+    let mut sizes = BTreeMap::<Ino, [u64; 2]>::new();
+    for entry in selection.files.iter().chain(selection.directories.iter().rev()) {
+        let own = sizes.entry(entry.ino).or_default();
+        own[0] += entry.copy.as_ref().map_or(0, |copy| copy.bytes.div_ceil(BLOCK));
+        own[1] += u64::from(!is_uncopied(entry));
+        let (own, parent) = (*own, sizes.entry(entry.links[0].0).or_default());
+        *parent = [0, 1].map(|at| parent[at].saturating_add(own[at]));
+    }
+    sizes
+}
+
+impl Project {
+    fn options(&self) -> Vec<String> {
+        let [blocks, inodes] = self.whole;
+        let options = [
+            (blocks > 0).then(|| format!("--bytes={}", blocks.saturating_mul(BLOCK))),
+            (inodes > 0).then(|| format!("--inodes={inodes}")),
+            (self.place & SEPARATE != 0).then(|| "--separate".into()),
+        ];
+        options.into_iter().flatten().collect()
+    }
+
+    /// Whether a tree of this size exceeds the limits, and the enclosing project can spare those.
+    fn may_force(&self, size: [u64; 2], parent: Option<&AccountState>) -> bool {
+        let has_room = |AccountState { limits, usage, .. }: &AccountState, at: usize| {
+            let limit = [limits.blocks, limits.inodes][at];
+            let rest =
+                [usage.blocks, usage.inodes][at].max(0).cast_unsigned().saturating_sub(size[at]);
+            limit == 0 || self.place & SEPARATE != 0 || rest.saturating_add(self.whole[at]) <= limit
+        };
+        (0..2).any(|at| (1..size[at]).contains(&self.whole[at]))
+            && parent.is_none_or(|parent| (0..2).all(|at| has_room(parent, at)))
+    }
 }
 
 /// The projects by their IDs. Stored is only what the nested projects leave of each limit.
@@ -71,11 +152,23 @@ fn projects(limits: &[Limit]) -> BTreeMap<u32, Project> {
             .map(|(limit, flag)| if limit == 1 && place & flag != 0 { 0 } else { limit });
         own.insert(id, Project { top: *top, whole, place });
     }
+    let places = own.clone();
+    // The bound ends a cycle.
+    let above = |project: &Project| {
+        let parent = |child: &Project| places.get_key_value(&(child.place as u32));
+        std::iter::successors(parent(project), move |it| parent(it.1)).take(places.len())
+    };
+    // The stored limit of a parent still includes the own limits of these.
+    let mut overlapping: Vec<_> = places.iter().filter(|it| it.1.place & OVERLAPS != 0).collect();
+    overlapping.sort_by_key(|(_, project)| std::cmp::Reverse(above(project).count()));
+    for (id, project) in overlapping {
+        let part = own[id].whole;
+        own.entry(project.place as u32)
+            .and_modify(|it| it.whole = [0, 1].map(|at| it.whole[at].saturating_sub(part[at])));
+    }
     let mut projects = own.clone();
     for project in own.values() {
-        let parent = |child: &Project| own.get_key_value(&(child.place as u32));
-        // The bound ends a cycle.
-        for (id, _) in std::iter::successors(parent(project), |it| parent(it.1)).take(own.len()) {
+        for (id, _) in above(project) {
             let limits = stored[&Account::project(*id).number()];
             let whole = &mut projects.entry(*id).or_default().whole;
             for at in (0..2).filter(|at| limits[*at] > 0) {
@@ -86,15 +179,12 @@ fn projects(limits: &[Limit]) -> BTreeMap<u32, Project> {
     projects
 }
 
-fn set(dir: &File, project: &Project) -> std::result::Result<(), String> {
+fn set(dir: &File, options: &[String], must_force: bool) -> std::result::Result<(), String> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM));
     let mut command = Command::new(beside.filter(|it| it.exists()).unwrap_or(PROGRAM.into()));
     // By its descriptor, since a user may have renamed it.
-    command.current_dir(path_of(dir)).stdin(Stdio::null()).args(["quota", "set", "--force", "."]);
-    let [blocks, inodes] = project.whole;
-    command.args((blocks > 0).then(|| format!("--bytes={}", blocks.saturating_mul(BLOCK))));
-    command.args((inodes > 0).then(|| format!("--inodes={inodes}")));
-    command.args((project.place & SEPARATE != 0).then_some("--separate"));
+    command.current_dir(path_of(dir)).stdin(Stdio::null()).args(["quota", "set", "."]);
+    command.args(options).args(must_force.then_some("--force"));
     let output = command.output().map_err(|error| format!("cannot run {PROGRAM}: {error}"))?;
     let said = || String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
     output.status.success().then_some(()).ok_or_else(said)
@@ -115,4 +205,17 @@ fn excess(AccountState { account, limits, usage }: &AccountState) -> Option<Stri
         account.kind.name(),
         account.id
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_project_counts_once() {
+        let (project, place) = (|id| Account::project(id).number(), IS_PLACE | OVERLAPS | 5);
+        let group = (Account::group(6).number(), [0, 0, place]);
+        let limits = [(project(5), [100, 0, 5]), (project(6), [40, 0, 6]), group];
+        assert_eq!(projects(&limits)[&5].whole, [100, 0]);
+    }
 }

@@ -13,7 +13,7 @@ use crate::store::Store;
 use crate::volume::{Ino, Limit, ROOT};
 use indicatif::ProgressBar;
 use rustix::fs::FileType;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map};
 
 /// Stands for the directory in which the tree is created. No inode has this number.
 pub(crate) const TOP: Ino = Ino::MAX;
@@ -122,8 +122,12 @@ impl Selection {
         let mut tree = Merged::default();
         tree.add(&Entry { mode: 0o040_700, ..Entry::default() }, &[(TOP, Text(LOST.into()))]);
         // The newest file keeps a name.
+        let mut ancestry = Ancestry::default();
         for (name, inos) in lines.iter().rev() {
-            tree.add_files(&Catalog::read(cx.store, *name)?, inos);
+            let catalog = Catalog::read(cx.store, *name)?;
+            for file in catalog.entries.iter().filter(|entry| inos.contains(&entry.ino)) {
+                tree.add_file(file, |dir| ancestry.path(cx.store, &catalog.header, dir))?;
+            }
         }
         Ok(Some(tree.selection).filter(|selection| !selection.files.is_empty()))
     }
@@ -141,42 +145,86 @@ impl Selection {
     }
 }
 
+/// The directories of the catalogs that have been read. A catalog may leave some to its parents.
+#[derive(Default)]
+pub(super) struct Ancestry(HashMap<Serial, Option<(Header, Directories)>>);
+type Directories = HashMap<Ino, Entry>;
+
+impl Ancestry {
+    /// A directory and those above it as of a catalog, from the top. If they do not lead to the
+    /// root, the top is a private directory that is named after the missing inode.
+    pub(super) fn path(
+        &mut self,
+        store: &dyn Store,
+        at: &Header,
+        mut ino: Ino,
+    ) -> Result<Vec<Entry>> {
+        let (mut path, mut seen) = (Vec::new(), HashSet::new());
+        while ino != ROOT {
+            let found = if seen.insert(ino) { self.find(store, at, ino)? } else { None };
+            let links = vec![(ROOT, Text(format!("inode-{ino}").into()))];
+            let dir = found.unwrap_or(Entry { mode: 0o040_700, links, ..Entry::default() });
+            ino = dir.links[0].0;
+            path.push(dir);
+        }
+        path.reverse();
+        Ok(path)
+    }
+
+    fn find(&mut self, store: &dyn Store, at: &Header, ino: Ino) -> Result<Option<Entry>> {
+        let mut next = Some(at.name);
+        while let Some(name) = next.filter(|name| Some(*name) >= at.base) {
+            if let hash_map::Entry::Vacant(slot) = self.0.entry(name) {
+                let catalog = match Catalog::read(store, name) {
+                    Err(Error::Object { .. }) => None,
+                    catalog => Some(catalog?),
+                };
+                slot.insert(catalog.map(|Catalog { header, entries, .. }| {
+                    let found = entries.into_iter().filter(|it| it.kind() == FileType::Directory);
+                    (header, found.map(|dir| (dir.ino, dir)).collect())
+                }));
+            }
+            let Some((header, directories)) = &self.0[&name] else { break };
+            if let Some(dir) = directories.get(&ino) {
+                return Ok(Some(dir.clone()));
+            }
+            next = header.parent;
+        }
+        Ok(None)
+    }
+}
+
 /// A tree that is put together from several catalogs, with inode numbers of its own.
 #[derive(Default)]
 struct Merged {
     selection: Selection,
-    /// The names that are taken, each with its number if it is a directory.
-    names: HashMap<(Ino, Text), Option<Ino>>,
+    /// The names that are taken.
+    names: HashSet<(Ino, Text)>,
+    /// The directories by their old names and their owners. Those of two owners stay apart.
+    directories: HashMap<((Ino, Text), u32), Ino>,
 }
 
 impl Merged {
     /// The number of the tree's top.
     const FIRST: Ino = ROOT + 1;
 
-    fn add_files(&mut self, catalog: &Catalog, inos: &BTreeSet<Ino>) {
-        let is_directory =
-            |entry: &&Entry| entry.kind() == FileType::Directory && entry.ino != ROOT;
-        let directories: HashMap<Ino, &Entry> =
-            catalog.entries.iter().filter(is_directory).map(|dir| (dir.ino, dir)).collect();
-        for file in catalog.entries.iter().filter(|entry| inos.contains(&entry.ino)) {
-            let mut links = Vec::new();
-            for (parent, name) in &file.links {
-                let above = |dir: &&Entry| directories.get(&dir.links[0].0).copied();
-                // The bound ends a cycle.
-                let ancestors = std::iter::successors(directories.get(parent).copied(), above);
-                let ancestors: Vec<&Entry> = ancestors.take(directories.len()).collect();
-                let mut parent = Merged::FIRST;
-                for dir in ancestors.into_iter().rev() {
-                    let link = (parent, dir.links[0].1.clone());
-                    let known = self.names.get(&link).copied().flatten();
-                    parent = known.unwrap_or_else(|| self.add(dir, &[link]));
-                }
-                links.push((parent, name.clone()));
+    fn add_file(
+        &mut self,
+        file: &Entry,
+        mut path: impl FnMut(Ino) -> Result<Vec<Entry>>,
+    ) -> Result<()> {
+        let mut file = file.clone();
+        for (parent, _) in &mut file.links {
+            for dir in path(std::mem::replace(parent, Merged::FIRST))? {
+                let key = ((*parent, dir.links[0].1.clone()), dir.uid);
+                let known = self.directories.get(&key).copied();
+                *parent = known.unwrap_or_else(|| self.add(&dir, std::slice::from_ref(&key.0)));
+                self.directories.insert(key, *parent);
             }
-            let mut file = file.clone();
-            restrict(&mut file);
-            self.add(&file, &links);
         }
+        restrict(&mut file);
+        self.add(&file, &file.links);
+        Ok(())
     }
 
     /// Adds an inode, and returns its number. A name that is taken gets a numbered suffix.
@@ -189,9 +237,9 @@ impl Merged {
                 [&name.0[..name.0.len().min(230)], format!(".{nth}").as_bytes()].concat()
             };
             let mut choices = std::iter::once(name.clone()).chain((1..).map(numbered).map(Text));
-            let free = choices.find(|name| !self.names.contains_key(&(*parent, name.clone())));
+            let free = choices.find(|name| !self.names.contains(&(*parent, name.clone())));
             let link = (*parent, free.expect("the choices do not end"));
-            self.names.insert(link.clone(), is_directory.then_some(ino));
+            self.names.insert(link.clone());
             link
         };
         let entry = Entry { ino, links: links.iter().map(&mut claim).collect(), ..entry.clone() };

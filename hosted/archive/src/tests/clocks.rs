@@ -65,3 +65,35 @@ fn retry_that_a_wrong_clock_has_dated_is_due() {
     work(&world, &cx, 3);
     assert_eq!(cx.report().counters.copied_files, 1);
 }
+
+#[test]
+fn time_counts_while_a_full_target_takes_no_catalog() {
+    for has_room_again in [false, true] {
+        let world = world_with("a");
+        let process = Process::new(&world);
+        let cx = process.context();
+        work(&world, &cx, 2);
+        lock(&world).delete(FILE);
+        work(&world, &cx, 8);
+        lock(&world).is_target_full = true;
+        let retention = Retention { keep_ms: 30 * DAY_MS, since_ms: u64::MAX };
+        let deleted = || {
+            drop(model::prune_with(&cx, retention));
+            !lock(&world).objects.keys().any(|name| name.starts_with("data"))
+        };
+        // Each of two agents runs for 20 days.
+        for _ in 0..2 {
+            assert!(!deleted());
+            let mut agent = Agent::start(&cx).unwrap().unwrap();
+            for days in [0, 10, 10] {
+                lock(&world).now_ms += days * DAY_MS;
+                round(&world, &cx, &mut agent).unwrap();
+            }
+        }
+        if has_room_again {
+            lock(&world).is_target_full = false;
+            work(&world, &cx, 2);
+        }
+        assert!(deleted());
+    }
+}

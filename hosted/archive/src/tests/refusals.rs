@@ -117,3 +117,26 @@ fn prune_tries_all_copies_and_keeps_their_proof_after_a_refusal() {
     let pruned = model::prune(&cx, u64::MAX).unwrap();
     assert!(pruned.deleted_objects == 3 && pruned.deleted_catalogs > 0, "{pruned:?}");
 }
+
+#[test]
+fn doubt_of_a_restored_file_holds_for_its_original() {
+    for is_deleted in [false, true] {
+        let (world, twin) = (world_with(FILE..FILE + 9, "a"), FILE + 20);
+        let process = Process::new(&world);
+        let cx = copied(&process);
+        let mut inode = (*lock(&world).inodes[&(FILE + 8)]).clone();
+        inode.blocks.fill(model::Block::Offline);
+        (inode.links, inode.is_excused) = (Vec::new(), true);
+        *lock(&world).change(twin) = inode;
+        let record = crate::record::Record::read(&process, twin, 1).unwrap().unwrap();
+        corrupt(&world, &record.id.object(0));
+        lock(&world).waiters.insert((twin, 0));
+        model::stage(&world, &cx).unwrap();
+        if is_deleted {
+            lock(&world).delete(twin);
+        }
+        work(&world, &process.context(), 8);
+        assert_eq!(lock(&world).violations, [""; 0]);
+        assert!(lock(&world).offline(FILE + 8).is_some());
+    }
+}

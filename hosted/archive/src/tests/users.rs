@@ -10,6 +10,7 @@ use crate::mutant::{ACTIVE, Mutant};
 use crate::names::{self, CATALOGS};
 use crate::parallel::lock;
 use crate::record::Record;
+use crate::restore::selection::Selection;
 use crate::state::{self, SYNC_REQUEST, State};
 use crate::volume::{Ino, ROOT};
 use std::sync::Mutex;
@@ -186,5 +187,40 @@ fn adoption_succeeds_beside_an_agent_that_is_starting() {
         if process.calls.load(Ordering::Relaxed) <= at {
             break;
         }
+    }
+}
+
+#[test]
+fn lost_file_below_a_heavy_directory_keeps_its_path() {
+    for is_pruned in [false, true] {
+        let world = World::new();
+        let process = Process::new(&world);
+        let mut cx = process.context();
+        cx.policy.sweep_ms = u64::MAX;
+        for (ino, parent, name) in [(20, ROOT, "alice"), (21, 20, "heavy"), (22, 21, "bob")] {
+            lock(&world).mkdir(ino, parent, name);
+        }
+        lock(&world).change(21).xattrs.insert("user.a".into(), vec![b'x'; 6000].into());
+        let mut agent = Agent::start(&cx).unwrap().unwrap();
+        let mut run = || {
+            for _ in 0..4 {
+                lock(&world).tick();
+                round(&world, &cx, &mut agent).unwrap();
+            }
+        };
+        run();
+        let old = lock(&world).objects.clone();
+        lock(&world).write(FILE, "a");
+        lock(&world).link(FILE, 22, "keys");
+        run();
+        lock(&world).inodes.remove(&FILE);
+        lock(&world).identity += 1;
+        adopt(&process, &process).unwrap();
+        work(&world, &cx, 6);
+        let is_gone = |name: &String| name.starts_with(CATALOGS) && old.contains_key(name);
+        lock(&world).objects.retain(|name, _| !is_pruned || !is_gone(name));
+        let lost = Selection::of_lost(&cx, &indicatif::ProgressBar::hidden()).unwrap().unwrap();
+        let top = if is_pruned { "inode-21" } else { "alice/heavy" };
+        assert_eq!(lost.paths()(&lost.files[0]), format!("lost/{top}/bob/keys"));
     }
 }
