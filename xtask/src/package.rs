@@ -19,7 +19,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::{Tree, clear};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The version as dpkg and rpm spell it: `0.3.0~dev` sorts before `0.3.0`.
+fn version() -> String {
+    env!("CARGO_PKG_VERSION").replace('-', "~")
+}
 
 /// Its package also brings the other tools for building Debian packages.
 const SHLIBDEPS: Tool = Tool { program: "dpkg-shlibdeps", package: "dpkg-dev" };
@@ -106,7 +109,7 @@ fn verify(dir: &Path, name: &str, unit: &str) -> Result<(), Failure> {
 
 /// Builds the archive. It has no directory entries, so a `/usr/sbin` that is a symlink stays one.
 fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
-    let path = dir.join(format!("outrider-{VERSION}-{}.tar.xz", std::env::consts::ARCH));
+    let path = dir.join(format!("outrider-{}-{}.tar.xz", version(), std::env::consts::ARCH));
     let list = dir.join("files");
     write(&list, tree.files()?.join("\n"), 0o644)?;
     let mut tar = Command::new("tar");
@@ -130,12 +133,12 @@ fn deb(dir: &Path, tree: &Tree, compression: &str) -> Result<PathBuf, Failure> {
         write(&whole.join("DEBIAN").join(script), &read(&from.join(script))?, 0o755)?;
     }
     let control = read(&from.join("control"))?
-        .replace("@VERSION@", VERSION)
+        .replace("@VERSION@", &version())
         .replace("@ARCHITECTURE@", architecture)
         .replace("@LIBRARIES@", &libraries(dir, &whole.join("usr/bin/outrider"))?)
         .replace("@KIB@", &tree.kib()?.to_string());
     write(&whole.join("DEBIAN/control"), &control, 0o644)?;
-    let path = dir.join(format!("outrider_{VERSION}_{architecture}.deb"));
+    let path = dir.join(format!("outrider_{}_{architecture}.deb", version()));
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "-Z", compression, "--build"]).arg(&whole).arg(&path);
     run_quietly("dpkg-deb", &mut build)?;
@@ -163,7 +166,7 @@ fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let files: Vec<String> = tree.files()?.iter().map(|path| format!("/{path}")).collect();
     write(&list, files.join("\n"), 0o644)?;
     let text = read(&root().join("xtask/packaging/rpm/outrider.spec"))?
-        .replace("@VERSION@", VERSION)
+        .replace("@VERSION@", &version())
         .replace("@TREE@", &tree.root().display().to_string())
         .replace("@FILES@", &list.display().to_string());
     write(&spec, &text, 0o644)?;
@@ -173,7 +176,7 @@ fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     build.args(["--define", &define("_topdir", &dir.join("rpm"))]);
     build.args(["--define", &define("_rpmdir", dir), "--define", "_build_name_fmt %{NAME}.rpm"]);
     run_quietly(RPMBUILD.program, build.arg(&spec))?;
-    let path = dir.join(format!("outrider-{VERSION}-1.{arch}.rpm"));
+    let path = dir.join(format!("outrider-{}-1.{arch}.rpm", version()));
     fs::rename(dir.join("outrider.rpm"), &path).map_err(|error| failed(&path, error))?;
     Ok(path)
 }

@@ -5,7 +5,7 @@
 //! * The unit runs the packaged program.
 
 use super::tree::{Tree, chmod, clear};
-use super::{VERSION, architecture, libraries, licences, read, run_quietly, verify, write};
+use super::{architecture, libraries, licences, read, run_quietly, verify, version, write};
 use crate::tools::{Failure, build_archiver, root};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -38,7 +38,7 @@ pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, F
     write(&whole.join("usr/share/doc").join(NAME).join("copyright"), licences::of(NAME)?, 0o644)?;
     let architecture = architecture()?;
     let control = read(&packaging.join("debian/archive-control"))?
-        .replace("@VERSION@", VERSION)
+        .replace("@VERSION@", &version())
         .replace("@ARCHITECTURE@", &architecture)
         .replace("@LIBRARIES@", &libraries(dir, &program)?)
         .replace("@KIB@", &tree.kib()?.to_string());
@@ -47,7 +47,7 @@ pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, F
         let text = read(&packaging.join(format!("debian/archive-{script}")))?;
         write(&whole.join("DEBIAN").join(script), &text, 0o755)?;
     }
-    let path = dir.join(format!("{NAME}_{VERSION}_{architecture}.deb"));
+    let path = dir.join(format!("{NAME}_{}_{architecture}.deb", version()));
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "-Z", compression, "--build"]).arg(&whole).arg(&path);
     run_quietly("dpkg-deb", &mut build)?;

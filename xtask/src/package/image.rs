@@ -5,7 +5,7 @@
 //!
 //! * The unit runs the packaged script, and the script boots the packaged image.
 
-use super::{VERSION, clear, failed, licences, read, run_quietly, verify, write};
+use super::{clear, failed, licences, read, run_quietly, verify, version, write};
 use crate::tools::{Failure, root};
 use crate::{image, trace};
 use std::fs;
@@ -50,13 +50,13 @@ pub(super) fn deb(dir: &Path, dev: bool) -> Result<PathBuf, Failure> {
     let size = |path| fs::metadata(at(path)).map_err(|error| failed(&at(path), error));
     let bytes = size(IMAGE)?.len() + size(DECODER)?.len();
     let control = read(&packaging.join("debian/image-control"))?
-        .replace("@VERSION@", VERSION)
+        .replace("@VERSION@", &version())
         .replace("@KIB@", &bytes.div_ceil(1024).to_string());
     write(&whole.join("DEBIAN/control"), &control, 0o644)?;
     let postinst = read(&packaging.join("debian/postinst"))?;
     write(&whole.join("DEBIAN/postinst"), &postinst, 0o755)?;
     write(&whole.join("DEBIAN/postrm"), read(&packaging.join("debian/image-postrm"))?, 0o755)?;
-    let path = dir.join(format!("outrider-image_{VERSION}_amd64.deb"));
+    let path = dir.join(format!("outrider-image_{}_amd64.deb", version()));
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build"]).arg(&whole).arg(&path);
     run_quietly("dpkg-deb", &mut build)?;

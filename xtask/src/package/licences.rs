@@ -1,6 +1,6 @@
 //! The licence texts of the linked libraries, which must be distributed with the program.
 
-use super::{VERSION, failed, read};
+use super::{failed, read, version};
 use crate::tools::{Failure, cargo, output, root};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,10 @@ pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> 
     let own = ["LICENSE-MIT", "LICENSE-APACHE"].map(|name| read(&root().join(name)));
     let [mit, apache] = own;
     Ok(format!(
-        "Outrider {VERSION} is licensed under either of these, at your choice; the libraries in \
+        "Outrider {} is licensed under either of these, at your choice; the libraries in \
          the program have licences of their own, which follow. The source code of each library \
          is published as the crate of that name and version.\n\n{}\n\n{}\n\n{}",
+        version(),
         mit?,
         apache?,
         of_libraries(workspace, package)?
