@@ -174,7 +174,12 @@ fn signal_during_a_reload_ends_the_mount() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
-        let (mut mount, at) = volume.mount("at");
+        // A mount keeps ignoring what a shell's background job or nohup(1) has passed on to it.
+        let (mut command, at) = (Command::new("env"), volume.at("at"));
+        command.arg("--default-signal").arg(program()).args(["mount", "-f"]);
+        let process = Process::start(command.arg(volume.device()).arg(&at));
+        let mut mount = Mount { process, at: at.clone() };
+        mount.process.expect_line("is mounted at");
         let mut command = Command::new(program());
         let mut reload = Process::start(command.arg("reload").arg(&at).stdout(Stdio::null()));
         // An idle mount does not wait for signals between the start of its trial and execve(2).
