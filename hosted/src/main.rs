@@ -17,7 +17,7 @@ mod size;
 mod volume;
 
 use crate::failure::{Failure, USAGE};
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Program, output};
 use outrider_hosted::sys::escape::plain;
@@ -168,12 +168,16 @@ fn usage_error(error: &clap::Error, args: &[OsString]) -> u8 {
         }
         _ => Vec::new(),
     };
+    let similar = match error.get(ContextKind::SuggestedSubcommand) {
+        Some(names) => format!(" (similar: {names})"),
+        None => String::new(),
+    };
     let space = if command.is_some() { " " } else { "" };
     let shown = command.unwrap_or_default();
     let missing = missing.join(" ");
     let gap = if missing.is_empty() { "" } else { " " };
     let what = plain(what);
-    eprintln!("outrider: {what}{gap}{missing}; see outrider{space}{shown} --help");
+    eprintln!("outrider: {what}{gap}{missing}{similar}; see outrider{space}{shown} --help");
     if matches!(shown, "check" | "repair") { failure::FSCK_USAGE } else { USAGE }
 }
 

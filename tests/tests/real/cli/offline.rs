@@ -218,6 +218,7 @@ fn usage_errors_have_one_line_and_right_exit_code() {
     let dir = dir.path();
     refused(dir, &[], 2, "a command is missing");
     refused(dir, &["mkfs"], 2, "<DEVICE>");
+    refused(dir, &["stauts"], 2, "status");
     refused(dir, &["shrink", "v"], 2, "unrecognized subcommand 'shrink'");
     refused(dir, &["mkfs", "-s", "12X", "v"], 2, "not a size");
     refused(dir, &["mkfs", "-U", "12", "v"], 2, "hexadecimal");
