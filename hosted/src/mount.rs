@@ -2,9 +2,9 @@
 //! buffers and the device.
 //!
 //! ```text
-//!   kernel -> readers -> FrontEnd -> [ file queue ] -> [ slot queue ] -- submit --> core (locked)
+//!   kernel -> readers -> Dispatcher -> [ file queue ] -> [ slot queue ] - submit -> core (locked)
 //!                                                                                     |
-//!   kernel <-- reply <-- FrontEnd <----------------- Done ----------------------------+
+//!   kernel <-- reply <-- Dispatcher <--------------- Done ----------------------------+
 //!                           |   <--------------- Ask --------> /proc -----------------+
 //!                           +-- I/O workers <--- Transfer ----------------------------+
 //!                                 pread, pwrite, then Transferred

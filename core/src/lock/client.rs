@@ -10,7 +10,7 @@
 //!   |       Refuse  |   | retry         |   | idle, too many            v
 //!   |               v   |               |   |                     InvalidatePages  *page cache*
 //!   +<---------- refused                |   v                           |
-//!   |  too often                        | Drain <-- InvalidateEntries <-+  *dentries*
+//!   |  too often                        | Drain <---- AwaitEntries <----+  *dentries*
 //!   |                                   |   |  ^   operations beyond `to` wait or finish;
 //!   |                                   |   |  |   *dirty items are committed*; cached
 //!   |                                   |   |  |   attributes are invalidated
