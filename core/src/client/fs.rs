@@ -32,7 +32,7 @@
 //!   write may overlap a read that only waits for its final transfer (`last_reads`).
 //! * An inode's index entries move once per transaction. The inode records their position, and they
 //!   are written blindly, under write-only locks.
-//! * Usage counters change in the same change as the inode that they count (`charges`).
+//! * Usage counters change in the same change as the inode that they count (`quotas`).
 //! * A file block is [`Reserved`](crate::format::item::Mapping::Reserved) from its allocation until
 //!   its data is on the device, so a crash never exposes a block's previous contents.
 //! * The bytes past EOF in a file's last block are undefined, and are zeroed on the device when the
@@ -43,17 +43,14 @@
 //! only what *this* client no longer uses.
 
 mod access;
-mod accounts;
 mod acls;
 mod atime;
 mod attrs;
 mod changes;
-mod charges;
 mod data;
 mod declared;
 mod delete;
 mod last_reads;
-mod limits;
 mod locking;
 pub mod map;
 mod moves;
@@ -62,8 +59,8 @@ mod offline;
 pub mod pools;
 mod prealloc;
 mod prefetch;
-mod projects;
 mod queries;
+mod quotas;
 mod read;
 mod recheck;
 mod rename;
@@ -96,17 +93,16 @@ use crate::format::{BlockNo, Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
-use accounts::Accounts;
 use changes::Changes;
 use declared::Declared;
 use heapless::Vec;
 use last_reads::LastReads;
-use limits::QuotaTask;
 use outrider_hal::Instant;
 use pools::admission::Attempts;
 use pools::need::Since;
 use prealloc::Prealloc;
 use prefetch::{Loading, Walks};
+use quotas::{Accounts, QuotaTask};
 use recheck::Evidence;
 use retained::Retained;
 use seals::Pending;

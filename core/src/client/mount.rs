@@ -28,10 +28,14 @@
 //! | `ops` | operations in progress, and the reads that they wait for |
 //! | `locks` | revocation, the kernel's caches and file locks |
 //! | `commit` | when to commit a transaction and when to write the journal |
-//! | `space` | loans, statfs, quotas, orphans, trimming and remote compaction |
+//! | `space` | loans, statfs and remote compaction |
 //!
 //! A method that needs only one group's state belongs to that group's struct. A method that
 //! connects a group to the engine or to another group belongs to `Mount`, in that group's files.
+//!
+//! The *parts* `quotas`, `orphans`, `trimmer` and `declarations` go further, and a new subject
+//! should follow them. A part has private fields, and does not know `Mount`. Its `step`, its
+//! `poll_timeout` and its handlers get the mount's `Conditions`, and borrow only what they need.
 //!
 //! # Invariants
 //!
@@ -58,16 +62,19 @@ use super::reader::Reader;
 use super::transaction::Transactions;
 use crate::arena::Arena;
 use crate::fair_share::LimitReached;
-use crate::format::CommitNo;
 use crate::format::key::NameSecret;
 use crate::format::settings::Settings;
 use crate::format::wire::Kind;
+use crate::format::wire::message::TrimRequest;
+use crate::format::{BlockNo, CommitNo};
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
 use commit::Commit;
+use conditions::{Conditions, Lifecycle};
 use core::time::Duration;
+use declarations::{Declarations, Uncommitted};
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
 use freeze::Freeze;
 use handover::Handover;
@@ -76,22 +83,28 @@ use link::Link;
 use locks::Locking;
 use ops::Ops;
 use ops::slots::{Park, PendingAnswer, Stage};
+use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
+use quotas::{Borrowed, Quotas};
 use shutdown::Shutdown;
 use snapshot::LocalServer;
 use space::Space;
+use trimmer::Trimmer;
 use write_errors::AllocatingWrites;
 
 mod commit;
+mod conditions;
 mod config;
+mod declarations;
 mod device;
-mod discard_unit;
 mod freeze;
 mod handover;
 mod limits;
 mod link;
 mod locks;
 mod ops;
+mod orphans;
+mod quotas;
 mod settings;
 mod shutdown;
 mod snapshot;
@@ -99,15 +112,16 @@ mod space;
 mod status;
 mod succession;
 mod trace;
+mod trimmer;
 mod write_errors;
 
 pub use config::{MountConfig, MountTiming, StartError};
-pub use discard_unit::DiscardUnit;
 pub use handover::Obstacle;
 pub use limits::{LimitsError, MountLimits};
 pub use shutdown::Refusal;
 pub use snapshot::SnapshotVolume;
 pub use status::{Counters, MountState};
+pub use trimmer::discard_unit::DiscardUnit;
 
 /// Capacity of the queue of pending actions.
 const ACTIONS: usize = 64;
@@ -140,17 +154,6 @@ macro_rules! context {
 }
 
 use context;
-
-/// The mount's lifecycle state, ignoring the lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lifecycle {
-    Joining,
-    Mounted,
-    Leaving,
-    Left,
-    Evicted,
-    Refused,
-}
 
 /// A protocol violation by the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,6 +189,12 @@ pub struct Mount<'m> {
     notice: Option<(Ticket, Option<Settings>)>,
     /// The substitute for a server, in a snapshot mount.
     snapshot: Option<LocalServer>,
+
+    // The parts.
+    quotas: Quotas,
+    orphans: Orphans,
+    trimmer: Trimmer,
+    declarations: Declarations,
 
     // The interface to the platform.
     actions: Deque<Action<'m>, ACTIONS>,
@@ -242,6 +251,10 @@ impl<'m> Mount<'m> {
             handover: Handover::default(),
             notice: None,
             snapshot: None,
+            quotas: Quotas::default(),
+            orphans: Orphans::new(&config.timing),
+            trimmer: Trimmer::new(config),
+            declarations: Declarations::default(),
             actions: Deque::new(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
@@ -297,9 +310,7 @@ impl<'m> Mount<'m> {
     /// The next answer for the platform. Drain these promptly after each [`step`](Node::step),
     /// because an answer is valid only under the lease.
     pub fn poll_answer(&mut self) -> Option<(op::RequestId, Answer<&'m mut [u8]>)> {
-        if let Some((id, result)) =
-            self.poll_file_lock().or_else(|| self.space.trimmer.poll_answer())
-        {
+        if let Some((id, result)) = self.poll_file_lock().or_else(|| self.trimmer.poll_answer()) {
             return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
         }
         let at = if self.link.lease.is_expired() && !self.has_ended() {
@@ -340,6 +351,43 @@ impl<'m> Mount<'m> {
         Some((id, answer))
     }
 
+    /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
+    /// frees have been committed. The answer comes like a request's: [`op::Reply::Offset`] with the
+    /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
+    /// device cannot do it. The caller has checked the permission.
+    pub fn submit_trim(
+        &mut self,
+        now: Instant,
+        id: op::RequestId,
+        range: TrimRequest,
+    ) -> Result<(), OpError> {
+        if self.config.read_only {
+            return Err(OpError::ReadOnly);
+        }
+        if range.from >= range.end.min(BlockNo(self.config.volume.blocks())) {
+            return Err(OpError::Invalid);
+        }
+        self.trimmer.submit(now, self.conditions(), id, range)
+    }
+
+    /// Whether a discard is in flight.
+    #[must_use]
+    pub fn is_discarding(&self) -> bool {
+        self.trimmer.is_discarding()
+    }
+
+    /// Whether a trim is in progress, or its loan is not yet returned.
+    #[must_use]
+    pub fn is_trimming(&self) -> bool {
+        self.trimmer.is_busy()
+    }
+
+    /// Whether the kernel must drop its clean pages, because an evicted client may have changed
+    /// their blocks since they were read. Poll it after each step.
+    pub fn poll_stale_pages(&mut self) -> bool {
+        self.fs.retained.poll_stale_pages()
+    }
+
     /// A limit that programs have reached since the last call, for the log.
     pub fn poll_limit(&mut self) -> Option<LimitReached> {
         let reached = self.ops.slots.poll_limit().or_else(|| self.fs.poll_limit());
@@ -352,7 +400,7 @@ impl<'m> Mount<'m> {
         let Some(at) = self.ops.slots.find(id) else {
             if resume == Resume::Interrupted {
                 self.cancel_file_lock(id);
-                self.space.trimmer.interrupt(id);
+                self.trimmer.interrupt(id);
             }
             return;
         };
@@ -426,6 +474,55 @@ impl<'m> Mount<'m> {
     fn may_submit(&self) -> bool {
         self.is_operating() && !self.link.lease.is_expired()
     }
+
+    fn conditions(&self) -> Conditions {
+        Conditions {
+            lifecycle: self.lifecycle,
+            is_operating: self.is_operating(),
+            may_submit: self.may_submit(),
+            is_read_only: self.config.read_only,
+            is_quiescing: self.shutdown.quiescing,
+            is_preparing_reload: self.handover.is_preparing,
+            is_freezing: self.is_freezing(),
+        }
+    }
+
+    /// Passes a new root to the accounts. A lock grant has one, so a client learns of quotas before
+    /// it uses a lock that was granted after they were enabled.
+    fn note_quota_root(&mut self) {
+        self.fs.accounts.note_root(self.root);
+        if self.config.volume.has_quotas() {
+            self.fs.accounts.enable();
+        }
+    }
+
+    fn step_quotas(&mut self, now: Instant) -> More {
+        self.note_quota_root();
+        let mount = self.conditions();
+        let Mount { fs, reader, link, ops, orphans, .. } = self;
+        let mut borrowed = Borrowed { mount, fs, reader, link, ops, orphans };
+        self.quotas.step(now, self.journal.recorded(), &mut borrowed)
+    }
+
+    fn step_declarations(&mut self, now: Instant) -> More {
+        let work = Uncommitted {
+            items: &self.items,
+            transactions: &self.transactions,
+            has_write_behind: self.has_write_behind,
+        };
+        let mount = self.conditions();
+        let has_sent = self.declarations.step(now, mount, &work, &mut self.fs, &mut self.link);
+        self.counters.declarations += u64::from(has_sent);
+        More::No
+    }
+
+    fn step_trimmer(&mut self, now: Instant) {
+        let is_freeing = self.trimmer.awaits_frees() && self.is_freeing();
+        if let Some(until) = self.trimmer.step(now, self.conditions(), is_freeing, &mut self.link) {
+            self.orphans.expedite();
+            self.commit.expedite_frees(until);
+        }
+    }
 }
 
 impl<'m> Node<'m> for Mount<'m> {
@@ -471,14 +568,15 @@ impl<'m> Node<'m> for Mount<'m> {
                 self.step_fills(now),
                 self.step_revokes(now),
                 self.step_operations(now),
-                self.step_declaration(now),
+                self.step_declarations(now),
                 self.step_transaction(now),
                 self.step_quotas(now),
                 self.step_syncs(now),
             ] {
                 more = if more_of == More::Yes { More::Yes } else { more };
             }
-            self.step_orphans(now);
+            let mount = self.conditions();
+            self.orphans.step(now, mount, &mut self.fs, &mut self.ops.slots, &mut self.reader);
         } else if self.has_ended() {
             self.fail_all(now);
         }
@@ -498,7 +596,7 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_freeze(now) == More::Yes {
             more = More::Yes;
         }
-        self.step_trim(now);
+        self.step_trimmer(now);
         self.collect_bad_blocks();
         self.step_requests(now);
         self.step_shutdown(now);
@@ -520,25 +618,24 @@ impl<'m> Node<'m> for Mount<'m> {
         let up = self.link.is_up() && !self.shutdown.quiescing && self.link.can_send(Kind::Root);
         let root = up.then(|| self.link.lease.renewal_due()).flatten();
         let statfs = self.statfs_due().filter(|_| up && self.can_send_statfs());
-        let orphans = up.then(|| self.orphan_query_timeout()).flatten();
-        let works = self.may_submit();
+        let mount = self.conditions();
+        let works = mount.may_submit;
         let due = [
             self.link.leader.poll_timeout(),
             root,
             statfs,
-            orphans,
+            self.orphans.poll_timeout(mount, up, &self.link),
             self.loans_due(),
             works.then(|| self.locks.poll_timeout()).flatten(),
             works.then(|| self.ops.slots.next_time()).flatten(),
             self.ops.slots.next_signal(),
             self.locking.file_locks.poll_timeout(),
-            works.then(|| self.scan_timeout()).flatten(),
             self.transaction_timeout(),
-            self.quota_timeout(),
-            self.declaration_timeout(),
+            self.quotas.poll_timeout(mount, &self.fs, &self.link),
+            self.declarations.poll_timeout(mount),
             self.sync_timeout(),
             self.compaction_timeout(),
-            self.trim_timeout(),
+            self.trimmer.poll_timeout(mount, &self.link),
             self.waiter_timeout(),
             self.report_timeout(),
             self.shutdown_timeout(),

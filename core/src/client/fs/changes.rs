@@ -6,8 +6,8 @@
 //! * No change is larger than [`change_needs`].
 //! * A change is applied only if the client holds blocks that its [`Effect`] may use.
 
-use super::charges::Charges;
 use super::pools::admission::{Attempts, Effect};
+use super::quotas::Charges;
 use super::read::{FoundEntry, fill, value_buf};
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};

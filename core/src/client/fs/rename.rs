@@ -7,7 +7,7 @@
 
 use super::access::{Entry, SEARCH, WRITE, may_add};
 use super::locking::{Wanted, want};
-use super::projects::project_after_move;
+use super::quotas::project_after_move;
 use super::read::FoundEntry;
 use super::{AncestorWalk, OpAttempt, ROOT, RenamePair, Stop};
 use crate::client::op::{OpError, RenameMode, Reply};

@@ -1,10 +1,8 @@
 //! Durability: when a transaction is committed, and when the journal is written.
 
-mod declarations;
 mod syncs;
 mod transactions;
 
-use declarations::DeclarationSchedule;
 use outrider_hal::Instant;
 use syncs::GroupCommit;
 use transactions::CommitSchedule;
@@ -14,7 +12,6 @@ use transactions::CommitSchedule;
 pub(super) struct Commit {
     schedule: CommitSchedule,
     group: GroupCommit,
-    declaration: DeclarationSchedule,
 }
 
 impl Commit {

@@ -66,7 +66,7 @@ impl<'m> Mount<'m> {
                 writes.then(|| self.space.compactor.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_COMPACT))
-            } else if let Some(op) = self.poll_discard(now) {
+            } else if let Some(op) = self.trimmer.poll_discard(now, self.conditions()) {
                 Action::Block(BlockRequest { tag: Tag(TAG_DISCARD), op })
             } else {
                 return More::No;
@@ -122,7 +122,7 @@ impl<'m> Mount<'m> {
                 self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
             TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
-            TAG_DISCARD => self.on_discarded(now, &done),
+            TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
             TAG_DEVICE_CHECK..TAG_ZEROING => self.on_device_check(now, done),
             TAG_ZEROING..TAG_COMPACT => self.ops.zeroing.handle_completion(done),

@@ -114,7 +114,7 @@ impl Mount<'_> {
         self.loans.export(sink);
         self.journal.export(sink);
         self.fs.export(sink);
-        self.export_declarations(sink);
+        self.declarations.export(&self.fs, &self.locks, sink);
         self.locking.file_locks.export(sink);
         self.locking.export_retries(sink);
         Ok(())
@@ -144,7 +144,9 @@ impl Mount<'_> {
             | Tag::Declared
             | Tag::Retention
             | Tag::Retained
-            | Tag::RetainedExempt => self.import_declarations(tag, fields),
+            | Tag::RetainedExempt => {
+                self.declarations.import(tag, fields, &mut self.fs, &self.locks)
+            }
             Tag::StaleRetry => self.locking.import_retry(fields),
             // These are the platform's.
             _ => Err(ImportError::Unknown),

@@ -150,7 +150,7 @@ impl Mount<'_> {
         self.lifecycle = lifecycle;
         self.shutdown.quiescing = true;
         self.loans.close();
-        self.space.orphans.abandon();
+        self.orphans.abandon();
         self.locking.file_locks.handle_eviction();
         self.fail_all(now);
     }
@@ -215,7 +215,7 @@ impl Mount<'_> {
         }
         let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
         let durable = is_idle && self.items.usage().dirty_items == 0;
-        let has_freed = self.space.orphans.is_empty() && !self.has_last_trims();
+        let has_freed = self.orphans.is_empty() && !self.has_last_trims();
         // The leader needs the client's answer to the end of a freeze.
         if self.is_drained() && has_freed && durable && !self.is_freezing() {
             self.loans.close();

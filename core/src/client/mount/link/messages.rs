@@ -87,7 +87,7 @@ impl<'m> Mount<'m> {
                     if renewed {
                         self.space.compactor.handle_new_leader();
                         self.forget_freeze();
-                        self.space.trimmer.handle_new_leader();
+                        self.trimmer.handle_new_leader();
                         self.link.bad_blocks.on_new_leader();
                         self.begin_file_locks();
                     }
@@ -156,7 +156,7 @@ impl<'m> Mount<'m> {
             Some(Incoming::Answer(_, Outcome::Done(answer))) => {
                 match answer {
                     ServerAnswer::Orphans(unused) => {
-                        self.space.orphans.on_answered(|at| unused.contains(at));
+                        self.orphans.on_answered(|at| unused.contains(at));
                         Received::Handled
                     }
                     ServerAnswer::Transaction(done) => Received::Durable(
@@ -171,7 +171,7 @@ impl<'m> Mount<'m> {
                         Received::Handled
                     }
                     ServerAnswer::Declare => {
-                        self.on_declared();
+                        self.declarations.on_recorded(&mut self.fs, &mut self.ops.slots);
                         Received::Handled
                     }
                     ServerAnswer::Registered => {
@@ -179,8 +179,7 @@ impl<'m> Mount<'m> {
                         Received::Handled
                     }
                     ServerAnswer::Trim(loan) => {
-                        let retry_at = now.plus(self.config.timing.retry);
-                        self.space.trimmer.handle_loan(&loan, retry_at)?;
+                        self.trimmer.handle_loan(now, &loan)?;
                         Received::Handled
                     }
                     ServerAnswer::ReportWaiters(refused) => {
@@ -220,7 +219,15 @@ impl<'m> Mount<'m> {
                     Received::Answer(Answer::FileLockNotify)
                 }
                 ServerRequest::RetainedFiles(files) => {
-                    self.on_retained_files(now, &FileSet::of(files));
+                    let (files, slots) = (FileSet::of(files), &mut self.ops.slots);
+                    if self.declarations.on_retained_files(
+                        &files,
+                        &mut self.fs,
+                        &mut self.locks,
+                        slots,
+                    ) {
+                        self.orphans.restart_scan(now);
+                    }
                     Received::Answer(Answer::RetainedFiles)
                 }
                 ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
@@ -278,9 +285,17 @@ impl<'m> Mount<'m> {
             Received::Handled => {}
             Received::Lent => self.on_lent(),
             Received::Durable(done) => self.on_transaction_done(now, done)?,
-            Received::Shard(grant) => self.on_shard(&grant)?,
-            Received::Announced(waiting) => self.on_limits_announced(now, waiting),
-            Received::LimitsChanged(root) => self.on_limits_changed(now, ticket, &root)?,
+            Received::Shard(grant) => {
+                let had_quotas = self.quotas.on_shard_granted();
+                self.note_root(&grant.root)?;
+                self.fs.accounts.set_shard(grant.shard, had_quotas.then_some(grant.ino_next));
+            }
+            Received::Announced(waiting) => self.quotas.on_announced(now, waiting),
+            Received::LimitsChanged(root) => {
+                self.quotas.on_notice(now, ticket);
+                self.note_root(&root)?;
+                self.fs.accounts.note_new_limits();
+            }
             Received::Root(root) => self.on_root(now, &root)?,
             Received::Statfs(numbers) => self.space.statfs.update(now, &numbers),
             Received::Verdict(verdict) => self.on_verdict(now, Ok(verdict)),
@@ -377,24 +392,18 @@ impl<'m> Mount<'m> {
         self.emit(now, TraceEvent::ServerRefused { kind, error });
         let later = now.plus(self.config.timing.retry);
         match kind {
-            Kind::Orphans => {
-                self.space.orphans.on_failed();
-                self.space.orphans.delay_until(later);
-                if self.lifecycle == Lifecycle::Leaving {
-                    self.space.orphans.abandon();
-                }
-            }
+            Kind::Orphans => self.orphans.on_refused(now, self.conditions()),
             Kind::Statfs => self.space.statfs.on_failed(later),
             Kind::Registered => self.on_registered(now, false),
-            Kind::Shard => self.on_shard_refused(now, error),
-            Kind::AnnounceLimits => self.on_limits_announced(now, 0),
+            Kind::Shard => self.quotas.on_shard_refused(now, error, later, &mut self.fs),
+            Kind::AnnounceLimits => self.quotas.on_announced(now, 0),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
                 self.on_loan_refused(now, error);
             }
             Kind::Transaction => self.on_transaction_refused(now, error),
-            Kind::Declare => self.on_declaration_refused(later),
-            Kind::Trim => self.on_trim_refused(now, error),
+            Kind::Declare => self.declarations.on_refused(later),
+            Kind::Trim => self.trimmer.on_refused(now, error),
             // The waiters are reported again, and the watch is sent again.
             Kind::ReportWaiters | Kind::WatchWaiters => {}
             Kind::ListWaiters | Kind::RefuseWaiters => {
@@ -427,8 +436,8 @@ impl<'m> Mount<'m> {
         self.send_registration(now);
         self.request_root(now);
         self.request_statfs(now);
-        self.send_quota_requests(now);
-        self.send_orphan_query(now);
+        self.quotas.send_requests(now, self.conditions(), &self.fs, &mut self.link);
+        self.counters.orphan_questions += u64::from(self.orphans.send_query(now, &mut self.link));
         self.send_bad_block_report(now);
         self.send_waiter_requests(now);
         self.send_watch();

@@ -160,7 +160,7 @@ impl Mount<'_> {
             Some(ino) => {
                 let is_done = result == Ok(op::Reply::Count(1));
                 match self.ops.slots.body(at).task.confirms_orphan() {
-                    true => self.space.orphans.on_confirmed(ino, is_done),
+                    true => self.orphans.on_confirmed(ino, is_done),
                     false => self.counters.deleted += u64::from(is_done),
                 }
                 self.ops.slots.end(at);

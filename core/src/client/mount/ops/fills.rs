@@ -57,9 +57,11 @@ impl Mount<'_> {
                 );
             }
             ReaderEvent::RootWanted => self.link.lease.want_root(),
-            ReaderEvent::Searched(found) => self.on_searched(now, found),
+            ReaderEvent::Searched(found) => {
+                self.orphans.on_searched(now, found, &mut self.fs, &self.ops.slots);
+            }
             ReaderEvent::Scanned(result) => {
-                self.on_view_scanned(now, result);
+                self.quotas.on_scanned(now, result, &mut self.fs, &self.reader);
                 self.on_listing_scanned(result);
                 self.on_scanned(result);
             }

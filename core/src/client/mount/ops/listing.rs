@@ -41,7 +41,7 @@ impl Mount<'_> {
             return;
         }
         self.ops.listing = Some(at);
-        self.space.quotas.has_begun_scan = true;
+        self.quotas.note_scan();
         self.ops.slots.set_stage(at, Stage::Parked(Park::Reading));
     }
 

@@ -9,6 +9,7 @@
 //!   [`FREEING_MAX`].
 //! * When the server recalls blocks for another mount, this mount does the same.
 
+use super::FREEING_MAX;
 use crate::client::budget::DirtyBudget;
 use crate::client::loans::Counters;
 use crate::client::mount::ops::slots::Park;
@@ -22,8 +23,6 @@ use crate::node::More;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// The longest that a request waits for space that this mount is freeing.
-pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
 /// The period after a recall in which freed blocks are committed at once.
 const EXPEDITE_TIME: Duration = Duration::from_secs(1);
 /// The least time between two scans of all inodes for abandoned preallocation.
@@ -156,16 +155,10 @@ impl Mount<'_> {
         self.loans.needs_retry().then_some(due)
     }
 
-    /// Whether files are being deleted or trimmed.
-    pub(super) fn is_deleting(&self) -> bool {
-        !self.space.orphans.is_empty()
-            || (self.lifecycle == Lifecycle::Mounted && self.fs.is_trimming())
-            || self.ops.slots.deleting().any(|ino| ino != Ino(0))
-    }
-
     /// Whether freed blocks have yet to reach the server.
-    pub(super) fn is_freeing(&self) -> bool {
-        self.loans.is_freeing() || self.is_deleting()
+    pub(in crate::client::mount) fn is_freeing(&self) -> bool {
+        self.loans.is_freeing()
+            || self.orphans.is_deleting(self.conditions(), &self.fs, &self.ops.slots)
     }
 
     /// Whether this mount may be about to free blocks. A long scan is waited for only at its start.
@@ -180,7 +173,7 @@ impl Mount<'_> {
     /// being freed.
     pub(in crate::client::mount) fn on_recall(&mut self, now: Instant) -> u64 {
         self.note_dirty();
-        self.space.trimmer.handle_recall();
+        self.trimmer.handle_recall();
         let spare = self.loans.handle_recall();
         self.fs.trim_all();
         self.space.timers.recall_pending |=

@@ -10,7 +10,7 @@
 //!   frees appear within [`OTHERS_MAX`], and local frees are waited for as they are by writes.
 //! * Some blocks are left for writes, so a volume full of reserved space still accepts small files.
 
-use super::loans::FREEING_MAX;
+use super::FREEING_MAX;
 use crate::client::mount::Mount;
 use crate::client::mount::ops::slots::{Park, Stage};
 use core::time::Duration;

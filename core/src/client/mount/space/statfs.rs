@@ -9,7 +9,7 @@
 //! * statfs(2) waits up to [`WAIT_MAX`] for unlinked files to be deleted.
 
 use crate::client::mount::Mount;
-use crate::client::mount::ops::slots::Park;
+use crate::client::mount::ops::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
 use crate::format::wire::message::Statfs;
@@ -19,6 +19,8 @@ use outrider_hal::Instant;
 
 /// The longest wait for a transaction, and for deletions.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The longest wait for a project's figures. Then statfs(2) gets those of the volume.
+const PROJECT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Poll interval for the end of a transaction.
 const POLL: Duration = Duration::from_millis(2);
 
@@ -160,9 +162,8 @@ impl Mount<'_> {
         let is_up = self.link.is_up();
         let until = self.space.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
         if is_up && self.may_submit() && now < until {
-            self.step_orphans(now);
-            self.space.orphans.expedite();
-            if self.is_deleting() {
+            let (mount, slots) = (self.conditions(), &mut self.ops.slots);
+            if self.orphans.hasten(now, mount, &mut self.fs, slots, &mut self.reader) {
                 return;
             }
         }
@@ -172,7 +173,11 @@ impl Mount<'_> {
         self.space.statfs.waiting_since = None;
         while let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Statfs) {
             self.ops.slots.body(at).unleased = true;
-            if !self.continue_statfs(now, at) {
+            if self.fs.accounts.is_enabled() && self.may_submit() {
+                // It goes on to look for a project's figures.
+                self.ops.slots.signal(at, now.plus(PROJECT_WAIT_MAX));
+                self.ops.slots.set_stage(at, Stage::Ready);
+            } else {
                 self.finish(at, Ok(op::Reply::Statfs(self.space.statfs.volume)));
             }
         }

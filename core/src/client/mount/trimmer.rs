@@ -20,16 +20,23 @@
 //!   device therefore still serves the leader's lease renewals.
 //! * A discard covers whole [units](DiscardUnit) of the device.
 
-use super::loans::FREEING_MAX;
-use crate::client::mount::{DiscardUnit, Lifecycle, Mount, Violation};
+pub(super) mod discard_unit;
+
+use super::Violation;
+use super::conditions::{Conditions, Lifecycle};
+use super::config::MountConfig;
+use super::link::Link;
+use super::space::FREEING_MAX;
+use super::status::Counters;
 use crate::client::op::{OpError, Reply, RequestId};
+use crate::format::BLOCK_BYTES;
 use crate::format::extent::Extent;
 use crate::format::wire::greeting::FEATURE_TRIM;
 use crate::format::wire::message::{ClientRequest, TRIM_EXTENTS_MAX, TrimLoan, TrimRequest};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::format::{BLOCK_BYTES, BlockNo};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
+use discard_unit::DiscardUnit;
 use heapless::Deque;
 use outrider_hal::{BlockOp, Completion, Instant, IoError};
 
@@ -70,9 +77,9 @@ impl Pass {
     }
 }
 
-/// The state of trimming.
+/// The part of a mount that trims.
 #[derive(Debug)]
-pub(in crate::client::mount) struct Trimmer {
+pub(super) struct Trimmer {
     stage: Stage,
     pass: Option<Pass>,
     /// A program's pass that has not begun, and until when it waits for the mount's own frees.
@@ -88,10 +95,16 @@ pub(in crate::client::mount) struct Trimmer {
     retry_at: Instant,
     /// The time of the next background pass.
     background_at: Instant,
+    /// The time between background passes, if there are any.
+    interval: Option<Duration>,
+    /// The delay after the leader was busy.
+    retry: Duration,
+    /// A discard that takes longer halves the next piece.
+    slow: Duration,
 }
 
 impl Trimmer {
-    pub(super) const fn new(unit: DiscardUnit) -> Trimmer {
+    pub(super) fn new(config: &MountConfig) -> Trimmer {
         Trimmer {
             stage: Stage::Idle,
             pass: None,
@@ -100,16 +113,17 @@ impl Trimmer {
             lent: Deque::new(),
             may_hold: false,
             piece: PIECE_FIRST,
-            unit,
+            unit: config.discard_unit,
             retry_at: Instant(0),
             background_at: Instant(0),
+            interval: config.timing.discard,
+            retry: config.timing.retry,
+            slow: Duration::from_millis(config.quorum.lease_ms.into()) / 10,
         }
     }
 
     /// The answer to a program's request.
-    pub(in crate::client::mount) fn poll_answer(
-        &mut self,
-    ) -> Option<(RequestId, Result<Reply, OpError>)> {
+    pub(super) fn poll_answer(&mut self) -> Option<(RequestId, Result<Reply, OpError>)> {
         self.answer.take()
     }
 
@@ -128,7 +142,7 @@ impl Trimmer {
     }
 
     /// Interrupts a program's request, if it is a trim.
-    pub(in crate::client::mount) fn interrupt(&mut self, id: RequestId) {
+    pub(super) fn interrupt(&mut self, id: RequestId) {
         if self.waiting.take_if(|(pass, _)| pass.id == Some(id)).is_some() {
             self.answer = Some((id, Err(OpError::Interrupted)));
         } else if self.pass.is_some_and(|pass| pass.id == Some(id)) {
@@ -145,17 +159,17 @@ impl Trimmer {
     }
 
     /// The session is new, so a request in flight is never answered.
-    pub(in crate::client::mount) fn handle_new_leader(&mut self) {
+    pub(super) fn handle_new_leader(&mut self) {
         if self.stage == Stage::Asked {
             self.stage = Stage::Idle;
         }
     }
 
     /// Handles the leader's answer.
-    pub(in crate::client::mount) fn handle_loan(
+    pub(super) fn handle_loan(
         &mut self,
+        now: Instant,
         loan: &TrimLoan<'_>,
-        retry_at: Instant,
     ) -> Result<(), Violation> {
         if self.stage != Stage::Asked {
             return Ok(());
@@ -177,7 +191,7 @@ impl Trimmer {
             self.end_pass(None);
         } else if loan.next <= from {
             // Another loan waits for space.
-            self.retry_at = retry_at;
+            self.retry_at = now.plus(self.retry);
         }
         Ok(())
     }
@@ -195,32 +209,23 @@ impl Trimmer {
         self.stage = if returns { Stage::Idle } else { Stage::Discarding(now) };
         Some(piece)
     }
-}
 
-impl Mount<'_> {
-    /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
-    /// frees have been committed. The answer comes like a request's: [`Reply::Offset`] with the
-    /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
-    /// device cannot do it. The caller has checked the permission.
-    pub fn submit_trim(
+    /// Accepts a program's request. Its range is not empty, and the mount may write.
+    pub(super) fn submit(
         &mut self,
         now: Instant,
+        mount: Conditions,
         id: RequestId,
         range: TrimRequest,
     ) -> Result<(), OpError> {
-        let trimmer = &mut self.space.trimmer;
-        let is_running = trimmer.pass.is_some_and(|pass| pass.id.is_some());
-        match self.lifecycle {
-            _ if self.config.read_only => Err(OpError::ReadOnly),
-            _ if range.from >= range.end.min(BlockNo(self.config.volume.blocks())) => {
-                Err(OpError::Invalid)
-            }
-            _ if is_running || trimmer.waiting.is_some() || trimmer.answer.is_some() => {
+        let is_running = self.pass.is_some_and(|pass| pass.id.is_some());
+        match mount.lifecycle {
+            _ if is_running || self.waiting.is_some() || self.answer.is_some() => {
                 Err(OpError::Busy)
             }
             Lifecycle::Joining | Lifecycle::Mounted => {
-                let pass = Pass::new(range, Some(id), trimmer.unit);
-                (trimmer.waiting, trimmer.retry_at) = (Some((pass, now.plus(FREEING_MAX))), now);
+                let pass = Pass::new(range, Some(id), self.unit);
+                (self.waiting, self.retry_at) = (Some((pass, now.plus(FREEING_MAX))), now);
                 Ok(())
             }
             Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
@@ -230,151 +235,162 @@ impl Mount<'_> {
     }
 
     /// Whether a discard is in flight.
-    #[must_use]
-    pub fn is_discarding(&self) -> bool {
-        matches!(self.space.trimmer.stage, Stage::Discarding(_))
+    pub(super) fn is_discarding(&self) -> bool {
+        matches!(self.stage, Stage::Discarding(_))
     }
 
     /// Whether a trim is in progress, or its loan is not yet returned.
-    #[must_use]
-    pub fn is_trimming(&self) -> bool {
-        let trimmer = &self.space.trimmer;
-        trimmer.pass.is_some() || trimmer.waiting.is_some() || trimmer.may_hold
+    pub(super) fn is_busy(&self) -> bool {
+        self.pass.is_some() || self.waiting.is_some() || self.may_hold
     }
 
-    /// Whether a pass may advance.
-    fn may_trim(&self) -> bool {
-        let may_write = self.may_submit() && !self.config.read_only && !self.is_freezing();
-        self.lifecycle == Lifecycle::Mounted && may_write
+    /// Whether a program's pass has not begun, because the mount's own frees come first.
+    pub(super) fn awaits_frees(&self) -> bool {
+        self.waiting.is_some()
     }
 
     /// The interval between background passes, if they may run.
-    fn background_interval(&self) -> Option<Duration> {
-        self.config.timing.discard.filter(|_| !self.handover.is_preparing)
+    fn background_interval(&self, mount: Conditions) -> Option<Duration> {
+        self.interval.filter(|_| !mount.is_preparing_reload)
     }
 
     /// Whether the next request could be sent.
-    fn may_ask_trim(&self) -> bool {
-        let is_idle = self.space.trimmer.stage == Stage::Idle;
-        is_idle && self.may_trim() && self.link.is_up() && self.link.can_send(Kind::Trim)
+    fn may_ask(&self, mount: Conditions, link: &Link<'_>) -> bool {
+        self.stage == Stage::Idle && may_trim(mount) && link.is_up() && link.can_send(Kind::Trim)
     }
 
-    /// Begins and ends passes, and sends the next request.
-    pub(in crate::client::mount) fn step_trim(&mut self, now: Instant) {
-        let is_over = self.has_ended() || self.lifecycle == Lifecycle::Leaving;
-        let trimmer = &mut self.space.trimmer;
-        if is_over {
-            trimmer.end_pass(Some(OpError::Io));
-            trimmer.pass = trimmer.waiting.take().map(|(pass, _)| pass);
-            trimmer.end_pass(Some(OpError::Io));
+    /// Begins and ends passes, and sends the next request. If a pass waits because the mount
+    /// `is_freeing` blocks, returns the time until which it does.
+    #[must_use]
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        is_freeing: bool,
+        link: &mut Link<'_>,
+    ) -> Option<Instant> {
+        if !matches!(mount.lifecycle, Lifecycle::Joining | Lifecycle::Mounted) {
+            self.end_pass(Some(OpError::Io));
+            self.pass = self.waiting.take().map(|(pass, _)| pass);
+            self.end_pass(Some(OpError::Io));
         }
-        if self.handover.is_preparing && trimmer.pass.is_some_and(|pass| pass.id.is_none()) {
-            trimmer.end_pass(None);
+        if mount.is_preparing_reload && self.pass.is_some_and(|pass| pass.id.is_none()) {
+            self.end_pass(None);
         }
-        if trimmer.stage == Stage::Lent && trimmer.lent.is_empty() {
-            trimmer.stage = Stage::Idle;
+        if self.stage == Stage::Lent && self.lent.is_empty() {
+            self.stage = Stage::Idle;
         }
-        if !self.may_ask_trim() {
-            return;
+        if !self.may_ask(mount, link) {
+            return None;
         }
-        self.begin_pass(now);
-        let trimmer = &mut self.space.trimmer;
-        if now < trimmer.retry_at || (trimmer.pass.is_none() && !trimmer.may_hold) {
-            return;
+        let waits_until =
+            self.waiting.map(|(_, until)| until).filter(|until| now < *until && is_freeing);
+        if waits_until.is_none() {
+            self.begin_pass(now, mount);
         }
-        if !self.link.leader.session.has_features(FEATURE_TRIM) {
-            // Such a leader cannot serve a volume that allows trim loans.
-            trimmer.may_hold = false;
-            return trimmer.fail(now, OpError::NotSupported);
-        }
-        let request = trimmer.pass.map_or(TrimRequest::RETURN, |pass| pass.rest);
-        if self.link.send(&ClientRequest::Trim(request)) {
-            (trimmer.stage, trimmer.may_hold) = (Stage::Asked, true);
-        }
+        self.send_request(now, link);
+        waits_until
     }
 
     /// Begins the pass that is due. A program's replaces one in the background.
-    fn begin_pass(&mut self, now: Instant) {
-        if let Some((pass, until)) = self.space.trimmer.waiting {
-            if now < until && self.is_freeing() {
-                self.space.orphans.expedite();
-                return self.commit.expedite_frees(until);
-            }
-            (self.space.trimmer.pass, self.space.trimmer.waiting) = (Some(pass), None);
+    fn begin_pass(&mut self, now: Instant, mount: Conditions) {
+        if let Some((pass, _)) = self.waiting.take() {
+            self.pass = Some(pass);
         }
-        let interval = self.background_interval();
-        let trimmer = &mut self.space.trimmer;
-        if let Some(interval) = interval
-            && trimmer.pass.is_none()
-            && trimmer.background_at <= now
+        if let Some(interval) = self.background_interval(mount)
+            && self.pass.is_none()
+            && self.background_at <= now
         {
-            trimmer.pass = Some(Pass::new(RECENT, None, trimmer.unit));
-            trimmer.background_at = now.plus(interval);
+            self.pass = Some(Pass::new(RECENT, None, self.unit));
+            self.background_at = now.plus(interval);
         }
     }
 
-    /// The time at which [`step_trim`](Self::step_trim) has work.
-    pub(in crate::client::mount) fn trim_timeout(&self) -> Option<Instant> {
-        let trimmer = &self.space.trimmer;
-        let request = (trimmer.pass.is_some() || trimmer.may_hold).then_some(trimmer.retry_at);
-        let pass = match trimmer.waiting {
+    /// Asks for the next loan, or returns the last one, if that is due.
+    fn send_request(&mut self, now: Instant, link: &mut Link<'_>) {
+        if now < self.retry_at || (self.pass.is_none() && !self.may_hold) {
+            return;
+        }
+        if !link.leader.session.has_features(FEATURE_TRIM) {
+            // Such a leader cannot serve a volume that allows trim loans.
+            self.may_hold = false;
+            return self.fail(now, OpError::NotSupported);
+        }
+        let request = self.pass.map_or(TrimRequest::RETURN, |pass| pass.rest);
+        if link.send(&ClientRequest::Trim(request)) {
+            (self.stage, self.may_hold) = (Stage::Asked, true);
+        }
+    }
+
+    /// The time at which [`step`](Self::step) has work.
+    pub(super) fn poll_timeout(&self, mount: Conditions, link: &Link<'_>) -> Option<Instant> {
+        let request = (self.pass.is_some() || self.may_hold).then_some(self.retry_at);
+        let pass = match self.waiting {
             Some((_, until)) => Some(until),
-            None if trimmer.pass.is_some() => None,
-            None => self.background_interval().map(|_| trimmer.background_at),
+            None if self.pass.is_some() => None,
+            None => self.background_interval(mount).map(|_| self.background_at),
         };
-        request.into_iter().chain(pass).min().filter(|_| self.may_ask_trim())
+        request.into_iter().chain(pass).min().filter(|_| self.may_ask(mount, link))
     }
 
     /// Handles the leader's refusal.
-    pub(in crate::client::mount) fn on_trim_refused(&mut self, now: Instant, error: ErrorCode) {
-        let trimmer = &mut self.space.trimmer;
-        trimmer.handle_new_leader();
+    pub(super) fn on_refused(&mut self, now: Instant, error: ErrorCode) {
+        self.handle_new_leader();
         match error {
-            ErrorCode::Busy => trimmer.retry_at = now.plus(self.config.timing.retry),
+            ErrorCode::Busy => self.retry_at = now.plus(self.retry),
             ErrorCode::BadFeature => {
-                trimmer.may_hold = false;
-                trimmer.fail(now, OpError::NotSupported);
+                self.may_hold = false;
+                self.fail(now, OpError::NotSupported);
             }
             _ => {
-                trimmer.retry_at = now.plus(FAILURE_DELAY);
-                trimmer.fail(now, OpError::Io);
+                self.retry_at = now.plus(FAILURE_DELAY);
+                self.fail(now, OpError::Io);
             }
         }
     }
 
     /// The next discard to submit.
-    pub(in crate::client::mount) fn poll_discard<'m>(
+    pub(super) fn poll_discard<'m>(
         &mut self,
         now: Instant,
+        mount: Conditions,
     ) -> Option<BlockOp<'m>> {
-        let piece = self.may_trim().then(|| self.space.trimmer.next_piece(now))??;
+        let piece = may_trim(mount).then(|| self.next_piece(now))??;
         Some(BlockOp::Discard(piece.start(), piece.len()))
     }
 
     /// Handles the completion of a discard.
-    pub(in crate::client::mount) fn on_discarded(&mut self, now: Instant, done: &Completion<'_>) {
-        let trimmer = &mut self.space.trimmer;
-        let (Stage::Discarding(since), BlockOp::Discard(_, blocks)) = (trimmer.stage, &done.op)
-        else {
+    pub(super) fn on_discarded(
+        &mut self,
+        now: Instant,
+        done: &Completion<'_>,
+        counters: &mut Counters,
+    ) {
+        let (Stage::Discarding(since), BlockOp::Discard(_, blocks)) = (self.stage, &done.op) else {
             return;
         };
-        trimmer.stage = Stage::Lent;
-        let slow = Duration::from_millis(self.config.quorum.lease_ms.into()) / 10;
-        if now.since(since) > slow {
-            trimmer.piece = PIECE_MIN.max(trimmer.piece / 2);
-        } else if now.since(since) < slow / 4 && *blocks == trimmer.unit.round(trimmer.piece) {
-            trimmer.piece = PIECE_MAX.min(trimmer.piece * 2);
+        self.stage = Stage::Lent;
+        if now.since(since) > self.slow {
+            self.piece = PIECE_MIN.max(self.piece / 2);
+        } else if now.since(since) < self.slow / 4 && *blocks == self.unit.round(self.piece) {
+            self.piece = PIECE_MAX.min(self.piece * 2);
         }
         match done.result {
             Ok(()) => {
-                self.counters.blocks_discarded += blocks;
-                trimmer.pass.iter_mut().for_each(|pass| pass.discarded += blocks);
+                counters.blocks_discarded += blocks;
+                self.pass.iter_mut().for_each(|pass| pass.discarded += blocks);
             }
             Err(error) => {
-                self.counters.discards_failed += 1;
+                counters.discards_failed += 1;
                 let is_unsupported = error == IoError::Unsupported;
-                trimmer.fail(now, if is_unsupported { OpError::NotSupported } else { OpError::Io });
+                self.fail(now, if is_unsupported { OpError::NotSupported } else { OpError::Io });
             }
         }
     }
+}
+
+/// Whether a pass may advance.
+fn may_trim(mount: Conditions) -> bool {
+    let may_write = mount.may_submit && !mount.is_read_only && !mount.is_freezing;
+    mount.lifecycle == Lifecycle::Mounted && may_write
 }

@@ -10,7 +10,7 @@
 //! * One change alters the charge of one inode, or of two that keep their owners and groups.
 
 use super::accounts::{Need, Unavailable};
-use super::{OpAttempt, Stop, Wait};
+use crate::client::fs::{OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
 use crate::format::counter::Figure;
 use crate::format::item::Inode;
@@ -23,10 +23,10 @@ const ACCOUNTS_MAX: usize = 6;
 
 /// The changes of accounts in one change, or that of a total.
 #[derive(Debug, Default)]
-pub(super) struct Charges(Vec<(Figure, Usage), ACCOUNTS_MAX>);
+pub(in crate::client::fs) struct Charges(Vec<(Figure, Usage), ACCOUNTS_MAX>);
 
 impl Charges {
-    pub(super) fn clear(&mut self) {
+    pub(in crate::client::fs) fn clear(&mut self) {
         self.0.clear();
     }
 
@@ -34,7 +34,7 @@ impl Charges {
         accounts(inode).into_iter().for_each(|account| self.add_to(account.into(), change));
     }
 
-    pub(super) fn add_to(&mut self, figure: Figure, change: Usage) {
+    pub(in crate::client::fs) fn add_to(&mut self, figure: Figure, change: Usage) {
         match self.0.iter_mut().find(|(known, _)| *known == figure) {
             Some((_, sum)) => *sum = sum.plus(change),
             None => self.0.push((figure, change)).expect("a change has few accounts"),
@@ -55,7 +55,7 @@ impl From<Unavailable> for Stop {
 impl OpAttempt<'_, '_, '_, '_> {
     /// Notes the change of charge from `old`, which is `None` for a new inode, to `new`. Returns
     /// the inode to write.
-    pub(super) fn charge(&mut self, old: Option<&Inode>, mut new: Inode) -> Inode {
+    pub(in crate::client::fs) fn charge(&mut self, old: Option<&Inode>, mut new: Inode) -> Inode {
         let is_moved =
             |old: &Inode| (old.uid, old.gid, old.project) != (new.uid, new.gid, new.project);
         let grows = old.is_none_or(|old| is_moved(old) || new.blocks() > old.blocks());
@@ -69,14 +69,14 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Notes that an inode is deleted or replaced.
-    pub(super) fn credit(&mut self, old: &Inode) {
+    pub(in crate::client::fs) fn credit(&mut self, old: &Inode) {
         if old.counted || (is_active(Mutant::UncountedCredited) && self.fs.accounts.is_enabled()) {
             self.fs.changes.charges.add(old, Usage::ZERO.minus(Usage::of(old)));
         }
     }
 
     /// Adds the edits of the counters that the noted charges change.
-    pub(super) fn put_counters(&mut self) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn put_counters(&mut self) -> Result<(), Stop> {
         if self.fs.changes.charges.0.is_empty() {
             return Ok(());
         }
@@ -100,7 +100,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Records the charges of the change that has just been applied.
-    pub(super) fn record_charges(&mut self) {
+    pub(in crate::client::fs) fn record_charges(&mut self) {
         let edits = self.cx.items.edits();
         while let Some((figure, change)) = self.fs.changes.charges.0.pop() {
             self.fs.accounts.record(figure, change, edits);
@@ -108,7 +108,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Whether the inode's count of unwritten blocks is maintained.
-    pub(super) fn counts_unwritten(&self, inode: &Inode) -> bool {
+    pub(in crate::client::fs) fn counts_unwritten(&self, inode: &Inode) -> bool {
         self.fs.acls || inode.counted || self.fs.accounts.is_enabled()
     }
 }

@@ -12,10 +12,10 @@
 //! * The mark that every inode is counted follows a scan of all inodes by one client, which began
 //!   after the volume got quotas. Its lock requests tell the other clients of that, if nothing has.
 
-use super::locking::{Wanted, want};
-use super::read::value_buf;
-use super::{OpAttempt, ROOT, Stop, Wait};
+use crate::client::fs::locking::{Wanted, want};
 use crate::client::fs::pools::admission::Effect;
+use crate::client::fs::read::value_buf;
+use crate::client::fs::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::op::archive::AGENT_FILE_MODE;
 use crate::client::op::quota::{
     LIMITS_PER_CHANGE, NewLimitsRecord, ProgressRecord, ProjectRecord, QuotaOp,
@@ -36,13 +36,17 @@ fn crosses(inode: &Inode, source: &Inode, target: &Inode) -> bool {
 }
 
 /// The project of an inode after a rename from the directory `source` to `target`.
-pub(super) fn project_after_move(inode: &Inode, source: &Inode, target: &Inode) -> u32 {
+pub(in crate::client::fs) fn project_after_move(
+    inode: &Inode,
+    source: &Inode,
+    target: &Inode,
+) -> u32 {
     let is_only_name = inode.kind != FileKind::Directory && inode.nlink == 1;
     if is_only_name && crosses(inode, source, target) { target.project } else { inode.project }
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    pub(super) fn quota(&mut self, op: &QuotaOp) -> Result<Reply, Stop> {
+    pub(in crate::client::fs) fn quota(&mut self, op: &QuotaOp) -> Result<Reply, Stop> {
         if !self.fs.accounts.is_enabled() {
             return Err(OpError::NotSupported.into());
         }
@@ -60,7 +64,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Checks that the caller may give an inode this project.
-    pub(super) fn check_project(&self, inode: &Inode, project: Option<u32>) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn check_project(
+        &self,
+        inode: &Inode,
+        project: Option<u32>,
+    ) -> Result<(), Stop> {
         match project {
             None => Ok(()),
             Some(project) if project == inode.project => Ok(()),
@@ -71,7 +79,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Checks that a rename may take an inode from the directory `source` to `target`.
-    pub(super) fn may_move(
+    pub(in crate::client::fs) fn may_move(
         &mut self,
         inode: &Inode,
         source: &Inode,
@@ -99,7 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Checks that an inode may get a further name in `parent`, whose number is `dir`.
-    pub(super) fn may_link(
+    pub(in crate::client::fs) fn may_link(
         &mut self,
         (ino, inode): (Ino, &Inode),
         (dir, parent): (Ino, &Inode),

@@ -14,8 +14,8 @@
 //! * A task that waits for blocks that others hold has no index lock, which those may need.
 
 use super::accounts::{Need, Resource};
-use super::data::BLOCK;
-use super::{Context, Fs, OpAttempt, Stop, Task, TransferState, Wait};
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::{Context, Fs, OpAttempt, Stop, Task, TransferState, Wait};
 use crate::client::op::{Capability, IoRange, Op, OpError, Place, Reply, SetAttr, Statfs, WriteAt};
 use crate::format::account::Account;
 use crate::format::item::{Inode, Mapping};
@@ -42,7 +42,7 @@ enum Recheck {
 
 /// What a task keeps for quotas between attempts.
 #[derive(Debug, Default)]
-pub(super) struct QuotaTask {
+pub(in crate::client::fs) struct QuotaTask {
     /// The accounts and the blocks that its write in flight holds.
     hold: Option<(Owners, u64)>,
     recheck: Recheck,
@@ -98,7 +98,7 @@ impl<'m> Fs<'m> {
     }
 
     /// Releases the blocks that a task holds.
-    pub(super) fn release_hold(&mut self, task: &mut Task) {
+    pub(in crate::client::fs) fn release_hold(&mut self, task: &mut Task) {
         if let Some((owners, blocks)) = task.quota.hold.take() {
             self.accounts.release(&owners, blocks);
         }
@@ -177,13 +177,17 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Admits a new inode.
-    pub(super) fn admit_inode(&mut self, inode: &Inode) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn admit_inode(&mut self, inode: &Inode) -> Result<(), Stop> {
         self.admit(&accounts(inode), Resource::Inodes, (1, 1)).map(drop)
     }
 
     /// Admits an inode to a new owner and group. No limit applies to a caller that may exceed
     /// limits, or change them.
-    pub(super) fn admit_chown(&mut self, inode: &Inode, set: &SetAttr) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn admit_chown(
+        &mut self,
+        inode: &Inode,
+        set: &SetAttr,
+    ) -> Result<(), Stop> {
         let user = set.uid.filter(|uid| *uid != inode.uid).map(Account::user);
         let group = set.gid.filter(|gid| *gid != inode.gid).map(Account::group);
         let owners: Owners = user.into_iter().chain(group).collect();
@@ -202,7 +206,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Checks that a file's accounts have room for a whole fallocate(2), before it begins.
-    pub(super) fn check_room(&mut self, ino: Ino, blocks: u64) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn check_room(&mut self, ino: Ino, blocks: u64) -> Result<(), Stop> {
         let inode = self.file(ino)?;
         if self.left(&accounts(&inode), Resource::Blocks)?.is_some_and(|left| left < blocks) {
             self.recheck(true)?;
@@ -212,7 +216,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Admits up to `blocks` blocks of one step of fallocate(2), and returns their number.
-    pub(super) fn admit_unwritten(&mut self, inode: &Inode, blocks: u64) -> Result<u64, Stop> {
+    pub(in crate::client::fs) fn admit_unwritten(
+        &mut self,
+        inode: &Inode,
+        blocks: u64,
+    ) -> Result<u64, Stop> {
         let is_uncountable = u64::from(inode.unwritten_blocks) + blocks > u32::MAX.into();
         if is_uncountable && self.fs.accounts.is_enabled() {
             return Err(OpError::FileTooBig.into());
@@ -221,7 +229,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Begins the recheck of a write that will not fit, while the write can still restart.
-    pub(super) fn recheck_write(
+    pub(in crate::client::fs) fn recheck_write(
         &mut self,
         (ino, inode): (Ino, &Inode),
         from: u64,
@@ -243,7 +251,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Admits a write of the bytes `from..end`. Returns `None` if no limit applies, and otherwise
     /// the offset up to which it may write now.
-    pub(super) fn admit_write(
+    pub(in crate::client::fs) fn admit_write(
         &mut self,
         ino: Ino,
         from: u64,
@@ -312,7 +320,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Holds the blocks by which the admitted transfer of these ranges will raise a file's charge.
-    pub(super) fn hold_blocks(&mut self, ino: Ino, ranges: &[IoRange]) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn hold_blocks(
+        &mut self,
+        ino: Ino,
+        ranges: &[IoRange],
+    ) -> Result<(), Stop> {
         let inode = self.file(ino)?;
         let unwritten = ranges.iter().filter(|range| matches!(range.place, Place::Unwritten(_)));
         let blocks = |it: &IoRange| (it.at + u64::from(it.len)).div_ceil(BLOCK) - it.at / BLOCK;
@@ -327,7 +339,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The volume's figures, with the limits of the inode's project in place of its size.
-    pub(super) fn statfs(&mut self, ino: Ino) -> Result<Reply, Stop> {
+    pub(in crate::client::fs) fn statfs(&mut self, ino: Ino) -> Result<Reply, Stop> {
         match self.project_figures(ino) {
             Ok(figures) => Ok(Reply::Statfs(figures)),
             Err(Stop::Fail(_)) => Ok(Reply::Statfs(self.cx.volume)),

@@ -183,7 +183,7 @@ pub(in crate::client) struct Accounts<'m> {
     reading: Option<Reading>,
     /// Where the search for the next view to read begins; `None` if it would find none.
     search_from: Option<usize>,
-    /// Tasks in [`Wait::Account`](super::Wait::Account) must run again.
+    /// Tasks in [`Wait::Account`](crate::client::fs::Wait::Account) must run again.
     is_wake_due: bool,
     /// Requests for the leader's newest root.
     pub(in crate::client) rechecks: Tickets,
@@ -197,7 +197,10 @@ pub(in crate::client) struct Accounts<'m> {
 
 impl<'m> Accounts<'m> {
     /// Allocates a table for a client that keeps this many inodes.
-    pub(super) fn carve(arena: &mut Arena<'m>, inodes: u32) -> Result<Accounts<'m>, ArenaFull> {
+    pub(in crate::client::fs) fn carve(
+        arena: &mut Arena<'m>,
+        inodes: u32,
+    ) -> Result<Accounts<'m>, ArenaFull> {
         Ok(Accounts {
             entries: arena.lazy((inodes / 32).clamp(8, 4096))?,
             uses: 0,

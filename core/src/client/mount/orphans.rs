@@ -1,0 +1,218 @@
+//! Orphans: unlinked inodes that this client has stopped using, or has found by scanning. The
+//! leader reports which of them no client uses, and those are deleted.
+//!
+//! # Invariants
+//!
+//! * A read-only mount neither deletes nor scans: it could never commit a deletion, nor release its
+//!   locks. Other clients find the orphans that it was the last to use.
+
+mod queue;
+
+use super::conditions::{Conditions, Lifecycle};
+use super::config::MountTiming;
+use super::link::Link;
+use super::ops::slots::Slots;
+use crate::client::fs::{Fs, Orphan};
+use crate::client::items::key::key_bytes;
+use crate::client::items::{self, Range};
+use crate::client::reader::Reader;
+use crate::error::Error;
+use crate::format::Ino;
+use crate::format::key::{ItemKey, Key, KeyBytes};
+use crate::format::wire::Kind;
+use crate::format::wire::message::{ClientRequest, Inos};
+use core::time::Duration;
+use heapless::Vec;
+use outrider_hal::Instant;
+use queue::{QUERY_MAX, Queue};
+use zerocopy::FromBytes;
+use zerocopy::little_endian::U64;
+
+/// The scan for orphans that crashes have left, one inode at a time.
+#[derive(Debug, Clone, Copy)]
+struct Scan {
+    /// The time at which it continues.
+    at: Instant,
+    /// The first inode not yet covered by this round.
+    from: Ino,
+    is_searching: bool,
+}
+
+/// The part of a mount that finds and deletes orphans.
+pub(super) struct Orphans {
+    queue: Queue,
+    scan: Scan,
+    /// The delay after a refused query or search.
+    retry: Duration,
+    /// The time between two rounds of the scan.
+    scan_interval: Duration,
+}
+
+impl Orphans {
+    pub(super) fn new(timing: &MountTiming) -> Orphans {
+        Orphans {
+            queue: Queue::default(),
+            scan: Scan { at: Instant(0), from: Ino(0), is_searching: false },
+            retry: timing.retry,
+            scan_interval: timing.orphan_scan,
+        }
+    }
+
+    /// Whether no orphan waits for a query, its answer or deletion.
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Whether files are being deleted, or their preallocation is being freed.
+    pub(super) fn is_deleting(&self, mount: Conditions, fs: &Fs<'_>, slots: &Slots<'_>) -> bool {
+        !self.queue.is_empty()
+            || (mount.lifecycle == Lifecycle::Mounted && fs.is_trimming())
+            || slots.deleting().any(|ino| ino != Ino(0))
+    }
+
+    /// Collects orphans, begins to delete the unused ones, and continues the scan.
+    pub(super) fn step<'m>(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        fs: &mut Fs<'m>,
+        slots: &mut Slots<'m>,
+        reader: &mut Reader<'m>,
+    ) {
+        if !mount.is_operating || mount.is_read_only || mount.is_preparing_reload {
+            return;
+        }
+        while !self.queue.is_full()
+            && let Some(orphan) = fs.poll_orphan()
+        {
+            self.queue.add(now, orphan);
+        }
+        while slots.has_room_for_deletion()
+            && let Some((ino, task)) = self.queue.next_task()
+        {
+            slots.begin_background(ino, task);
+        }
+        if self.scan_timeout(mount).is_some_and(|at| at <= now) {
+            let bytes = |ino| key_bytes(&Key::orphan(ino));
+            let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
+            match reader.search(range) {
+                Ok(()) => self.scan.is_searching = true,
+                Err(_) => self.scan.at = now.plus(self.retry),
+            }
+        }
+    }
+
+    /// Lets the deletions begin at once. Returns whether there are any.
+    pub(super) fn hasten<'m>(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        fs: &mut Fs<'m>,
+        slots: &mut Slots<'m>,
+        reader: &mut Reader<'m>,
+    ) -> bool {
+        self.step(now, mount, fs, slots, reader);
+        self.expedite();
+        self.is_deleting(mount, fs, slots)
+    }
+
+    /// The next query does not wait for more inodes.
+    pub(super) fn expedite(&mut self) {
+        self.queue.expedite();
+    }
+
+    /// Drops all orphans, and leaves them to a later scan.
+    pub(super) fn abandon(&mut self) {
+        self.queue.abandon();
+    }
+
+    /// Scans at once, and from the start unless a search is in progress.
+    pub(super) fn restart_scan(&mut self, now: Instant) {
+        self.scan.at = self.scan.at.min(now);
+        if !self.scan.is_searching {
+            self.scan.from = Ino(0);
+        }
+    }
+
+    /// The time at which the scan continues.
+    fn scan_timeout(&self, mount: Conditions) -> Option<Instant> {
+        let searches = mount.lifecycle == Lifecycle::Mounted && !mount.is_read_only;
+        let scans = searches && !self.scan.is_searching && !self.queue.is_full();
+        (scans && !mount.is_preparing_reload).then_some(self.scan.at)
+    }
+
+    /// The time of the next search, or of the next query if the mount `may_ask`. A query for which
+    /// the session has no room waits for an answer.
+    pub(super) fn poll_timeout(
+        &self,
+        mount: Conditions,
+        may_ask: bool,
+        link: &Link<'_>,
+    ) -> Option<Instant> {
+        let query = self.queue.poll_timeout().filter(|_| may_ask && link.can_send(Kind::Orphans));
+        query.into_iter().chain(self.scan_timeout(mount).filter(|_| mount.may_submit)).min()
+    }
+
+    /// Handles a search result: one orphan, or the end of the round.
+    pub(super) fn on_searched(
+        &mut self,
+        now: Instant,
+        found: Result<Option<items::Key>, Error>,
+        fs: &mut Fs<'_>,
+        slots: &Slots<'_>,
+    ) {
+        self.scan.is_searching = false;
+        let key = found.ok().flatten();
+        let key = key.and_then(|key| KeyBytes::read_from_bytes(&key).ok().map(Key::from));
+        match key.map(|key| ItemKey::parse(&key)) {
+            Some(Ok(ItemKey::Orphan(ino))) => {
+                fs.note_orphan_scan(ino);
+                if !fs.uses(ino) && slots.deleting().all(|at| at != ino) {
+                    self.queue.add(now, Orphan { ino, is_certain: false });
+                }
+                self.scan.from = Ino(ino.0.saturating_add(1));
+            }
+            Some(_) | None => {
+                self.scan.from = Ino(0);
+                self.scan.at = now.plus(self.scan_interval);
+            }
+        }
+    }
+
+    /// Sends the query, if one is due. Returns whether it did.
+    pub(super) fn send_query(&mut self, now: Instant, link: &mut Link<'_>) -> bool {
+        let question = self.queue.due_query(now);
+        if question.is_empty() {
+            return false;
+        }
+        let records: Vec<_, QUERY_MAX> = question.iter().map(|ino| U64::new(ino.0)).collect();
+        let Ok(inos) = Inos::new(&records) else {
+            self.queue.abandon();
+            return false;
+        };
+        let is_sent = link.send(&ClientRequest::Orphans(inos));
+        if is_sent {
+            self.queue.on_sent();
+        }
+        is_sent
+    }
+
+    /// Handles the answer. `unused` takes an inode's position in the query.
+    pub(super) fn on_answered(&mut self, unused: impl Fn(usize) -> bool) {
+        self.queue.on_answered(unused);
+    }
+
+    /// Handles a refused query. It is repeated, unless the mount is leaving.
+    pub(super) fn on_refused(&mut self, now: Instant, mount: Conditions) {
+        self.queue.on_failed();
+        self.queue.delay_until(now.plus(self.retry));
+        if mount.lifecycle == Lifecycle::Leaving {
+            self.queue.abandon();
+        }
+    }
+
+    /// Handles the end of a confirmation.
+    pub(super) fn on_confirmed(&mut self, ino: Ino, is_unlinked: bool) {
+        self.queue.on_confirmed(ino, is_unlinked);
+    }
+}
