@@ -16,6 +16,7 @@
 //! node that cannot accept more input returns an empty buffer, which applies backpressure to the
 //! peer through TCP.
 
+use core::ops::{BitOr, BitOrAssign};
 use outrider_hal::{BlockRequest, Completion, Endpoint, Instant, StreamId};
 
 /// An input to a node.
@@ -85,6 +86,69 @@ pub enum More {
     Yes,
     /// There is no work until the next event or timeout.
     No,
+}
+
+/// When a part of a node next needs a step. The part's step returns it from the code that has
+/// decided not to act, so a deadline and its conditions are stated once.
+///
+/// The more urgent value is the lesser, and `a | b` is the more urgent of the two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[must_use]
+pub enum Next {
+    /// At once: work is left, or another part has been given some.
+    Again,
+    /// At this time, or after an earlier event.
+    At(Instant),
+    /// After the next event.
+    Idle,
+}
+
+impl Next {
+    /// [`Again`](Next::Again) if the condition holds, and otherwise [`Idle`](Next::Idle).
+    pub fn again_if(condition: bool) -> Next {
+        if condition { Next::Again } else { Next::Idle }
+    }
+
+    /// The result for [`Node::step`].
+    pub fn more(self) -> More {
+        if self == Next::Again { More::Yes } else { More::No }
+    }
+
+    /// The result for [`Node::poll_timeout`]. A step that is due at once has a time in the past.
+    #[must_use]
+    pub fn deadline(self) -> Option<Instant> {
+        match self {
+            Next::Again => Some(Instant(0)),
+            Next::At(at) => Some(at),
+            Next::Idle => None,
+        }
+    }
+}
+
+impl From<More> for Next {
+    fn from(more: More) -> Next {
+        Next::again_if(more == More::Yes)
+    }
+}
+
+impl From<Option<Instant>> for Next {
+    fn from(deadline: Option<Instant>) -> Next {
+        deadline.map_or(Next::Idle, Next::At)
+    }
+}
+
+impl<T: Into<Next>> BitOr<T> for Next {
+    type Output = Next;
+
+    fn bitor(self, other: T) -> Next {
+        self.min(other.into())
+    }
+}
+
+impl<T: Into<Next>> BitOrAssign<T> for Next {
+    fn bitor_assign(&mut self, other: T) {
+        *self = *self | other;
+    }
 }
 
 /// A server, a mount or a voter, as its driver sees it.
