@@ -38,24 +38,26 @@
 //!   all other connections.
 
 mod bad_blocks;
+mod claims;
 mod clients;
+mod commits;
 mod compaction;
 mod config;
 mod counters;
 mod deadlines;
+mod dispatch;
 mod events;
 mod freeze;
 mod limits;
 mod locks;
+mod log;
 mod net;
 mod registration;
 mod request;
 mod settings;
 mod status;
-mod term;
 mod timers;
 mod trace;
-mod transfers;
 
 pub use clients::fence::Fence;
 pub use config::{ServerConfig, ServerTiming, StartError};
@@ -67,22 +69,37 @@ use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::Term;
 use crate::format::address::Address;
+use crate::format::bad_block::BadBlock;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
+use crate::reservation::{Mode, Passage, Registration};
 use crate::store::Store;
+use crate::trace::{Filter, Traced, Tracer};
 use bad_blocks::BadBlocks;
-use events::Events;
+use claims::Claims;
+use clients::Clients;
+use commits::Commits;
+use compaction::Compactions;
+use dispatch::transfers::Transfers;
+use freeze::Freeze;
 use heapless::Deque;
-use net::Network;
+use locks::LockServices;
+use log::Log;
+use net::leaving::Leaving;
+use net::link::Link;
+use net::listener::Listener;
+use net::reach_probes::ReachProbes;
 use outrider_hal::{Instant, StreamId};
-use registration::RegistrationCheck;
-use term::LeaderState;
+use registration::{RegistrationCheck, reservation_mode};
+use request::Requests;
+use settings::SettingsState;
+use status::readers::Readers;
+use status::waiters::Waiters;
 use timers::Timers;
-use trace::ServerTrace;
-use transfers::Transfers;
+use trace::ElectionTrace;
 
 /// Capacity of the queue of actions that the driver has not polled.
 const ACTIONS: usize = 64;
@@ -97,33 +114,59 @@ enum Phase {
     /// Waits until no I/O is in flight and all writes are flushed.
     Ending {
         is_flushed: bool,
+        /// The end of the delay after a failed flush.
+        at: Instant,
     },
+}
+
+/// What the parts may know of the server's state as a whole.
+#[derive(Debug, Clone, Copy)]
+struct Conditions {
+    /// The server was elected, and its term has not begun to end.
+    is_in_term: bool,
+    is_serving: bool,
+    /// A term has ended, and its I/O is still in flight.
+    is_draining: bool,
+    is_stopping: bool,
 }
 
 /// The server. See the module.
 pub struct Server<'m> {
     config: ServerConfig,
-    voter: Voter<'m>,
-    store: Store<'m>,
-    sessions: ServerSessions<'m>,
-    net: Network<'m>,
     phase: Phase,
-    /// The state that the server uses while it leads.
-    leader: LeaderState<'m>,
-    bad_blocks: BadBlocks<'m>,
-    timers: Timers,
-    transfers: Transfers<'m>,
-    registration: RegistrationCheck,
-    actions: Deque<Action<'m>, ACTIONS>,
     /// [`stop`](Self::stop) was called.
     is_stopping: bool,
-    /// The device was last reported to be smaller than the volume.
-    has_small_device: bool,
-    /// The slot was last reported to be outside the set of voters.
-    is_outside: bool,
-    events: Events,
-    trace: ServerTrace<'m>,
-    counters: Counters,
+    /// The time at which the leader began to serve.
+    serving_since: Instant,
+    transfers: Transfers<'m>,
+    actions: Deque<Action<'m>, ACTIONS>,
+
+    // What the parts borrow.
+    voter: Voter<'m>,
+    store: Store<'m>,
+    clients: Clients<'m>,
+    requests: Requests<'m>,
+    commits: Commits,
+    claims: Claims,
+    log: Log<'m>,
+    timers: Timers,
+
+    // The parts of a leader.
+    locks: LockServices<'m>,
+    compactions: Compactions<'m>,
+    bad_blocks: BadBlocks<'m>,
+    readers: Readers<'m>,
+    waiters: Waiters<'m>,
+    settings: SettingsState<'m>,
+    freeze: Freeze,
+
+    // The parts that a standby runs too.
+    listener: Listener,
+    probes: ReachProbes<'m>,
+    leaving: Leaving,
+    link: Link,
+    registration: RegistrationCheck,
+    election_trace: ElectionTrace,
 }
 
 impl<'m> Server<'m> {
@@ -170,40 +213,49 @@ impl<'m> Server<'m> {
         voter.learn_settings(volume.settings());
         voter.set_address(address);
 
+        let store = Store::carve(arena, &limits.cache, volume, job)?;
+        let sessions = ServerSessions::carve(arena, limits.sessions, sessions)?;
+        let clients_max = limits.sessions.clients_max.into();
         Ok(Server {
             config: *config,
-            voter,
-            store: Store::carve(arena, &limits.cache, volume, job)?,
-            sessions: ServerSessions::carve(arena, limits.sessions, sessions)?,
             phase: Phase::Following,
-            leader: LeaderState::carve(arena, limits, config)?,
-            bad_blocks: BadBlocks::carve(arena, config)?,
-            timers: Timers::new(config),
-            transfers: Transfers::default(),
-            registration: RegistrationCheck::default(),
-
-            actions: Deque::new(),
-            net: Network::carve(arena, limits, config, address.endpoint)?,
             is_stopping: false,
-            has_small_device: false,
-            is_outside: false,
-
-            events: Events::default(),
-            trace: ServerTrace::default(),
-
-            counters: Counters::default(),
+            serving_since: Instant(0),
+            transfers: Transfers::default(),
+            actions: Deque::new(),
+            voter,
+            store,
+            clients: Clients::carve(arena, clients_max, sessions, config.timing)?,
+            requests: Requests::carve(arena, limits)?,
+            commits: Commits::new(&config.timing),
+            claims: Claims::default(),
+            log: Log::default(),
+            timers: Timers::new(config),
+            locks: LockServices::carve(arena, limits)?,
+            compactions: Compactions::carve(arena, limits, volume)?,
+            bad_blocks: BadBlocks::carve(arena, config)?,
+            readers: Readers::carve(arena, limits, config.timing.pin)?,
+            waiters: Waiters::carve(arena, limits.waiters_max)?,
+            settings: SettingsState::carve(arena, config.slot)?,
+            freeze: Freeze::new(),
+            listener: Listener::new(config, address.endpoint),
+            probes: ReachProbes::carve(arena, clients_max, config.quorum.probe_ttl())?,
+            leaving: Leaving::new(config),
+            link: Link::new(config.net),
+            registration: RegistrationCheck::default(),
+            election_trace: ElectionTrace::default(),
         })
     }
 
     /// Enables fault injection: the server recalls unused loans even while space is free.
     pub fn inject(&mut self, chaos: Chaos) {
-        self.leader.requests.inject(chaos);
+        self.requests.inject(chaos);
     }
 
     /// Statistics since the server started.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        Counters { compaction: self.leader.compactions.counters(), ..self.counters }
+        Counters { compaction: self.compactions.counters(), ..self.log.counters }
     }
 
     /// The term in which the server accepts clients, if any.
@@ -233,7 +285,7 @@ impl<'m> Server<'m> {
 
     /// Returns the oldest queued event.
     pub fn poll_event(&mut self) -> Option<ServerEvent> {
-        self.events.pop()
+        self.log.pop()
     }
 
     /// Ends the current term, if any, and releases the slot, so that a later start can take it at
@@ -262,6 +314,81 @@ impl<'m> Server<'m> {
             && self.phase == Phase::Following
     }
 
+    /// Stops the server as soon as no client needs it; see [`is_over`](Self::is_over).
+    pub fn leave(&mut self, now: Instant) {
+        self.leaving.begin(now);
+    }
+
+    /// Whether the server was asked to leave, but stays because its clients have no other server.
+    #[must_use]
+    pub fn stays(&self) -> bool {
+        self.leaving.has_begun() && !self.is_stopping && self.is_needed()
+    }
+
+    /// Whether stopping would leave clients without a server: this one is the leader, has clients,
+    /// and has no successor.
+    #[must_use]
+    pub fn is_needed(&self) -> bool {
+        net::leaving::is_needed(self.conditions(), &self.clients, &self.voter)
+    }
+
+    /// Whether the server accepts connections. A failure to listen is retried.
+    #[must_use]
+    pub fn is_listening(&self) -> bool {
+        self.listener.is_listening()
+    }
+
+    /// Moves a server that has failed to listen to another address. Has no effect on one that
+    /// listens, or on a volume without the feature `settings`.
+    pub fn set_address(&mut self, address: Address) {
+        self.listener.move_to(address, self.conditions(), &mut self.voter);
+    }
+
+    /// Reports whether the network link that carries the server's address is up. A platform that
+    /// cannot tell never calls this.
+    pub fn set_link(&mut self, is_up: bool) {
+        self.link.on_reported(is_up, &mut self.log);
+    }
+
+    /// How the volume uses reservations. A standby knows it from the quorum blocks.
+    #[must_use]
+    pub fn reservation_mode(&self) -> Mode {
+        reservation_mode(&self.voter)
+    }
+
+    /// Decides what happens to writes under the host's current registration. A platform whose
+    /// device has reservations calls this after each step, and steps again if it passes a new one.
+    pub fn passage(&mut self, now: Instant, registration: Option<Registration>) -> Passage {
+        let server = self.conditions();
+        self.registration.passage(now, registration, server, &mut self.claims, &mut self.voter)
+    }
+
+    /// Whether the server leads a frozen volume.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.freeze.holds_io()
+    }
+
+    /// The listed bad blocks.
+    pub fn bad_blocks(&self) -> impl Iterator<Item = BadBlock> + '_ {
+        self.bad_blocks.listed(&self.voter)
+    }
+
+    fn conditions(&self) -> Conditions {
+        Conditions {
+            is_in_term: self.is_in_term(),
+            is_serving: self.serving().is_some(),
+            is_draining: matches!(self.phase, Phase::Ending { .. }) && self.transfers.in_flight > 0,
+            is_stopping: self.is_stopping,
+        }
+    }
+
+    #[inline]
+    fn trace_election(&mut self, now: Instant) {
+        let tracer = &mut self.log.tracer;
+        self.election_trace.record(now, self.config.slot, self.phase, &self.voter, tracer);
+    }
+
     fn is_in_term(&self) -> bool {
         !matches!(self.phase, Phase::Following | Phase::Ending { .. })
     }
@@ -271,15 +398,23 @@ impl<'m> Server<'m> {
         if self.serving().is_some() {
             self.step_evictions(now);
             self.step_orphans();
-            self.step_readers(now);
+            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
             self.step_freeze(now);
         }
-        let mut more = match self.leader.freeze.holds_requests() {
-            true => [self.step_held_store(now); 3],
+        let mut more = match self.freeze.holds_requests() {
+            true if self.freeze.holds_io() => [More::No; 3],
+            true => [self.step_store(now); 3],
             false => [self.step_store(now), self.step_requests(now), self.step_store(now)],
         };
         if self.serving().is_some() {
-            if self.step_settings(now) == More::Yes {
+            if self.settings.step(
+                now,
+                &self.config.volume,
+                &mut self.voter,
+                &mut self.clients,
+                &mut self.requests.table,
+            ) == More::Yes
+            {
                 more[0] = More::Yes;
             }
             self.step_preempts(now);
@@ -292,21 +427,34 @@ impl<'m> Server<'m> {
             }
         }
         // Moves the answers into the send buffers.
-        self.sessions.step(now);
+        self.clients.sessions.step(now);
         if more.contains(&More::Yes) { More::Yes } else { More::No }
+    }
+
+    fn step_freeze(&mut self, now: Instant) {
+        let is_settled = self.store.open_commit() == Some(self.commits.confirmed().next())
+            && self.transfers.in_flight == 0;
+        self.freeze.step(now, is_settled, &self.claims, &mut self.clients, &mut self.log);
     }
 }
 
 impl<'m> Node<'m> for Server<'m> {
     fn handle(&mut self, now: Instant, event: Event<'m>) {
-        self.trace.tracer.on_input(now, &event);
+        self.log.tracer.on_input(now, &event);
         match event {
             Event::Completed(done) => self.on_completed(now, done),
-            Event::Accepted(stream) => self.on_accepted(now, stream),
-            Event::ListenFailed => self.on_listen_failed(now),
-            Event::Received { stream, len } => self.sessions.received(now, stream, len),
-            Event::Sent { stream, len } => self.sessions.sent(stream, len),
-            Event::Closed(stream) => self.sessions.closed(stream),
+            Event::Accepted(stream) => {
+                self.listener.on_accepted(
+                    now,
+                    stream,
+                    &self.config.secret,
+                    &mut self.clients.sessions,
+                );
+            }
+            Event::ListenFailed => self.listener.on_failed(now, &mut self.clients, &mut self.log),
+            Event::Received { stream, len } => self.clients.sessions.received(now, stream, len),
+            Event::Sent { stream, len } => self.clients.sessions.sent(stream, len),
+            Event::Closed(stream) => self.clients.sessions.closed(stream),
             // The server never opens connections.
             Event::Connected { .. } | Event::ConnectFailed { .. } => {}
         }
@@ -314,13 +462,12 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn step(&mut self, now: Instant) -> More {
         self.follow_voter();
-        self.report_membership();
+        self.log.report_voter(self.config.slot, &self.voter);
         self.trace_election(now);
         self.step_notices(now);
         self.step_ending(now);
         self.step_sessions(now);
-        self.step_leaving(now);
-        self.step_link(now);
+        self.step_giving_way(now);
         let leads = self.is_in_term() && self.voter.may_act(now);
         let more = if leads { self.step_leader(now) } else { More::No };
         self.step_notices(now);
@@ -333,25 +480,27 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front().inspect(|action| self.trace.tracer.on_action(action))
+        self.actions.pop_front().inspect(|action| self.log.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let (voter, sessions) = (self.voter.poll_timeout(), self.sessions.poll_timeout());
-        let (compaction, bad_blocks) = match self.leader.freeze.holds_requests() {
+        let (voter, sessions) = (self.voter.poll_timeout(), self.clients.sessions.poll_timeout());
+        let (compaction, bad_blocks) = match self.freeze.holds_requests() {
             true => (None, None),
-            false => (self.compaction_timeout(), self.bad_block_timeout()),
+            false => {
+                (self.compactions.poll_timeout(&self.clients.members), self.bad_block_timeout())
+            }
         };
         let due = [voter, sessions, compaction, bad_blocks, self.next_timer()];
-        due.into_iter().chain([self.leader.settings.poll_timeout()]).flatten().min()
+        due.into_iter().chain([self.settings.poll_timeout()]).flatten().min()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
-        self.sessions.recv_space(stream)
+        self.clients.sessions.recv_space(stream)
     }
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
-        self.sessions.send_bytes(stream)
+        self.clients.sessions.send_bytes(stream)
     }
 
     fn wants_device_size(&self) -> bool {
@@ -360,6 +509,19 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn set_device_size(&mut self, _: Instant, blocks: u64) {
         self.voter.set_device_size(blocks);
+    }
+}
+
+impl<'m> Traced<'m> for Server<'m> {
+    fn tracer(&mut self) -> &mut Tracer<'m> {
+        &mut self.log.tracer
+    }
+
+    fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
+        self.log.tracer.set_filter(now, filter);
+        self.election_trace = ElectionTrace::default();
+        self.trace_election(now);
+        self.log.trace_pending(now, &self.requests.table);
     }
 }
 

@@ -28,21 +28,26 @@ mod list;
 mod probe;
 mod resign;
 
-use super::Server;
+use super::clients::{Asked, Clients};
+use super::compaction::planner::Planner;
 use super::compaction::rewrite::RunRef;
 use super::config::ServerConfig;
 use super::events::ServerEvent;
-use super::request::table::{Stage, Work};
+use super::log::Log;
+use super::request::table::{Stage, Table, Work};
 use super::request::{Context, Halt, Progress};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::bad_block::BadBlock;
 use crate::format::block::Magic;
 use crate::format::layout::QUORUM_BLKNO;
+use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{BadBlockEntry, BadBlockSummary, ScrubRecord, Verdict};
+use crate::format::wire::message::{
+    BadBlockEntry, BadBlockSummary, ScrubRecord, ServerAnswer, Verdict,
+};
 use crate::format::{ClientId, RunId};
-use crate::net::{SessionId, Ticket};
-use crate::quorum::SuperEvent;
+use crate::quorum::{SuperEvent, Voter};
+use crate::store::Store;
 use check::{Check, Finding};
 use core::time::Duration;
 use heapless::Deque;
@@ -64,7 +69,7 @@ const JOURNAL_LISTING: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy)]
 enum Source {
     /// A report, which waits for the verdict.
-    Report(SessionId, Ticket),
+    Report(Asked),
     /// The leader has recovered the block while it read its trees or compacted a run. If the block
     /// is no longer in use, that operation has healed it.
     Recovery,
@@ -112,7 +117,7 @@ impl<'m> BadBlocks<'m> {
     }
 
     /// Runs the next step of the check.
-    pub(super) fn step(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
+    pub(super) fn run(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
         let (check, ..) = self.check.as_mut().expect("a check has begun");
         Ok(check.step(cx, &mut self.probe)?)
     }
@@ -157,144 +162,137 @@ impl<'m> BadBlocks<'m> {
         let source = if has_copy && bad.is_recovered { Source::Recovery } else { Source::Other };
         let _ = self.suspects.push_back((bad, source));
     }
-}
 
-fn verdict(bad: &BadBlock) -> Verdict {
-    if bad.is_recovered { Verdict::Recoverable } else { Verdict::Lost }
-}
-
-impl<'m> Server<'m> {
     /// The listed bad blocks.
-    pub fn bad_blocks(&self) -> impl Iterator<Item = BadBlock> + '_ {
-        self.bad_blocks.list.blocks().chain(self.voter.bad_super_block())
+    pub(super) fn listed(&self, voter: &Voter<'_>) -> impl Iterator<Item = BadBlock> + '_ {
+        self.list.blocks().chain(voter.bad_super_block())
     }
 
     /// Logs what the voter has found out about the super block and its spare.
-    pub(super) fn log_super_events(&mut self) {
-        while let Some(event) = self.voter.poll_super_event() {
+    pub(super) fn log_super_events(
+        &mut self,
+        voter: &mut Voter<'_>,
+        planner: &mut Planner<'_>,
+        log: &mut Log<'_>,
+    ) {
+        while let Some(event) = voter.poll_super_event() {
             match event {
                 SuperEvent::Bad(bad) => {
-                    self.counters.bad_blocks += 1;
-                    self.events.push(ServerEvent::BadBlock(bad));
+                    log.counters.bad_blocks += 1;
+                    log.push(ServerEvent::BadBlock(bad));
                 }
-                SuperEvent::Healed(bad) => self.on_healed(bad, true),
-                SuperEvent::Cleared(bad) => self.on_cleared(bad),
+                SuperEvent::Healed(bad) => on_healed(bad, true, log),
+                SuperEvent::Cleared(bad) => self.on_cleared(bad, planner, log),
             }
         }
     }
 
     /// Handles a report.
-    pub(super) fn on_bad_block_report(
+    pub(super) fn on_report(
         &mut self,
         now: Instant,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         bad: BadBlock,
+        volume: &Super,
+        voter: &mut Voter<'_>,
+        clients: &mut Clients<'_>,
     ) {
-        let source = Source::Report(session, ticket);
-        let listed = self.bad_blocks.list.on_reported(now, &bad);
+        let source = Source::Report(asked);
+        let listed = self.list.on_reported(now, &bad);
         let answer = match listed {
-            _ if bad.blkno.0 >= self.config.volume.blocks() => Err(ErrorCode::Invalid),
+            _ if bad.blkno.0 >= volume.blocks() => Err(ErrorCode::Invalid),
             _ if bad.kind == Magic::Super => {
-                self.voter.check_spare();
-                Ok(verdict(&BadBlock { is_recovered: self.config.volume.is_redundant(), ..bad }))
+                voter.check_spare();
+                Ok(verdict(&BadBlock { is_recovered: volume.is_redundant(), ..bad }))
             }
             Some(listed) if bad.is_recovered || !listed.is_recovered => Ok(verdict(&listed)),
-            _ if self.bad_blocks.suspects.len() >= REPORTS_MAX => Err(ErrorCode::Busy),
-            _ => return self.bad_blocks.suspects.push_back((bad, source)).expect("there is room"),
+            _ if self.suspects.len() >= REPORTS_MAX => Err(ErrorCode::Busy),
+            _ => return self.suspects.push_back((bad, source)).expect("there is room"),
         };
-        self.answer_report(source, answer);
-    }
-
-    fn answer_report(&mut self, source: Source, answer: Result<Verdict, ErrorCode>) {
-        if let Source::Report(session, ticket) = source {
-            self.send_verdict(session, ticket, answer);
-        }
+        clients.answer(asked, answer.map(ServerAnswer::ReportBadBlock));
     }
 
     /// Handles the end of a scrub.
-    pub(super) fn on_scrub_finished(&mut self, now: Instant, scrub: ScrubRecord) {
+    pub(super) fn on_scrub_finished(
+        &mut self,
+        now: Instant,
+        scrub: ScrubRecord,
+        planner: &mut Planner<'_>,
+        log: &mut Log<'_>,
+    ) {
         let duration = Duration::from_millis(scrub.duration_ms.get());
         let began = Instant(0).plus(now.since(Instant(0)).saturating_sub(duration));
-        while let Some(bad) = self.bad_blocks.list.take_unconfirmed(began) {
-            self.on_cleared(bad);
+        while let Some(bad) = self.list.take_unconfirmed(began) {
+            self.on_cleared(bad, planner, log);
         }
-        self.bad_blocks.list.on_scrubbed(now, began);
-        self.bad_blocks.scrub = scrub;
+        self.list.on_scrubbed(now, began);
+        self.scrub = scrub;
     }
 
     /// The statistics, and the first listed block from this address on.
-    pub(super) fn bad_block_entry(&self, from: u64) -> BadBlockEntry {
-        let BadBlocks { list, scrub, .. } = &self.bad_blocks;
+    pub(super) fn entry(&self, from: u64, voter: &Voter<'_>, log: &Log<'_>) -> BadBlockEntry {
+        let BadBlocks { list, scrub, .. } = self;
         let count =
-            |state| self.bad_blocks().filter(|bad| bad.is_recovered == state).count() as u32;
+            |state| self.listed(voter).filter(|bad| bad.is_recovered == state).count() as u32;
         let summary = BadBlockSummary {
-            found: self.counters.bad_blocks.into(),
-            healed: self.counters.bad_blocks_healed.into(),
+            found: log.counters.bad_blocks.into(),
+            healed: log.counters.bad_blocks_healed.into(),
             scrub_finished_ms: scrub.finished_ms,
             scrub_findings: scrub.findings,
             lost: count(false).into(),
             recoverable: count(true).into(),
             overflow: list.overflow().into(),
         };
-        let block = self.bad_blocks().filter(|bad| bad.blkno.0 >= from).min_by_key(|bad| bad.blkno);
+        let block =
+            self.listed(voter).filter(|bad| bad.blkno.0 >= from).min_by_key(|bad| bad.blkno);
         BadBlockEntry { summary, block }
     }
 
     /// Lists a block that keeps a journal entry from being replayed. The caller logs it.
-    pub(super) fn list_journal_block(&mut self, now: Instant, bad: BadBlock) {
-        let list = &mut self.bad_blocks.list;
-        self.counters.bad_blocks += u64::from(list.insert(now, bad, true, None) == Inserted::New);
+    pub(super) fn list_journal_block(&mut self, now: Instant, bad: BadBlock, log: &mut Log<'_>) {
+        let list = &mut self.list;
+        log.counters.bad_blocks += u64::from(list.insert(now, bad, true, None) == Inserted::New);
         list.check_at(now.plus(JOURNAL_LISTING), |other| is_same(other, &bad));
     }
 
     /// Checks all listed blocks at once, because a journal that was unreadable has been read.
-    pub(super) fn recheck_bad_blocks(&mut self, now: Instant) {
-        self.bad_blocks.list.check_at(now, |_| true);
+    pub(super) fn recheck(&mut self, now: Instant) {
+        self.list.check_at(now, |_| true);
     }
 
     /// Takes the blocks that the store has found bad, and begins the next check.
-    pub(super) fn begin_block_check(&mut self, now: Instant) {
-        while let Some(bad) = self.store.poll_bad_block() {
-            self.bad_blocks.list.on_reported(now, &bad);
-            self.bad_blocks.suspect_own(bad);
+    pub(super) fn step(&mut self, now: Instant, store: &mut Store<'_>, table: &mut Table<'_>) {
+        while let Some(bad) = store.poll_bad_block() {
+            self.list.on_reported(now, &bad);
+            self.suspect_own(bad);
         }
-        if self.next_block_check().is_none_or(|at| at > now) {
+        if self.next_check(table).is_none_or(|at| at > now) {
             return;
         }
-        let Ok(index) = self.leader.requests.table.begin(Work::CheckBlock, ClientId(0)) else {
+        let Ok(index) = table.begin(Work::CheckBlock, ClientId(0)) else {
             return;
         };
-        let state = &mut self.bad_blocks;
-        state.check = Some(match state.list.take_due(now) {
+        self.check = Some(match self.list.take_due(now) {
             Some(entry) => (Check::new(entry.bad, !entry.is_verified), Source::Other, index),
             None => {
-                let (bad, source) = state.suspects.pop_front().expect("a check is due");
+                let (bad, source) = self.suspects.pop_front().expect("a check is due");
                 (Check::new(bad, bad.cause.is_in_contents()), source, index)
             }
         });
     }
 
     /// The time at which the next check can begin.
-    fn next_block_check(&self) -> Option<Instant> {
-        let (state, table) = (&self.bad_blocks, &self.leader.requests.table);
-        let at = if state.suspects.is_empty() { state.list.next_check()? } else { Instant(0) };
+    pub(super) fn next_check(&self, table: &Table<'_>) -> Option<Instant> {
+        let at = if self.suspects.is_empty() { self.list.next_check()? } else { Instant(0) };
         let is_verifying = table.active().any(|slot| slot.replay.has_entry());
-        (state.check.is_none() && !is_verifying && table.has_room()).then_some(at)
-    }
-
-    /// The time at which a check or a rewrite is due.
-    pub(super) fn bad_block_timeout(&self) -> Option<Instant> {
-        self.serving()?;
-        self.due_rewrite().map(|_| Instant(0)).or_else(|| self.next_block_check())
+        (self.check.is_none() && !is_verifying && table.has_room()).then_some(at)
     }
 
     /// Handles the completion of the probe's read.
-    pub(super) fn on_probe_read(&mut self, done: Completion<'m>) {
-        self.bad_blocks.probe.handle_completion(done);
-        let table = &mut self.leader.requests.table;
-        if let Some((_, _, index)) = self.bad_blocks.check
-            && self.bad_blocks.probe.result().is_some()
+    pub(super) fn on_probe_read(&mut self, done: Completion<'m>, table: &mut Table<'_>) {
+        self.probe.handle_completion(done);
+        if let Some((_, _, index)) = self.check
+            && self.probe.result().is_some()
             && table.slots[index].stage == Stage::Parked
         {
             table.ready(index);
@@ -302,72 +300,83 @@ impl<'m> Server<'m> {
     }
 
     /// Called when the result of the check is confirmed.
-    pub(super) fn on_block_checked(&mut self, now: Instant) {
-        let (check, source, _) = self.bad_blocks.check.take().expect("a check has ended");
-        let (bad, list) = (check.bad, &mut self.bad_blocks.list);
+    pub(super) fn on_checked(
+        &mut self,
+        now: Instant,
+        planner: &mut Planner<'_>,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let (check, source, _) = self.check.take().expect("a check has ended");
+        let (bad, list) = (check.bad, &mut self.list);
         let answer = match check.finding().expect("the check has ended") {
             Finding::Unknown => Err(ErrorCode::Busy),
             Finding::Valid => {
                 match list.remove(&bad) {
-                    Some(listed) => self.on_cleared(listed),
-                    None => self.update_planner(&bad),
+                    Some(listed) => self.on_cleared(listed, planner, log),
+                    None => self.update_planner(&bad, planner),
                 }
                 Ok(Verdict::Valid)
             }
             Finding::Unused => {
                 match (list.remove(&bad), source) {
-                    (Some(listed), _) if listed.is_recovered => self.on_healed(listed, true),
-                    (Some(listed), _) => self.on_cleared(listed),
-                    (None, Source::Recovery) if check.is_verified => self.on_healed(bad, false),
+                    (Some(listed), _) if listed.is_recovered => on_healed(listed, true, log),
+                    (Some(listed), _) => self.on_cleared(listed, planner, log),
+                    (None, Source::Recovery) if check.is_verified => on_healed(bad, false, log),
                     (None, _) => {}
                 }
                 Ok(Verdict::Unused)
             }
             Finding::Rewritten => {
                 let was_listed = list.remove(&bad).is_some();
-                self.on_healed(bad, was_listed);
+                on_healed(bad, was_listed, log);
                 Ok(Verdict::Recoverable)
             }
             Finding::Bad => {
                 let inserted = list.insert(now, bad, check.is_verified, check.run);
-                self.counters.bad_blocks += u64::from(inserted == Inserted::New);
+                log.counters.bad_blocks += u64::from(inserted == Inserted::New);
                 if matches!(inserted, Inserted::New | Inserted::Changed) {
-                    self.events.push(ServerEvent::BadBlock(bad));
+                    log.push(ServerEvent::BadBlock(bad));
                 }
                 match inserted {
                     Inserted::Overflow => Err(ErrorCode::TooMany),
                     Inserted::New | Inserted::Changed | Inserted::Unchanged => {
-                        self.update_planner(&bad);
+                        self.update_planner(&bad, planner);
                         Ok(verdict(&bad))
                     }
                 }
             }
         };
-        self.answer_report(source, answer);
-    }
-
-    fn on_healed(&mut self, bad: BadBlock, was_listed: bool) {
-        if !was_listed {
-            self.counters.bad_blocks += 1;
-            self.events.push(ServerEvent::BadBlock(bad));
+        if let Source::Report(asked) = source {
+            clients.answer(asked, answer.map(ServerAnswer::ReportBadBlock));
         }
-        self.counters.bad_blocks_healed += 1;
-        self.events.push(ServerEvent::BlockHealed(bad));
     }
 
-    fn on_cleared(&mut self, bad: BadBlock) {
-        self.events.push(ServerEvent::BlockCleared(bad));
-        self.update_planner(&bad);
+    fn on_cleared(&self, bad: BadBlock, planner: &mut Planner<'_>, log: &mut Log<'_>) {
+        log.push(ServerEvent::BlockCleared(bad));
+        self.update_planner(&bad, planner);
     }
 
     /// Tells the planner whether the run of a block that was just judged can be compacted.
-    fn update_planner(&mut self, bad: &BadBlock) {
+    fn update_planner(&self, bad: &BadBlock, planner: &mut Planner<'_>) {
         let Some(run) = bad.run() else { return };
-        let planner = &mut self.leader.compactions.planner;
-        if self.bad_blocks.list.has_lost(run) {
+        if self.list.has_lost(run) {
             planner.on_corrupt(run);
         } else if bad.kind == Magic::RunItems {
             planner.on_readable(run);
         }
     }
+}
+
+fn verdict(bad: &BadBlock) -> Verdict {
+    if bad.is_recovered { Verdict::Recoverable } else { Verdict::Lost }
+}
+
+fn on_healed(bad: BadBlock, was_listed: bool, log: &mut Log<'_>) {
+    if !was_listed {
+        log.counters.bad_blocks += 1;
+        log.push(ServerEvent::BadBlock(bad));
+    }
+    log.counters.bad_blocks_healed += 1;
+    log.push(ServerEvent::BlockHealed(bad));
 }

@@ -45,12 +45,15 @@ pub(super) mod remote;
 pub(super) mod rewrite;
 pub(super) mod space;
 
-use super::Server;
-use super::clients::members::{Member, MemberState};
+use super::bad_blocks::BadBlocks;
+use super::clients::Clients;
+use super::clients::members::{Member, MemberState, Members};
 use super::counters::CompactionCounters;
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
-use super::request::table::Work;
+use super::log::Log;
+use super::request::Requests;
+use super::request::table::{Table, Work};
 use super::timers::{COMPACTION_RETRY_DELAY, REMOTE_BUSY_DELAY};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
@@ -60,13 +63,14 @@ use crate::format::wire::message::{Compact, CompactRunRecord, CompactSpaceRecord
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::{LOWERS_MAX, UPPERS_MAX};
-use crate::net::{RequestId, SessionId};
+use crate::net::{RequestId, ServerSessions, SessionId};
+use crate::store::Store;
 use crate::store::trees::Trees;
 use budget::Placement;
 use heapless::Vec;
 use local::{LocalCompaction, Outcome};
 use outrider_hal::Instant;
-use planner::{Executor, Next, Planner, Trigger};
+use planner::{Executor, Planned, Planner, Trigger};
 use remote::Space;
 use rewrite::RunRef;
 
@@ -115,234 +119,232 @@ impl<'m> Compactions<'m> {
     fn is_local_running(&self) -> bool {
         !self.local.inputs().is_empty()
     }
-}
 
-impl Server<'_> {
     /// Supervises the remote compactions, and starts the picker when a compaction is due.
-    pub(super) fn begin_compactions(&mut self, now: Instant) {
-        self.abandon_overdue(now);
-        self.free_unstarted_space(now);
-        self.begin_rewrite();
-        self.begin_local_retry();
-        let executor = self.executor(now);
-        self.leader.compactions.planner.has_executor = executor.is_some();
-        let Some(aim) = self.leader.compactions.planner.due(
-            now,
-            &self.store,
-            self.leader.compactions.local.inputs(),
-        ) else {
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        store: &Store<'_>,
+        requests: &mut Requests<'_>,
+        clients: &mut Clients<'_>,
+        bad_blocks: &mut BadBlocks<'_>,
+        log: &mut Log<'_>,
+    ) {
+        self.abandon_overdue(now, clients, log);
+        free_unstarted_space(now, &mut clients.members, &mut requests.table);
+        self.begin_rewrite(bad_blocks, &mut requests.table);
+        self.begin_local_retry(&mut requests.table);
+        let executor = self.executor(now, store, clients);
+        self.planner.has_executor = executor.is_some();
+        let Some(aim) = self.planner.due(now, store, self.local.inputs()) else {
             return;
         };
-        if self.leader.compactions.planner.is_tight
-            && self.leader.requests.needs_drain(&self.store.trees)
-        {
+        if self.planner.is_tight && requests.needs_drain(&store.trees) {
             // The inputs of the last compaction, once free, are the space for the next.
-            return self.leader.compactions.planner.defer(now);
+            return self.planner.defer(now);
         }
         if let Some(executor) = executor
-            && let Ok(index) = self.leader.requests.table.begin(Work::PickCompaction, ClientId(0))
+            && let Ok(index) = requests.table.begin(Work::PickCompaction, ClientId(0))
         {
             if let Executor::Client(client, _) = executor {
-                self.leader.compactions.planner.last_asked = client;
+                self.planner.last_asked = client;
             }
-            self.leader.compactions.planner.begin(index, aim, executor);
+            self.planner.begin(index, aim, executor);
         } else {
-            self.leader.compactions.planner.postpone(now);
+            self.planner.postpone(now);
         }
     }
 
     /// A run with a bad block whose rewrite can begin now.
-    pub(super) fn due_rewrite(&self) -> Option<RunRef> {
-        let Compactions { planner, local } = &self.leader.compactions;
-        let run = self.bad_blocks.next_rewrite()?;
-        (planner.is_resting() && local.is_idle() && self.leader.requests.table.has_room())
-            .then_some(run)
+    pub(super) fn due_rewrite(
+        &self,
+        bad_blocks: &BadBlocks<'_>,
+        table: &Table<'_>,
+    ) -> Option<RunRef> {
+        let Compactions { planner, local } = self;
+        let run = bad_blocks.next_rewrite()?;
+        (planner.is_resting() && local.is_idle() && table.has_room()).then_some(run)
     }
 
-    fn begin_rewrite(&mut self) {
-        if let Some(run) = self.due_rewrite()
-            && let Ok(index) = self.leader.requests.table.begin(Work::PickCompaction, ClientId(0))
+    fn begin_rewrite(&mut self, bad_blocks: &mut BadBlocks<'_>, table: &mut Table<'_>) {
+        if let Some(run) = self.due_rewrite(bad_blocks, table)
+            && let Ok(index) = table.begin(Work::PickCompaction, ClientId(0))
         {
-            self.bad_blocks.on_rewrite_begun(run.id);
-            self.leader.compactions.planner.begin(index, Trigger::Rewrite(run), Executor::Server);
+            bad_blocks.on_rewrite_begun(run.id);
+            self.planner.begin(index, Trigger::Rewrite(run), Executor::Server);
         }
     }
 
     /// Retries locally a compaction that a client failed. If the request table is full, the runs
     /// are picked again later.
-    fn begin_local_retry(&mut self) {
-        if self.leader.compactions.local.is_idle()
-            && let Some(pick) = self.leader.compactions.planner.take_local_retry()
-            && let Ok(index) = self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
+    fn begin_local_retry(&mut self, table: &mut Table<'_>) {
+        if self.local.is_idle()
+            && let Some(pick) = self.planner.take_local_retry()
+            && let Ok(index) = table.begin(Work::LocalCompaction, ClientId(0))
         {
-            self.leader.compactions.local.begin(index, &pick, Placement::default());
+            self.local.begin(index, &pick, Placement::default());
         }
     }
 
     /// The executor of the next compaction: the next client in round-robin order, or the server if
     /// no client can compact or level 0 is at its limit.
-    fn executor(&self, now: Instant) -> Option<Executor> {
+    fn executor(&self, now: Instant, store: &Store<'_>, clients: &Clients<'_>) -> Option<Executor> {
         let willing = |member: &&Member| {
             member.state == MemberState::Mounted
-                && !self.leader.compactions.planner.is_tight
+                && !self.planner.is_tight
                 && member.compactions.is_willing(now)
-                && self
-                    .sessions
-                    .find(member.client)
-                    .is_some_and(|session| self.sessions.is_up(session))
+                && clients.is_connected(member.client)
         };
         let can = |member: &Member| {
-            let session = self.sessions.find(member.client)?;
-            let can_send = self.sessions.can_request(session, Kind::Compact).is_ok();
+            let session = clients.sessions.find(member.client)?;
+            let can_send = clients.sessions.can_request(session, Kind::Compact).is_ok();
             let place = member.compactions.vacant().filter(|_| can_send)?;
             Some((member.client, place))
         };
-        let is_free = self.leader.compactions.planner.jobs.iter().any(|job| job.pick.is_none());
-        let members = || self.leader.clients.members.all().iter().filter(willing);
-        let last = self.leader.compactions.planner.last_asked;
+        let is_free = self.planner.jobs.iter().any(|job| job.pick.is_none());
+        let members = || clients.members.all().iter().filter(willing);
+        let last = self.planner.last_asked;
         let candidates = members().filter_map(can).filter(|_| is_free);
         let next = candidates.min_by_key(|(client, _)| (*client <= last, *client));
-        let by_itself = members().next().is_none()
-            || self.leader.compactions.planner.is_level_0_full(&self.store.trees.level_runs);
-        let own =
-            (by_itself && self.leader.compactions.local.is_idle()).then_some(Executor::Server);
+        let by_itself =
+            members().next().is_none() || self.planner.is_level_0_full(&store.trees.level_runs);
+        let own = (by_itself && self.local.is_idle()).then_some(Executor::Server);
         next.map(|(client, place)| Executor::Client(client, place)).or(own)
     }
 
     /// Abandons the jobs of clients that are disconnected or overdue.
-    fn abandon_overdue(&mut self, now: Instant) {
-        for at in 0..self.leader.compactions.planner.jobs.len() {
-            let client = self.leader.compactions.planner.jobs[at].client;
-            let session = self.sessions.find(client);
-            let is_up = session.is_some_and(|session| self.sessions.is_up(session));
-            let job = &mut self.leader.compactions.planner.jobs[at];
+    fn abandon_overdue(&mut self, now: Instant, clients: &Clients<'_>, log: &mut Log<'_>) {
+        for at in 0..self.planner.jobs.len() {
+            let client = self.planner.jobs[at].client;
+            let is_up = clients.is_connected(client);
+            let job = &mut self.planner.jobs[at];
             job.down_since = if is_up { None } else { Some(job.down_since.unwrap_or(now)) };
             job.is_slow |= job.slow_at().is_some_and(|at| at <= now);
             if job.abandon_at().is_some_and(|at| at <= now) {
                 job.pick = None;
-                self.leader.compactions.planner.counters.lost += 1;
-                self.leader.compactions.planner.recheck();
+                self.planner.counters.lost += 1;
+                self.planner.recheck();
                 let event = ServerEvent::CompactionFailed(client, ErrorCode::NotConnected);
-                self.events.push(event);
-            }
-        }
-    }
-
-    /// Begins to free the output space of jobs that clients have not started.
-    fn free_unstarted_space(&mut self, now: Instant) {
-        for at in 0..self.leader.clients.members.all().len() {
-            let Member { client, state, compactions, .. } = self.leader.clients.members.all()[at];
-            let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
-            if state == MemberState::Mounted
-                && let Some(place) = compactions.spaces.iter().position(due)
-                && self
-                    .leader
-                    .requests
-                    .table
-                    .begin(Work::CancelCompaction { place: place as u8 }, client)
-                    .is_ok()
-            {
-                // Retried if it fails.
-                self.leader.clients.members.all_mut()[at].compactions.spaces[place] =
-                    Space::Back(now.plus(COMPACTION_RETRY_DELAY));
+                log.push(event);
             }
         }
     }
 
     /// The time of the next compaction timeout.
-    pub(super) fn compaction_timeout(&self) -> Option<Instant> {
-        let spaces =
-            self.leader.clients.members.all().iter().flat_map(|member| member.compactions.spaces);
+    pub(super) fn poll_timeout(&self, members: &Members<'_>) -> Option<Instant> {
+        let spaces = members.all().iter().flat_map(|member| member.compactions.spaces);
         let back = spaces.filter_map(|space| match space {
             Space::Back(from) => Some(from),
             Space::Free | Space::Asked(..) | Space::Out(_) => None,
         });
-        back.chain(self.leader.compactions.planner.poll_timeout()).min()
+        back.chain(self.planner.poll_timeout()).min()
     }
 
-    /// Called when a step of the local compaction is durable.
-    pub(super) fn on_merged(&mut self, now: Instant, index: usize) {
-        let error = match self.leader.compactions.local.on_durable() {
-            Outcome::Continues => return self.leader.requests.table.ready(index),
+    /// Called when a step of the local compaction is durable. Returns the error if it has failed.
+    pub(super) fn on_merged(
+        &mut self,
+        now: Instant,
+        index: usize,
+        table: &mut Table<'_>,
+        bad_blocks: &mut BadBlocks<'_>,
+        log: &mut Log<'_>,
+    ) -> Option<Error> {
+        let error = match self.local.on_durable() {
+            Outcome::Continues => {
+                table.ready(index);
+                return None;
+            }
             Outcome::Succeeded => {
-                for run in self.leader.compactions.local.last_inputs() {
-                    self.bad_blocks.on_compacted(now, run.id());
+                for run in self.local.last_inputs() {
+                    bad_blocks.on_compacted(now, run.id());
                 }
-                return self.leader.compactions.planner.on_local_done(now, None);
+                self.planner.on_local_done(now, None);
+                return None;
             }
             Outcome::Failed(error) => error,
         };
-        if let Some(run) = self.leader.compactions.local.unreadable_input(error) {
-            self.leader.compactions.planner.on_unreadable(run);
-            self.events.push(ServerEvent::RunUnreadable(run, error));
+        if let Some(run) = self.local.unreadable_input(error) {
+            self.planner.on_unreadable(run);
+            log.push(ServerEvent::RunUnreadable(run, error));
         }
-        self.leader.compactions.planner.on_local_done(now, Some(error));
-        if error == Error::NoSpace {
-            self.revoke_pins(now);
-        }
+        self.planner.on_local_done(now, Some(error));
+        Some(error)
     }
 
     /// Called when the planner has finished. Starts the compaction that it picked, if any.
-    pub(super) fn on_planned(&mut self, now: Instant) {
-        match self.leader.compactions.planner.on_durable(now) {
-            Next::Nothing => {}
-            Next::Begin => {
-                if let Ok(index) =
-                    self.leader.requests.table.begin(Work::LocalCompaction, ClientId(0))
-                {
-                    let planner = &self.leader.compactions.planner;
-                    self.leader.compactions.local.begin(index, planner.picked(), planner.placement);
+    pub(super) fn on_planned(
+        &mut self,
+        now: Instant,
+        table: &mut Table<'_>,
+        clients: &mut Clients<'_>,
+    ) {
+        match self.planner.on_durable(now) {
+            Planned::Nothing => {}
+            Planned::Begin => {
+                if let Ok(index) = table.begin(Work::LocalCompaction, ClientId(0)) {
+                    let planner = &self.planner;
+                    self.local.begin(index, planner.picked(), planner.placement);
                 }
             }
-            Next::Ask(client, place) => self.request_remote(now, client, place),
+            Planned::Ask(client, place) => self.request_remote(now, client, place, clients),
         }
     }
 
-    fn request_remote(&mut self, now: Instant, client: ClientId, place: u8) {
-        let session = self.sessions.find(client);
-        let name = session.and_then(|session| self.send_pick(session));
-        let id = self.leader.compactions.planner.id;
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+    fn request_remote(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        place: u8,
+        clients: &mut Clients<'_>,
+    ) {
+        let session = clients.sessions.find(client);
+        let name = session.and_then(|session| self.send_pick(session, &mut clients.sessions));
+        let id = self.planner.id;
+        let Some(member) = clients.members.find(client) else { return };
         let space = &mut member.compactions.spaces[usize::from(place)];
-        let free = self.leader.compactions.planner.jobs.iter().position(|job| job.pick.is_none());
+        let free = self.planner.jobs.iter().position(|job| job.pick.is_none());
         let (Some(name), Some(free)) = (name, free) else {
             // The request was not sent.
             *space = Space::Back(now);
             return;
         };
         *space = Space::Asked(id, Some(name));
-        self.leader.compactions.planner.counters.asked += 1;
-        let pick = self.leader.compactions.planner.picked().clone();
-        let grants = core::mem::take(&mut self.leader.compactions.planner.taken.grants);
-        let job = &mut self.leader.compactions.planner.jobs[free];
+        self.planner.counters.asked += 1;
+        let pick = self.planner.picked().clone();
+        let grants = core::mem::take(&mut self.planner.taken.grants);
+        let job = &mut self.planner.jobs[free];
         (job.client, job.id, job.pick, job.grants) = (client, id, Some(pick), grants);
         (job.asked_at, job.down_since) = (now, None);
         (job.is_slow, job.needs_local_retry) = (false, false);
     }
 
-    fn send_pick(&mut self, session: SessionId) -> Option<RequestId> {
-        let (pick, id) =
-            (self.leader.compactions.planner.picked(), self.leader.compactions.planner.id);
+    fn send_pick(
+        &mut self,
+        session: SessionId,
+        sessions: &mut ServerSessions<'_>,
+    ) -> Option<RequestId> {
+        let (pick, id) = (self.planner.picked(), self.planner.id);
         let record = |run: &Run| CompactRunRecord::new(run.order, &run.entry);
         let uppers: Vec<_, UPPERS_MAX> = pick.uppers.iter().map(record).collect();
         let lowers: Vec<_, LOWERS_MAX> = pick.lowers.iter().map(record).collect();
-        let grants = self.leader.compactions.planner.taken.grants.iter();
+        let grants = self.planner.taken.grants.iter();
         let spaces: Vec<_, CHANGE_MAX> =
             grants.map(|(run, extent)| CompactSpaceRecord::new(*run, *extent)).collect();
         let fixed = Compact::fixed(id, pick.target, pick.drop_tombstones, pick.tail_after);
         let compact = Compact::new(fixed, &uppers, &lowers, &spaces).ok()?;
-        self.sessions.request(session, &ServerRequest::Compact(compact)).ok()
+        sessions.request(session, &ServerRequest::Compact(compact)).ok()
     }
 
     /// Handles a client's acceptance or refusal of a compaction request.
-    pub(super) fn on_compact_answer(
+    pub(super) fn on_answer(
         &mut self,
         now: Instant,
         client: ClientId,
         name: RequestId,
         error: Option<ErrorCode>,
+        members: &mut Members<'_>,
     ) {
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let Some(member) = members.find(client) else { return };
         let remote_state = &mut member.compactions;
         for space in &mut remote_state.spaces {
             let Space::Asked(id, Some(of)) = *space else { continue };
@@ -355,10 +357,10 @@ impl Server<'_> {
             };
             *space = Space::Back(now);
             remote_state.ask_after = now.plus(REMOTE_BUSY_DELAY);
-            self.leader.compactions.planner.counters.refused += 1;
-            if let Some(job) = self.leader.compactions.planner.find(id) {
-                self.leader.compactions.planner.jobs[job].pick = None;
-                self.leader.compactions.planner.recheck();
+            self.planner.counters.refused += 1;
+            if let Some(job) = self.planner.find(id) {
+                self.planner.jobs[job].pick = None;
+                self.planner.recheck();
             }
         }
     }
@@ -366,10 +368,26 @@ impl Server<'_> {
     /// Called when a client is removed, or reports that it has no compaction in progress. The
     /// client gets no more requests, and its inputs become available to others. The caller releases
     /// its output space. Returns the number of compactions that it may have been running.
-    pub(super) fn forget_compactions(&mut self, client: ClientId) -> u64 {
-        self.leader.compactions.planner.forget(client);
-        let Some(member) = self.leader.clients.members.find(client) else { return 0 };
+    pub(super) fn forget(&mut self, client: ClientId, members: &mut Members<'_>) -> u64 {
+        self.planner.forget(client);
+        let Some(member) = members.find(client) else { return 0 };
         let remote_state = core::mem::take(&mut member.compactions);
         remote_state.spaces.iter().filter(|space| space.out().is_some()).count() as u64
+    }
+}
+
+/// Begins to free the output space of jobs that clients have not started.
+fn free_unstarted_space(now: Instant, members: &mut Members<'_>, table: &mut Table<'_>) {
+    for at in 0..members.all().len() {
+        let Member { client, state, compactions, .. } = members.all()[at];
+        let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
+        if state == MemberState::Mounted
+            && let Some(place) = compactions.spaces.iter().position(due)
+            && table.begin(Work::CancelCompaction { place: place as u8 }, client).is_ok()
+        {
+            // Retried if it fails.
+            members.all_mut()[at].compactions.spaces[place] =
+                Space::Back(now.plus(COMPACTION_RETRY_DELAY));
+        }
     }
 }

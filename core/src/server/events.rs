@@ -1,27 +1,18 @@
 //! Events of a server that its operator should know about, and their wording in the log.
-//!
-//! # Invariants
-//!
-//! * At most [`EVENTS`] events are queued. If the driver does not poll, the oldest are dropped.
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
 use crate::format::quorum::Slot;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::Preempt;
-use crate::format::wire::message::{EvictionCause, FreezeResult};
+use crate::format::wire::message::{EvictionCause, FreezeResult, Preempt};
 use crate::format::{BlockNo, ClientId, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
 use crate::store::TakeoverError;
 use crate::trace::Level;
 use core::fmt;
-use heapless::Deque;
 use outrider_hal::{BlockResult, Endpoint};
-
-/// Capacity of the queue.
-const EVENTS: usize = 32;
 
 /// The advice for a block whose contents are lost.
 const REPAIR: &str = "unmount the volume everywhere, stop its servers and run outrider repair";
@@ -391,22 +382,5 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
         Refusal::VolumeGone => {
             f.write_str("the device no longer holds this volume; nothing was written to it")
         }
-    }
-}
-
-/// The most recent events that the driver has not polled.
-#[derive(Default)]
-pub(super) struct Events(Deque<ServerEvent, EVENTS>);
-
-impl Events {
-    pub(super) fn push(&mut self, event: ServerEvent) {
-        if self.0.is_full() {
-            self.0.pop_front();
-        }
-        assert!(self.0.push_back(event).is_ok(), "an event was dropped");
-    }
-
-    pub(super) fn pop(&mut self) -> Option<ServerEvent> {
-        self.0.pop_front()
     }
 }

@@ -23,17 +23,17 @@
 //! * Only a thaw with the token can be repeated. Without it, a thaw that finds the freeze ended
 //!   never succeeds: the earlier thaw may have come before the end of the snapshot.
 
-use super::Server;
-use super::clients::members::{Member, MemberState, Quiescence};
+use super::claims::Claims;
+use super::clients::members::{Member, MemberState, Members, Quiescence};
+use super::clients::{Asked, Clients};
 use super::events::ServerEvent;
+use super::log::Log;
 use crate::format::ClientId;
 use crate::format::wire::message::{
-    FreezeReport, FreezeRequest, FreezeResult, Outcome, ServerAnswer, ServerRequest,
+    FreezeReport, FreezeRequest, FreezeResult, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
-use crate::net::{SessionId, Ticket};
-use crate::node::More;
 use crate::quorum::CheckToken;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -52,7 +52,7 @@ enum Phase {
     /// Writes have resumed. The thaw waits for this claim check and this many clients.
     Thawing {
         check: CheckToken,
-        clients: usize,
+        awaited: usize,
     },
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Freeze {
     /// The time at which the phase fails.
     until: Instant,
     /// The freeze or thaw request that waits for its answer.
-    waiter: Option<(SessionId, Ticket)>,
+    waiter: Option<Asked>,
     /// How it ended.
     report: FreezeReport,
     /// A thaw without its token has ended it.
@@ -118,26 +118,19 @@ impl Freeze {
             _ => self.report,
         }
     }
-}
-
-impl Server<'_> {
-    /// Whether the server leads a frozen volume.
-    #[must_use]
-    pub fn is_frozen(&self) -> bool {
-        self.leader.freeze.holds_io()
-    }
 
     /// Handles a request to freeze the volume.
     pub(super) fn on_freeze(
         &mut self,
         now: Instant,
-        asked: (SessionId, Ticket),
+        asked: Asked,
         request: &FreezeRequest,
+        clients: &mut Clients<'_>,
     ) {
-        if self.leader.freeze.phase != Phase::Idle {
-            return self.send_report(asked, FreezeResult::AlreadyFrozen.into());
+        if self.phase != Phase::Idle {
+            return send_report(clients, asked, FreezeResult::AlreadyFrozen.into());
         }
-        self.leader.freeze = Freeze {
+        *self = Freeze {
             phase: Phase::Draining,
             token: request.token,
             until: now.plus(Duration::from_millis(request.timeout_ms.into())),
@@ -147,112 +140,127 @@ impl Server<'_> {
     }
 
     /// Handles a request to end the freeze with this token, or any freeze if it is 0.
-    pub(super) fn on_thaw(&mut self, now: Instant, asked: (SessionId, Ticket), token: u64) {
-        self.step_freeze(now);
-        let freeze = &mut self.leader.freeze;
-        let report = match freeze.phase {
-            _ if token != 0 && token != freeze.token => FreezeResult::NotFrozen.into(),
-            _ if token != 0 && freeze.is_taken_over => FreezeResult::Interrupted.into(),
+    pub(super) fn on_thaw(
+        &mut self,
+        now: Instant,
+        asked: Asked,
+        token: u64,
+        begin_claim_check: impl FnOnce() -> CheckToken,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let report = match self.phase {
+            _ if token != 0 && token != self.token => FreezeResult::NotFrozen.into(),
+            _ if token != 0 && self.is_taken_over => FreezeResult::Interrupted.into(),
             Phase::Idle if token == 0 && !is_active(Mutant::LateThawSucceeds) => {
-                freeze.report_without_token()
+                self.report_without_token()
             }
-            Phase::Idle => freeze.report,
+            Phase::Idle => self.report,
             Phase::Draining | Phase::Settling => {
-                self.end_freeze(FreezeResult::Interrupted.into());
+                self.end(FreezeResult::Interrupted.into(), clients, log);
                 FreezeResult::NotFrozen.into()
             }
             Phase::Frozen => {
-                (freeze.waiter, freeze.is_taken_over) = (Some(asked), token == 0);
-                freeze.until = now.plus(CONFIRM_TIMEOUT);
-                let clients = match is_active(Mutant::ThawIgnoresMounts) {
+                (self.waiter, self.is_taken_over) = (Some(asked), token == 0);
+                self.until = now.plus(CONFIRM_TIMEOUT);
+                let awaited = match is_active(Mutant::ThawIgnoresMounts) {
                     true => 0,
-                    false => self.leader.clients.members.all().len(),
+                    false => clients.members.all().len(),
                 };
-                let check = self.begin_claim_check(now);
-                self.leader.freeze.phase = Phase::Thawing { check, clients };
-                return self.release_clients();
+                self.phase = Phase::Thawing { check: begin_claim_check(), awaited };
+                return release_clients(&mut clients.members);
             }
             Phase::Thawing { .. } => {
-                let busy = Outcome::Failed(ErrorCode::Busy, None);
-                let _ = self.sessions.answer(asked.0, asked.1, &busy);
-                return;
+                return clients.answer(asked, Err(ErrorCode::Busy));
             }
         };
-        self.send_report(asked, report);
+        send_report(clients, asked, report);
     }
 
     /// Handles a client's answer to the request to stop writing.
-    pub(super) fn on_quiesced(&mut self, client: ClientId, error: Option<ErrorCode>) {
-        let member = self.leader.clients.members.find(client);
+    pub(super) fn on_quiesced(
+        &mut self,
+        client: ClientId,
+        error: Option<ErrorCode>,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let member = clients.members.find(client);
         let Some(member) = member.filter(|member| member.quiescence == Quiescence::Asked) else {
             return;
         };
         match error {
             None => member.quiescence = Quiescence::Quiet,
             Some(ErrorCode::Stopping) => member.quiescence = Quiescence::Departing,
-            Some(_) => self.end_freeze(FreezeReport::new(FreezeResult::Expired, [client])),
+            Some(_) => self.end(FreezeReport::new(FreezeResult::Expired, [client]), clients, log),
         }
     }
 
     /// Handles a client's answer to the end of a freeze. An error means that it had ended before.
-    pub(super) fn on_unfrozen(&mut self, client: ClientId, error: Option<ErrorCode>) {
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+    pub(super) fn on_unfrozen(
+        &mut self,
+        client: ClientId,
+        error: Option<ErrorCode>,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let Some(member) = clients.members.find(client) else { return };
         member.quiescence = Quiescence::Running;
-        if let Phase::Thawing { clients, .. } = &mut self.leader.freeze.phase {
+        if let Phase::Thawing { awaited, .. } = &mut self.phase {
             match error {
-                None => *clients = clients.saturating_sub(1),
-                Some(_) => self.end_freeze(FreezeReport::new(FreezeResult::Unconfirmed, [client])),
+                None => *awaited = awaited.saturating_sub(1),
+                Some(_) => {
+                    self.end(FreezeReport::new(FreezeResult::Unconfirmed, [client]), clients, log);
+                }
             }
         }
     }
 
-    /// Advances a freeze or a thaw.
-    pub(super) fn step_freeze(&mut self, now: Instant) {
-        if let Some(report) = self.freeze_ending(now) {
-            self.end_freeze(report);
+    /// Advances a freeze or a thaw. `is_settled` if no commit or I/O is in progress.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        is_settled: bool,
+        claims: &Claims,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        if let Some(report) = self.ending(now, claims, clients) {
+            self.end(report, clients, log);
         }
-        if self.leader.freeze.phase == Phase::Draining {
-            self.quiesce_clients(now);
+        if self.phase == Phase::Draining {
+            self.quiesce_clients(now, clients);
         }
-        if self.leader.freeze.phase == Phase::Settling
-            && self.store.open_commit() == Some(self.leader.progress.confirmed.next())
-            && self.transfers.in_flight == 0
-        {
-            self.leader.freeze.phase = Phase::Frozen;
-            self.events.push(ServerEvent::Frozen);
-            if let Some(asked) = self.leader.freeze.waiter.take() {
-                self.send_report(asked, FreezeResult::Done.into());
+        if self.phase == Phase::Settling && is_settled {
+            self.phase = Phase::Frozen;
+            log.push(ServerEvent::Frozen);
+            if let Some(asked) = self.waiter.take() {
+                send_report(clients, asked, FreezeResult::Done.into());
             }
         }
-        for member in self.leader.clients.members.all_mut() {
+        for member in clients.members.all_mut() {
             if member.quiescence == Quiescence::ReleaseDue
-                && let Some(session) = self.sessions.find(member.client)
-                && self.sessions.request(session, &ServerRequest::Unfreeze).is_ok()
+                && let Some(session) = clients.sessions.find(member.client)
+                && clients.sessions.request(session, &ServerRequest::Unfreeze).is_ok()
             {
                 member.quiescence = Quiescence::Releasing;
             }
         }
     }
 
-    /// Lets the store finish the commit that it is writing, while no request runs.
-    pub(super) fn step_held_store(&mut self, now: Instant) -> More {
-        if self.leader.freeze.holds_io() { More::No } else { self.step_store(now) }
-    }
-
     /// The report with which the freeze or the thaw ends now, if it does.
-    fn freeze_ending(&self, now: Instant) -> Option<FreezeReport> {
-        let freeze = &self.leader.freeze;
-        let is_expired = freeze.until <= now;
+    fn ending(&self, now: Instant, claims: &Claims, clients: &Clients<'_>) -> Option<FreezeReport> {
+        let is_expired = self.until <= now;
         let named = |result, is_cause: &dyn Fn(&Member) -> bool| {
-            let causes = self.leader.clients.members.all().iter().filter(|member| is_cause(member));
+            let causes = clients.members.all().iter().filter(|member| is_cause(member));
             FreezeReport::new(result, causes.map(|member| member.client))
         };
         let any = |result, is_cause: &dyn Fn(&Member) -> bool| {
             Some(named(result, is_cause)).filter(|report| report.count > 0)
         };
-        match freeze.phase {
+        match self.phase {
             Phase::Idle => None,
-            Phase::Thawing { check, clients: 0 } if self.is_claim_check_clear(check) => {
+            Phase::Thawing { check, awaited: 0 } if claims.is_clear(check) => {
                 Some(FreezeResult::Done.into())
             }
             Phase::Thawing { .. } => is_expired.then(|| {
@@ -264,9 +272,9 @@ impl Server<'_> {
                     member.state == MemberState::Mounted && member.quiescence != Quiescence::Quiet
                 };
                 let is_silent =
-                    |member: &Member| is_awaited(member) && !self.is_connected(member.client);
+                    |member: &Member| is_awaited(member) && !clients.is_connected(member.client);
                 let is_old = |member: &Member| is_awaited(member) && !member.can_freeze;
-                let is_abandoned = freeze.waiter.is_some_and(|(at, _)| !self.sessions.is_up(at));
+                let is_abandoned = self.waiter.is_some_and(|(at, _)| !clients.sessions.is_up(at));
                 any(FreezeResult::Evicted, &Member::is_evicting_or_evicted)
                     .or_else(|| any(FreezeResult::Silent, &is_silent))
                     .or_else(|| any(FreezeResult::Unsupported, &is_old))
@@ -277,53 +285,51 @@ impl Server<'_> {
     }
 
     /// Asks the clients to stop writing, and notices when all have.
-    fn quiesce_clients(&mut self, now: Instant) {
-        let request = ServerRequest::Quiesce(self.leader.freeze.remaining_ms(now).into());
+    fn quiesce_clients(&mut self, now: Instant, clients: &mut Clients<'_>) {
+        let request = ServerRequest::Quiesce(self.remaining_ms(now).into());
         let mut is_quiet = true;
-        for member in self.leader.clients.members.all_mut() {
+        for member in clients.members.all_mut() {
             let is_mounted = member.state == MemberState::Mounted;
             if is_mounted
                 && member.quiescence == Quiescence::Running
-                && let Some(session) = self.sessions.find(member.client)
-                && self.sessions.request(session, &request).is_ok()
+                && let Some(session) = clients.sessions.find(member.client)
+                && clients.sessions.request(session, &request).is_ok()
             {
                 member.quiescence = Quiescence::Asked;
             }
             is_quiet &= is_mounted && member.quiescence == Quiescence::Quiet;
         }
         if is_quiet {
-            self.leader.freeze.phase = Phase::Settling;
+            self.phase = Phase::Settling;
         }
     }
 
-    fn release_clients(&mut self) {
-        for member in self.leader.clients.members.all_mut() {
-            member.quiescence = match member.quiescence {
-                Quiescence::Asked | Quiescence::Quiet => Quiescence::ReleaseDue,
-                Quiescence::Departing => Quiescence::Running,
-                other => other,
-            };
+    fn end(&mut self, report: FreezeReport, clients: &mut Clients<'_>, log: &mut Log<'_>) {
+        if matches!(self.phase, Phase::Frozen | Phase::Thawing { .. }) {
+            log.push(ServerEvent::Thawed(report.result));
         }
+        (self.phase, self.report) = (Phase::Idle, report);
+        if let Some(asked) = self.waiter.take() {
+            send_report(clients, asked, report);
+        }
+        release_clients(&mut clients.members);
     }
+}
 
-    fn end_freeze(&mut self, report: FreezeReport) {
-        let freeze = &mut self.leader.freeze;
-        if matches!(freeze.phase, Phase::Frozen | Phase::Thawing { .. }) {
-            self.events.push(ServerEvent::Thawed(report.result));
-        }
-        (freeze.phase, freeze.report) = (Phase::Idle, report);
-        if let Some(asked) = freeze.waiter.take() {
-            self.send_report(asked, report);
-        }
-        self.release_clients();
-    }
+fn send_report(clients: &mut Clients<'_>, asked @ (_, ticket): Asked, report: FreezeReport) {
+    let answer = match ticket.kind() {
+        Kind::Freeze => ServerAnswer::Freeze(report),
+        _ => ServerAnswer::Thaw(report),
+    };
+    clients.answer(asked, Ok(answer));
+}
 
-    fn send_report(&mut self, (session, ticket): (SessionId, Ticket), report: FreezeReport) {
-        let answer = match ticket.kind() {
-            Kind::Freeze => ServerAnswer::Freeze(report),
-            _ => ServerAnswer::Thaw(report),
+fn release_clients(members: &mut Members<'_>) {
+    for member in members.all_mut() {
+        member.quiescence = match member.quiescence {
+            Quiescence::Asked | Quiescence::Quiet => Quiescence::ReleaseDue,
+            Quiescence::Departing => Quiescence::Running,
+            other => other,
         };
-        // The operator may have disconnected.
-        let _ = self.sessions.answer(session, ticket, &Outcome::Done(answer));
     }
 }

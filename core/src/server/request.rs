@@ -3,7 +3,6 @@
 //!
 //! * `table`: the requests in progress.
 //! * `execute`: runs requests, commits them and answers them.
-//! * `claims`: the claim checks that confirm commits.
 //! * `throttle`: back-pressure.
 //! * `jobs`: background jobs.
 //! * `greeting`: creates the record of a new client.
@@ -36,7 +35,6 @@
 //!   proof that the request was never executed.
 //! * A request is validated against the trees, never the other way round.
 
-mod claims;
 mod compaction;
 mod declaration;
 pub(super) mod eviction;
@@ -80,7 +78,6 @@ use crate::store::edits::Edits;
 use crate::store::loans::Loans;
 use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
-use claims::Claims;
 use forwarding::RecentRuns;
 use freed::FreedDrain;
 use freed_regions::FreedRegions;
@@ -100,7 +97,6 @@ pub(super) struct Requests<'m> {
     regions: FreedRegions,
     /// The last commit in which blocks were freed. The next commit drains them into the free trees.
     last_freeing_commit: CommitNo,
-    claims: Claims,
     /// Until this time, another lock handover is expected.
     handover_window_end: Instant,
     recent_runs: RecentRuns,
@@ -119,7 +115,6 @@ impl<'m> Requests<'m> {
             drain: FreedDrain::NEW,
             regions: FreedRegions::NEW,
             last_freeing_commit: CommitNo(0),
-            claims: Claims::default(),
             handover_window_end: Instant(0),
             recent_runs: RecentRuns::default(),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
@@ -130,7 +125,6 @@ impl<'m> Requests<'m> {
     /// Drops all requests at the end of a term.
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
-        self.claims.reset();
         (self.handover_window_end, self.recent_runs) = (Instant(0), RecentRuns::default());
         self.regions = FreedRegions::NEW;
         (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));

@@ -10,7 +10,7 @@ mod readers;
 
 use super::clients::members::Members;
 use super::compaction::local::{LocalCompaction, Outcome};
-use super::compaction::planner::{Next, Planner};
+use super::compaction::planner::{Planned, Planner};
 use super::limits::ServerLimits;
 use super::request::freed::{Drained, FIRST_FREED, drain_freed};
 use super::request::{Context, Halt, Progress, Scratch};
@@ -224,12 +224,12 @@ impl Rig {
     fn on_durable(&mut self, at: usize) {
         if at == 0 {
             match self.planner.on_durable(self.now) {
-                Next::Nothing => {}
-                Next::Begin => {
+                Planned::Nothing => {}
+                Planned::Begin => {
                     self.local_compaction.begin(1, self.planner.picked(), self.planner.placement);
                     self.jobs[1].ready = true;
                 }
-                Next::Ask(..) => panic!("the rig has no clients"),
+                Planned::Ask(..) => panic!("the rig has no clients"),
             }
             return;
         }

@@ -30,20 +30,10 @@ pub(super) const REMOTE_RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A timer. Each variant describes what starts it and what happens on expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timer {
-    /// A request has joined the open commit: the commit is closed, with all that joined meanwhile.
-    GroupCommit,
-    /// A background change was made: the commit is closed.
-    BackgroundCommit,
     /// Periodic: the space quarantined for earlier leaders is checked again.
     Quarantine,
     /// That check could not start because another job was running: it is retried.
     QuarantineRetry,
-    /// Listening on the endpoint failed: it is retried.
-    Listen,
-    /// A term's last flush failed: it is retried.
-    Flush,
-    /// The server is leaving and has not become the leader: it stops.
-    Leave,
     /// A client is unresponsive: it becomes a courtesy client, or is evicted.
     RecoveryWindow,
     /// A client was evicted: its retained write locks are released.
@@ -52,62 +42,46 @@ pub(super) enum Timer {
     EvictionRetry,
     /// A fence failed for the first time: it is retried.
     Fence,
-    /// A reader of an older root is unresponsive: it loses its pin.
-    Pin,
     /// A recall was sent: the loan stops waiting for it.
     Recall,
 }
 
 impl Timer {
-    pub(super) const ALL: [Timer; 13] = [
-        Timer::GroupCommit,
-        Timer::BackgroundCommit,
+    pub(super) const ALL: [Timer; 7] = [
         Timer::Quarantine,
         Timer::QuarantineRetry,
-        Timer::Listen,
-        Timer::Flush,
-        Timer::Leave,
         Timer::RecoveryWindow,
         Timer::LockRetention,
         Timer::EvictionRetry,
         Timer::Fence,
-        Timer::Pin,
         Timer::Recall,
     ];
     /// The number of leading variants that have a single instance, stored in [`Timers`].
-    const SINGLE: usize = 7;
+    const SINGLE: usize = 2;
 }
 
 /// The single-instance timers, and the durations of all timers.
 #[derive(Debug)]
 pub(super) struct Timers {
     timing: ServerTiming,
-    /// The time that an uncontested election may take.
-    election: Duration,
+
     fires_at: [Option<Instant>; Timer::SINGLE],
 }
 
 impl Timers {
     pub(super) fn new(config: &ServerConfig) -> Timers {
-        let election = Duration::from_millis(config.quorum.failover_ms().into()) * 4;
-        Timers { timing: config.timing, election, fires_at: [None; Timer::SINGLE] }
+        Timers { timing: config.timing, fires_at: [None; Timer::SINGLE] }
     }
 
     /// The duration of this timer.
     pub(super) fn duration(&self, timer: Timer) -> Duration {
         match timer {
-            Timer::GroupCommit => self.timing.group_commit,
-            Timer::BackgroundCommit => self.timing.background_commit,
             Timer::Quarantine => Duration::from_secs(10),
             Timer::QuarantineRetry => Duration::from_millis(200),
-            Timer::Listen => self.timing.listen_retry,
-            Timer::Flush => self.timing.flush_retry,
-            Timer::Leave => self.election,
             Timer::RecoveryWindow => self.timing.recovery,
             Timer::LockRetention => self.timing.io_lifetime,
             Timer::EvictionRetry => Duration::from_secs(1),
             Timer::Fence => Duration::from_secs(10),
-            Timer::Pin => self.timing.pin,
             // A client answers within milliseconds.
             Timer::Recall => Duration::from_secs(1),
         }
@@ -123,13 +97,6 @@ impl Timers {
         self.set_at(timer, self.after(now, timer));
     }
 
-    /// Starts the timer unless it is already set.
-    pub(super) fn start(&mut self, now: Instant, timer: Timer) {
-        if self.fires_at[timer as usize].is_none() {
-            self.set(now, timer);
-        }
-    }
-
     /// Sets the timer's deadline.
     pub(super) fn set_at(&mut self, timer: Timer, at: Instant) {
         self.fires_at[timer as usize] = Some(at);
@@ -141,10 +108,7 @@ impl Timers {
 
     /// Stops the timers of a term.
     pub(super) fn end_term(&mut self) {
-        use Timer::{BackgroundCommit, GroupCommit, Quarantine, QuarantineRetry};
-        [GroupCommit, BackgroundCommit, Quarantine, QuarantineRetry]
-            .into_iter()
-            .for_each(|timer| self.stop(timer));
+        self.fires_at = [None; Timer::SINGLE];
     }
 
     /// The timer's deadline. `None` if it is not set, or has several instances.
@@ -155,10 +119,5 @@ impl Timers {
     /// Whether the timer is set and has expired.
     pub(super) fn is_due(&self, now: Instant, timer: Timer) -> bool {
         self.fires_at[timer as usize].is_some_and(|at| at <= now)
-    }
-
-    /// Whether the timer is set and has not expired.
-    pub(super) fn is_running(&self, now: Instant, timer: Timer) -> bool {
-        self.fires_at[timer as usize].is_some_and(|at| at > now)
     }
 }

@@ -3,21 +3,20 @@
 //! Election events come from comparing the voter's public state after each step with the state
 //! that was last reported, so the voter itself has no emit points.
 
-use super::request::table::{Stage, Work};
-use super::{Phase, Server};
+use super::Phase;
+use super::log::Log;
+use super::request::table::{self, Stage, Table, Work};
 use crate::format::quorum::{SLOTS, Slot, State};
 use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo, Term};
 use crate::lock::{ToClient, ToServer};
-use crate::net::SessionId;
-use crate::quorum::{Role, SlotView};
-use crate::trace::{Filter, TraceEvent, Traced, Tracer};
+use crate::quorum::{Role, SlotView, Voter};
+use crate::trace::{TraceEvent, Tracer};
 use outrider_hal::Instant;
 
-/// The server's tracer, and the values that it last reported.
+/// The state of the election as it was last reported.
 #[derive(Default)]
-pub(super) struct ServerTrace<'m> {
-    pub(super) tracer: Tracer<'m>,
+pub(super) struct ElectionTrace {
     role: Option<Role>,
     phase: Option<&'static str>,
     slots: [SeenSlot; SLOTS],
@@ -48,54 +47,31 @@ pub(super) enum WorkStep {
     Pending(&'static str),
 }
 
-impl<'m> Traced<'m> for Server<'m> {
-    fn tracer(&mut self) -> &mut Tracer<'m> {
-        &mut self.trace.tracer
-    }
-
-    fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
-        let trace = &mut self.trace;
-        trace.tracer.set_filter(now, filter);
-        (trace.role, trace.phase, trace.slots) = Default::default();
-        self.trace_election(now);
-        for index in 0..self.leader.requests.table.slots.len() {
-            let stage = match self.leader.requests.table.slots[index].stage {
-                Stage::Free => continue,
-                Stage::Ready => "ready",
-                Stage::Parked => "waiting",
-                Stage::Throttled => "throttled",
-                Stage::Joined(_) => "committing",
-                Stage::CorruptBlock(_) => "corrupt-block",
-            };
-            self.trace_work(now, index, WorkStep::Pending(stage));
-        }
-    }
-}
-
-impl Server<'_> {
-    #[inline]
-    pub(super) fn emit(&mut self, now: Instant, event: TraceEvent) {
-        self.trace.tracer.emit(now, event);
-    }
-
+impl ElectionTrace {
     /// Records how the quorum slots, the role and the phase have changed since the last call.
     #[inline]
-    pub(super) fn trace_election(&mut self, now: Instant) {
-        if self.trace.tracer.is_enabled() {
-            self.trace.tracer.set_now(now);
-            Slot::ALL.into_iter().for_each(|slot| self.trace_slot(now, slot));
-            self.trace_role(now);
-            let phase = phase_name(self.phase);
-            if self.trace.phase.replace(phase) != Some(phase) {
-                self.emit(now, TraceEvent::LeaderPhaseChanged { phase });
+    pub(super) fn record(
+        &mut self,
+        now: Instant,
+        own: Slot,
+        phase: Phase,
+        voter: &Voter<'_>,
+        tracer: &mut Tracer<'_>,
+    ) {
+        if tracer.is_enabled() {
+            tracer.set_now(now);
+            Slot::ALL.into_iter().for_each(|slot| self.trace_slot(now, slot, voter, tracer));
+            self.trace_role(now, own, voter, tracer);
+            let phase = phase_name(phase);
+            if self.phase.replace(phase) != Some(phase) {
+                tracer.emit(now, TraceEvent::LeaderPhaseChanged { phase });
             }
         }
     }
 
-    fn trace_slot(&mut self, now: Instant, slot: Slot) {
-        let ServerTrace { tracer, slots, .. } = &mut self.trace;
-        let seen = &mut slots[slot.index()];
-        let reason = match self.voter.view(slot) {
+    fn trace_slot(&mut self, now: Instant, slot: Slot, voter: &Voter<'_>, tracer: &mut Tracer<'_>) {
+        let seen = &mut self.slots[slot.index()];
+        let reason = match voter.view(slot) {
             SlotView::Unread | SlotView::Blank => return,
             SlotView::Invalid(_) => "corrupt",
             SlotView::Unreadable(_) => "io-error",
@@ -120,19 +96,18 @@ impl Server<'_> {
         }
     }
 
-    fn trace_role(&mut self, now: Instant) {
-        let role = self.voter.role();
-        if self.trace.role.replace(role) == Some(role) {
+    fn trace_role(&mut self, now: Instant, own: Slot, voter: &Voter<'_>, tracer: &mut Tracer<'_>) {
+        let role = voter.role();
+        if self.role.replace(role) == Some(role) {
             return;
         }
         if let Role::Candidate(_) = role {
-            for slot in Slot::ALL.into_iter().filter(|slot| *slot != self.config.slot) {
-                if let SeenSlot::Valid { state, term, changed_at, .. } =
-                    self.trace.slots[slot.index()]
+            for slot in Slot::ALL.into_iter().filter(|slot| *slot != own) {
+                if let SeenSlot::Valid { state, term, changed_at, .. } = self.slots[slot.index()]
                     && state.is_active()
                 {
                     let ms_ago = now.since(changed_at).as_millis() as u64;
-                    self.trace.tracer.emit(now, TraceEvent::SlotIdle { slot, term, ms_ago });
+                    tracer.emit(now, TraceEvent::SlotIdle { slot, term, ms_ago });
                 }
             }
         }
@@ -146,16 +121,32 @@ impl Server<'_> {
             Role::Stopped => ("stopped", None),
             Role::Refused(_) => ("refused", None),
         };
-        self.emit(now, TraceEvent::RoleChanged { role, term });
+        tracer.emit(now, TraceEvent::RoleChanged { role, term });
+    }
+}
+
+impl Log<'_> {
+    /// Records the requests that are in progress when tracing begins.
+    pub(super) fn trace_pending(&mut self, now: Instant, table: &Table<'_>) {
+        for slot in table.slots.iter() {
+            let stage = match slot.stage {
+                Stage::Free => continue,
+                Stage::Ready => "ready",
+                Stage::Parked => "waiting",
+                Stage::Throttled => "throttled",
+                Stage::Joined(_) => "committing",
+                Stage::CorruptBlock(_) => "corrupt-block",
+            };
+            self.trace_work(now, slot, WorkStep::Pending(stage));
+        }
     }
 
     /// Records a step of the request in this slot of the table.
     #[inline]
-    pub(super) fn trace_work(&mut self, now: Instant, index: usize, step: WorkStep) {
-        if !self.trace.tracer.is_enabled() {
+    pub(super) fn trace_work(&mut self, now: Instant, slot: &table::Slot<'_>, step: WorkStep) {
+        if !self.tracer.is_enabled() {
             return;
         }
-        let slot = &self.leader.requests.table.slots[index];
         let (client, work) = (slot.client, work_name(&slot.work));
         // Only a client's request has a number. The field is stale for the server's own work.
         let number = if slot.asked.is_some() { slot.number } else { 0 };
@@ -167,7 +158,7 @@ impl Server<'_> {
             WorkStep::Refused(error) => TraceEvent::WorkRefused { client, work, number, error },
             WorkStep::Pending(stage) => TraceEvent::WorkPending { client, work, number, stage },
         };
-        self.emit(now, event);
+        self.tracer.emit(now, event);
     }
 
     #[inline]
@@ -185,15 +176,14 @@ impl Server<'_> {
                 TraceEvent::ReleaseReceived { client, lock, kept, generation }
             }
         };
-        self.emit(now, event);
+        self.tracer.emit(now, event);
     }
 
     #[inline]
-    pub(super) fn trace_lock_sent(&mut self, session: SessionId, message: &ToClient) {
-        if !self.trace.tracer.is_enabled() {
+    pub(super) fn trace_lock_sent(&mut self, client: ClientId, message: &ToClient) {
+        if !self.tracer.is_enabled() {
             return;
         }
-        let client = self.sessions.client(session).unwrap_or_default();
         let event = match *message {
             ToClient::Grant { name: lock, generation, mode } => {
                 TraceEvent::GrantSent { client, lock, mode, generation }
@@ -206,7 +196,7 @@ impl Server<'_> {
             }
             ToClient::Recover { .. } => return,
         };
-        self.emit(self.trace.tracer.now(), event);
+        self.tracer.emit(self.tracer.now(), event);
     }
 }
 

@@ -7,13 +7,13 @@
 //! * A term counts only if a probe confirms the block while the term ends. Transient errors and
 //!   path outages therefore never stop a server.
 
+use super::BadBlocks;
 use super::list::is_same;
 use super::probe::Probed;
 use crate::error::Error;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
-use crate::server::events::ServerEvent;
-use crate::server::{Phase, Server};
+use crate::store::Store;
 
 /// The number of terms that one block may end.
 const TERMS_MAX: u8 = 3;
@@ -27,40 +27,42 @@ pub(super) struct Resignations {
     confirmed: Option<(BadBlock, u8)>,
 }
 
-impl Server<'_> {
-    /// Ends the term because the store, or the loading of the client records, has failed.
-    pub(in crate::server) fn resign(&mut self, error: Error) {
-        self.events.push(ServerEvent::StoreFailed(error));
-        let suspect = self.block_of(error);
-        self.end_term();
+impl BadBlocks<'_> {
+    /// Begins to probe the block that has ended the term, if there is one.
+    pub(in crate::server) fn on_resigned(&mut self, suspect: Option<BadBlock>) {
         if let Some(bad) = &suspect {
-            self.bad_blocks.probe.begin(bad, None);
+            self.probe.begin(bad, None);
         }
-        self.bad_blocks.resignations.suspect = suspect;
+        self.resignations.suspect = suspect;
     }
 
     /// The node or root whose read has caused this error, if any.
-    fn block_of(&mut self, error: Error) -> Option<BadBlock> {
+    pub(in crate::server) fn block_of(
+        &mut self,
+        error: Error,
+        is_finding_root: bool,
+        store: &mut Store<'_>,
+    ) -> Option<BadBlock> {
         let (blkno, cause) = Cause::of(&error)?;
-        if matches!(self.phase, Phase::Loading(_)) {
+        if is_finding_root {
             return Some(BadBlock { blkno, kind: Magic::Root, seq: 0, cause, is_recovered: false });
         }
-        self.store.cache.record_failure(&error);
+        store.cache.record_failure(&error);
         let mut lost = None;
-        while let Some(bad) = self.store.poll_bad_block() {
+        while let Some(bad) = store.poll_bad_block() {
             lost = lost.or((bad.blkno == blkno && !bad.is_recovered).then_some(bad));
-            self.bad_blocks.suspect_own(bad);
+            self.suspect_own(bad);
         }
         // The cache's report may have been taken in an earlier step.
         let is_it = |bad: &BadBlock| bad.blkno == blkno && !bad.is_recovered;
-        lost.or_else(|| self.bad_blocks.known().find(is_it))
+        lost.or_else(|| self.known().find(is_it))
     }
 
     /// Judges the block that has ended the term. Returns false until it has been probed.
     pub(in crate::server) fn has_judged_resignation(&mut self) -> bool {
-        let Resignations { suspect, confirmed } = &mut self.bad_blocks.resignations;
+        let Resignations { suspect, confirmed } = &mut self.resignations;
         let Some(mut bad) = *suspect else { return true };
-        let Some(probed) = self.bad_blocks.probe.result() else { return false };
+        let Some(probed) = self.probe.result() else { return false };
         *suspect = None;
         match probed {
             // A blank block of the ring is no root, but only its read error can end a term.
@@ -71,13 +73,12 @@ impl Server<'_> {
         }
         let before = confirmed.filter(|(other, _)| is_same(other, &bad)).map_or(0, |it| it.1);
         *confirmed = Some((bad, before + 1));
-        self.is_stopping |= before + 1 >= TERMS_MAX;
         true
     }
 
     /// The block because of which the server stops, if that is the reason.
     pub(in crate::server) fn fatal_block(&self) -> Option<BadBlock> {
-        let (bad, terms) = self.bad_blocks.resignations.confirmed?;
+        let (bad, terms) = self.resignations.confirmed?;
         (terms >= TERMS_MAX).then_some(bad)
     }
 }

@@ -7,14 +7,11 @@
 //! * The table has an entry for each client with a record. The entry of a departed client is reused
 //!   when needed.
 
-use super::Clients;
 use super::members::Members;
+use super::{Asked, Clients};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
-use crate::format::wire::message::{
-    CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Outcome, ServerAnswer,
-};
-use crate::net::{SessionId, Ticket};
+use crate::format::wire::message::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, ServerAnswer};
 use crate::server::Server;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -90,8 +87,7 @@ impl Server<'_> {
     pub(in crate::server) fn report_client_info(
         &mut self,
         now: Instant,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         from: ClientId,
     ) {
         let (mut list, mut from) = (Vec::<_, CLIENT_INFOS_MAX>::new(), from);
@@ -99,8 +95,8 @@ impl Server<'_> {
             // The leader's own entry, which carries its version.
             list.extend([ClientInfo::new(b"", b"", 0)]);
         }
-        while let Some(member) = self.leader.clients.members.first_from(from) {
-            if let Some(client_info) = self.leader.clients.info.find(now, member.client)
+        while let Some(member) = self.clients.members.first_from(from) {
+            if let Some(client_info) = self.clients.info.find(now, member.client)
                 && list.push(client_info).is_err()
             {
                 break;
@@ -108,10 +104,6 @@ impl Server<'_> {
             from = member.client.next();
         }
         let list = ClientInfoList::new(&list).expect("the server built this list");
-        let _ = self.sessions.answer(
-            session,
-            ticket,
-            &Outcome::Done(ServerAnswer::ListClientInfo(list)),
-        );
+        self.clients.answer(asked, Ok(ServerAnswer::ListClientInfo(list)));
     }
 }

@@ -26,7 +26,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::reservation::Mode;
 use crate::server::Server;
 use crate::server::events::ServerEvent;
-use crate::server::timers::Timer;
+use crate::server::registration::reservation_mode;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -73,111 +73,76 @@ impl Courtesy {
 }
 
 impl Server<'_> {
-    /// The time of the client's last message, or since which the leader has listened for one.
-    pub(in crate::server) fn silent_since(&self, member: &Member) -> Option<Instant> {
-        let listening = self.leader.progress.listening_since?;
-        let session = self.sessions.find(member.client);
-        let seen_at = session.and_then(|session| self.sessions.last_seen(session));
-        // A newly recorded client may have lost its connection before it was welcomed.
-        let since = match is_active(Mutant::EvictionWithoutWindow) {
-            true => member.recorded_at,
-            false => listening.max(member.recorded_at),
-        };
-        Some(seen_at.map_or(since, |seen_at| seen_at.max(since)))
-    }
-
-    /// The silence after which a client is evicted without a conflict.
-    pub(in crate::server) fn silence_limit(&self) -> Duration {
-        self.config.timing.courtesy.max(self.timers.duration(Timer::RecoveryWindow))
-    }
-
-    /// The time at which the client is evicted at the latest, unless a message from it arrives.
-    pub(in crate::server) fn eviction_deadline(&self, member: &Member) -> Option<Instant> {
-        self.silent_since(member).map(|since| since.plus(self.silence_limit()))
-    }
-
-    fn window_end(&self, member: &Member) -> Option<Instant> {
-        self.silent_since(member).map(|since| self.timers.after(since, Timer::RecoveryWindow))
-    }
-
     /// The next time at which the leader may decide to evict this mounted client.
     pub(in crate::server) fn next_eviction_check(&self, member: &Member) -> Option<Instant> {
         match member.is_courtesy {
-            true => Some(self.leader.clients.courtesy.check_at),
-            false => self.window_end(member),
+            true => Some(self.clients.courtesy.check_at),
+            false => self.clients.window_end(member),
         }
-    }
-
-    /// Whether the client has a connection.
-    pub(in crate::server) fn is_connected(&self, client: ClientId) -> bool {
-        self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session))
     }
 
     /// Finds the courtesy clients, and begins the evictions that are due.
     pub(super) fn step_courtesy(&mut self, now: Instant) {
-        let mut is_due = self.leader.clients.courtesy.check_at <= now;
-        for at in 0..self.leader.clients.members.all().len() {
-            let member = self.leader.clients.members.all()[at];
-            let is_over = self.window_end(&member).is_some_and(|end| end <= now);
+        let mut is_due = self.clients.courtesy.check_at <= now;
+        for at in 0..self.clients.members.all().len() {
+            let member = self.clients.members.all()[at];
+            let is_over = self.clients.window_end(&member).is_some_and(|end| end <= now);
             let is_courtesy = member.state == MemberState::Mounted && is_over;
-            self.leader.clients.members.all_mut()[at].is_courtesy = is_courtesy;
+            self.clients.members.all_mut()[at].is_courtesy = is_courtesy;
             if is_courtesy && !member.is_courtesy {
                 is_due = true;
-                if self.grants_courtesy() {
-                    self.events.push(ServerEvent::Courtesy(member.client));
+                if self.clients.grants_courtesy() {
+                    self.log.push(ServerEvent::Courtesy(member.client));
                 }
             }
         }
         if is_due {
-            for at in 0..self.leader.clients.members.all().len() {
-                let member = self.leader.clients.members.all()[at];
+            for at in 0..self.clients.members.all().len() {
+                let member = self.clients.members.all()[at];
                 if member.is_courtesy
                     && let Some(cause) = self.eviction_cause(now, &member)
                 {
                     self.evict_for(member.client, cause);
                 }
             }
-            let courtesy = &mut self.leader.clients.courtesy;
+            let courtesy = &mut self.clients.courtesy;
             courtesy.check_at = now.plus(CHECK_INTERVAL);
             (courtesy.needs_space, courtesy.needs_record) = (false, false);
         }
-        self.leader.clients.courtesy.last_at.get_or_insert(now);
-    }
-
-    fn grants_courtesy(&self) -> bool {
-        self.silence_limit() > self.timers.duration(Timer::RecoveryWindow)
+        self.clients.courtesy.last_at.get_or_insert(now);
     }
 
     /// The reason to evict a courtesy client now, if there is one.
     fn eviction_cause(&self, now: Instant, member: &Member) -> Option<EvictionCause> {
-        let (clients, locks) = (&self.leader.clients, &self.leader.locks);
+        let (clients, locks) = (&self.clients, &self.locks);
         let members = clients.members.all();
-        let responds = |other| other != member.client && self.is_connected(other);
-        let cause = if self.eviction_deadline(member).is_some_and(|deadline| deadline <= now)
-            || is_active(Mutant::CourtesyWithoutConflict)
-        {
-            EvictionCause::Limit
-        } else if member.rebooted_at.is_some() {
-            EvictionCause::Reboot
-        } else if self.delays_preempt(member) {
-            EvictionCause::Preempt
-        } else if locks.cluster().is_blocking(member.client, responds) {
-            EvictionCause::Lock
-        } else if locks.cluster().delays_recovery(member.client, responds)
-            || member.owes_file_locks && locks.files().has_waiter(responds)
-        {
-            EvictionCause::Recovery
-        } else if locks.files().is_blocking(member.client, responds) {
-            EvictionCause::FileLock
-        } else if clients.courtesy.needs_space {
-            EvictionCause::Space
-        } else if clients.courtesy.needs_record
-            && !members.iter().any(Member::is_evicting_or_evicted)
-        {
-            EvictionCause::Record
-        } else {
-            return None;
-        };
+        let responds = |other| other != member.client && self.clients.is_connected(other);
+        let cause =
+            if self.clients.eviction_deadline(member).is_some_and(|deadline| deadline <= now)
+                || is_active(Mutant::CourtesyWithoutConflict)
+            {
+                EvictionCause::Limit
+            } else if member.rebooted_at.is_some() {
+                EvictionCause::Reboot
+            } else if self.delays_preempt(member) {
+                EvictionCause::Preempt
+            } else if locks.cluster().is_blocking(member.client, responds) {
+                EvictionCause::Lock
+            } else if locks.cluster().delays_recovery(member.client, responds)
+                || member.owes_file_locks && locks.files().has_waiter(responds)
+            {
+                EvictionCause::Recovery
+            } else if locks.files().is_blocking(member.client, responds) {
+                EvictionCause::FileLock
+            } else if clients.courtesy.needs_space {
+                EvictionCause::Space
+            } else if clients.courtesy.needs_record
+                && !members.iter().any(Member::is_evicting_or_evicted)
+            {
+                EvictionCause::Record
+            } else {
+                return None;
+            };
         let is_ignored = match cause {
             EvictionCause::Lock => is_active(Mutant::CourtesyIgnoresLocks),
             EvictionCause::Recovery => is_active(Mutant::CourtesyIgnoresRecovery),
@@ -190,17 +155,17 @@ impl Server<'_> {
 
     /// Whether an evicted client of the same host waits for a preempt, which would stop this one.
     fn delays_preempt(&self, member: &Member) -> bool {
-        let mut others = self.leader.clients.members.all().iter();
-        self.reservation_mode() == Mode::Enforce
+        let mut others = self.clients.members.all().iter();
+        reservation_mode(&self.voter) == Mode::Enforce
             && others.any(|other| other.awaits_preempt() && other.key() == member.key())
     }
 
     /// Begins the eviction of a courtesy client.
     pub(in crate::server) fn evict_for(&mut self, client: ClientId, cause: EvictionCause) {
-        if self.grants_courtesy() {
-            self.events.push(ServerEvent::Evicting(client, cause));
+        if self.clients.grants_courtesy() {
+            self.log.push(ServerEvent::Evicting(client, cause));
         }
         self.begin_eviction(client);
-        self.leader.clients.courtesy.last = Some((client, cause));
+        self.clients.courtesy.last = Some((client, cause));
     }
 }

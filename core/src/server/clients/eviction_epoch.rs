@@ -70,7 +70,7 @@ impl<'m> Server<'m> {
     /// Returns the next request for the eviction epoch block or its copy.
     pub(in crate::server) fn poll_epoch_io(&mut self, now: Instant) -> Option<BlockOp<'m>> {
         let term = self.serving().filter(|_| self.config.volume.has_journals())?;
-        let Clients { epoch_writer: writer, members, .. } = &mut self.leader.clients;
+        let Clients { epoch_writer: writer, members, .. } = &mut self.clients;
         writer.block.as_ref()?;
         if core::mem::replace(&mut writer.term, term) != term {
             writer.step =
@@ -106,7 +106,7 @@ impl<'m> Server<'m> {
             unreachable!("the blocks are read and written")
         };
         let (found, _) = EvictionEpochBlock::read_from_prefix(&block.0).expect("it fits");
-        let (writer, is_ok) = (&mut self.leader.clients.epoch_writer, done.result.is_ok());
+        let (writer, is_ok) = (&mut self.clients.epoch_writer, done.result.is_ok());
         writer.block = Some(block);
         match core::mem::replace(&mut writer.step, Step::Idle) {
             Step::Read if is_ok && found.has_copy != 0 => writer.step = Step::ReadCopy(found.epoch),
@@ -118,7 +118,7 @@ impl<'m> Server<'m> {
             Step::Write(client) => self.on_eviction_failed(now, client),
             // Without the copy, clients sync through transactions. That must not stop an eviction.
             Step::WriteCopy(client) => {
-                if let Some(member) = self.leader.clients.members.find(client) {
+                if let Some(member) = self.clients.members.find(client) {
                     member.is_epoch_written = true;
                 }
             }

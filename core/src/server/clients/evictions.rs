@@ -31,7 +31,7 @@
 use super::Clients;
 use super::members::MemberState;
 use crate::format::ClientId;
-use crate::format::wire::message::{Outcome, ServerAnswer};
+use crate::format::wire::message::ServerAnswer;
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::events::ServerEvent;
@@ -43,43 +43,43 @@ use outrider_hal::Instant;
 impl Server<'_> {
     /// Stops serving the client.
     pub(in crate::server) fn begin_eviction(&mut self, client: ClientId) {
-        if let Some(session) = self.sessions.find(client) {
-            self.sessions.dismiss(session);
+        if let Some(session) = self.clients.sessions.find(client) {
+            self.clients.sessions.dismiss(session);
             // Drops the refusals that were queued for it.
             self.send_refusals();
         }
-        if let Some(member) = self.leader.clients.members.find(client)
+        if let Some(member) = self.clients.members.find(client)
             && member.state == MemberState::Mounted
         {
             member.state = MemberState::Evicting;
-            self.counters.evictions += 1;
+            self.log.counters.evictions += 1;
             member.is_courtesy = false;
-            self.leader.clients.courtesy.on_eviction(client);
+            self.clients.courtesy.on_eviction(client);
         }
-        let dropped = self.forget_compactions(client);
-        self.leader.compactions.planner.on_evicted(dropped);
+        let dropped = self.compactions.forget(client, &mut self.clients.members);
+        self.compactions.planner.on_evicted(dropped);
     }
 
     /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
     /// expired.
     pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
         self.step_courtesy(now);
-        self.leader.clients.expire_fence_timers(now);
-        for at in 0..self.leader.clients.members.all().len() {
-            let member = &mut self.leader.clients.members.all_mut()[at];
+        self.clients.expire_fence_timers(now);
+        for at in 0..self.clients.members.all().len() {
+            let member = &mut self.clients.members.all_mut()[at];
             // The delay is over even if nothing is to be retried, as after a client's own farewell.
             if member.retry_at <= now && !is_active(Mutant::EvictionRetryStaysDue) {
                 member.retry_at = Instant(0);
             }
             let member = *member;
             if member.retain_locks_until.is_some_and(|until| until <= now) {
-                self.leader.locks.release_retained(member.client);
-                let member = &mut self.leader.clients.members.all_mut()[at];
+                self.locks.release_retained(member.client);
+                let member = &mut self.clients.members.all_mut()[at];
                 (member.retain_locks_until, member.files_slot) = (None, None);
             }
-            let member = self.leader.clients.members.all()[at];
+            let member = self.clients.members.all()[at];
             let is_fenced = || {
-                let mut later = self.leader.clients.members.all().iter();
+                let mut later = self.clients.members.all().iter();
                 member.is_fenced || later.any(|later| later.proves_fenced(&member))
             };
             let work = match member.state {
@@ -101,12 +101,12 @@ impl Server<'_> {
                     continue;
                 }
             };
-            let busy = self.leader.requests.table.active().any(|slot| slot.client == member.client);
+            let busy = self.requests.table.active().any(|slot| slot.client == member.client);
             if !busy && member.retry_at <= now {
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
-                if self.leader.requests.table.begin(work, member.client).is_ok() && leaves {
-                    self.leader.clients.members.all_mut()[at].state = MemberState::Leaving;
+                if self.requests.table.begin(work, member.client).is_ok() && leaves {
+                    self.clients.members.all_mut()[at].state = MemberState::Leaving;
                 }
             }
         }
@@ -115,12 +115,12 @@ impl Server<'_> {
     /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
     /// or disconnected.
     pub(in crate::server) fn may_free_record(&self) -> bool {
-        self.leader.clients.members.all().iter().any(|member| match member.state {
+        self.clients.members.all().iter().any(|member| match member.state {
             MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => true,
             MemberState::Greeting => false,
             MemberState::Mounted => {
-                let session = self.sessions.find(member.client);
-                session.is_none_or(|session| !self.sessions.is_up(session))
+                let session = self.clients.sessions.find(member.client);
+                session.is_none_or(|session| !self.clients.sessions.is_up(session))
             }
         })
     }
@@ -129,9 +129,9 @@ impl Server<'_> {
     /// may still write. `blocks` is the amount of its quarantined space.
     pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
         self.begin_retention(now, client);
-        self.leader.locks.on_evicted(client);
-        self.events.push(ServerEvent::Evicted(client));
-        if let Some(member) = self.leader.clients.members.find(client) {
+        self.locks.on_evicted(client);
+        self.log.push(ServerEvent::Evicted(client));
+        if let Some(member) = self.clients.members.find(client) {
             (member.state, member.evicted) = (MemberState::Evicted, true);
             (member.quarantined, member.owes_file_locks) = (blocks, false);
         }
@@ -140,7 +140,7 @@ impl Server<'_> {
     /// Schedules the retry of a failed eviction or farewell.
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
         let retry_at = self.timers.after(now, Timer::EvictionRetry);
-        if let Some(member) = self.leader.clients.members.find(client) {
+        if let Some(member) = self.clients.members.find(client) {
             if member.state == MemberState::Leaving {
                 let evicted = member.evicted;
                 member.state = if evicted { MemberState::Evicted } else { MemberState::Mounted };
@@ -151,13 +151,11 @@ impl Server<'_> {
 
     /// Called when a farewell is durable. Removes all state of the client.
     pub(in crate::server) fn on_left(&mut self, client: ClientId) {
-        let waiter =
-            self.leader.clients.members.remove(client).and_then(|member| member.fence_waiter);
-        self.leader.locks.on_left(client);
-        self.events.push(ServerEvent::Left(client));
-        if let Some((session, ticket)) = waiter {
-            // The operator may have disconnected.
-            let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Fence));
+        let waiter = self.clients.members.remove(client).and_then(|member| member.fence_waiter);
+        self.locks.on_left(client);
+        self.log.push(ServerEvent::Left(client));
+        if let Some(asked) = waiter {
+            self.clients.answer(asked, Ok(ServerAnswer::Fence));
         }
     }
 }

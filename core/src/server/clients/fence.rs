@@ -24,14 +24,13 @@
 //!   differs from the record's, even if the id matches. A watchdog repeats its request if the
 //!   client was still connected or no answer came. The request is idempotent.
 
-use super::Clients;
 use super::members::{Member, MemberState};
+use super::{Asked, Clients};
 use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
-use crate::format::wire::message::{FenceConfirmation, Outcome};
+use crate::format::wire::message::FenceConfirmation;
 use crate::mutant::{Mutant, is_active};
-use crate::net::{SessionId, Ticket};
 use crate::server::Server;
 use crate::server::timers::Timer;
 use core::time::Duration;
@@ -77,7 +76,7 @@ impl Server<'_> {
     /// platform that cannot fence never calls it.
     pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
         self.serving()?;
-        let Clients { fencing, preempts, members, .. } = &mut self.leader.clients;
+        let Clients { fencing, preempts, members, .. } = &mut self.clients;
         if fencing.is_some() || !self.voter.may_act(now) {
             return None;
         }
@@ -90,20 +89,20 @@ impl Server<'_> {
         let member = members.all_mut().iter_mut().find(wants)?;
         member.fence_at = Instant(0);
         let (client, machine, failures) = (member.client, member.machine, member.fence_failures);
-        self.leader.clients.fencing = Some(client);
+        self.clients.fencing = Some(client);
         Some(Fence { client, machine, failures })
     }
 
     /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,
     /// and that none of its submitted I/O can still reach the device.
     pub fn fenced(&mut self, now: Instant, client: ClientId, is_fenced: bool) {
-        if self.leader.clients.fencing == Some(client) {
-            self.leader.clients.fencing = None;
+        if self.clients.fencing == Some(client) {
+            self.clients.fencing = None;
         }
         let is_fenced = is_fenced || is_active(Mutant::FailedFenceAccepted);
-        self.counters.fences += u64::from(is_fenced);
+        self.log.counters.fences += u64::from(is_fenced);
         let first_pause = self.timers.duration(Timer::Fence);
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let Some(member) = self.clients.members.find(client) else { return };
         if is_fenced {
             member.is_fenced = true;
         } else {
@@ -117,20 +116,18 @@ impl Server<'_> {
     /// is answered when the release of all the client's resources is durable.
     pub(in crate::server) fn on_fence_request(
         &mut self,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         request: &FenceConfirmation,
     ) {
         let client = request.client;
-        let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
-        let member = self.leader.clients.members.find(client);
+        let up = self.clients.is_connected(client);
+        let member = self.clients.members.find(client);
         if let Err(error) = validate(member.as_deref(), up, request) {
-            let _ = self.sessions.answer(session, ticket, &Outcome::Failed(error, None));
-            return;
+            return self.clients.answer(asked, Err(error));
         }
         let Some(member) = member else { return };
         member.is_fenced = true;
-        member.fence_waiter = Some((session, ticket));
+        member.fence_waiter = Some(asked);
         member.discards_journal |= member.is_journal_unreadable && request.nonce.is_none();
         if member.state == MemberState::Mounted {
             self.begin_eviction(client);

@@ -14,10 +14,15 @@ impl Server<'_> {
     pub(in crate::server) fn on_announce_limits(&mut self, is_new: bool) -> ServerAnswer<'static> {
         let writes = |member: &Member| member.shard != 0 && member.state == MemberState::Mounted;
         let mut waiting = 0;
-        for member in self.leader.clients.members.all_mut().iter_mut().filter(|it| writes(it)) {
+        for member in self.clients.members.all_mut().iter_mut().filter(|it| writes(it)) {
             member.is_limits_notice_due |= is_new;
-            let session = self.sessions.find(member.client).filter(|it| self.sessions.is_up(*it));
-            let is_unanswered = |it| self.sessions.can_request(it, Kind::LimitsChanged).is_err();
+            let session = self
+                .clients
+                .sessions
+                .find(member.client)
+                .filter(|it| self.clients.sessions.is_up(*it));
+            let is_unanswered =
+                |it| self.clients.sessions.can_request(it, Kind::LimitsChanged).is_err();
             waiting += u64::from(
                 session.is_some_and(|it| member.is_limits_notice_due || is_unanswered(it)),
             );
@@ -27,13 +32,14 @@ impl Server<'_> {
 
     /// Sends the notices that are due.
     pub(in crate::server) fn step_limits_notices(&mut self) {
-        let notice = ServerRequest::LimitsChanged(self.leader.progress.root);
-        for member in self.leader.clients.members.all_mut() {
+        let notice = ServerRequest::LimitsChanged(self.commits.root());
+        for member in self.clients.members.all_mut() {
             if member.is_limits_notice_due
                 && member.state == MemberState::Mounted
-                && let Some(session) = self.sessions.find(member.client)
+                && let Some(session) = self.clients.sessions.find(member.client)
             {
-                member.is_limits_notice_due = self.sessions.request(session, &notice).is_err();
+                member.is_limits_notice_due =
+                    self.clients.sessions.request(session, &notice).is_err();
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The membership table: the clients that have a record, and the state of each.
 
+use super::Asked;
 use super::retained_files::RetainedFiles;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::file_set::FileSet;
@@ -8,7 +9,6 @@ use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::Readiness;
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
-use crate::net::{SessionId, Ticket};
 use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::request::forwarding::Forwarded;
 use crate::server::status::watch::Watch;
@@ -85,7 +85,7 @@ pub(in crate::server) struct Member {
     /// Failed fence attempts in this term.
     pub(in crate::server) fence_failures: u16,
     /// The fence request to answer when the client is removed.
-    pub(in crate::server) fence_waiter: Option<(SessionId, Ticket)>,
+    pub(in crate::server) fence_waiter: Option<Asked>,
     /// It is mounted, and has been silent for a recovery window.
     pub(in crate::server) is_courtesy: bool,
     /// Its version takes part in a freeze.
@@ -124,6 +124,12 @@ pub(in crate::server) struct Notices {
 }
 
 impl Notices {
+    /// Called before the client is admitted. A new process may have resumed the session, so it
+    /// needs a notice again.
+    pub(in crate::server) fn on_greeted(&mut self, has_support: bool) {
+        (self.sent, self.is_too_old) = (0, !has_support);
+    }
+
     /// The client's answer to this version of the notice.
     pub(in crate::server) fn answer_to(&self, version: u64) -> Option<Readiness> {
         self.answer.filter(|_| self.sent == version)

@@ -24,6 +24,7 @@ use crate::mutant::{Mutant, is_active};
 use crate::reservation::Mode;
 use crate::server::Server;
 use crate::server::events::ServerEvent;
+use crate::server::registration::reservation_mode;
 use crate::server::timers::Timer;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -82,31 +83,31 @@ impl Member {
 impl Server<'_> {
     /// Asks the next mount for the next preempt, if one is due.
     pub(in crate::server) fn step_preempts(&mut self, now: Instant) {
-        if self.reservation_mode() != Mode::Enforce {
-            self.leader.clients.preempts.awaited_until = None;
+        if reservation_mode(&self.voter) != Mode::Enforce {
+            self.clients.preempts.awaited_until = None;
             return;
         }
-        let members = self.leader.clients.members.all_mut().iter_mut();
+        let members = self.clients.members.all_mut().iter_mut();
         for member in members.filter(|member| member.state == MemberState::Evicted) {
             member.seen_evicted_at.get_or_insert(now);
         }
-        let preempts = &mut self.leader.clients.preempts;
+        let preempts = &mut self.clients.preempts;
         if preempts.awaited_until.is_some_and(|until| now < until) {
             return;
         }
         preempts.awaited_until = None;
-        let members = self.leader.clients.members.all().iter();
+        let members = self.clients.members.all().iter();
         let evicted = members.filter(|it| it.state == MemberState::Evicted && !it.is_fenced);
         let overdue = self.unfenced_leaders().filter(|_| self.are_leaders_overdue(now));
         let unfenced = evicted.count() + overdue.count();
-        let counted = (unfenced, if unfenced > 0 { self.connected() } else { 0 });
-        let preempts = &mut self.leader.clients.preempts;
+        let counted = (unfenced, if unfenced > 0 { self.clients.connected() } else { 0 });
+        let preempts = &mut self.clients.preempts;
         let before = core::mem::replace(&mut preempts.counted, counted);
         if counted.0 > before.0 || counted.1 > before.1 {
             preempts.restart();
         }
         if preempts.next_pass_at <= now && !self.ask_next(now) {
-            let preempts = &mut self.leader.clients.preempts;
+            let preempts = &mut self.clients.preempts;
             let delay = RETRY_MIN * (1 << preempts.passes.min(RETRY_DOUBLINGS_MAX));
             (preempts.last, preempts.test) = (None, None);
             (preempts.passes, preempts.next_pass_at) = (preempts.passes + 1, now.plus(delay));
@@ -115,7 +116,7 @@ impl Server<'_> {
 
     /// Continues the pass. Returns false at its end.
     fn ask_next(&mut self, now: Instant) -> bool {
-        let last = self.leader.clients.preempts.last;
+        let last = self.clients.preempts.last;
         let (mut from, mut asked) =
             last.map_or((0, ClientId(0)), |(preempt, client)| (preempt.key.number(), client));
         while let Some(preempt) = self.first_dead_host(now, from) {
@@ -123,7 +124,7 @@ impl Server<'_> {
                 asked = ClientId(0);
             }
             if let Some(client) = self.ask(&preempt, asked.next()) {
-                let preempts = &mut self.leader.clients.preempts;
+                let preempts = &mut self.clients.preempts;
                 preempts.last = Some((preempt, client));
                 preempts.awaited_until = Some(now.plus(ANSWER_TIMEOUT));
                 return true;
@@ -136,12 +137,12 @@ impl Server<'_> {
 
     /// Sends the request to the first connected mount of another host, from this client on.
     fn ask(&mut self, preempt: &Preempt, mut from: ClientId) -> Option<ClientId> {
-        while let Some(member) = self.leader.clients.members.first_from(from) {
+        while let Some(member) = self.clients.members.first_from(from) {
             if member.state == MemberState::Mounted
                 && member.key() != Some(preempt.key)
-                && let Some(session) = self.sessions.find(member.client)
-                && self.sessions.is_up(session)
-                && self.sessions.request(session, &ServerRequest::Preempt(*preempt)).is_ok()
+                && let Some(session) = self.clients.sessions.find(member.client)
+                && self.clients.sessions.is_up(session)
+                && self.clients.sessions.request(session, &ServerRequest::Preempt(*preempt)).is_ok()
             {
                 return Some(member.client);
             }
@@ -152,18 +153,18 @@ impl Server<'_> {
 
     /// The preempt of the host with the lowest key, from this number on, that is to be preempted.
     fn first_dead_host(&self, now: Instant, from: u64) -> Option<Preempt> {
-        let members = self.leader.clients.members.all().iter();
+        let members = self.clients.members.all().iter();
         let of_clients = members.filter(|member| member.awaits_preempt()).map(Member::key);
         let of_leaders = self.unfenced_leaders().map(|record| ReservationKey::of(record.host));
         let keys = of_clients.chain(of_leaders).flatten();
-        let test = self.leader.clients.preempts.test.map(Preempt::test);
+        let test = self.clients.preempts.test.map(Preempt::test);
         let due = keys.filter_map(|key| self.due_preempt(now, key)).chain(test);
         due.filter(|preempt| preempt.key.number() >= from).min_by_key(|preempt| preempt.key)
     }
 
     /// The preempt of this host, if it is due.
     fn due_preempt(&self, now: Instant, key: ReservationKey) -> Option<Preempt> {
-        let members = self.leader.clients.members.all();
+        let members = self.clients.members.all();
         let of_host = || members.iter().filter(|member| member.key() == Some(key));
         let client = of_host().filter(|it| it.awaits_preempt()).map(|it| it.client).max();
         let is_gone = |member: &Member| member.evicted;
@@ -185,14 +186,14 @@ impl Server<'_> {
             (is_preemptible || is_active(Mutant::AnyServerPreempted))
                 && record.state.is_active()
                 && record.term.round() < self.store.term().round()
-                && !self.leader.clients.preempts.has_fenced(record)
+                && !self.clients.preempts.has_fenced(record)
         })
     }
 
     /// Whether earlier leaders have had a recovery window to resign.
     fn are_leaders_overdue(&self, now: Instant) -> bool {
-        let since = self.leader.progress.listening_since;
-        since.is_some_and(|since| self.timers.after(since, Timer::RecoveryWindow) <= now)
+        let since = self.clients.listening_since;
+        since.is_some_and(|since| since.plus(self.clients.timing.recovery) <= now)
     }
 
     /// Handles a mount's answer to a preempt request.
@@ -202,28 +203,28 @@ impl Server<'_> {
         by: ClientId,
         proof: Option<Preempt>,
     ) {
-        let preempts = &mut self.leader.clients.preempts;
+        let preempts = &mut self.clients.preempts;
         if preempts.last.is_some_and(|(_, asked)| asked == by) {
             preempts.awaited_until = None;
         }
         let Some(proof) = proof else { return };
         preempts.test.take_if(|key| *key == proof.key);
-        self.events.push(ServerEvent::Preempted(by, proof));
-        for member in self.leader.clients.members.all_mut() {
+        self.log.push(ServerEvent::Preempted(by, proof));
+        for member in self.clients.members.all_mut() {
             let is_covered = member.key() == Some(proof.key) && member.client <= proof.client;
             if is_covered && member.awaits_preempt() {
                 member.is_fenced = true;
-                self.counters.fences += 1;
+                self.log.counters.fences += 1;
             }
         }
-        let mut fenced_rounds = self.leader.clients.preempts.fenced_rounds;
+        let mut fenced_rounds = self.clients.preempts.fenced_rounds;
         for record in self.unfenced_leaders() {
             let round = record.term.round();
             if ReservationKey::of(record.host) == Some(proof.key) && round <= proof.round {
                 fenced_rounds[record.slot.index()] = round;
             }
         }
-        self.leader.clients.preempts.fenced_rounds = fenced_rounds;
+        self.clients.preempts.fenced_rounds = fenced_rounds;
         self.timers.set_at(Timer::Quarantine, now);
     }
 
@@ -233,14 +234,14 @@ impl Server<'_> {
         key: ReservationKey,
     ) -> Result<(), ErrorCode> {
         let is_other = |it: &Member| it.state == MemberState::Mounted && it.key() != Some(key);
-        if self.reservation_mode() != Mode::Enforce {
+        if reservation_mode(&self.voter) != Mode::Enforce {
             return Err(ErrorCode::Invalid);
         }
-        if !self.leader.clients.members.all().iter().any(is_other) {
+        if !self.clients.members.all().iter().any(is_other) {
             return Err(ErrorCode::NotFound);
         }
-        self.leader.clients.preempts.test = Some(key);
-        self.leader.clients.preempts.restart();
+        self.clients.preempts.test = Some(key);
+        self.clients.preempts.restart();
         Ok(())
     }
 }

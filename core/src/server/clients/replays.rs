@@ -23,13 +23,13 @@ impl Server<'_> {
         now: Instant,
         index: usize,
     ) -> Option<Result<Progress, Halt>> {
-        let (slot, scratch) = self.leader.requests.slot_and_scratch(index);
+        let (slot, scratch) = self.requests.slot_and_scratch(index);
         let Slot { work, replay, pins, payload, client, .. } = slot;
         let is_due = match work {
             Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
             _ => matches!(work, Work::Farewell),
         };
-        let members = is_due.then_some(&mut self.leader.clients.members)?;
+        let members = is_due.then_some(&mut self.clients.members)?;
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;
         let volume_blocks = store.volume().blocks();
@@ -44,28 +44,28 @@ impl Server<'_> {
         let was_unreadable = member.is_journal_unreadable;
         if let Some(blkno) = unreadable.filter(|_| !was_unreadable) {
             member.is_journal_unreadable = true;
-            self.events.push(ServerEvent::JournalUnreadable(client, blkno));
+            self.log.push(ServerEvent::JournalUnreadable(client, blkno));
         }
         match stepped {
             Ok(Replayed::Entries(count)) => {
-                self.leader.compactions.planner.on_recorded(now);
-                self.counters.replayed += 1;
-                self.events.push(ServerEvent::Replayed(client, count));
+                self.compactions.planner.on_recorded(now);
+                self.log.counters.replayed += 1;
+                self.log.push(ServerEvent::Replayed(client, count));
             }
             Ok(Replayed::Refused(bad)) => {
-                self.list_journal_block(now, bad);
-                self.events.push(ServerEvent::JournalEntryLost(client, bad));
+                self.bad_blocks.list_journal_block(now, bad, &mut self.log);
+                self.log.push(ServerEvent::JournalEntryLost(client, bad));
             }
             Ok(Replayed::Unreadable(bad)) => {
-                self.list_journal_block(now, bad);
+                self.bad_blocks.list_journal_block(now, bad, &mut self.log);
                 return Some(Err(Halt::Refuse(ErrorCode::Io)));
             }
             Ok(Replayed::Finished { is_complete: false }) => {
-                self.counters.journals_corrupt += 1;
-                self.events.push(ServerEvent::JournalCorrupt(client));
+                self.log.counters.journals_corrupt += 1;
+                self.log.push(ServerEvent::JournalCorrupt(client));
             }
             Ok(Replayed::Finished { is_complete: true }) if was_unreadable => {
-                self.recheck_bad_blocks(now);
+                self.bad_blocks.recheck(now);
             }
             Ok(Replayed::Nothing | Replayed::Finished { is_complete: true }) | Err(_) => {}
         }

@@ -110,7 +110,7 @@ pub(in crate::server) enum Executor {
 
 /// The action that follows when the planner has finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Next {
+pub(in crate::server) enum Planned {
     Nothing,
     /// Begin the local compaction.
     Begin,
@@ -440,13 +440,13 @@ impl<'m> Planner<'m> {
     }
 
     /// Called when the commit that the request joined is confirmed, or if it joined none.
-    pub(in crate::server) fn on_durable(&mut self, now: Instant) -> Next {
+    pub(in crate::server) fn on_durable(&mut self, now: Instant) -> Planned {
         let stage = core::mem::replace(&mut self.stage, Stage::Resting);
         self.place = None;
         match (stage, self.executor) {
-            (Stage::Chosen, _) => return Next::Begin,
+            (Stage::Chosen, _) => return Planned::Begin,
             (Stage::Lent, Executor::Client(client, place)) if !self.is_cancelled => {
-                return Next::Ask(client, place);
+                return Planned::Ask(client, place);
             }
             (Stage::Idle, _) => match self.trigger {
                 Trigger::Levels => self.not_before = Some(now.plus(PICKER_POLL_INTERVAL)),
@@ -470,7 +470,7 @@ impl<'m> Planner<'m> {
                 _,
             ) => {}
         }
-        Next::Nothing
+        Planned::Nothing
     }
 
     /// Runs the next step. The request ends with [`Progress::AlreadyDone`], or when its commit is

@@ -20,7 +20,7 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
-use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_FREEZE};
+use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_SETTINGS};
 use crate::format::wire::message::{
     ClientAnswer, Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome,
     PartialGrant, ServerAnswer, ServerRequest,
@@ -29,9 +29,10 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
-use crate::net::{SessionId, Ticket};
+use crate::net::SessionId;
 use crate::node::More;
 use crate::server::Server;
+use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState};
 use crate::trace::TraceEvent;
 use heapless::Vec;
@@ -47,8 +48,7 @@ pub(in crate::server) struct ProtocolViolation;
 /// A refusal that waits for the window, and the request it answers.
 #[derive(Debug, Clone, Copy)]
 struct Refused {
-    session: SessionId,
-    ticket: Ticket,
+    asked: Asked,
     message: ToClient,
 }
 
@@ -89,16 +89,14 @@ impl<'m> ClusterLocks<'m> {
 impl Server<'_> {
     /// Begins lock recovery, after all client records have been loaded.
     pub(in crate::server) fn start_locks(&mut self, now: Instant) {
-        for member in
-            self.leader.clients.members.all().iter().filter(|member| !member.is_retention_over)
-        {
-            let recorded = self.leader.locks.cluster.server.record(member.client);
+        for member in self.clients.members.all().iter().filter(|member| !member.is_retention_over) {
+            let recorded = self.locks.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
         }
-        self.leader.locks.cluster.server.start();
-        for at in 0..self.leader.clients.members.all().len() {
+        self.locks.cluster.server.start();
+        for at in 0..self.clients.members.all().len() {
             let Member { client, state, is_retention_over, has_journal, .. } =
-                self.leader.clients.members.all()[at];
+                self.clients.members.all()[at];
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
             let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
             if state == MemberState::Evicting && !is_retention_over && is_replayed {
@@ -110,26 +108,33 @@ impl Server<'_> {
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(in crate::server) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
-        self.note_settings_support(stream, client);
-        if self.lacks_settings(stream) {
-            return self.sessions.refuse(now, stream, ErrorCode::BadFeature);
+        // A connection that has ended shows nothing.
+        if self.clients.sessions.has_features(stream, 0)
+            && let Some(member) = self.clients.members.find(client)
+        {
+            member.notices.on_greeted(self.clients.sessions.has_features(stream, FEATURE_SETTINGS));
         }
-        if !self.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
+        if self.settings.is_too_old(stream, &self.config.volume, &self.clients) {
+            return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
+        }
+        if !self.clients.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
             self.owes_no_file_locks(client);
         }
-        if let Some(member) = self.leader.clients.members.find(client) {
-            member.can_freeze = self.sessions.has_features(stream, FEATURE_FREEZE);
+        if let Some(member) = self.clients.members.find(client) {
+            member.can_freeze = self.clients.sessions.has_features(stream, FEATURE_FREEZE);
         }
-        let greeted = self.leader.locks.cluster.server.handle_greeting(client);
+        let greeted = self.locks.cluster.server.handle_greeting(client);
         match greeted {
             Ok(()) => {
                 // If admission fails, the connection has been refused with a reason.
-                let _ = self.sessions.admit(now, stream, client);
-                self.send_notices();
+                let _ = self.clients.sessions.admit(now, stream, client);
+                self.settings.send_notices(&self.config.volume, &mut self.clients);
             }
             // The locks of departed clients are still being released.
-            Err(GreetingError::Full) => self.sessions.refuse(now, stream, ErrorCode::Busy),
-            Err(GreetingError::Departed) => self.sessions.refuse(now, stream, ErrorCode::Evicted),
+            Err(GreetingError::Full) => self.clients.sessions.refuse(now, stream, ErrorCode::Busy),
+            Err(GreetingError::Departed) => {
+                self.clients.sessions.refuse(now, stream, ErrorCode::Evicted);
+            }
         }
     }
 
@@ -137,20 +142,17 @@ impl Server<'_> {
     pub(in crate::server) fn on_lock_request(
         &mut self,
         now: Instant,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         client: ClientId,
         record: &LockRecord,
     ) -> Result<(), ProtocolViolation> {
         let message = ToServer::parse(record).map_err(|_| ProtocolViolation)?;
-        self.trace_lock_received(now, client, &message);
-        let refusal = self.leader.locks.cluster.server.handle_message(now, client, &message);
+        self.log.trace_lock_received(now, client, &message);
+        let refusal = self.locks.cluster.server.handle_message(now, client, &message);
         if let Some(message) = refusal.map_err(|_| ProtocolViolation)? {
-            self.leader.locks.cluster.refuse_later(Refused { session, ticket, message });
+            self.locks.cluster.refuse_later(Refused { asked, message });
         } else {
-            let done = Outcome::Done(ServerAnswer::LockRequest);
-            // The session exists: its message was just received.
-            let _ = self.sessions.answer(session, ticket, &done);
+            self.clients.answer(asked, Ok(ServerAnswer::LockRequest));
         }
         Ok(())
     }
@@ -162,37 +164,32 @@ impl Server<'_> {
         client: ClientId,
         held: &Vec<Held, HELD_LOCKS_MAX>,
     ) -> Result<(), ProtocolViolation> {
-        self.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
-        let member = self.leader.clients.members.find(client).ok_or(ProtocolViolation)?;
+        self.log.tracer.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
+        let member = self.clients.members.find(client).ok_or(ProtocolViolation)?;
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(ProtocolViolation) };
         }
-        self.leader
-            .locks
-            .cluster
-            .server
-            .handle_batch(now, client, held)
-            .map_err(|_| ProtocolViolation)
+        self.locks.cluster.server.handle_batch(now, client, held).map_err(|_| ProtocolViolation)
     }
 
     /// Steps the lock server and sends its messages.
     pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
-        let more = self.leader.locks.cluster.server.step(now, LOCK_STEPS);
+        let more = self.locks.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals();
-        self.leader.clients.members.update_retained();
-        for at in 0..self.leader.clients.members.all().len() {
+        self.clients.members.update_retained();
+        for at in 0..self.clients.members.all().len() {
             let Member { client, is_recovery_requested, is_new, .. } =
-                self.leader.clients.members.all()[at];
-            let Some(session) = self.sessions.find(client) else { continue };
+                self.clients.members.all()[at];
+            let Some(session) = self.clients.sessions.find(client) else { continue };
             if !self.send_retained_files(session, at) {
                 continue;
             }
             if is_new && !is_recovery_requested {
                 let from = ServerRequest::Recover(KeyBytes::ZERO);
-                let asked = self.sessions.request(session, &from).is_ok();
-                self.leader.clients.members.all_mut()[at].is_recovery_requested = asked;
+                let asked = self.clients.sessions.request(session, &from).is_ok();
+                self.clients.members.all_mut()[at].is_recovery_requested = asked;
             }
-            if !is_new || self.leader.clients.members.all()[at].is_recovery_requested {
+            if !is_new || self.clients.members.all()[at].is_recovery_requested {
                 self.notify(now, session, client);
             }
         }
@@ -201,10 +198,11 @@ impl Server<'_> {
 
     /// Sends a client its pending lock messages, as far as the windows allow.
     fn notify(&mut self, now: Instant, session: SessionId, client: ClientId) {
-        let can = |server: &Server<'_>, kind| server.sessions.can_request(session, kind).is_ok();
+        let can =
+            |server: &Server<'_>, kind| server.clients.sessions.can_request(session, kind).is_ok();
         let kinds = [Kind::LockNotify, Kind::PartialGrant, Kind::Recover];
         while kinds.into_iter().all(|kind| can(self, kind)) {
-            let Some(message) = self.leader.locks.cluster.server.poll_message(client) else {
+            let Some(message) = self.locks.cluster.server.poll_message(client) else {
                 return;
             };
             if matches!(message, ToClient::Grant { .. }) {
@@ -219,8 +217,8 @@ impl Server<'_> {
         let request = match (message, message.emit()) {
             (ToClient::Recover { from }, _) => ServerRequest::Recover((*from).into()),
             (ToClient::Grant { name, .. }, Some(lock)) => {
-                let excluded = self.leader.locks.cluster.server.exclusions(name);
-                let grant = PartialGrant { lock, root: self.leader.progress.root, excluded };
+                let excluded = self.locks.cluster.server.exclusions(name);
+                let grant = PartialGrant { lock, root: self.commits.root(), excluded };
                 match excluded == Exclusions::NONE {
                     true => ServerRequest::LockNotify(grant.notice()),
                     false => ServerRequest::PartialGrant(grant),
@@ -233,28 +231,28 @@ impl Server<'_> {
                 unreachable!("these messages have a lock record")
             }
         };
-        let is_sent = self.sessions.request(session, &request).is_ok();
+        let is_sent = self.clients.sessions.request(session, &request).is_ok();
         if is_sent {
-            self.trace_lock_sent(session, message);
+            let client = self.clients.sessions.client(session).unwrap_or_default();
+            self.log.trace_lock_sent(client, message);
         }
         is_sent
     }
 
     pub(in crate::server) fn send_refusals(&mut self) {
         let mut kept = 0;
-        for at in 0..self.leader.locks.cluster.refused_len {
-            let Some(refused) = self.leader.locks.cluster.refused[at] else { continue };
-            let Refused { session, ticket, message } = refused;
-            let is_closed = self.sessions.client(session).is_none();
+        for at in 0..self.locks.cluster.refused_len {
+            let Some(refused) = self.locks.cluster.refused[at] else { continue };
+            let Refused { asked: asked @ (session, _), message } = refused;
+            let is_closed = self.clients.sessions.client(session).is_none();
             if is_closed || self.send(session, &message) {
-                let done = Outcome::Done(ServerAnswer::LockRequest);
-                let _ = self.sessions.answer(session, ticket, &done);
+                self.clients.answer(asked, Ok(ServerAnswer::LockRequest));
             } else {
-                self.leader.locks.cluster.refused[kept] = Some(refused);
+                self.locks.cluster.refused[kept] = Some(refused);
                 kept += 1;
             }
         }
-        self.leader.locks.cluster.refused_len = kept;
+        self.locks.cluster.refused_len = kept;
     }
 }
 

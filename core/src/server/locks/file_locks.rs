@@ -12,13 +12,13 @@ use super::cluster_locks::ProtocolViolation;
 use crate::file_locks::server::Violation;
 use crate::file_locks::{ClientOp, Message};
 use crate::format::wire::message::{
-    EvictionCause, FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, Outcome,
-    ServerAnswer, ServerRequest,
+    EvictionCause, FILE_LOCKS_MAX, FileLockList, FileLockRecord, HoldersRecord, ServerAnswer,
+    ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino};
-use crate::net::{SessionId, Ticket};
 use crate::node::More;
+use crate::server::clients::Asked;
 use crate::server::clients::members::MemberState;
 use crate::server::{Server, ServerEvent};
 use heapless::Vec;
@@ -30,7 +30,7 @@ impl Server<'_> {
     /// Begins recovery after all client records have been loaded: any mounted client may hold
     /// locks.
     pub(in crate::server) fn start_file_locks(&mut self) {
-        for member in self.leader.clients.members.all_mut() {
+        for member in self.clients.members.all_mut() {
             member.owes_file_locks = member.state == MemberState::Mounted;
         }
     }
@@ -38,18 +38,17 @@ impl Server<'_> {
     /// Handles a client's batch of file lock messages.
     pub(in crate::server) fn on_file_locks(
         &mut self,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         client: ClientId,
-        asked: &Records,
+        records: &Records,
     ) -> Result<(), ProtocolViolation> {
         let mut outgoing = Records::new();
-        for record in asked {
+        for record in records {
             let message = Message::parse(record).map_err(|_| ProtocolViolation)?;
             self.evict_silent_holders(client, &message);
-            let answer = self.leader.locks.files.handle(client, &message);
+            let answer = self.locks.files.handle(client, &message);
             if answer == Err(Violation::NoRoom) {
-                self.events.push(ServerEvent::FileLocksOverflow(client));
+                self.log.push(ServerEvent::FileLocksOverflow(client));
             }
             let answer = answer.map_err(|_| ProtocolViolation)?;
             if message.what == ClientOp::Reported {
@@ -58,12 +57,7 @@ impl Server<'_> {
             outgoing.push(answer.emit()).map_err(|_| ProtocolViolation)?;
         }
         let outgoing = FileLockList::new(&outgoing).map_err(|_| ProtocolViolation)?;
-        // The session exists: its message was just received.
-        let _ = self.sessions.answer(
-            session,
-            ticket,
-            &Outcome::Done(ServerAnswer::FileLocks(outgoing)),
-        );
+        self.clients.answer(asked, Ok(ServerAnswer::FileLocks(outgoing)));
         Ok(())
     }
 
@@ -71,56 +65,50 @@ impl Server<'_> {
     /// then waits for their eviction.
     fn evict_silent_holders(&mut self, client: ClientId, message: &Message<ClientOp>) {
         let is_courtesy = |server: &Self, holder: ClientId| {
-            let mut members = server.leader.clients.members.all().iter();
+            let mut members = server.clients.members.all().iter();
             members.any(|member| member.client == holder && member.is_courtesy)
-                && !server.is_connected(holder)
+                && !server.clients.is_connected(holder)
         };
-        let holders = || self.leader.locks.files.conflicting_clients(client, &message.lock);
+        let holders = || self.locks.files.conflicting_clients(client, &message.lock);
         if !matches!(message.what, ClientOp::Try | ClientOp::Test)
             || !holders().all(|holder| is_courtesy(self, holder))
         {
             return;
         }
         loop {
-            let mut holders = self.leader.locks.files.conflicting_clients(client, &message.lock);
+            let mut holders = self.locks.files.conflicting_clients(client, &message.lock);
             let Some(holder) = holders.find(|holder| is_courtesy(self, *holder)) else { return };
             drop(holders);
             self.evict_for(holder, EvictionCause::FileLock);
-            self.leader.locks.files.expect_departure(holder);
+            self.locks.files.expect_departure(holder);
         }
     }
 
     /// Answers with the holders and waiters of a file's locks; `Busy` during recovery.
-    pub(in crate::server) fn report_holders(
-        &mut self,
-        session: SessionId,
-        ticket: Ticket,
-        asked: &HoldersRecord,
-    ) {
-        let (locks, ino) = (&mut self.leader.locks.files, Ino(asked.ino.get()));
+    pub(in crate::server) fn report_holders(&mut self, asked: Asked, query: &HoldersRecord) {
+        let (locks, ino) = (&mut self.locks.files, Ino(query.ino.get()));
         if locks.is_recovering() {
-            let _ = self.sessions.answer(session, ticket, &Outcome::Failed(ErrorCode::Busy, None));
-            return;
+            return self.clients.answer(asked, Err(ErrorCode::Busy));
         }
         locks.recall_inode(ino);
-        let skip = usize::try_from(asked.skip.get()).unwrap_or(usize::MAX);
+        let skip = usize::try_from(query.skip.get()).unwrap_or(usize::MAX);
         let holders = locks.holders(ino, skip).take(FILE_LOCKS_MAX);
         let records: Records = holders.map(|holder| holder.emit()).collect();
         let list = FileLockList::new(&records).expect("the server built this list");
-        let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Holders(list)));
+        self.clients.answer(asked, Ok(ServerAnswer::Holders(list)));
     }
 
     /// Marks a client's file locks as recovered.
     pub(super) fn owes_no_file_locks(&mut self, client: ClientId) {
-        if let Some(member) = self.leader.clients.members.find(client) {
+        if let Some(member) = self.clients.members.find(client) {
             member.owes_file_locks = false;
         }
     }
 
     /// Decides pending requests and notifies their clients.
     pub(in crate::server) fn step_file_locks(&mut self) -> More {
-        let locks = &mut self.leader.locks.files;
-        let owes = self.leader.clients.members.all().iter().any(|member| member.owes_file_locks);
+        let locks = &mut self.locks.files;
+        let owes = self.clients.members.all().iter().any(|member| member.owes_file_locks);
         if locks.is_recovering() && !owes {
             locks.recovered();
         }
@@ -132,20 +120,23 @@ impl Server<'_> {
     }
 
     fn send_file_locks(&mut self) {
-        for at in 0..self.leader.clients.members.all().len() {
-            let client = self.leader.clients.members.all()[at].client;
-            let Some(session) = self.sessions.find(client) else { continue };
-            if self.sessions.can_request(session, Kind::FileLockNotify).is_err() {
+        for at in 0..self.clients.members.all().len() {
+            let client = self.clients.members.all()[at].client;
+            let Some(session) = self.clients.sessions.find(client) else { continue };
+            if self.clients.sessions.can_request(session, Kind::FileLockNotify).is_err() {
                 continue;
             }
             let mut outgoing = Records::new();
             while !outgoing.is_full()
-                && let Some(message) = self.leader.locks.files.poll_message(client)
+                && let Some(message) = self.locks.files.poll_message(client)
             {
                 let _ = outgoing.push(message.emit());
             }
             if let Ok(outgoing) = FileLockList::new(&outgoing) {
-                let sent = self.sessions.request(session, &ServerRequest::FileLockNotify(outgoing));
+                let sent = self
+                    .clients
+                    .sessions
+                    .request(session, &ServerRequest::FileLockNotify(outgoing));
                 assert!(sent.is_ok(), "the window was checked");
             }
         }

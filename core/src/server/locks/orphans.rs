@@ -24,19 +24,19 @@
 
 use super::LockServices;
 use crate::arena::{Arena, ArenaFull};
-use crate::format::wire::message::{INOS_MAX, InoSet, Inos, Outcome, ServerAnswer, ServerRequest};
+use crate::format::wire::message::{INOS_MAX, InoSet, Inos, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
-use crate::net::{RequestId, SessionId, Ticket};
+use crate::net::{RequestId, SessionId};
 use crate::server::Server;
+use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState};
 use heapless::Vec;
 use zerocopy::little_endian::U64;
 
 /// The query in progress.
 struct Query {
-    session: SessionId,
-    ticket: Ticket,
+    asked: Asked,
     all: InoSet,
     used: InoSet,
 }
@@ -83,43 +83,37 @@ impl LockServices<'_> {
 
 impl Server<'_> {
     /// Handles a client's query.
-    pub(in crate::server) fn on_orphans(
-        &mut self,
-        session: SessionId,
-        ticket: Ticket,
-        inos: &Vec<U64, INOS_MAX>,
-    ) {
+    pub(in crate::server) fn on_orphans(&mut self, asked: Asked, inos: &Vec<U64, INOS_MAX>) {
+        let (session, _) = asked;
         let inos = Inos::new(inos).expect("it was parsed");
-        let is_early =
-            self.leader.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
+        let is_early = self.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
         // A silent client only delays deletions, which matters when space is short.
         if is_early && self.store.trees.free.free_blocks() < self.config.volume.blocks() / 10 {
-            self.leader.clients.courtesy.on_space_needed();
+            self.clients.courtesy.on_space_needed();
         }
-        if self.leader.locks.orphans.query.is_some()
+        if self.locks.orphans.query.is_some()
             || is_early && !is_active(Mutant::OrphansBeforeRecovery)
         {
-            let busy = Outcome::Failed(ErrorCode::Busy, None);
-            let _ = self.sessions.answer(session, ticket, &busy);
-            return;
+            return self.clients.answer(asked, Err(ErrorCode::Busy));
         }
-        for at in 0..self.leader.clients.members.all().len() {
+        for at in 0..self.clients.members.all().len() {
             let other = self.other(at, session);
-            self.leader.locks.orphans.asked[at] = other.map(|other| {
-                let name = self.sessions.request(other, &ServerRequest::InUse(inos));
+            self.locks.orphans.asked[at] = other.map(|other| {
+                let name = self.clients.sessions.request(other, &ServerRequest::InUse(inos));
                 (other, name.expect("the window was checked"))
             });
         }
         let (all, used) = (inos.all(), InoSet::default());
-        self.leader.locks.orphans.query = Some(Query { session, ticket, all, used });
+        self.locks.orphans.query = Some(Query { asked, all, used });
     }
 
     /// The session of the member at index `at`, if it is mounted and not the requester.
     fn other(&self, at: usize, requester: SessionId) -> Option<SessionId> {
-        let member = self.leader.clients.members.all().get(at)?;
+        let member = self.clients.members.all().get(at)?;
         let asked = member.state == MemberState::Mounted;
-        self.sessions.find(member.client).filter(|session| {
-            let here = !is_active(Mutant::OrphansBeforeRecovery) || self.sessions.is_up(*session);
+        self.clients.sessions.find(member.client).filter(|session| {
+            let here =
+                !is_active(Mutant::OrphansBeforeRecovery) || self.clients.sessions.is_up(*session);
             asked && here && *session != requester
         })
     }
@@ -129,32 +123,33 @@ impl Server<'_> {
             // The client is not mounted yet, or no longer.
             MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
             MemberState::Evicting => false,
-            MemberState::Mounted => self.sessions.find(member.client).is_some_and(|session| {
-                let can_send = self.sessions.can_request(session, Kind::InUse).is_ok();
-                session == requester || self.sessions.is_up(session) && can_send
-            }),
+            MemberState::Mounted => {
+                self.clients.sessions.find(member.client).is_some_and(|session| {
+                    let can_send = self.clients.sessions.can_request(session, Kind::InUse).is_ok();
+                    session == requester || self.clients.sessions.is_up(session) && can_send
+                })
+            }
         };
-        self.leader.clients.members.all().iter().all(can_ask)
+        self.clients.members.all().iter().all(can_ask)
     }
 
     /// Answers the query once it is complete or has failed.
     pub(in crate::server) fn step_orphans(&mut self) {
-        let Some(Query { session, ticket, all, used }) = &self.leader.locks.orphans.query else {
+        let Some(Query { asked, all, used }) = &self.locks.orphans.query else {
             return;
         };
-        let waiting = self.leader.locks.orphans.asked.iter().flatten();
+        let waiting = self.locks.orphans.asked.iter().flatten();
         let (mut waits, mut fails) = (false, false);
         for (other, _) in waiting {
             waits = true;
-            fails |= !self.sessions.is_up(*other);
+            fails |= !self.clients.sessions.is_up(*other);
         }
-        let outcome = match (waits, fails) {
-            (_, true) => Outcome::Failed(ErrorCode::Busy, None),
-            (false, false) => Outcome::Done(ServerAnswer::Orphans(all.without(*used))),
+        let answer = match (waits, fails) {
+            (_, true) => Err(ErrorCode::Busy),
+            (false, false) => Ok(ServerAnswer::Orphans(all.without(*used))),
             (true, false) => return,
         };
-        // The requester may have disconnected.
-        let _ = self.sessions.answer(*session, *ticket, &outcome);
-        self.leader.locks.orphans.reset();
+        self.clients.answer(*asked, answer);
+        self.locks.orphans.reset();
     }
 }

@@ -20,12 +20,12 @@ impl Server<'_> {
     /// Releases the cluster locks of a durably evicted client as far as its declaration allows, and
     /// starts the wait for its late writes.
     pub(in crate::server) fn begin_retention(&mut self, now: Instant, client: ClientId) {
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let Some(member) = self.clients.members.find(client) else { return };
         let is_declared = member.files_slot.is_some();
         if is_declared {
-            self.leader.locks.cluster.server.farewell(client);
+            self.locks.cluster.server.farewell(client);
         } else {
-            self.leader.locks.cluster.server.evict(client);
+            self.locks.cluster.server.evict(client);
         }
         let until = match is_declared && !self.config.timing.is_io_bounded {
             true => Member::UNTIL_FENCED,
@@ -39,16 +39,16 @@ impl Server<'_> {
     /// Sends the retained files to the member at this index, unless it has them. Returns whether it
     /// may get lock messages.
     pub(super) fn send_retained_files(&mut self, session: SessionId, at: usize) -> bool {
-        let members = &self.leader.clients.members;
+        let members = &self.clients.members;
         let (member, (files, version)) = (&members.all()[at], members.retained.union());
         if member.files_sent == version || member.evicted || !self.config.volume.has_declarations()
         {
             return true;
         }
         let request = ServerRequest::RetainedFiles(files.ranges());
-        let is_sent = self.sessions.request(session, &request).is_ok();
+        let is_sent = self.clients.sessions.request(session, &request).is_ok();
         if is_sent {
-            self.leader.clients.members.all_mut()[at].files_sent = version;
+            self.clients.members.all_mut()[at].files_sent = version;
         }
         is_sent
     }

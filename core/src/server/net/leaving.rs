@@ -23,58 +23,75 @@
 //! * A leaving server stops only if it has no clients, or if a scan after its announcement shows a
 //!   live voter that had not announced the same. That voter will see this announcement.
 //! * A server that has not joined the election stops at once. A standby that does not become the
-//!   leader stops after `Timer::Leave`.
+//!   leader stops after the time that an uncontested election may take.
 
-use crate::quorum::Role;
-use crate::server::Server;
-use crate::server::timers::Timer;
+use crate::quorum::{Role, Voter};
+use crate::server::Conditions;
+use crate::server::clients::Clients;
+use crate::server::config::ServerConfig;
+use core::time::Duration;
 use outrider_hal::Instant;
 
-impl Server<'_> {
-    /// Stops the server as soon as no client needs it; see [`is_over`](Self::is_over).
-    pub fn leave(&mut self, now: Instant) {
-        if !core::mem::replace(&mut self.net.is_leaving, true) {
-            self.timers.set(now, Timer::Leave);
-        }
+/// The progress of leaving.
+#[derive(Debug)]
+pub(in crate::server) struct Leaving {
+    /// The time that an uncontested election may take.
+    election: Duration,
+    /// Once the server is asked to leave: the time at which it stops unless it leads.
+    until: Option<Instant>,
+}
+
+impl Leaving {
+    pub(in crate::server) fn new(config: &ServerConfig) -> Leaving {
+        let election = Duration::from_millis(config.quorum.failover_ms().into()) * 4;
+        Leaving { election, until: None }
     }
 
-    /// Whether the server was asked to leave, but stays because its clients have no other server.
-    #[must_use]
-    pub fn stays(&self) -> bool {
-        self.net.is_leaving && !self.is_stopping && self.is_needed()
+    pub(in crate::server) fn begin(&mut self, now: Instant) {
+        self.until.get_or_insert(now.plus(self.election));
     }
 
-    /// Whether stopping would leave clients without a server: this one is the leader, has clients,
-    /// and has no successor.
-    #[must_use]
-    pub fn is_needed(&self) -> bool {
-        self.serving().is_some() && self.has_mounts() && !self.voter.has_successor()
+    pub(in crate::server) fn has_begun(&self) -> bool {
+        self.until.is_some()
     }
 
-    /// Whether any client is still a member, or still connected.
-    fn has_mounts(&self) -> bool {
-        self.leader.clients.members.all().iter().any(|member| !member.is_evicting_or_evicted())
-            || self.connected() > 0
+    pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
+        self.until
     }
 
-    /// Advances the process of leaving.
-    pub(in crate::server) fn step_leaving(&mut self, now: Instant) {
-        if !self.net.is_leaving || self.is_stopping {
-            return;
-        }
-        let serves = self.serving().is_some();
-        let has_no_clients = serves && !self.has_mounts();
-        let begun = !matches!(self.voter.role(), Role::Starting);
-        let useless = !serves && (!begun || self.timers.is_due(now, Timer::Leave));
-        if serves {
+    /// Advances the process of leaving. Returns whether the server must stop.
+    pub(in crate::server) fn step(
+        &mut self,
+        now: Instant,
+        server: Conditions,
+        clients: &Clients<'_>,
+        voter: &mut Voter<'_>,
+    ) -> bool {
+        let Some(until) = self.until.as_mut().filter(|_| !server.is_stopping) else { return false };
+        let is_useless = if server.is_serving {
             // The timeout restarts for as long as the server leads.
-            self.timers.set(now, Timer::Leave);
-        }
+            *until = now.plus(self.election);
+            !has_mounts(clients)
+        } else {
+            voter.role() == Role::Starting || *until <= now
+        };
         // A server that stays withdraws its announcement, so that others can stop.
-        self.voter.announce_leaving(!self.is_needed());
-        let replaced = self.voter.has_scanned_since_leaving() && self.voter.has_successor();
-        if has_no_clients || useless || replaced {
-            self.stop();
-        }
+        voter.announce_leaving(!is_needed(server, clients, voter));
+        is_useless || voter.has_scanned_since_leaving() && voter.has_successor()
     }
+}
+
+/// Whether the server is the leader, has clients, and has no successor.
+pub(in crate::server) fn is_needed(
+    server: Conditions,
+    clients: &Clients<'_>,
+    voter: &Voter<'_>,
+) -> bool {
+    server.is_serving && has_mounts(clients) && !voter.has_successor()
+}
+
+/// Whether any client is still a member, or still connected.
+fn has_mounts(clients: &Clients<'_>) -> bool {
+    clients.members.all().iter().any(|member| !member.is_evicting_or_evicted())
+        || clients.connected() > 0
 }

@@ -1,95 +1,157 @@
-//! The listener: the endpoint, new connections, and the count of clients that can reach this
-//! server.
+//! The listener: the endpoint, and new connections.
 //!
 //! # Invariants
 //!
 //! * The server listens for as long as its voter takes part in elections, as leader or standby. A
 //!   failure to listen is retried after a delay.
-//! * A client counts as reaching the server if it is connected or has recently sent a probe.
 
 use crate::format::address::Address;
+use crate::format::wire::greeting::RANDOM_BYTES;
+use crate::net::ServerSessions;
 use crate::node::Action;
-use crate::quorum::Role;
-use crate::server::Server;
-use crate::server::timers::Timer;
-use outrider_hal::{Instant, StreamId};
+use crate::quorum::{Role, Voter};
+use crate::server::Conditions;
+use crate::server::clients::Clients;
+use crate::server::config::ServerConfig;
+use crate::server::log::Log;
+use blake2::{Blake2s256, Digest};
+use core::time::Duration;
+use heapless::Deque;
+use outrider_hal::{Endpoint, Instant, StreamId};
 
-impl<'m> Server<'m> {
-    /// The number of clients that have recently sent a probe and are not connected.
-    pub(super) fn probing_clients(&self, now: Instant) -> usize {
-        let is_connected = |nonce: &[u8; 16]| {
-            let members = self.leader.clients.members.all().iter();
-            let mut clients = members.filter(|member| member.nonce == *nonce);
-            let session = clients.find_map(|member| self.sessions.find(member.client));
-            session.is_some_and(|session| self.sessions.is_up(session))
-        };
-        self.net.probes.recent(now).filter(|nonce| !is_connected(nonce)).count()
+/// The listener. See the module.
+pub(in crate::server) struct Listener {
+    /// The slot's address, to which clients connect.
+    endpoint: Endpoint,
+    /// The address to listen on instead, if connections are forwarded.
+    forwarded_to: Option<Endpoint>,
+    is_listening: bool,
+    retry: Duration,
+    /// The time of the next attempt, after a failure to listen.
+    retry_at: Option<Instant>,
+    /// Connections that were displaced or rejected, and must be closed.
+    closes: Deque<StreamId, 16>,
+    /// The number of challenges generated.
+    challenges: u64,
+}
+
+impl Listener {
+    pub(in crate::server) fn new(config: &ServerConfig, endpoint: Endpoint) -> Listener {
+        Listener {
+            endpoint,
+            forwarded_to: config.listen,
+            is_listening: false,
+            retry: config.timing.listen_retry,
+            retry_at: None,
+            closes: Deque::new(),
+            challenges: 0,
+        }
     }
 
-    /// Whether the server accepts connections. A failure to listen is retried.
-    #[must_use]
-    pub fn is_listening(&self) -> bool {
-        self.net.is_listening
+    pub(in crate::server) fn endpoint(&self) -> Endpoint {
+        self.endpoint
     }
 
-    /// Moves a server that has failed to listen to another address. Has no effect on one that
-    /// listens, or on a volume without the feature `settings`.
-    pub fn set_address(&mut self, address: Address) {
-        if self.net.is_listening || !self.voter.has_settings() {
+    pub(in crate::server) fn listen_address(&self) -> Endpoint {
+        self.forwarded_to.unwrap_or(self.endpoint)
+    }
+
+    pub(in crate::server) fn is_listening(&self) -> bool {
+        self.is_listening
+    }
+
+    /// Changes the endpoint, unless the server listens or its address is fixed.
+    pub(in crate::server) fn move_to(
+        &mut self,
+        address: Address,
+        server: Conditions,
+        voter: &mut Voter<'_>,
+    ) {
+        if self.is_listening || !voter.has_settings() {
             return;
         }
-        self.net.endpoint = address.endpoint;
-        self.net.listen_address = self.config.listen.unwrap_or(address.endpoint);
-        self.voter.set_address(address);
-        if self.serving().is_some() {
-            self.voter.accepting(address.endpoint);
-        }
-    }
-
-    /// Whether the server should listen: its voter takes part in elections.
-    fn wants_to_listen(&self) -> bool {
-        match self.voter.role() {
-            Role::Following | Role::Candidate(_) | Role::Leading(_) | Role::Draining(_) => {
-                !self.is_stopping
-            }
-            Role::Starting | Role::Stopping | Role::Stopped | Role::Refused(_) => false,
+        self.endpoint = address.endpoint;
+        voter.set_address(address);
+        if server.is_serving {
+            voter.accepting(address.endpoint);
         }
     }
 
     /// Returns the action that starts or stops listening, if one is needed.
-    pub(in crate::server) fn poll_listening(&mut self, now: Instant) -> Option<Action<'m>> {
-        if !self.wants_to_listen() {
-            self.timers.stop(Timer::Listen);
-            return core::mem::take(&mut self.net.is_listening).then_some(Action::Unlisten);
+    pub(in crate::server) fn poll_action<'m>(
+        &mut self,
+        now: Instant,
+        server: Conditions,
+        role: Role,
+        clients: &mut Clients<'_>,
+    ) -> Option<Action<'m>> {
+        let takes_part = match role {
+            Role::Following | Role::Candidate(_) | Role::Leading(_) | Role::Draining(_) => true,
+            Role::Starting | Role::Stopping | Role::Stopped | Role::Refused(_) => false,
+        };
+        if !takes_part || server.is_stopping {
+            self.retry_at = None;
+            return core::mem::take(&mut self.is_listening).then_some(Action::Unlisten);
         }
-        if self.net.is_listening || self.timers.is_running(now, Timer::Listen) {
+        self.retry_at.take_if(|at| *at <= now);
+        if self.is_listening || self.retry_at.is_some() {
             return None;
         }
-        self.timers.stop(Timer::Listen);
-        self.net.is_listening = true;
-        self.leader.progress.listening_since = self.serving().map(|_| now);
-        Some(Action::Listen(self.net.listen_address))
+        self.is_listening = true;
+        clients.on_listening(now, server.is_serving);
+        Some(Action::Listen(self.listen_address()))
     }
 
-    pub(in crate::server) fn on_listen_failed(&mut self, now: Instant) {
-        self.counters.listen_failures += 1;
-        self.leader.progress.listening_since = None;
-        if core::mem::take(&mut self.net.is_listening) {
-            self.timers.set(now, Timer::Listen);
+    /// The time for which [`poll_action`](Self::poll_action) waits.
+    pub(in crate::server) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    pub(in crate::server) fn on_failed(
+        &mut self,
+        now: Instant,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        log.counters.listen_failures += 1;
+        clients.on_listening(now, false);
+        if core::mem::take(&mut self.is_listening) {
+            self.retry_at = Some(now.plus(self.retry));
         }
     }
 
-    pub(in crate::server) fn on_accepted(&mut self, now: Instant, stream: StreamId) {
-        let random = self.net.next_challenge(&self.config.secret);
-        match self.sessions.accept(now, stream, random) {
+    pub(in crate::server) fn on_accepted(
+        &mut self,
+        now: Instant,
+        stream: StreamId,
+        secret: &[u8; 32],
+        sessions: &mut ServerSessions<'_>,
+    ) {
+        let random = self.next_challenge(secret);
+        match sessions.accept(now, stream, random) {
             Ok(displaced) => {
-                if !self.net.is_listening {
-                    self.sessions.closed(stream);
+                if !self.is_listening {
+                    sessions.closed(stream);
                 }
                 // If the queue is full, the peer has to detect the dead connection by itself.
-                let _ = displaced.map(|stream| self.net.closes.push_back(stream));
+                let _ = displaced.map(|stream| self.closes.push_back(stream));
             }
-            Err(_) => drop(self.net.closes.push_back(stream)),
+            Err(_) => drop(self.closes.push_back(stream)),
         }
+    }
+
+    /// Returns the next connection to close.
+    pub(in crate::server) fn poll_close(&mut self) -> Option<StreamId> {
+        self.closes.pop_front()
+    }
+
+    /// Generates an unpredictable challenge for a client.
+    fn next_challenge(&mut self, secret: &[u8; 32]) -> [u8; RANDOM_BYTES] {
+        self.challenges += 1;
+        let mut hash = Blake2s256::new();
+        hash.update(secret);
+        hash.update(self.challenges.to_le_bytes());
+        let digest = hash.finalize();
+        core::array::from_fn(|at| digest[at])
     }
 }

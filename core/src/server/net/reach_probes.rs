@@ -13,6 +13,7 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
 use crate::quorum::Writes;
+use crate::server::clients::Clients;
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::{Instant, StreamId};
@@ -31,7 +32,7 @@ struct Prober {
 }
 
 /// The clients that have recently sent a probe.
-pub(super) struct ReachProbes<'m> {
+pub(in crate::server) struct ReachProbes<'m> {
     probers: &'m mut [Option<Prober>],
     lifetime: Duration,
     /// Unanswered probes in order of arrival, each with the write that it waits for.
@@ -40,7 +41,7 @@ pub(super) struct ReachProbes<'m> {
 
 impl<'m> ReachProbes<'m> {
     /// Carves a table for `count` clients, each of which counts for `lifetime`.
-    pub(super) fn carve(
+    pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         count: u32,
         lifetime: Duration,
@@ -50,7 +51,7 @@ impl<'m> ReachProbes<'m> {
 
     /// Records a probe from the client with this nonce, which has lost the leader of term `lost`.
     /// Returns true if the client has just started probing, or has since lost a later leader.
-    pub(super) fn record(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
+    pub(in crate::server) fn record(&mut self, now: Instant, nonce: [u8; 16], lost: Term) -> bool {
         let lifetime = self.lifetime;
         // Its own entry, or else a free one, or else the least recently seen.
         let place = self.probers.iter_mut().min_by_key(|place| match place {
@@ -66,12 +67,12 @@ impl<'m> ReachProbes<'m> {
     }
 
     /// Queues a probe to be answered after the write `until`. Returns false if the queue is full.
-    pub(super) fn wait(&mut self, stream: StreamId, until: Writes) -> bool {
+    pub(in crate::server) fn wait(&mut self, stream: StreamId, until: Writes) -> bool {
         self.waiting.push_back((stream, until)).is_ok()
     }
 
     /// Returns the next probe that can be answered.
-    pub(super) fn poll_answer(
+    pub(in crate::server) fn poll_answer(
         &mut self,
         has_written: impl FnOnce(Writes) -> bool,
     ) -> Option<StreamId> {
@@ -82,8 +83,19 @@ impl<'m> ReachProbes<'m> {
         self.waiting.pop_front().map(|(stream, _)| stream)
     }
 
+    /// The number of clients that reach the server: they are connected, or have recently sent a
+    /// probe.
+    pub(in crate::server) fn reaching(&self, now: Instant, clients: &Clients<'_>) -> usize {
+        let is_connected = |nonce: &[u8; 16]| {
+            let mut members = clients.members.all().iter().filter(|member| member.nonce == *nonce);
+            let session = members.find_map(|member| clients.sessions.find(member.client));
+            session.is_some_and(|session| clients.sessions.is_up(session))
+        };
+        clients.connected() + self.recent(now).filter(|nonce| !is_connected(nonce)).count()
+    }
+
     /// The nonces of the clients that have recently sent a probe.
-    pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = [u8; 16]> {
+    fn recent(&self, now: Instant) -> impl Iterator<Item = [u8; 16]> {
         let recent = move |at: &&Prober| at.counts(now, self.lifetime);
         self.probers.iter().flatten().filter(recent).map(|at| at.nonce)
     }

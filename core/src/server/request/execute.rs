@@ -35,23 +35,20 @@
 //! * A check for the sake of refusals begins only when none is in progress, so it cannot starve the
 //!   check that a commit waits for.
 
-use super::claims::Claims;
 use super::compaction::{compacted, free_unused_space};
-use super::declaration;
 use super::eviction::{RecordUpdate, evict, update_record};
 use super::farewell::farewell;
 use super::freed::free_quarantined;
 use super::greeting::greet;
 use super::load::{Loading, load};
 use super::loan::{loan, loan_answer, parse_loan_request};
-use super::shard;
 use super::table::{Slot as Place, Stage, Work};
 use super::transaction::{Opened, transaction};
 use super::trim::Trim;
-use super::{Context, Halt, Progress, Requests};
+use super::{Context, Halt, Progress, Requests, declaration, shard};
 use crate::error::{Error, Stop, Wait};
 use crate::format::wire::message::{
-    ClientRequest, ManifestRoot, Outcome, Payload, ServerAnswer, ShardGrant, TransactionDone,
+    ClientRequest, Payload, ServerAnswer, ShardGrant, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo};
@@ -62,10 +59,7 @@ use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::Compactions;
 use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::events::ServerEvent;
-use crate::server::term::LeaderState;
-use crate::server::timers::Timer;
 use crate::server::trace::WorkStep;
-use crate::server::transfers::RETRIES_MAX;
 use crate::server::{Phase, Server};
 use crate::store::StoreEvent;
 use crate::store::fenced::FencedLeaders;
@@ -84,17 +78,13 @@ impl Server<'_> {
         self.wake_throttled(now);
         for _ in 0..RUNS_PER_STEP {
             while let Some(woken) = self.store.poll_wake() {
-                self.leader.requests.table.wake(woken);
+                self.requests.table.wake(woken);
             }
             if !self.is_in_term() {
                 return More::No;
             }
-            let Some(index) = self.leader.requests.table.next() else {
-                return if self.leader.compactions.local.wants_step() {
-                    More::Yes
-                } else {
-                    More::No
-                };
+            let Some(index) = self.requests.table.next() else {
+                return if self.compactions.local.wants_step() { More::Yes } else { More::No };
             };
             self.run(now, index);
         }
@@ -104,24 +94,24 @@ impl Server<'_> {
     /// Runs one attempt of a request.
     pub(in crate::server) fn run(&mut self, now: Instant, index: usize) {
         if self.should_throttle(now, index) {
-            let slot = &mut self.leader.requests.table.slots[index];
+            let slot = &mut self.requests.table.slots[index];
             // The pinned blocks may have changed by the time it resumes.
             self.store.cache.release(&mut slot.pins);
             slot.pins.begin(slot.id);
-            self.leader.requests.table.throttle(index);
-            self.counters.throttled += 1;
-            self.trace_work(now, index, WorkStep::Throttled);
+            self.requests.table.throttle(index);
+            self.log.counters.throttled += 1;
+            self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Throttled);
             return;
         }
         let lists = self.store.freed_lists();
-        let result = match self.leader.requests.is_made_short(index) {
+        let result = match self.requests.is_made_short(index) {
             true => Ok(Progress::OutOfSpace),
             false => self.replay(now, index).unwrap_or_else(|| self.run_handler(now, index)),
         };
         if self.store.freed_lists() != lists {
-            self.leader.requests.last_freeing_commit = self.store.current_commit();
+            self.requests.last_freeing_commit = self.store.current_commit();
         }
-        let slot = &mut self.leader.requests.table.slots[index];
+        let slot = &mut self.requests.table.slots[index];
         if let Err(Halt::Stop(Stop::Fail(error))) = result {
             self.store.cache.record_failure(&error);
             // The leader cannot serve without the client records.
@@ -134,7 +124,7 @@ impl Server<'_> {
                 self.store.cache.release(&mut slot.pins);
                 slot.pins.begin(slot.id);
                 match progress {
-                    Progress::More => self.leader.requests.table.ready(index),
+                    Progress::More => self.requests.table.ready(index),
                     Progress::Done => self.on_done(now, index),
                     Progress::AlreadyDone => self.on_known(now, index),
                     Progress::Parked => slot.stage = Stage::Parked,
@@ -142,7 +132,7 @@ impl Server<'_> {
                 }
                 // Background changes become durable after a delay.
                 if self.store.open_commit().is_some() && !self.store.cache.is_unchanged() {
-                    self.timers.start(now, Timer::BackgroundCommit);
+                    self.commits.close_eventually(now);
                 }
             }
             Err(Halt::Refuse(error)) => self.refuse(now, index, error),
@@ -151,7 +141,7 @@ impl Server<'_> {
                 self.on_corrupt_block(now, index);
             }
             Err(Halt::Stop(Stop::Fail(error))) => self.refuse(now, index, error.into()),
-            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.leader.requests.table.ready(index),
+            Err(Halt::Stop(Stop::Wait(Wait::Again))) => self.requests.table.ready(index),
             Err(Halt::Stop(Stop::Wait(Wait::Block(_) | Wait::Frame | Wait::Commit))) => {
                 slot.stage = Stage::Parked;
             }
@@ -160,7 +150,7 @@ impl Server<'_> {
 
     /// Called when a request is complete. Its answer waits for the commit.
     fn on_done(&mut self, now: Instant, index: usize) {
-        let slot = &mut self.leader.requests.table.slots[index];
+        let slot = &mut self.requests.table.slots[index];
         let commit = match &slot.work {
             Work::Load(_) => {
                 slot.stage = Stage::Free;
@@ -168,8 +158,8 @@ impl Server<'_> {
             }
             Work::DrainFreed | Work::FreeQuarantined { .. } | Work::CancelCompaction { .. } => {
                 slot.stage = Stage::Free;
-                if self.is_drain_behind() || self.leader.requests.drain.is_truncated {
-                    self.timers.start(now, Timer::GroupCommit);
+                if self.is_drain_behind() || self.requests.drain.is_truncated {
+                    self.commits.close_soon(now);
                 }
                 return;
             }
@@ -201,7 +191,7 @@ impl Server<'_> {
     /// Called for a request that was executed before. The state that it read may be as new as the
     /// last change.
     fn on_known(&mut self, now: Instant, index: usize) {
-        match &self.leader.requests.table.slots[index].work {
+        match &self.requests.table.slots[index].work {
             // These have no client to answer.
             Work::Load(_)
             | Work::DrainFreed
@@ -230,12 +220,12 @@ impl Server<'_> {
 
     /// Makes a request wait until `commit` is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
-        self.trace_work(now, index, WorkStep::Joined(commit));
-        let slot = &mut self.leader.requests.table.slots[index];
+        self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Joined(commit));
+        let slot = &mut self.requests.table.slots[index];
         slot.stage = Stage::Joined(commit);
         let early = is_active(Mutant::AnswerBeforeDurable)
             && matches!(slot.work, Work::Loan | Work::Transaction { .. });
-        if commit <= self.leader.progress.confirmed || early {
+        if commit <= self.commits.confirmed() || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
             self.schedule_commit(now, index);
@@ -244,20 +234,27 @@ impl Server<'_> {
 
     /// Runs the next step of a request's handler.
     fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
-        let fenced = match &self.leader.requests.table.slots[index].work {
+        let fenced = match &self.requests.table.slots[index].work {
             Work::FreeQuarantined { .. } => self.fenced_leaders(),
             _ => FencedLeaders::NONE,
         };
-        let is_change = matches!(self.leader.requests.table.slots[index].work, Work::Configure);
-        let proposal = is_change.then(|| self.accepted_proposal()).flatten();
-        let table = &self.leader.requests.table;
+        let is_change = matches!(self.requests.table.slots[index].work, Work::Configure);
+        let proposal = is_change
+            .then(|| {
+                self.settings.accepted_proposal(
+                    &self.config.volume,
+                    &self.voter,
+                    &self.clients.members,
+                )
+            })
+            .flatten();
+        let table = &self.requests.table;
         let is_space_awaited = matches!(table.slots[index].work, Work::Trim(_))
             && table.active().any(|slot| slot.loan.space_wait.is_some());
         let error_if_full =
             if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
-        let is_forwarded = now < self.leader.requests.handover_window_end || self.hands_over(index);
-        let Server { leader, store, config, counters, bad_blocks, .. } = self;
-        let LeaderState { requests, clients, compactions, .. } = leader;
+        let is_forwarded = now < self.requests.handover_window_end || self.hands_over(index);
+        let Server { requests, clients, compactions, store, config, log, bad_blocks, .. } = self;
         let Requests { table, drain, regions, scratch, recent_runs, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
@@ -272,9 +269,9 @@ impl Server<'_> {
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
-            Work::DrainFreed => drain.step(&mut cx, counters, regions),
+            Work::DrainFreed => drain.step(&mut cx, &mut log.counters, regions),
             Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
-            Work::CheckBlock => bad_blocks.step(&mut cx),
+            Work::CheckBlock => bad_blocks.run(&mut cx),
             Work::Configure => {
                 cx.store.configure(&proposal.ok_or(Halt::Refuse(ErrorCode::Busy))?, cx.pins)?;
                 Ok(Progress::Done)
@@ -399,8 +396,8 @@ impl Server<'_> {
 
     /// Answers an executed request whose commit is confirmed.
     pub(super) fn answer(&mut self, now: Instant, index: usize) {
-        self.trace_work(now, index, WorkStep::Done);
-        let slot = &mut self.leader.requests.table.slots[index];
+        self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Done);
+        let slot = &mut self.requests.table.slots[index];
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
@@ -409,14 +406,14 @@ impl Server<'_> {
             Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,
-                seq_stable: self.leader.progress.stable,
-                root: self.leader.progress.root,
+                seq_stable: self.commits.stable(),
+                root: self.commits.root(),
             }),
             Work::Declare => ServerAnswer::Declare,
             Work::Shard(shard) => ServerAnswer::Shard(ShardGrant {
                 shard: *shard,
                 ino_next: self.store.trees.next_ino,
-                root: self.leader.progress.root,
+                root: self.commits.root(),
             }),
             Work::Farewell => {
                 self.on_left(client);
@@ -424,11 +421,11 @@ impl Server<'_> {
             }
             Work::Greet { stream, client, .. } => {
                 let (stream, client) = (*stream, *client);
-                if let Some(member) = self.leader.clients.members.find(client) {
+                if let Some(member) = self.clients.members.find(client) {
                     (member.state, member.is_new) = (MemberState::Mounted, true);
                     member.recorded_at = now;
                 }
-                self.leader.clients.on_booted(now, client);
+                self.clients.on_booted(now, client);
                 // A client that has disconnected meanwhile returns with the same nonce.
                 return self.admit(now, stream, client);
             }
@@ -437,29 +434,56 @@ impl Server<'_> {
                 return self.on_evicted(now, client, blocks);
             }
             Work::UpdateRecord(RecordUpdate::RetentionOver) => {
-                return self.leader.clients.on_retention_over(client);
+                return self.clients.on_retention_over(client);
             }
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
                 return self.on_machine_id_cleared(client);
             }
             Work::UpdateRecord(RecordUpdate::Preemptible(is_preemptible)) => {
-                if let Some(member) = self.leader.clients.members.find(client) {
+                if let Some(member) = self.clients.members.find(client) {
                     member.is_preemptible = *is_preemptible;
                 }
                 ServerAnswer::Registered
             }
-            Work::CheckBlock => return self.on_block_checked(now),
-            Work::Configure => return self.on_configured(Ok(())),
-            Work::LocalCompaction => return self.on_merged(now, index),
-            Work::PickCompaction => return self.on_planned(now),
+            Work::CheckBlock => {
+                return self.bad_blocks.on_checked(
+                    now,
+                    &mut self.compactions.planner,
+                    &mut self.clients,
+                    &mut self.log,
+                );
+            }
+            Work::Configure => {
+                return self.settings.on_configured(Ok(()), &mut self.voter, &mut self.clients);
+            }
+            Work::LocalCompaction => {
+                let failure = self.compactions.on_merged(
+                    now,
+                    index,
+                    &mut self.requests.table,
+                    &mut self.bad_blocks,
+                    &mut self.log,
+                );
+                if failure == Some(Error::NoSpace) {
+                    self.revoke_pins(now);
+                }
+                return;
+            }
+            Work::PickCompaction => {
+                return self.compactions.on_planned(
+                    now,
+                    &mut self.requests.table,
+                    &mut self.clients,
+                );
+            }
             Work::Compacted { failed } => {
                 if let Some(error) = *failed {
-                    self.events.push(ServerEvent::CompactionFailed(client, error));
+                    self.log.push(ServerEvent::CompactionFailed(client, error));
                 }
                 ServerAnswer::Compacted
             }
             Work::CompactReady { at_once } => {
-                if let Some(member) = self.leader.clients.members.find(client) {
+                if let Some(member) = self.clients.members.find(client) {
                     member.compactions = RemoteCompactions::ready(*at_once);
                 }
                 ServerAnswer::CompactReady
@@ -469,39 +493,40 @@ impl Server<'_> {
             | Work::FreeQuarantined { .. }
             | Work::CancelCompaction { .. } => return,
         };
-        self.counters.requests += 1;
-        if let Some((session, ticket)) = asked {
-            // The session may have ended.
-            let _ = self.sessions.answer(session, ticket, &Outcome::Done(answer));
+        self.log.counters.requests += 1;
+        if let Some(asked) = asked {
+            self.clients.answer(asked, Ok(answer));
         }
     }
 
     /// Refuses a request, which has changed nothing.
     pub(super) fn refuse(&mut self, now: Instant, index: usize, error: ErrorCode) {
-        self.trace_work(now, index, WorkStep::Refused(error));
-        let slot = &mut self.leader.requests.table.slots[index];
+        self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Refused(error));
+        let slot = &mut self.requests.table.slots[index];
         self.store.cache.release(&mut slot.pins);
         slot.stage = Stage::Free;
-        self.counters.refused += 1;
-        if let Some((session, ticket)) = slot.asked {
-            let _ = self.sessions.answer(session, ticket, &Outcome::Failed(error, None));
+        self.log.counters.refused += 1;
+        if let Some(asked) = slot.asked {
+            self.clients.answer(asked, Err(error));
         }
         if error == ErrorCode::NoSpace {
             self.revoke_pins(now);
         }
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         match slot.work {
-            Work::Greet { stream, .. } => self.sessions.refuse(now, stream, error),
+            Work::Greet { stream, .. } => self.clients.sessions.refuse(now, stream, error),
             Work::Farewell | Work::Evict(_) | Work::UpdateRecord(_) => {
                 self.on_eviction_failed(now, slot.client);
             }
             Work::Load(_) => {
-                self.events.push(ServerEvent::ClientsNotLoaded(error));
+                self.log.push(ServerEvent::ClientsNotLoaded(error));
                 self.end_term();
             }
-            Work::Configure => self.on_configured(Err(error)),
+            Work::Configure => {
+                self.settings.on_configured(Err(error), &mut self.voter, &mut self.clients);
+            }
             Work::CheckBlock => unreachable!("a check ends with a finding"),
-            Work::DrainFreed => self.leader.requests.drain.on_refused(),
+            Work::DrainFreed => self.requests.drain.on_refused(),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. }
             | Work::PickCompaction
@@ -516,6 +541,15 @@ impl Server<'_> {
             | Work::CompactReady { .. } => {}
         }
     }
+
+    /// Called when a request has found too little space. Revokes all pins if that frees any.
+    pub(in crate::server) fn revoke_pins(&mut self, now: Instant) {
+        if self.store.deferred.blocks() > 0 {
+            self.store.deferred.drop_pins();
+            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
+            self.requests.drain.take_released(&mut self.store);
+        }
+    }
 }
 
 impl Server<'_> {
@@ -526,21 +560,15 @@ impl Server<'_> {
             if !self.is_in_term() {
                 return More::No;
             }
-            let due = [Timer::GroupCommit, Timer::BackgroundCommit]
-                .iter()
-                .any(|timer| self.timers.is_due(now, *timer));
-            let may = matches!(self.phase, Phase::LoadingClients(_) | Phase::Serving(_));
-            if may && self.store.open_commit().is_some() && (due || self.store.is_commit_wanted()) {
-                self.stop_commit_timers();
-                self.store.commit();
+            if matches!(self.phase, Phase::LoadingClients(_) | Phase::Serving(_)) {
+                self.commits.step(now, &mut self.store);
             }
             let before = self.store.open_commit();
             more = self.store.step();
             if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
-                self.emit(now, TraceEvent::CommitStarted { commit });
-                let stable = self.leader.clients.members.stable(self.store.trees.next_seq);
-                self.leader.progress.stable_closed = stable;
-                self.stop_commit_timers();
+                self.log.tracer.emit(now, TraceEvent::CommitStarted { commit });
+                let stable = self.clients.members.stable(self.store.trees.next_seq);
+                self.commits.on_closed(stable);
             }
             if before.is_none() && self.store.open_commit().is_some() {
                 self.on_commit_opened(now);
@@ -548,19 +576,17 @@ impl Server<'_> {
             match self.store.poll_event() {
                 Some(StoreEvent::Loaded) => self.take_over(now),
                 Some(StoreEvent::Durable(commit)) => {
-                    self.emit(now, TraceEvent::CommitDurable { commit });
+                    self.log.tracer.emit(now, TraceEvent::CommitDurable { commit });
                     self.voter.committing(now, self.root_voters());
-                    self.begin_claim_check(now);
-                    self.leader.requests.claims.commit =
-                        Some((commit, self.leader.requests.claims.begun));
+                    self.claims.on_durable(now, commit, &mut self.voter);
                 }
                 Some(StoreEvent::Refused(error)) => {
-                    self.emit(now, TraceEvent::StoreFailed {});
-                    self.events.push(ServerEvent::TakeoverRefused(error));
+                    self.log.tracer.emit(now, TraceEvent::StoreFailed {});
+                    self.log.push(ServerEvent::TakeoverRefused(error));
                     self.end_term();
                 }
                 Some(StoreEvent::Failed(error)) => {
-                    self.emit(now, TraceEvent::StoreFailed {});
+                    self.log.tracer.emit(now, TraceEvent::StoreFailed {});
                     self.resign(error);
                 }
                 None if more == More::No => return More::No,
@@ -570,98 +596,68 @@ impl Server<'_> {
         more
     }
 
-    fn stop_commit_timers(&mut self) {
-        self.timers.stop(Timer::GroupCommit);
-        self.timers.stop(Timer::BackgroundCommit);
-    }
-
-    pub(in crate::server) fn begin_claim_check(&mut self, now: Instant) -> CheckToken {
-        self.leader.requests.claims.begun += 1;
-        let check = CheckToken(self.leader.requests.claims.begun);
-        self.voter.check_claims(now, check);
-        check
-    }
-
-    /// Whether this claim check of the current term, or a later one, has found no later leader.
-    pub(in crate::server) fn is_claim_check_clear(&self, CheckToken(check): CheckToken) -> bool {
-        self.leader.requests.claims.clear >= check
-    }
-
     /// Called when a request has read a corrupt block. It ends after a claim check.
     pub(super) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
-        let Claims { begun, clear, .. } = self.leader.requests.claims;
-        self.leader.requests.table.slots[index].stage = Stage::CorruptBlock(begun + 1);
-        if begun == clear {
-            self.begin_claim_check(now);
-        }
+        let check = self.claims.begin_if_idle(now, &mut self.voter);
+        self.requests.table.slots[index].stage = Stage::CorruptBlock(check);
     }
 
     /// Called when a claim check has found no later leader. This also settles all earlier checks.
-    pub(in crate::server) fn on_claims_clear(
-        &mut self,
-        now: Instant,
-        CheckToken(check): CheckToken,
-    ) {
+    pub(in crate::server) fn on_claims_clear(&mut self, now: Instant, check: CheckToken) {
         if !self.voter.may_act(now) {
             return;
         }
-        let claims = &mut self.leader.requests.claims;
-        claims.clear = check;
-        if let Some((commit, _)) = claims.commit.filter(|(_, began)| *began <= check) {
-            claims.commit = None;
+        if let Some(commit) = self.claims.on_clear(check) {
             self.confirm(now, commit);
         }
         let mut waiting = false;
-        for index in 0..self.leader.requests.table.slots.len() {
-            let slot = &self.leader.requests.table.slots[index];
+        for index in 0..self.requests.table.slots.len() {
+            let slot = &self.requests.table.slots[index];
             if let Stage::CorruptBlock(wanted) = slot.stage {
-                match wanted <= check {
+                match self.claims.is_clear(wanted) {
                     true if matches!(slot.work, Work::CheckBlock) => self.answer(now, index),
                     true => self.refuse(now, index, ErrorCode::Corrupt),
                     false => waiting = true,
                 }
             }
         }
-        if waiting && self.leader.requests.claims.begun == check && self.is_in_term() {
-            self.begin_claim_check(now);
+        if waiting && self.is_in_term() {
+            self.claims.begin_if_idle(now, &mut self.voter);
         }
     }
 
     /// Confirms a commit, and answers all requests that joined it.
     fn confirm(&mut self, now: Instant, commit: CommitNo) {
-        self.emit(now, TraceEvent::CommitConfirmed { commit });
+        self.log.tracer.emit(now, TraceEvent::CommitConfirmed { commit });
         self.store.confirm(commit);
         self.voter.commit_confirmed(commit);
-        self.confirm_settings(now, matches!(self.phase, Phase::TakingOver(_)));
-        self.transfers.retries_left = RETRIES_MAX;
-        self.counters.commits += 1;
-        let root = self.manifest_root();
-        let course = &mut self.leader.progress;
-        (course.confirmed, course.root) = (commit, root);
-        course.stable = course.stable_closed;
-        self.leader.requests.drain.on_confirmed();
-        self.answer_readers(commit);
+        let (blocks, is_first) =
+            (self.config.volume.blocks(), matches!(self.phase, Phase::TakingOver(_)));
+        self.settings.on_confirmed(
+            is_first,
+            &self.store,
+            &mut self.config.volume,
+            &mut self.voter,
+            &mut self.log,
+        );
+        if self.config.volume.blocks() > blocks {
+            // A compaction that lacked space may now have it.
+            self.compactions.planner.on_changed();
+        }
+        self.transfers.renew_retries();
+        self.log.counters.commits += 1;
+        self.commits.on_confirmed(commit, &self.store);
+        self.requests.drain.on_confirmed();
+        self.readers.on_confirmed(self.store.term(), commit, &mut self.clients);
         if let Phase::TakingOver(term) = self.phase {
             self.phase = Phase::LoadingClients(term);
             let load = Work::Load(Loading::FIRST);
-            self.leader.requests.table.begin(load, ClientId(0)).expect("no other request");
+            self.requests.table.begin(load, ClientId(0)).expect("no other request");
         }
-        for index in 0..self.leader.requests.table.slots.len() {
-            if self.leader.requests.table.slots[index].stage == Stage::Joined(commit) {
+        for index in 0..self.requests.table.slots.len() {
+            if self.requests.table.slots[index].stage == Stage::Joined(commit) {
                 self.answer(now, index);
             }
-        }
-    }
-
-    /// The manifest of the newest durable root.
-    fn manifest_root(&self) -> ManifestRoot {
-        let Some(root) = self.store.root() else { return ManifestRoot::default() };
-        let manifest = &root.fields().manifest;
-        ManifestRoot {
-            commit: root.commit(),
-            blkno: manifest.node.blkno(),
-            seq: manifest.node.seq(),
-            height: manifest.height,
         }
     }
 }

@@ -115,15 +115,15 @@ impl Server<'_> {
         session: SessionId,
         client: ClientId,
     ) {
-        let (requests, root) = (&self.leader.requests, self.leader.progress.root);
+        let (requests, root) = (&self.requests, self.commits.root());
         if now >= requests.handover_window_end || is_active(Mutant::BlocksNotForwarded) {
             return;
         }
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let Some(member) = self.clients.members.find(client) else { return };
         let all = Forwarded { commit: root.commit, runs: requests.recent_runs.count };
         let before = core::mem::replace(&mut member.forwarded, all);
         let cache = &self.store.cache;
-        self.sessions.send_blocks(now, session, |space| {
+        self.clients.sessions.send_blocks(now, session, |space| {
             let mut packer = Packer { cache, space, len: 0 };
             let mut runs = requests.recent_runs.since(before.runs, client);
             // In the order in which they are probably needed.

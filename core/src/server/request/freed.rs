@@ -20,6 +20,7 @@ use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
 use crate::mutant::{Mutant, is_active};
 use crate::server::counters::Counters;
+use crate::store::Store;
 use crate::store::fenced::FencedLeaders;
 use crate::store::finalize::RESERVE_MIN;
 use heapless::Vec;
@@ -78,6 +79,13 @@ impl FreedDrain {
     /// Called when draining has failed. No request is throttled for it.
     pub(in crate::server) fn on_refused(&mut self) {
         (self.is_over, self.is_behind) = (true, false);
+    }
+
+    /// Takes the lists that are no longer deferred.
+    pub(in crate::server) fn take_released(&mut self, store: &mut Store<'_>) {
+        if let Some(first) = store.deferred.take_released() {
+            self.on_released(first, store.current_commit());
+        }
     }
 
     /// Called when the deferred lists from `first` on are released in `commit`. While lists from an

@@ -13,7 +13,6 @@ use super::table::Work;
 use crate::lsm::picker::UPPERS_MAX;
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
-use crate::server::timers::Timer;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -23,36 +22,35 @@ const WINDOW: Duration = Duration::from_millis(50);
 impl Server<'_> {
     /// Schedules the closing of the open commit, which this request has joined.
     pub(super) fn schedule_commit(&mut self, now: Instant, index: usize) {
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         let compacts = matches!(slot.work, Work::PickCompaction | Work::Compacted { .. });
-        let window_end = self.leader.requests.handover_window_end;
+        let window_end = self.requests.handover_window_end;
         if self.hands_over(index) {
-            self.leader.requests.handover_window_end = now.plus(WINDOW);
-            self.timers.set_at(Timer::GroupCommit, now);
+            self.requests.handover_window_end = now.plus(WINDOW);
+            self.commits.close_by(now);
         } else if compacts && now < window_end && self.may_delay_compaction() {
-            let due = self.timers.deadline(Timer::BackgroundCommit);
-            self.timers.set_at(Timer::BackgroundCommit, window_end.min(due.unwrap_or(window_end)));
+            self.commits.close_by(window_end);
         } else {
-            self.timers.start(now, Timer::GroupCommit);
+            self.commits.close_soon(now);
         }
     }
 
     /// Whether a request is the transaction of a client whose lock is awaited.
     pub(super) fn hands_over(&self, index: usize) -> bool {
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         matches!(slot.work, Work::Transaction { .. })
-            && self.leader.locks.cluster().is_contended(slot.client)
+            && self.locks.cluster().is_contended(slot.client)
     }
 
     fn may_delay_compaction(&self) -> bool {
         self.store.trees.level_runs[0] < UPPERS_MAX as u64
-            && !self.leader.compactions.planner.is_tight
+            && !self.compactions.planner.is_tight
             && !is_active(Mutant::CompactionCommitsAlone)
     }
 
     /// Called when a commit has opened.
     pub(super) fn on_commit_opened(&mut self, now: Instant) {
-        if now < self.leader.requests.handover_window_end && !is_active(Mutant::NodesScattered) {
+        if now < self.requests.handover_window_end && !is_active(Mutant::NodesScattered) {
             self.store.cache.space().prefer_adjacent();
         }
     }

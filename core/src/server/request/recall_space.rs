@@ -76,27 +76,27 @@ impl Server<'_> {
     /// Called when a loan has found no space. It resumes when more is free, or when there is
     /// nothing to wait for.
     pub(super) fn on_out_of_space(&mut self, now: Instant, index: usize) {
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         let (client, short) = (slot.client, slot.loan.space_wait);
         let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
         if slot.loan.lacks.is_some() && slot.loan.purpose != LoanPurpose::Prefetch {
-            self.leader.clients.courtesy.on_space_needed();
+            self.clients.courtesy.on_space_needed();
         }
         self.recall(now, client);
         self.revoke_pins(now);
         if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
             self.press(pressure);
         }
-        if self.leader.requests.last_freeing_commit > self.leader.progress.confirmed {
-            self.timers.start(now, Timer::GroupCommit);
+        if self.requests.last_freeing_commit > self.commits.confirmed() {
+            self.commits.close_soon(now);
         }
         let wait = if is_awaited { RECLAIM_MAX } else { self.timers.duration(Timer::Recall) };
         let until = short.map_or(now.plus(wait), |short| short.until);
         let free = self.store.trees.free.free_blocks();
         let is_last = now >= until || !self.is_space_coming(now, is_awaited);
-        let loan = &mut self.leader.requests.table.slots[index].loan;
+        let loan = &mut self.requests.table.slots[index].loan;
         (loan.space_wait, loan.is_last) = (Some(SpaceWait { until, free }), is_last);
-        self.leader.requests.table.ready(index);
+        self.requests.table.ready(index);
     }
 
     /// Whether a loan waits for blocks.
@@ -109,21 +109,21 @@ impl Server<'_> {
     /// Starts on-demand compaction.
     fn press(&mut self, pressure: Pressure) {
         let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
-        self.leader.compactions.planner.reclaim.press(pressure, seq);
+        self.compactions.planner.reclaim.press(pressure, seq);
     }
 
     /// Sends a recall to all clients except `but`.
     fn recall(&mut self, now: Instant, but: ClientId) {
         let until = self.timers.after(now, Timer::Recall);
-        for member in self.leader.clients.members.all_mut() {
+        for member in self.clients.members.all_mut() {
             if member.client != but
                 && member.state == MemberState::Mounted
                 && member.recall.is_unknown(now)
-                && let Some(session) = self.sessions.find(member.client)
-                && self.sessions.request(session, &ServerRequest::Recall).is_ok()
+                && let Some(session) = self.clients.sessions.find(member.client)
+                && self.clients.sessions.request(session, &ServerRequest::Recall).is_ok()
             {
                 member.recall = RecallState::Asked(until);
-                self.counters.recalls += 1;
+                self.log.counters.recalls += 1;
             }
         }
     }
@@ -131,7 +131,7 @@ impl Server<'_> {
     /// Handles a client's answer that it is returning this many blocks.
     pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
         let until = self.timers.after(now, Timer::Recall);
-        if let Some(member) = self.leader.clients.members.find(client) {
+        if let Some(member) = self.clients.members.find(client) {
             member.recall = match blocks {
                 0 => RecallState::None(until),
                 _ => RecallState::Coming(until),
@@ -141,20 +141,20 @@ impl Server<'_> {
 
     /// Called after a loan. The client may have unused blocks again, and may have returned some.
     pub(super) fn on_lent(&mut self, index: usize) {
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
-            self.leader.compactions.planner.reclaim.lower_pressure();
+            self.compactions.planner.reclaim.lower_pressure();
             if self.store.trees.free.free_blocks() < self.store.floors().data() {
                 // Compaction refills the reserve while deletes use it.
                 self.press(Pressure::Mild);
             }
         }
-        let Some(member) = self.leader.clients.members.find(client) else { return };
+        let Some(member) = self.clients.members.find(client) else { return };
         if matches!(member.recall, RecallState::Coming(_)) {
-            self.leader.requests.last_freeing_commit = commit;
+            self.requests.last_freeing_commit = commit;
             member.recall = RecallState::Unknown;
         } else if has_more && matches!(member.recall, RecallState::None(_)) {
             member.recall = RecallState::Unknown;
@@ -163,22 +163,22 @@ impl Server<'_> {
 
     /// Whether more space may soon be free.
     fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
-        let is_compacting = self.leader.compactions.is_compacting();
-        let drain = &self.leader.requests.drain;
+        let is_compacting = self.compactions.is_compacting();
+        let drain = &self.requests.drain;
         let is_draining =
             (!drain.is_over || drain.is_truncated) && !self.store.trees.freed.is_empty();
         let waits = |client| {
-            self.leader.requests.table.slots.iter().any(|slot| {
+            self.requests.table.slots.iter().any(|slot| {
                 slot.client == client && slot.stage != Stage::Free && slot.loan.space_wait.is_some()
             })
         };
         let is_trimming =
             |member: &Member| member.state == MemberState::Mounted && member.trimming > 0;
         is_draining
-            || self.leader.clients.members.all().iter().any(is_trimming)
+            || self.clients.members.all().iter().any(is_trimming)
             || (awaits_compaction && is_compacting)
-            || self.leader.requests.last_freeing_commit > self.leader.progress.confirmed
-            || self.leader.clients.members.all().iter().any(|member| match member.recall {
+            || self.requests.last_freeing_commit > self.commits.confirmed()
+            || self.clients.members.all().iter().any(|member| match member.recall {
                 RecallState::Asked(until) => now < until,
                 // A client that waits for blocks returns none meanwhile.
                 RecallState::Coming(until) => now < until && !waits(member.client),

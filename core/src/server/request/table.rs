@@ -14,11 +14,11 @@ use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Pins, RequestId};
 use crate::format::account::Shard;
 use crate::format::records::QuarantineKey;
-use crate::format::wire::ErrorCode;
-use crate::format::wire::PAYLOAD_BYTES_MAX;
 use crate::format::wire::greeting::Machine;
+use crate::format::wire::{ErrorCode, PAYLOAD_BYTES_MAX};
 use crate::format::{ClientId, CommitNo, Seq};
-use crate::net::{SessionId, Ticket};
+use crate::quorum::CheckToken;
+use crate::server::clients::Asked;
 use crate::server::limits::ServerLimits;
 use outrider_hal::StreamId;
 
@@ -78,8 +78,8 @@ pub(in crate::server) enum Stage {
     Throttled,
     /// It was executed, and is answered when this commit is confirmed.
     Joined(CommitNo),
-    /// It read a corrupt block, and is refused after the claim check with this number.
-    CorruptBlock(u64),
+    /// It read a corrupt block, and is refused after this claim check.
+    CorruptBlock(CheckToken),
 }
 
 /// A request.
@@ -93,7 +93,7 @@ pub(in crate::server) struct Slot<'m> {
     /// The progress of the journal replay of an eviction or a farewell.
     pub(in crate::server) replay: Replay,
     pub(in crate::server) client: ClientId,
-    pub(in crate::server) asked: Option<(SessionId, Ticket)>,
+    pub(in crate::server) asked: Option<Asked>,
     /// The client's number for it.
     pub(in crate::server) number: u64,
     pub(in crate::server) payload: &'m mut [u8],

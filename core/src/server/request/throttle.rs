@@ -16,12 +16,11 @@ impl Server<'_> {
     /// Whether this request must wait for level 0 to shrink, for the freed lists to drain, or for
     /// recalled space.
     pub(super) fn should_throttle(&self, now: Instant, index: usize) -> bool {
-        let slot = &self.leader.requests.table.slots[index];
+        let slot = &self.requests.table.slots[index];
         match slot.work {
             Work::Transaction { .. } => {
                 // A freeze waits for transactions, and pauses the clients' compactions.
-                self.leader.compactions.throttles_writes(&self.store.trees)
-                    && !self.leader.freeze.is_active()
+                self.compactions.throttles_writes(&self.store.trees) && !self.freeze.is_active()
                     || self.is_drain_behind()
             }
             // A loan that has already changed the trees ends with what it has.
@@ -30,9 +29,7 @@ impl Server<'_> {
                     || self.waits_for_space(now, &slot.loan)
             }
             // What was freed before a trim is part of it.
-            Work::Trim(_) => {
-                self.leader.requests.needs_drain(&self.store.trees) || self.is_drain_behind()
-            }
+            Work::Trim(_) => self.requests.needs_drain(&self.store.trees) || self.is_drain_behind(),
             Work::Load(_)
             | Work::DrainFreed
             | Work::FreeQuarantined { .. }
@@ -54,20 +51,19 @@ impl Server<'_> {
 
     /// Whether requests that free space must wait for the freed lists to drain.
     pub(super) fn is_drain_behind(&self) -> bool {
-        self.leader.requests.drain.is_behind(&self.store.trees.freed)
+        self.requests.drain.is_behind(&self.store.trees.freed)
     }
 
     /// Wakes the local compaction, and the throttled requests that can resume.
     pub(super) fn wake_throttled(&mut self, now: Instant) {
-        if let Some(index) = self.leader.compactions.local.wake() {
-            self.leader.requests.table.ready(index);
+        if let Some(index) = self.compactions.local.wake() {
+            self.requests.table.ready(index);
         }
-        if self.leader.requests.table.throttled() > 0 {
-            for index in 0..self.leader.requests.table.slots.len() {
-                let is_throttled =
-                    self.leader.requests.table.slots[index].stage == Stage::Throttled;
+        if self.requests.table.throttled() > 0 {
+            for index in 0..self.requests.table.slots.len() {
+                let is_throttled = self.requests.table.slots[index].stage == Stage::Throttled;
                 if is_throttled && !self.should_throttle(now, index) {
-                    self.leader.requests.table.unthrottle(index);
+                    self.requests.table.unthrottle(index);
                 }
             }
         }

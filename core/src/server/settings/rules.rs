@@ -1,17 +1,16 @@
-//! The rules of each setting: which changes are valid, which nodes prevent one, and what the leader
-//! does after one.
+//! The rules of each setting: which changes are valid, and which nodes prevent one.
 
-use super::voters::is_valid_step;
+use super::SettingsState;
+use super::voters::{changed_slot, is_valid_step};
 use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
 use crate::format::quorum::Slot;
 use crate::format::settings::{SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings};
+use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{NodeId, Obstacle, Reason};
 use crate::mutant::{Mutant, is_active};
-use crate::quorum::Slots;
-use crate::server::Server;
+use crate::quorum::{Slots, Voter};
 use crate::server::clients::members::{Member, MemberState};
-use outrider_hal::Instant;
 
 /// Checks that `new` may follow `old`, whatever the nodes are.
 pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), ErrorCode> {
@@ -35,16 +34,21 @@ fn shortfall(proposed: &Settings, blocks: u64, features_known: u64) -> Option<(R
     }
 }
 
-impl Server<'_> {
+impl SettingsState<'_> {
     /// The reason why this client prevents the change, if it does.
-    pub(super) fn mount_obstacle(&self, member: &Member, proposed: &Settings) -> Option<Obstacle> {
+    pub(super) fn mount_obstacle(
+        &self,
+        member: &Member,
+        proposed: &Settings,
+        volume: &Super,
+    ) -> Option<Obstacle> {
         match member.state {
-            _ if self.changed_slot(proposed).is_some() => return None,
+            _ if changed_slot(volume, proposed).is_some() => return None,
             MemberState::Greeting | MemberState::Mounted => {}
             // It gets no further root, lock or loan.
             MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => return None,
         }
-        let (reason, detail) = match member.notices.answer_to(self.leader.settings.notice) {
+        let (reason, detail) = match member.notices.answer_to(self.notice) {
             _ if member.notices.is_too_old => (Reason::TOO_OLD, INCOMPAT_SETTINGS),
             None => (Reason::NO_ANSWER, 0),
             Some(answer) => shortfall(proposed, answer.device_blocks, answer.features_known)
@@ -55,25 +59,31 @@ impl Server<'_> {
 
     /// The reason why the voter in this slot prevents the change, if it does. A voter that is not
     /// running learns of the change when it starts.
-    pub(super) fn voter_obstacle(&self, slot: Slot, proposed: &Settings) -> Option<Obstacle> {
+    pub(super) fn voter_obstacle(
+        &self,
+        slot: Slot,
+        proposed: &Settings,
+        volume: &Super,
+        voter: &Voter<'_>,
+    ) -> Option<Obstacle> {
         // Without the feature, the quorum blocks say nothing about their writers.
-        if !self.config.volume.has_settings() {
+        if !volume.has_settings() {
             return None;
         }
-        if let Some(changed) = self.changed_slot(proposed) {
-            return self.member_obstacle(changed, proposed).filter(|_| changed == slot);
+        if let Some(changed) = changed_slot(volume, proposed) {
+            return self.member_obstacle(changed, proposed, voter).filter(|_| changed == slot);
         }
-        let is_own = slot == self.config.slot;
-        let record = if is_own { self.voter.view(slot).record() } else { self.voter.running(slot) };
+        let is_own = slot == self.slot;
+        let record = if is_own { voter.view(slot).record() } else { voter.running(slot) };
         let (reason, detail) = match record?.published {
             // Before the first change, a current voter may withhold its settings too.
-            None if !is_own && self.config.volume.settings().sequence > 0 => {
+            None if !is_own && volume.settings().sequence > 0 => {
                 (Reason::TOO_OLD, INCOMPAT_SETTINGS)
             }
             None => (Reason::NO_ANSWER, 0),
             Some(published) => {
                 // Only a larger size depends on the device: a voter with a small one stands by.
-                let grows = proposed.blocks > self.config.volume.blocks();
+                let grows = proposed.blocks > volume.blocks();
                 let blocks = published.device_blocks.filter(|_| grows).unwrap_or(u64::MAX);
                 shortfall(proposed, blocks, published.features_known)?
             }
@@ -82,10 +92,15 @@ impl Server<'_> {
     }
 
     /// The reason why this slot cannot be added or removed, if there is one.
-    fn member_obstacle(&self, slot: Slot, proposed: &Settings) -> Option<Obstacle> {
-        let (reason, detail) = self.slot_obstacle(slot).or_else(|| {
+    fn member_obstacle(
+        &self,
+        slot: Slot,
+        proposed: &Settings,
+        voter: &Voter<'_>,
+    ) -> Option<Obstacle> {
+        let (reason, detail) = self.slot_obstacle(slot, voter).or_else(|| {
             let is_added = Slots::from_mask(proposed.voters).contains(slot);
-            let published = self.voter.view(slot).record().filter(|_| is_added)?.published?;
+            let published = voter.view(slot).record().filter(|_| is_added)?.published?;
             shortfall(
                 proposed,
                 published.device_blocks.unwrap_or(u64::MAX),
@@ -93,14 +108,5 @@ impl Server<'_> {
             )
         })?;
         Some(Obstacle { node: NodeId::Voter(slot), reason, detail })
-    }
-
-    /// Called when `config.volume` has got the settings of a confirmed commit: after each change,
-    /// and after the first commit of each term, before the client records are loaded.
-    pub(super) fn on_settings_confirmed(&mut self, _now: Instant, old: &Settings) {
-        if self.config.volume.blocks() > old.blocks {
-            // A compaction that lacked space may now have it.
-            self.leader.compactions.planner.on_changed();
-        }
     }
 }

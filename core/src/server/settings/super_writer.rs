@@ -10,7 +10,7 @@
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::layout::SUPER_BLKNO;
-use crate::server::Server;
+use crate::format::super_block::Super;
 use outrider_hal::{Block, BlockNo, BlockOp, Completion};
 
 /// A job, with the address of the spare super block.
@@ -68,46 +68,49 @@ impl<'m> SuperWriter<'m> {
     pub(super) fn cancel(&mut self) {
         self.job = None;
     }
-}
 
-impl<'m> Server<'m> {
     /// Returns the writer's next request.
-    pub(in crate::server) fn poll_super_io(&mut self) -> Option<BlockOp<'m>> {
-        let writer = &mut self.leader.settings.writer;
-        let (job, number) = writer.job.filter(|_| !writer.is_in_flight)?;
+    pub(super) fn poll_request(&mut self, volume: &Super) -> Option<BlockOp<'m>> {
+        let (job, number) = self.job.filter(|_| !self.is_in_flight)?;
         let op = match job.step(number)? {
             Step::Flush => BlockOp::Flush,
-            Step::Read(blkno) => BlockOp::Read(blkno, writer.block.take()?),
+            Step::Read(blkno) => BlockOp::Read(blkno, self.block.take()?),
             Step::Write(blkno) => {
-                let block = writer.block.take()?;
+                let block = self.block.take()?;
                 match job {
-                    Job::Enable(_) => self.config.volume.with_settings_enabled().seal(block, blkno),
-                    Job::Probe(_) | Job::Spare(_) => self.config.volume.seal(block, blkno),
+                    Job::Enable(_) => volume.with_settings_enabled().seal(block, blkno),
+                    Job::Probe(_) | Job::Spare(_) => volume.seal(block, blkno),
                 }
                 BlockOp::Write(blkno, block)
             }
         };
-        writer.is_in_flight = true;
+        self.is_in_flight = true;
         Some(op)
     }
 
-    /// Handles the completion of that request.
-    pub(in crate::server) fn on_super_io(&mut self, done: Completion<'m>) {
-        let writer = &mut self.leader.settings.writer;
-        writer.is_in_flight = false;
+    /// Handles the completion of that request. Returns the job if it has ended, with the block at
+    /// which it has failed.
+    pub(super) fn handle_completion(
+        &mut self,
+        done: Completion<'m>,
+    ) -> Result<Option<(Job, Option<BlockNo>)>, Error> {
+        self.is_in_flight = false;
         let blkno = match done.op {
             BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) => {
-                writer.block = Some(block);
+                self.block = Some(block);
                 Some(blkno)
             }
             _ => None,
         };
-        let Some((job, number)) = writer.job.take() else { return };
+        let Some((job, number)) = self.job.take() else { return Ok(None) };
         match (done.result, blkno) {
-            (Ok(()), _) if job.step(number + 1).is_some() => writer.job = Some((job, number + 1)),
-            (Ok(()), _) => self.on_super_job(job, Ok(())),
-            (Err(_), Some(blkno)) => self.on_super_job(job, Err(blkno)),
-            (Err(error), None) => self.resign(Error::Io { blkno: BlockNo(0), error }),
+            (Ok(()), _) if job.step(number + 1).is_some() => {
+                self.job = Some((job, number + 1));
+                Ok(None)
+            }
+            (Ok(()), _) => Ok(Some((job, None))),
+            (Err(_), Some(blkno)) => Ok(Some((job, Some(blkno)))),
+            (Err(error), None) => Err(Error::Io { blkno: BlockNo(0), error }),
         }
     }
 }

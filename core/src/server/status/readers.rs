@@ -34,13 +34,16 @@
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{Outcome, Pin, PinRequest, ServerAnswer};
+use crate::format::wire::message::{Pin, PinRequest, ServerAnswer};
 use crate::format::{CommitNo, RunId, Term};
-use crate::net::{SessionId, Ticket};
-use crate::server::Server;
+use crate::server::clients::{Asked, Clients};
+use crate::server::commits::Commits;
+use crate::server::freeze::Freeze;
 use crate::server::limits::ServerLimits;
-use crate::server::timers::Timer;
+use crate::server::log::Log;
+use crate::store::Store;
 use crate::store::deferred_frees::PinnedRange;
+use core::time::Duration;
 use outrider_hal::Instant;
 
 /// A reader.
@@ -56,22 +59,21 @@ pub(in crate::server) struct Reader {
     asked: Option<Asked>,
 }
 
-/// A request that waits for its answer.
-type Asked = (SessionId, Ticket);
-
 /// The readers.
 pub(in crate::server) struct Readers<'m> {
     places: &'m mut [Option<Reader>],
     /// The last pin number assigned.
     numbers: u64,
+    lease: Duration,
 }
 
 impl<'m> Readers<'m> {
     pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
+        lease: Duration,
     ) -> Result<Readers<'m>, ArenaFull> {
-        Ok(Readers { places: arena.slice(limits.readers_max.into(), |_| None)?, numbers: 0 })
+        Ok(Readers { places: arena.slice(limits.readers_max.into(), |_| None)?, numbers: 0, lease })
     }
 
     /// Drops all readers.
@@ -149,145 +151,96 @@ impl<'m> Readers<'m> {
     pub(in crate::server) fn timeout(&self) -> Option<Instant> {
         self.all().map(|reader| reader.until).min()
     }
-}
 
-impl Server<'_> {
-    /// Handles a reader's pin request.
+    /// Handles a reader's pin request. Returns `None` if the answer waits for a commit.
     pub(in crate::server) fn on_pin(
         &mut self,
         now: Instant,
-        session: SessionId,
-        ticket: Ticket,
+        asked: Asked,
         request: &PinRequest,
-    ) {
-        self.step_readers(now);
-        let outcome = match *request {
-            PinRequest::New => match self.begin_reader(now, (session, ticket)) {
-                Ok(()) => return,
-                Err(error) => Outcome::Failed(error, None),
-            },
-            PinRequest::Renew { term, number, commit } => {
-                match self.renew_reader(now, term, number, commit) {
-                    Ok(pin) => Outcome::Done(ServerAnswer::Pin(pin)),
-                    Err(error) => Outcome::Failed(error, None),
+        freeze: &Freeze,
+        store: &mut Store<'_>,
+        commits: &mut Commits,
+    ) -> Result<Option<Pin>, ErrorCode> {
+        let until = now.plus(self.lease);
+        let pin = match *request {
+            // A new pin needs a commit.
+            PinRequest::New if freeze.holds_requests() => return Err(ErrorCode::Busy),
+            PinRequest::New if is_short_of_space(store) => return Err(ErrorCode::NoSpace),
+            PinRequest::New => {
+                self.begin(store.current_commit(), until, Some(asked))?;
+                if store.open_commit().is_some() {
+                    commits.close_soon(now);
                 }
+                None
             }
-            PinRequest::End { term, number } => match self.end_reader(term, number) {
-                Ok(pin) => Outcome::Done(ServerAnswer::Pin(pin)),
-                Err(error) => Outcome::Failed(error, None),
-            },
+            PinRequest::Renew { term, .. } | PinRequest::End { term, .. }
+                if term != store.term() =>
+            {
+                return Err(ErrorCode::NotFound);
+            }
+            PinRequest::Renew { term, number, commit } => {
+                // A reader may choose a root that is durable but not yet confirmed. The ids of all
+                // its runs have been assigned by now.
+                let newest = commits.confirmed().next();
+                let chosen = commit.map(|commit| (commit, store.trees.next_run));
+                Some(self.renew(number, chosen, newest, until)?.pin(term, self.lease))
+            }
+            PinRequest::End { term, number } => Some(self.end(number)?.pin(term, Duration::ZERO)),
         };
-        // The reader may have disconnected.
-        let _ = self.sessions.answer(session, ticket, &outcome);
-    }
-
-    fn begin_reader(&mut self, now: Instant, asked: Asked) -> Result<(), ErrorCode> {
-        // A new pin needs a commit.
-        if self.leader.freeze.holds_requests() {
-            return Err(ErrorCode::Busy);
-        }
-        if self.is_short_of_space() {
-            return Err(ErrorCode::NoSpace);
-        }
-        let until = self.timers.after(now, Timer::Pin);
-        self.leader.admin.readers.begin(self.store.current_commit(), until, Some(asked))?;
-        self.update_pinned_range();
-        if self.store.open_commit().is_some() {
-            self.timers.start(now, Timer::GroupCommit);
-        }
-        Ok(())
-    }
-
-    fn renew_reader(
-        &mut self,
-        now: Instant,
-        term: Term,
-        number: u64,
-        commit: Option<CommitNo>,
-    ) -> Result<Pin, ErrorCode> {
-        if term != self.store.term() {
-            return Err(ErrorCode::NotFound);
-        }
-        // A reader may choose a root that is durable but not yet confirmed. The ids of all its runs
-        // have been assigned by now.
-        let newest = self.leader.progress.confirmed.next();
-        let chosen = commit.map(|commit| (commit, self.store.trees.next_run));
-        let until = self.timers.after(now, Timer::Pin);
-        let reader = self.leader.admin.readers.renew(number, chosen, newest, until)?;
-        self.update_pinned_range();
-        Ok(reader.pin(term, self.timers.duration(Timer::Pin).as_millis()))
-    }
-
-    fn end_reader(&mut self, term: Term, number: u64) -> Result<Pin, ErrorCode> {
-        if term != self.store.term() {
-            return Err(ErrorCode::NotFound);
-        }
-        let reader = self.leader.admin.readers.end(number)?;
-        self.update_pinned_range();
-        Ok(reader.pin(term, 0))
+        store.set_pinned(self.pinned_range());
+        Ok(pin)
     }
 
     /// Answers the readers that waited for this commit.
-    pub(in crate::server) fn answer_readers(&mut self, commit: CommitNo) {
-        let (term, lease) = (self.store.term(), self.timers.duration(Timer::Pin).as_millis());
-        for reader in self.leader.admin.readers.places.iter_mut().flatten() {
+    pub(in crate::server) fn on_confirmed(
+        &mut self,
+        term: Term,
+        commit: CommitNo,
+        clients: &mut Clients<'_>,
+    ) {
+        for reader in self.places.iter_mut().flatten() {
             if reader.since <= commit
-                && let Some((session, ticket)) = reader.asked.take()
+                && let Some(asked) = reader.asked.take()
             {
-                let pin = Outcome::Done(ServerAnswer::Pin(reader.pin(term, lease)));
                 // A reader that has disconnected is removed when its lease expires.
-                let _ = self.sessions.answer(session, ticket, &pin);
+                clients.answer(asked, Ok(ServerAnswer::Pin(reader.pin(term, self.lease))));
             }
         }
     }
 
     /// Removes the readers whose lease has expired. Removes all readers if the deferred frees were
     /// dropped, or if their space is needed.
-    pub(in crate::server) fn step_readers(&mut self, now: Instant) {
-        let is_wanted = self.store.deferred.blocks() > 0 && self.is_short_of_space();
-        let is_lost = self.store.deferred.take_lost() || is_wanted;
+    pub(in crate::server) fn step(
+        &mut self,
+        now: Instant,
+        store: &mut Store<'_>,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let is_wanted = store.deferred.blocks() > 0 && is_short_of_space(store);
+        let is_lost = store.deferred.take_lost() || is_wanted;
         let mut has_changed = false;
-        while let Some(reader) = self.leader.admin.readers.expire(now, is_lost) {
+        while let Some(reader) = self.expire(now, is_lost) {
             has_changed = true;
-            self.counters.pins_lost += u64::from(is_lost);
-            if let Some((session, ticket)) = reader.asked {
-                let busy = Outcome::Failed(ErrorCode::Busy, None);
-                let _ = self.sessions.answer(session, ticket, &busy);
+            log.counters.pins_lost += u64::from(is_lost);
+            if let Some(asked) = reader.asked {
+                clients.answer(asked, Err(ErrorCode::Busy));
             }
         }
         if has_changed {
-            self.update_pinned_range();
+            store.set_pinned(self.pinned_range());
         }
-    }
-
-    /// Called when a request has found too little space. Revokes all pins if that frees any.
-    pub(in crate::server) fn revoke_pins(&mut self, now: Instant) {
-        if self.store.deferred.blocks() > 0 {
-            self.store.deferred.drop_pins();
-            self.step_readers(now);
-            self.drain_released();
-        }
-    }
-
-    /// Passes the lists that are no longer deferred to the drain.
-    pub(in crate::server) fn drain_released(&mut self) {
-        if let Some(first) = self.store.deferred.take_released() {
-            self.leader.requests.drain.on_released(first, self.store.current_commit());
-        }
-    }
-
-    fn is_short_of_space(&self) -> bool {
-        self.store.trees.free.free_blocks() < self.store.floors().pins()
-    }
-
-    fn update_pinned_range(&mut self) {
-        self.store.set_pinned(self.leader.admin.readers.pinned_range());
     }
 }
 
+fn is_short_of_space(store: &Store<'_>) -> bool {
+    store.trees.free.free_blocks() < store.floors().pins()
+}
+
 impl Reader {
-    fn pin(&self, term: Term, lease_ms: u128) -> Pin {
-        let lease_ms = u32::try_from(lease_ms).unwrap_or(u32::MAX);
+    fn pin(&self, term: Term, lease: Duration) -> Pin {
+        let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         Pin { term, number: self.number, commit: self.since, lease_ms }
     }
 }

@@ -12,9 +12,9 @@
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::ClientId;
 use crate::format::wire::message::{
-    Outcome, Refusal, ServerAnswer, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
+    Refusal, ServerAnswer, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
-use crate::net::ServerSessions;
+use crate::server::clients::Clients;
 use crate::server::clients::members::Member;
 use core::time::Duration;
 use heapless::Vec;
@@ -58,11 +58,14 @@ pub(in crate::server) struct Waiters<'m> {
 }
 
 impl<'m> Waiters<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, capacity: u32) -> Result<Waiters<'m>, ArenaFull> {
+    pub(in crate::server) fn carve(
+        arena: &mut Arena<'m>,
+        capacity: u32,
+    ) -> Result<Waiters<'m>, ArenaFull> {
         Ok(Waiters { entries: arena.lazy(capacity)?, len: 0, has_new: false })
     }
 
-    pub(super) fn reset(&mut self) {
+    pub(in crate::server) fn reset(&mut self) {
         self.len = 0;
     }
 
@@ -131,23 +134,23 @@ impl<'m> Waiters<'m> {
     /// Answers the watches that have an event, and that of the client `ending`.
     pub(in crate::server) fn answer_watches(
         &mut self,
-        members: &mut [Member],
-        sessions: &mut ServerSessions<'_>,
+        clients: &mut Clients<'_>,
         ending: Option<ClientId>,
     ) {
         let has_new = core::mem::take(&mut self.has_new);
         let entries = &mut self.entries[..self.len];
         let staged = entries.iter().filter(|entry| entry.is_staged).map(|entry| entry.key.client);
         for client in staged.chain(ending) {
-            let member = members.iter_mut().find(|member| member.client == client);
+            let member = clients.members.find(client);
             member.into_iter().for_each(|member| member.watch.make_due());
         }
-        for Member { client, watch, .. } in members {
+        for at in 0..clients.members.all().len() {
+            let Member { client, watch, .. } = &mut clients.members.all_mut()[at];
             let is_own = |entry: &Entry| entry.is_staged && entry.key.client == *client;
             if has_new {
                 watch.on_new_waiter();
             }
-            let Some((session, ticket)) = watch.take_due() else { continue };
+            let Some(asked) = watch.take_due() else { continue };
             let mut staged = Page::new();
             for entry in entries.iter_mut().filter(|entry| is_own(entry)).take(WAITERS_MAX) {
                 entry.is_staged = false;
@@ -155,8 +158,7 @@ impl<'m> Waiters<'m> {
             }
             let staged = WaiterList::new(&staged).expect("the server built this list");
             // If the session has ended, the client takes its next greeting for an event.
-            let answer = Outcome::Done(ServerAnswer::WatchWaiters(staged));
-            let _ = sessions.answer(session, ticket, &answer);
+            clients.answer(asked, Ok(ServerAnswer::WatchWaiters(staged)));
         }
     }
 
@@ -192,7 +194,7 @@ impl<'m> Waiters<'m> {
     }
 
     /// The number of waiters, and the longest wait in milliseconds.
-    pub(super) fn summary(&self, now: Instant) -> (u32, u32) {
+    pub(in crate::server) fn summary(&self, now: Instant) -> (u32, u32) {
         let add =
             |(count, ms): (u32, u32), entry: &Entry| (count + 1, ms.max(entry.waited_ms(now)));
         self.listed(now, WaiterKey::FIRST).fold((0, 0), add)

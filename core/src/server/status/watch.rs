@@ -8,20 +8,20 @@
 //!   every waiter that its last listing may lack, and one that never lists hears of none.
 
 use crate::mutant::{Mutant, is_active};
-use crate::net::{SessionId, Ticket};
+use crate::server::clients::Asked;
 
 /// The state of a client's watch in this term.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::server) struct Watch {
-    request: Option<(SessionId, Ticket)>,
+    request: Option<Asked>,
     has_listed: bool,
     is_due: bool,
 }
 
 impl Watch {
     /// Keeps the client's request.
-    pub(in crate::server) fn on_request(&mut self, session: SessionId, ticket: Ticket) {
-        self.request = Some((session, ticket));
+    pub(in crate::server) fn on_request(&mut self, asked: Asked) {
+        self.request = Some(asked);
         self.is_due &= !is_active(Mutant::WaiterNewsForgotten);
     }
 
@@ -41,7 +41,7 @@ impl Watch {
     }
 
     /// Takes the request if it is to be answered.
-    pub(super) fn take_due(&mut self) -> Option<(SessionId, Ticket)> {
+    pub(super) fn take_due(&mut self) -> Option<Asked> {
         let request = self.request.take_if(|_| self.is_due)?;
         self.is_due = false;
         Some(request)

@@ -2,7 +2,6 @@
 
 use super::super::request::eviction::{EvictState, evict};
 use super::super::request::freed::{COMMITS_MAX, FreedDrain};
-use super::super::timers::Timer;
 use super::super::{Phase, Server, ServerConfig, ServerTiming};
 use super::full::loan_request;
 use super::*;
@@ -43,15 +42,15 @@ fn serving(store: Store<'static>) -> Server<'static> {
 
 /// Runs a loan request until it waits or ends.
 fn ask(server: &mut Server<'_>, client: ClientId, request: &LoanRequest<'_>) -> Stage {
-    let index = server.leader.requests.table.begin(Work::Loan, client).unwrap();
-    let slot = &mut server.leader.requests.table.slots[index];
+    let index = server.requests.table.begin(Work::Loan, client).unwrap();
+    let slot = &mut server.requests.table.slots[index];
     let mut emitter = Emitter::new(slot.payload);
     ClientRequest::Loan(*request).emit(&mut emitter);
     slot.payload_len = emitter.used();
-    while let Some(next) = server.leader.requests.table.next() {
+    while let Some(next) = server.requests.table.next() {
         server.run(Instant(1), next);
     }
-    server.leader.requests.table.slots[index].stage
+    server.requests.table.slots[index].stage
 }
 
 #[test]
@@ -64,7 +63,7 @@ fn duplicate_request_is_answered_once_durable() {
     let again = loan_request(1, [10, 0], 0);
     assert_eq!(ask(&mut server, client, &again), Stage::Joined(commit));
     assert!(
-        server.timers.is_running(Instant(1), Timer::GroupCommit),
+        server.commits.poll_timeout() == Some(Instant(1).plus(server.config.timing.group_commit)),
         "the duplicate must start the commit timer"
     );
 }
@@ -115,7 +114,7 @@ fn drained_lists_do_not_throttle_requests() {
         rig.turn();
     }
     let mut server = serving(rig.store);
-    server.leader.requests.drain = entering;
+    server.requests.drain = entering;
     let request = loan_request(1, [10, 0], 0);
     assert!(matches!(ask(&mut server, client, &request), Stage::Joined(_)));
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::format::wire::ErrorCode;
+use crate::server::ServerTiming;
 use crate::server::status::readers::Readers;
 
 use crate::store::deferred_frees::PinnedRange;
@@ -93,7 +94,7 @@ fn at(seconds: u64) -> Instant {
 }
 
 fn readers() -> Readers<'static> {
-    carve(|arena| Readers::carve(arena, &limits()))
+    carve(|arena| Readers::carve(arena, &limits(), ServerTiming::NORMAL.pin))
 }
 
 #[test]

@@ -10,17 +10,16 @@
 //!   not use up the retries of other blocks.
 //! * A term's last flush is submitted only when `in_flight` is 0.
 
-use super::compaction::local::LocalCompaction;
-use super::timers::Timer;
-use super::{Phase, Server};
 use crate::node::{Action, More};
 use crate::quorum::Voter;
+use crate::server::compaction::local::LocalCompaction;
+use crate::server::{Phase, Server};
 use crate::store::Store;
 use heapless::Deque;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
 
 /// The maximum number of I/O retries for each commit.
-pub(super) const RETRIES_MAX: u32 = 64;
+const RETRIES_MAX: u32 = 64;
 /// The maximum number of consecutive retries of the read of one block.
 const READ_RETRIES_MAX: u32 = 8;
 /// The flush before a resignation. The voter's tags lie between the store's and this.
@@ -34,14 +33,14 @@ const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_som
 
 /// The device I/O of a term.
 #[derive(Default)]
-pub(super) struct Transfers<'m> {
+pub(in crate::server) struct Transfers<'m> {
     /// Incomplete requests of the store and the local compaction, the epoch write, the probe of a
     /// bad block and the last flush.
-    pub(super) in_flight: u32,
+    pub(in crate::server) in_flight: u32,
     /// Failed reads and writes that wait to be retried.
     retries: Deque<Completion<'m>, 16>,
     /// The retries allowed until the next commit is confirmed.
-    pub(super) retries_left: u32,
+    retries_left: u32,
     /// Something was written since the term began.
     pub(super) has_written: bool,
     /// The block whose read was retried last, and how many times in a row.
@@ -49,6 +48,11 @@ pub(super) struct Transfers<'m> {
 }
 
 impl Transfers<'_> {
+    /// Allows the retries of another commit.
+    pub(in crate::server) fn renew_retries(&mut self) {
+        self.retries_left = RETRIES_MAX;
+    }
+
     /// Whether a completed request must be retried. Counts the retry.
     fn take_retry(&mut self, done: &Completion<'_>) -> bool {
         let mut retried = 0;
@@ -75,7 +79,7 @@ impl Transfers<'_> {
 
 impl<'m> Server<'m> {
     /// Queues the next device and network actions.
-    pub(super) fn step_actions(&mut self, now: Instant) -> More {
+    pub(in crate::server) fn step_actions(&mut self, now: Instant) -> More {
         while !self.actions.is_full() {
             let Some(action) = self.next_action(now) else { return More::No };
             assert!(self.actions.push_back(action).is_ok(), "capacity was checked");
@@ -88,13 +92,14 @@ impl<'m> Server<'m> {
         if let Some(request) = self.voter.poll_request(now) {
             return Some(Action::Block(request));
         }
-        if let Some(action) = self.poll_listening(now) {
+        let (server, role) = (self.conditions(), self.voter.role());
+        if let Some(action) = self.listener.poll_action(now, server, role, &mut self.clients) {
             return Some(action);
         }
-        if let Some((stream, _)) = self.sessions.poll_close() {
+        if let Some((stream, _)) = self.clients.sessions.poll_close() {
             return Some(Action::Close(stream));
         }
-        if let Some(stream) = self.net.poll_close() {
+        if let Some(stream) = self.listener.poll_close() {
             return Some(Action::Close(stream));
         }
         // A probe only reads, and also runs while a term ends.
@@ -102,25 +107,27 @@ impl<'m> Server<'m> {
             self.transfers.in_flight += 1;
             return Some(Action::Block(BlockRequest { tag: TAG_PROBE, op }));
         }
-        if !self.is_in_term() || !self.voter.may_act(now) || self.leader.freeze.holds_io() {
+        if !self.is_in_term() || !self.voter.may_act(now) || self.freeze.holds_io() {
             return None;
         }
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
         let request = self.poll_epoch_io(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
-        let request =
-            request.or_else(|| self.poll_super_io().map(|op| BlockRequest { tag: TAG_SUPER, op }));
+        let request = request.or_else(|| {
+            self.settings
+                .poll_request(&self.config.volume)
+                .map(|op| BlockRequest { tag: TAG_SUPER, op })
+        });
         let request = request.or_else(|| self.store.poll_request());
-        let request =
-            request.or_else(|| self.leader.compactions.local.poll_request(TAG_COMPACTION))?;
+        let request = request.or_else(|| self.compactions.local.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
         self.transfers.has_written |= matches!(request.op, BlockOp::Write(..));
         Some(Action::Block(request))
     }
 
     /// Handles an I/O completion.
-    pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
+    pub(in crate::server) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
         if done.tag == TAG_FLUSH {
             self.transfers.in_flight -= 1;
             self.on_flushed(now, &done);
@@ -129,13 +136,26 @@ impl<'m> Server<'m> {
             self.on_epoch_io(now, done);
         } else if done.tag == TAG_SUPER {
             self.transfers.in_flight -= 1;
-            self.on_super_io(done);
+            match self.settings.handle_completion(
+                done,
+                &mut self.voter,
+                &mut self.clients,
+                &mut self.requests.table,
+                &mut self.log,
+            ) {
+                Ok(()) => self.follow_voter(),
+                Err(error) => self.resign(error),
+            }
         } else if done.tag == TAG_PROBE {
             self.transfers.in_flight -= 1;
-            self.on_probe_read(done);
+            self.bad_blocks.on_probe_read(done, &mut self.requests.table);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
             self.voter.handle_completion(now, done);
-            self.log_super_events();
+            self.bad_blocks.log_super_events(
+                &mut self.voter,
+                &mut self.compactions.planner,
+                &mut self.log,
+            );
         } else if self.is_in_term() && self.transfers.take_retry(&done) {
             assert!(self.transfers.retries.push_back(done).is_ok(), "capacity was checked");
         } else {
@@ -147,20 +167,20 @@ impl<'m> Server<'m> {
     fn on_transferred(&mut self, done: Completion<'m>) {
         self.transfers.in_flight -= 1;
         match done.tag >= TAG_COMPACTION {
-            true => self.leader.compactions.local.handle_completion(TAG_COMPACTION, done),
+            true => self.compactions.local.handle_completion(TAG_COMPACTION, done),
             false => self.store.handle_completion(done),
         }
     }
 
     /// Fails the pending retries at the end of a term.
-    pub(super) fn cancel_retries(&mut self) {
+    pub(in crate::server) fn cancel_retries(&mut self) {
         while let Some(failed) = self.transfers.retries.pop_front() {
             self.on_transferred(failed);
         }
     }
 
     /// Submits the last flush of a term, if the action queue has room.
-    pub(super) fn flush(&mut self) {
+    pub(in crate::server) fn flush(&mut self) {
         let request = BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush };
         if self.actions.push_back(Action::Block(request)).is_ok() {
             self.transfers.in_flight += 1;
@@ -169,9 +189,7 @@ impl<'m> Server<'m> {
 
     fn on_flushed(&mut self, now: Instant, done: &Completion<'m>) {
         let is_flushed = done.result.is_ok();
-        self.phase = Phase::Ending { is_flushed };
-        if !is_flushed {
-            self.timers.set(now, Timer::Flush);
-        }
+        let at = if is_flushed { now } else { now.plus(self.config.timing.flush_retry) };
+        self.phase = Phase::Ending { is_flushed, at };
     }
 }

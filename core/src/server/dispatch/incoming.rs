@@ -12,14 +12,14 @@
 use crate::format::account::Shard;
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, Verdict,
-    WaiterList,
+    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, WaiterList,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
-use crate::net::{Incoming, ServerSessionsEvent, SessionId, Ticket};
+use crate::net::{Incoming, ServerSessionsEvent, SessionId};
 use crate::server::Server;
+use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::events::ServerEvent;
 use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
@@ -34,65 +34,63 @@ use outrider_hal::{Instant, StreamId};
 impl Server<'_> {
     /// Processes received messages, unless the leader's lease has expired.
     pub(in crate::server) fn step_sessions(&mut self, now: Instant) {
-        self.sessions.step(now);
+        self.clients.sessions.step(now);
         if self.serving().is_some() && !self.voter.may_act(now) {
             return;
         }
-        while let Some(event) = self.sessions.poll_event() {
+        while let Some(event) = self.clients.sessions.poll_event() {
             match event {
                 ServerSessionsEvent::Greeted(stream, greeting) => {
                     self.on_greeted(now, stream, &greeting);
                 }
                 ServerSessionsEvent::Message(session) => self.on_message(now, session),
                 ServerSessionsEvent::Up(session) => {
-                    if let Some(client) = self.sessions.client(session) {
-                        self.events.push(ServerEvent::Up(client));
+                    if let Some(client) = self.clients.sessions.client(session) {
+                        self.log.push(ServerEvent::Up(client));
                     }
                 }
                 ServerSessionsEvent::Down(session, end) => {
-                    if let Some(client) = self.sessions.client(session) {
-                        self.events.push(ServerEvent::Down(client, end));
+                    if let Some(client) = self.clients.sessions.client(session) {
+                        self.log.push(ServerEvent::Down(client, end));
                     }
                 }
             }
         }
-        while let Some(stream) =
-            self.net.probes.poll_answer(|writes| self.voter.has_written(writes))
-        {
-            self.sessions.answer_probe(now, stream);
+        while let Some(stream) = self.probes.poll_answer(|writes| self.voter.has_written(writes)) {
+            self.clients.sessions.answer_probe(now, stream);
         }
-        let mounts = self.connected() + self.probing_clients(now);
-        self.voter.mounts_reaching(self.mounts_to_publish(now, mounts));
+        let mounts = self.probes.reaching(now, &self.clients);
+        self.voter.mounts_reaching(self.link.mounts_to_publish(now, mounts, &self.voter));
     }
 
     fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
         match greeting.role {
             Role::Mount | Role::Admin if self.serving().is_none() => {
-                self.sessions.refuse(now, stream, ErrorCode::NotLeader);
+                self.clients.sessions.refuse(now, stream, ErrorCode::NotLeader);
             }
             Role::Mount => {
                 if let Err(error) = self.greet(now, stream, greeting) {
-                    self.counters.refused += 1;
-                    self.sessions.refuse(now, stream, error);
+                    self.log.counters.refused += 1;
+                    self.clients.sessions.refuse(now, stream, error);
                 }
             }
             Role::ReachProbe => {
-                self.counters.reach_probes += 1;
-                if self.net.probes.record(now, greeting.nonce, greeting.term) {
+                self.log.counters.reach_probes += 1;
+                if self.probes.record(now, greeting.nonce, greeting.term) {
                     self.voter.start_fast_polling(now);
                 }
                 match self.serving() {
-                    None => self.sessions.answer_probe(now, stream),
+                    None => self.clients.sessions.answer_probe(now, stream),
                     Some(_) => {
-                        if !self.net.probes.wait(stream, self.voter.write_again()) {
-                            self.sessions.refuse(now, stream, ErrorCode::Busy);
+                        if !self.probes.wait(stream, self.voter.write_again()) {
+                            self.clients.sessions.refuse(now, stream, ErrorCode::Busy);
                         }
                     }
                 }
             }
             Role::Admin => {
                 // If the limit is reached, the connection has been refused with a reason.
-                let _ = self.sessions.admit_admin(now, stream);
+                let _ = self.clients.sessions.admit_admin(now, stream);
             }
         }
     }
@@ -112,16 +110,18 @@ impl Server<'_> {
             Some(client) => known.client == client,
             None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
         };
-        let known = self.leader.clients.members.all().iter().find(is_it).copied();
+        let known = self.clients.members.all().iter().find(is_it).copied();
         let Some(Member { client, nonce, state, .. }) = known else {
             return match greeting.client {
                 // Its farewell was executed, but the answer was lost.
                 Some(client) if greeting.farewell => {
-                    let _ = self.sessions.admit(now, stream, client);
+                    let _ = self.clients.sessions.admit(now, stream, client);
                     Ok(())
                 }
                 Some(_) => Err(ErrorCode::Evicted),
-                None if self.lacks_settings(stream) => Err(ErrorCode::BadFeature),
+                None if self.settings.is_too_old(stream, &self.config.volume, &self.clients) => {
+                    Err(ErrorCode::BadFeature)
+                }
                 None => self.begin_greeting(stream, greeting),
             };
         };
@@ -134,7 +134,7 @@ impl Server<'_> {
             }
             MemberState::Evicted if greeting.farewell => {
                 // The client reports that it has stopped, which ends its quarantine.
-                let _ = self.sessions.admit(now, stream, client);
+                let _ = self.clients.sessions.admit(now, stream, client);
                 Ok(())
             }
             MemberState::Evicted => Err(ErrorCode::Evicted),
@@ -147,32 +147,32 @@ impl Server<'_> {
 
     /// Begins to create the record of a new client, unless that is already in progress.
     fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
-        let is_pending = self.leader.requests.table.slots.iter().any(|slot| {
+        let is_pending = self.requests.table.slots.iter().any(|slot| {
             slot.stage != Stage::Free
                 && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
         });
-        if is_pending || self.leader.freeze.is_active() {
+        if is_pending || self.freeze.is_active() {
             return Err(ErrorCode::Busy);
         }
-        if self.leader.clients.members.is_full() {
-            self.leader.clients.courtesy.on_record_needed();
+        if self.clients.members.is_full() {
+            self.clients.courtesy.on_record_needed();
         }
         let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
         let work = Work::Greet { stream, nonce, machine, client };
-        self.leader.requests.table.begin(work, client).map(drop)
+        self.requests.table.begin(work, client).map(drop)
     }
 
     /// Dispatches the message at the head of a session.
     fn on_message(&mut self, now: Instant, session: SessionId) {
-        let client = self.sessions.client(session).unwrap_or(ClientId(0));
-        let known = self.leader.clients.members.find(client).copied();
+        let client = self.clients.sessions.client(session).unwrap_or(ClientId(0));
+        let known = self.clients.members.find(client).copied();
         let is_mounted = known.is_some_and(|known| known.state == MemberState::Mounted);
-        let Some(incoming) = self.sessions.head(session) else { return };
+        let Some(incoming) = self.clients.sessions.head(session) else { return };
         let Incoming::Request(request) = incoming else {
             return self.on_answer(now, session, client);
         };
         let kind = request.kind();
-        self.trace.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
+        self.log.tracer.emit(now, TraceEvent::MessageReceived { client, kind });
         let waiters;
         let list = |page| WaiterList::new(page).expect("the server built this list");
         let answer = match request {
@@ -207,7 +207,7 @@ impl Server<'_> {
                 return self.begin_request(now, session, Work::Declare, 0);
             }
             ClientRequest::Declare(_) => Outcome::Failed(ErrorCode::Invalid, None),
-            ClientRequest::Trim(_) if self.leader.requests.is_trimming(client) => {
+            ClientRequest::Trim(_) if self.requests.is_trimming(client) => {
                 Outcome::Failed(ErrorCode::Busy, None)
             }
             ClientRequest::Trim(request) => {
@@ -235,103 +235,140 @@ impl Server<'_> {
             }
             // These are answered by their handlers, possibly later.
             ClientRequest::LockRequest(record) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                if self.on_lock_request(now, session, ticket, client, &record)
-                    == Err(ProtocolViolation)
-                {
+                let Some(asked) = self.take(now, session) else { return };
+                if self.on_lock_request(now, asked, client, &record) == Err(ProtocolViolation) {
                     self.begin_eviction(client);
                 }
                 return;
             }
-            ClientRequest::FileLocks(asked) => {
-                let asked = Vec::from_slice(asked.records()).expect("bounded by the message");
-                let Some(ticket) = self.take(now, session) else { return };
-                if self.on_file_locks(session, ticket, client, &asked) == Err(ProtocolViolation) {
+            ClientRequest::FileLocks(list) => {
+                let list = Vec::from_slice(list.records()).expect("bounded by the message");
+                let Some(asked) = self.take(now, session) else { return };
+                if self.on_file_locks(asked, client, &list) == Err(ProtocolViolation) {
                     self.begin_eviction(client);
                 }
                 return;
             }
             ClientRequest::Orphans(inos) => {
                 let inos = Vec::from_slice(inos.records()).expect("bounded by the message");
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_orphans(session, ticket, &inos);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.on_orphans(asked, &inos);
             }
             ClientRequest::Pin(request) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_pin(now, session, ticket, &request);
+                let Some(asked) = self.take(now, session) else { return };
+                self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
+                let pin = self.readers.on_pin(
+                    now,
+                    asked,
+                    &request,
+                    &self.freeze,
+                    &mut self.store,
+                    &mut self.commits,
+                );
+                let Some(pin) = pin.transpose() else { return };
+                return self.clients.answer(asked, pin.map(ServerAnswer::Pin));
             }
             ClientRequest::Freeze(request) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_freeze(now, (session, ticket), &request);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.freeze.on_freeze(now, asked, &request, &mut self.clients);
             }
             ClientRequest::Thaw(token) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_thaw(now, (session, ticket), token);
+                let Some(asked) = self.take(now, session) else { return };
+                self.step_freeze(now);
+                let check = || self.claims.begin(now, &mut self.voter);
+                return self.freeze.on_thaw(
+                    now,
+                    asked,
+                    token,
+                    check,
+                    &mut self.clients,
+                    &mut self.log,
+                );
             }
             ClientRequest::Fence(request) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_fence_request(session, ticket, &request);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.on_fence_request(asked, &request);
             }
             ClientRequest::Configure(wanted) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_configure(now, (session, ticket), &wanted);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.settings.on_configure(
+                    now,
+                    asked,
+                    &wanted,
+                    &self.config.volume,
+                    &mut self.voter,
+                    &mut self.clients,
+                );
             }
             ClientRequest::ReportBadBlock(bad) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.on_bad_block_report(now, session, ticket, bad);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.bad_blocks.on_report(
+                    now,
+                    asked,
+                    bad,
+                    &self.config.volume,
+                    &mut self.voter,
+                    &mut self.clients,
+                );
             }
             ClientRequest::Clients(from) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.report_clients(now, session, ticket, from);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.report_clients(now, asked, from);
             }
             ClientRequest::ListClientInfo(from) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.report_client_info(now, session, ticket, from);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.report_client_info(now, asked, from);
             }
             ClientRequest::Waits(skip) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.report_waits(now, session, ticket, skip);
+                let Some(asked) = self.take(now, session) else { return };
+                return self.report_waits(now, asked, skip);
             }
-            ClientRequest::Holders(asked) => {
-                let Some(ticket) = self.take(now, session) else { return };
-                return self.report_holders(session, ticket, &asked);
+            ClientRequest::Holders(query) => {
+                let Some(asked) = self.take(now, session) else { return };
+                return self.report_holders(asked, &query);
             }
             ClientRequest::WatchWaiters => {
-                let Some(ticket) = self.take(now, session) else { return };
-                if let Some(member) = self.leader.clients.members.find(client) {
-                    member.watch.on_request(session, ticket);
+                let Some(asked) = self.take(now, session) else { return };
+                if let Some(member) = self.clients.members.find(client) {
+                    member.watch.on_request(asked);
                 }
-                return self.answer_watches(None);
+                return self.waiters.answer_watches(&mut self.clients, None);
             }
             // These are answered at once.
             ClientRequest::ReportWaiters(_) if !self.config.volume.has_archive() => {
                 Outcome::Failed(ErrorCode::BadFeature, None)
             }
             ClientRequest::ReportWaiters(report) => {
-                waiters = self.leader.admin.waiters.report(now, client, &report);
-                self.answer_watches(report.bytes().is_empty().then_some(client));
+                waiters = self.waiters.report(now, client, &report);
+                let ending = report.bytes().is_empty().then_some(client);
+                self.waiters.answer_watches(&mut self.clients, ending);
                 Outcome::Done(ServerAnswer::ReportWaiters(list(&waiters)))
             }
             ClientRequest::ListWaiters(from) => {
-                if let Some(member) = self.leader.clients.members.find(client) {
+                if let Some(member) = self.clients.members.find(client) {
                     member.watch.on_listed();
                 }
-                waiters = self.leader.admin.waiters.page(now, from);
+                waiters = self.waiters.page(now, from);
                 Outcome::Done(ServerAnswer::ListWaiters(list(&waiters)))
             }
             ClientRequest::RefuseWaiters(refusal) => {
-                let count = self.leader.admin.waiters.refuse(now, &refusal);
+                let count = self.waiters.refuse(now, &refusal);
                 Outcome::Done(ServerAnswer::RefuseWaiters(count))
             }
             ClientRequest::SetClientInfo(client_info) => {
-                self.leader.clients.set_info(now, client, &client_info);
+                self.clients.set_info(now, client, &client_info);
                 Outcome::Done(ServerAnswer::SetClientInfo)
             }
-            ClientRequest::ListBadBlocks(from) => {
-                Outcome::Done(ServerAnswer::ListBadBlocks(self.bad_block_entry(from)))
-            }
+            ClientRequest::ListBadBlocks(from) => Outcome::Done(ServerAnswer::ListBadBlocks(
+                self.bad_blocks.entry(from, &self.voter, &self.log),
+            )),
             ClientRequest::ScrubFinished(scrub) => {
-                self.on_scrub_finished(now, scrub);
+                self.bad_blocks.on_scrub_finished(
+                    now,
+                    scrub,
+                    &mut self.compactions.planner,
+                    &mut self.log,
+                );
                 Outcome::Done(ServerAnswer::ScrubFinished)
             }
             ClientRequest::GetSettings => {
@@ -354,10 +391,10 @@ impl Server<'_> {
     }
 
     /// Removes the message at the head of a session. It is answered in this term or never.
-    fn take(&mut self, now: Instant, session: SessionId) -> Option<Ticket> {
-        let ticket = self.sessions.take(now, session)?;
-        self.sessions.recorded(session, ticket);
-        Some(ticket)
+    fn take(&mut self, now: Instant, session: SessionId) -> Option<Asked> {
+        let ticket = self.clients.sessions.take(now, session)?;
+        self.clients.sessions.recorded(session, ticket);
+        Some((session, ticket))
     }
 
     /// Answers the message at the head of a session, which needs no further work.
@@ -367,73 +404,55 @@ impl Server<'_> {
         session: SessionId,
         answer: &Outcome<ServerAnswer<'_>>,
     ) {
-        let Some(ticket) = self.sessions.take(now, session) else { return };
+        let Some(ticket) = self.clients.sessions.take(now, session) else { return };
         // The session exists: its message was just received.
-        let _ = self.sessions.answer(session, ticket, answer);
-    }
-
-    fn answer_watches(&mut self, ending: Option<ClientId>) {
-        let members = self.leader.clients.members.all_mut();
-        self.leader.admin.waiters.answer_watches(members, &mut self.sessions, ending);
-    }
-
-    /// Answers the report of a bad block.
-    pub(in crate::server) fn send_verdict(
-        &mut self,
-        session: SessionId,
-        ticket: Ticket,
-        verdict: Result<Verdict, ErrorCode>,
-    ) {
-        let outcome = match verdict {
-            Ok(verdict) => Outcome::Done(ServerAnswer::ReportBadBlock(verdict)),
-            Err(error) => Outcome::Failed(error, None),
-        };
-        // The session may have ended.
-        let _ = self.sessions.answer(session, ticket, &outcome);
+        let _ = self.clients.sessions.answer(session, ticket, answer);
     }
 
     /// Turns the message at the head of a session into a request. `number` is the client's number
     /// for it.
     fn begin_request(&mut self, now: Instant, session: SessionId, work: Work, number: u64) {
-        let client = self.sessions.client(session).unwrap_or(ClientId(0));
+        let client = self.clients.sessions.client(session).unwrap_or(ClientId(0));
         let leaves = matches!(work, Work::Farewell);
         let compacts_nothing = leaves || matches!(work, Work::CompactReady { .. });
-        let index = match self.leader.requests.table.begin(work, client) {
+        let index = match self.requests.table.begin(work, client) {
             Ok(index) => index,
             Err(error) => {
                 return self.answer_head(now, session, &Outcome::Failed(error, None));
             }
         };
-        let slot = &mut self.leader.requests.table.slots[index];
-        if let Some(Incoming::Request(request)) = self.sessions.head(session) {
+        let slot = &mut self.requests.table.slots[index];
+        if let Some(Incoming::Request(request)) = self.clients.sessions.head(session) {
             let mut emitter = Emitter::new(slot.payload);
             request.emit(&mut emitter);
             (slot.payload_len, slot.number) = (emitter.used(), number);
         }
-        let Some(ticket) = self.sessions.take(now, session) else { return };
+        let Some(ticket) = self.clients.sessions.take(now, session) else { return };
         // The client resends it to the next leader, and need not resend it to this one.
-        self.sessions.recorded(session, ticket);
+        self.clients.sessions.recorded(session, ticket);
         slot.asked = Some((session, ticket));
-        self.trace_work(now, index, WorkStep::Queued);
+        self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Queued);
         if compacts_nothing {
-            self.forget_compactions(client);
+            self.compactions.forget(client, &mut self.clients.members);
         }
-        if let Some(member) = self.leader.clients.members.find(client).filter(|_| leaves) {
+        if let Some(member) = self.clients.members.find(client).filter(|_| leaves) {
             member.state = MemberState::Leaving;
         }
     }
 
     fn root_now(&self, requester: Option<Member>) -> ServerAnswer<'static> {
         ServerAnswer::Root(RootNow {
-            root: self.leader.progress.root,
-            seq_stable: self.leader.progress.stable,
+            root: self.commits.root(),
+            seq_stable: self.commits.stable(),
             seq_open: requester.map_or(Seq(0), |member| member.seq),
         })
     }
 
     /// Handles a client's answer at the head of a session.
     fn on_answer(&mut self, now: Instant, session: SessionId, client: ClientId) {
-        let Some(Incoming::Answer(name, outcome)) = self.sessions.head(session) else { return };
+        let Some(Incoming::Answer(name, outcome)) = self.clients.sessions.head(session) else {
+            return;
+        };
         let (error, held) = (outcome.error(), parse_held(&outcome));
         let (mut used, mut returned) = (None, 0);
         let mut readiness = None;
@@ -445,33 +464,36 @@ impl Server<'_> {
             Outcome::Done(ClientAnswer::Recall(blocks)) => returned = blocks,
             Outcome::Done(_) | Outcome::Failed(..) => {}
         }
-        let Some(ticket) = self.take(now, session) else { return };
-        let result = match ticket.kind() {
+        let Some(asked) = self.take(now, session) else { return };
+        let result = match asked.1.kind() {
             Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
             Kind::LockNotify | Kind::FileLockNotify if error.is_some() => Err(ProtocolViolation),
             Kind::RetainedFiles => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::PartialGrant => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::InUse => {
-                self.leader.locks.on_in_use(session, name, used);
+                self.locks.on_in_use(session, name, used);
                 Ok(())
             }
             Kind::Compact => {
-                self.on_compact_answer(now, client, name, error);
+                self.compactions.on_answer(now, client, name, error, &mut self.clients.members);
                 Ok(())
             }
             Kind::SettingsNotify => {
-                readiness.map(|answer| self.on_readiness(client, answer)).ok_or(ProtocolViolation)
+                if let (Some(member), Some(_)) = (self.clients.members.find(client), readiness) {
+                    member.notices.answer = readiness;
+                }
+                readiness.map(drop).ok_or(ProtocolViolation)
             }
             Kind::Preempt => {
                 self.on_preempted(now, client, proof);
                 Ok(())
             }
             Kind::Quiesce => {
-                self.on_quiesced(client, error);
+                self.freeze.on_quiesced(client, error, &mut self.clients, &mut self.log);
                 Ok(())
             }
             Kind::Unfreeze => {
-                self.on_unfrozen(client, error);
+                self.freeze.on_unfrozen(client, error, &mut self.clients, &mut self.log);
                 Ok(())
             }
             Kind::Recall => {

@@ -8,11 +8,11 @@
 use crate::format::ClientId;
 use crate::format::wire::message::{
     ClientLifecycle, ClientList, ClientStatusRecord, Health, LIST_RECORDS_MAX, LockWaitRecord,
-    Outcome, ServerAnswer, Statfs, Status, WaitList,
+    ServerAnswer, Statfs, Status, WaitList,
 };
 use crate::lock::Mode;
-use crate::net::{SessionId, Ticket};
 use crate::server::Server;
+use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState};
 use core::time::Duration;
 use heapless::Vec;
@@ -28,7 +28,6 @@ impl Server<'_> {
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.state == MemberState::Mounted;
         let lent: u64 = self
-            .leader
             .clients
             .members
             .all()
@@ -46,30 +45,23 @@ impl Server<'_> {
 
     pub(in crate::server) fn status(&self, now: Instant) -> ServerAnswer<'static> {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let leading = now.since(self.leader.admin.serving_since).as_millis();
-        let (data_waiters, data_wait_ms) = self.leader.admin.waiters.summary(now);
+        let leading = now.since(self.serving_since).as_millis();
+        let (data_waiters, data_wait_ms) = self.waiters.summary(now);
         ServerAnswer::Status(Status {
             data_waiters,
             data_wait_ms,
             term: self.store.term(),
-            commit: self.leader.progress.confirmed,
+            commit: self.commits.confirmed(),
             leading_ms: u64::try_from(leading).unwrap_or(u64::MAX),
-            clients: count(self.leader.clients.members.all().len()),
-            clients_connected: count(self.connected()),
-            clients_recovering: count(self.leader.locks.cluster().unrecovered().count()),
+            clients: count(self.clients.members.all().len()),
+            clients_connected: count(self.clients.connected()),
+            clients_recovering: count(self.locks.cluster().unrecovered().count()),
             clients_quarantined: count(
-                self.leader
-                    .clients
-                    .members
-                    .all()
-                    .iter()
-                    .filter(|m| m.is_evicting_or_evicted())
-                    .count(),
+                self.clients.members.all().iter().filter(|m| m.is_evicting_or_evicted()).count(),
             ),
-            locks: self.leader.locks.cluster().granted(),
-            lock_waiters: count(self.leader.locks.cluster().waiting().count()),
+            locks: self.locks.cluster().granted(),
+            lock_waiters: count(self.locks.cluster().waiting().count()),
             blocks_quarantined: self
-                .leader
                 .clients
                 .members
                 .all()
@@ -81,45 +73,35 @@ impl Server<'_> {
 
     pub(in crate::server) fn health(&self, now: Instant) -> ServerAnswer<'static> {
         ServerAnswer::Health(Health {
-            evictions: self.counters.evictions,
-            last_eviction: self.leader.clients.courtesy.last_eviction(now),
+            evictions: self.log.counters.evictions,
+            last_eviction: self.clients.courtesy.last_eviction(now),
             recovery_ms: ms(self.config.timing.recovery),
-            limit_ms: ms(self.silence_limit()),
-            frozen_ms: self.leader.freeze.remaining_ms(now),
-            is_link_down: self.is_link_down(),
+            limit_ms: ms(self.clients.silence_limit()),
+            frozen_ms: self.freeze.remaining_ms(now),
+            is_link_down: self.link.is_down(),
         })
     }
 
-    pub(in crate::server) fn connected(&self) -> usize {
-        self.sessions.sessions().filter(|(session, _)| self.sessions.is_up(*session)).count()
-    }
-
     /// Answers with the state of the clients whose id is at least `from`.
-    pub(in crate::server) fn report_clients(
-        &mut self,
-        now: Instant,
-        session: SessionId,
-        ticket: Ticket,
-        from: ClientId,
-    ) {
+    pub(in crate::server) fn report_clients(&mut self, now: Instant, asked: Asked, from: ClientId) {
         let (mut list, mut from) = (Vec::<_, LIST_RECORDS_MAX>::new(), from);
-        while let Some(member) = self.leader.clients.members.first_from(from) {
+        while let Some(member) = self.clients.members.first_from(from) {
             if list.push(self.client_status(now, &member)).is_err() {
                 break;
             }
             from = member.client.next();
         }
         let list = ClientList::new(&list).expect("the server built this list");
-        let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Clients(list)));
+        self.clients.answer(asked, Ok(ServerAnswer::Clients(list)));
     }
 
     fn client_status(&self, now: Instant, member: &Member) -> ClientStatusRecord {
         let client = member.client;
-        let up = self.sessions.find(client).is_some_and(|session| self.sessions.is_up(session));
+        let up = self.clients.is_connected(client);
         let mounted = member.state == MemberState::Mounted;
-        let lost_at = self.eviction_deadline(member).filter(|_| mounted && !up);
+        let lost_at = self.clients.eviction_deadline(member).filter(|_| mounted && !up);
         let left = |until: Option<Instant>| until.map_or(0, |until| ms(until.since(now)));
-        let recovering = self.leader.locks.cluster().unrecovered().any(|other| other == client);
+        let recovering = self.locks.cluster().unrecovered().any(|other| other == client);
         let connected = if up { ClientStatusRecord::CONNECTED } else { 0 };
         let recovering = if recovering { ClientStatusRecord::RECOVERING } else { 0 };
         let standing = match member.state {
@@ -144,14 +126,8 @@ impl Server<'_> {
     }
 
     /// Answers with the lock waiters and holders, skipping the first `skip`.
-    pub(in crate::server) fn report_waits(
-        &mut self,
-        now: Instant,
-        session: SessionId,
-        ticket: Ticket,
-        skip: u64,
-    ) {
-        let locks = &self.leader.locks.cluster();
+    pub(in crate::server) fn report_waits(&mut self, now: Instant, asked: Asked, skip: u64) {
+        let locks = &self.locks.cluster();
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let waits = locks.waiting().skip(skip).take(LIST_RECORDS_MAX).map(|wait| {
             let mut others = locks.holders(&wait.name).filter(|held| held.client != wait.client);
@@ -170,6 +146,6 @@ impl Server<'_> {
         });
         let waits: Vec<_, LIST_RECORDS_MAX> = waits.collect();
         let list = WaitList::new(&waits).expect("the server built this list");
-        let _ = self.sessions.answer(session, ticket, &Outcome::Done(ServerAnswer::Waits(list)));
+        self.clients.answer(asked, Ok(ServerAnswer::Waits(list)));
     }
 }

@@ -1,0 +1,262 @@
+//! The leader's term: the steps until it serves, and its end.
+//!
+//! # Invariants
+//!
+//! * All per-term state is reset when the term ends: requests are dropped unanswered, connections
+//!   are closed, and the next term starts from the device.
+//! * A term ends immediately. The voter resigns, and a new term can begin on this server, only
+//!   after all I/O has completed and is flushed.
+//! * No request is answered while a term ends, because the next leader may not see its result.
+
+use crate::error::Error;
+use crate::format::features::INCOMPAT_KNOWN;
+use crate::format::quorum::Slot;
+use crate::quorum::{Notice, Slots};
+use crate::server::commits::Commits;
+use crate::server::events::ServerEvent;
+use crate::server::freeze::Freeze;
+use crate::server::timers::Timer;
+use crate::server::{Phase, Server};
+use crate::store::fenced::FencedLeaders;
+use outrider_hal::Instant;
+
+impl Server<'_> {
+    /// Handles the voter's notices.
+    pub(in crate::server) fn step_notices(&mut self, now: Instant) {
+        while let Some(notice) = self.voter.poll_notice(now) {
+            self.trace_election(now);
+            match notice {
+                // A server that is stopping has already released its slot.
+                Notice::Elected(_) if self.is_stopping => {}
+                Notice::Elected(term) => {
+                    self.log.push(ServerEvent::Elected(term));
+                    self.log.counters.elections += 1;
+                    self.transfers.renew_retries();
+                    self.store.load();
+                    self.phase = Phase::Loading(term);
+                }
+                Notice::ClaimsClear(reading) => self.on_claims_clear(now, reading),
+                Notice::Deposed(term, loss) => {
+                    self.log.push(ServerEvent::Deposed(term, loss));
+                    self.log.counters.terms_lost += 1;
+                    self.end_term();
+                    if self.phase == Phase::Following && !self.is_stopping {
+                        self.voter.resign(now);
+                    }
+                }
+                Notice::Refused(refusal) => {
+                    self.log.push(ServerEvent::Refused(refusal));
+                    self.end_term();
+                }
+                Notice::Stopped(result) => {
+                    let gave_up = self.bad_blocks.fatal_block().map(ServerEvent::GaveUp);
+                    self.log.push(gave_up.unwrap_or(ServerEvent::Stopped(result)));
+                    self.end_term();
+                }
+                Notice::Listening(term) => {
+                    let at = self.listener.listen_address();
+                    self.log.push(ServerEvent::Listening(term, at));
+                }
+                Notice::Resigned(term) => self.log.push(ServerEvent::Resigned(term)),
+            }
+        }
+    }
+
+    /// Called when the newest root has been found. Takes over from the leader that wrote it.
+    pub(in crate::server) fn take_over(&mut self, now: Instant) {
+        let Phase::Loading(term) = self.phase else { return };
+        let root = self.store.root().expect("loaded");
+        let newest = root.term();
+        if newest >= term {
+            self.voter.outranked(now, newest);
+            return self.end_term();
+        }
+        if self.voter.check_root_lost(now, root.rank()) || !self.can_follow_root(now) {
+            return self.end_term();
+        }
+        if self.voter.check_root_voters(now, newest, self.root_voters()) {
+            self.log.push(ServerEvent::VotersChanged);
+            return self.end_term();
+        }
+        match self.store.take_over(term, &self.fenced_leaders()) {
+            Ok(()) => self.phase = Phase::TakingOver(term),
+            Err(error) => {
+                self.log.push(ServerEvent::TakeoverRefused(error));
+                self.end_term();
+            }
+        }
+    }
+
+    /// Begins to accept clients, after all client records have been loaded.
+    pub(in crate::server) fn serve(&mut self, now: Instant) {
+        let Phase::LoadingClients(term) = self.phase else { return };
+        self.phase = Phase::Serving(term);
+        let stable = self.clients.members.stable(self.store.trees.next_seq);
+        self.commits.on_serving(stable);
+        self.clients.on_listening(now, self.listener.is_listening());
+        self.serving_since = now;
+        let clients = &mut self.clients;
+        for at in 0..clients.members.all().len() {
+            clients.on_booted(now, clients.members.all()[at].client);
+        }
+        self.timers.set_at(Timer::Quarantine, now);
+        self.log.counters.terms_served += 1;
+        self.clients.sessions.begin(term);
+        self.start_locks(now);
+        self.start_file_locks();
+        self.voter.accepting(self.listener.endpoint());
+        self.log.push(ServerEvent::Serving(term));
+    }
+
+    /// Stops a leaving server that no client needs, and ends the term of one whose link is down.
+    pub(in crate::server) fn step_giving_way(&mut self, now: Instant) {
+        let server = self.conditions();
+        // Both parts set the same flag in the quorum block, so only one of them runs.
+        if self.leaving.has_begun() {
+            if self.leaving.step(now, server, &self.clients, &mut self.voter) {
+                self.stop();
+            }
+        } else if !self.is_stopping
+            && self.link.step(now, server, &self.clients, &mut self.voter, &mut self.log)
+        {
+            self.end_term();
+        }
+    }
+
+    /// Ends the term because the store, or the loading of the client records, has failed.
+    pub(in crate::server) fn resign(&mut self, error: Error) {
+        self.log.push(ServerEvent::StoreFailed(error));
+        let suspect = self.bad_blocks.block_of(
+            error,
+            matches!(self.phase, Phase::Loading(_)),
+            &mut self.store,
+        );
+        self.end_term();
+        self.bad_blocks.on_resigned(suspect);
+    }
+
+    /// Ends the term and drops its in-memory state.
+    pub(in crate::server) fn end_term(&mut self) {
+        if !self.is_in_term() {
+            return;
+        }
+        if let Some(term) = self.serving().filter(|_| self.clients.members.all().is_empty()) {
+            self.voter.vacated(term);
+        }
+        self.log.counters.dropped += self.requests.table.active().count() as u64;
+        self.reset_parts();
+        self.cancel_retries();
+        self.phase = Phase::Ending { is_flushed: !self.transfers.has_written, at: Instant(0) };
+    }
+
+    /// Resets all per-term state. Every field is named, so that a new part cannot be forgotten.
+    fn reset_parts(&mut self) {
+        let Server {
+            config,
+            store,
+            clients,
+            requests,
+            commits,
+            claims,
+            locks,
+            compactions,
+            bad_blocks,
+            readers,
+            waiters,
+            settings,
+            freeze,
+            timers,
+            // These outlive a term, or are set when one begins.
+            phase: _,
+            is_stopping: _,
+            serving_since: _,
+            voter: _,
+            log: _,
+            listener: _,
+            probes: _,
+            leaving: _,
+            link: _,
+            registration: _,
+            election_trace: _,
+            transfers: _,
+            actions: _,
+        } = self;
+        requests.reset(&mut store.cache);
+        clients.reset();
+        claims.reset();
+        locks.reset();
+        compactions.reset();
+        bad_blocks.end_term();
+        readers.reset();
+        waiters.reset();
+        settings.reset();
+        timers.end_term();
+        *commits = Commits::new(&config.timing);
+        *freeze = Freeze::new();
+    }
+
+    /// Advances the end of a term, whose I/O may still be in flight.
+    pub(in crate::server) fn step_ending(&mut self, now: Instant) {
+        let Phase::Ending { is_flushed, at } = self.phase else { return };
+        self.voter.step_down(now);
+        if self.transfers.in_flight > 0 || now < at {
+            return;
+        }
+        if !self.bad_blocks.has_judged_resignation() {
+            return;
+        }
+        self.is_stopping |= self.bad_blocks.fatal_block().is_some();
+        if !is_flushed {
+            return self.flush();
+        }
+        self.store.reset();
+        self.transfers.has_written = false;
+        self.phase = Phase::Following;
+        if self.is_stopping {
+            self.voter.stop();
+        } else {
+            self.voter.resign(now);
+        }
+    }
+
+    /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
+    /// slots. A configured slot with unknown contents could belong to any of them.
+    pub(in crate::server) fn fenced_leaders(&self) -> FencedLeaders {
+        if self.voter.has_unknown_leader() {
+            return FencedLeaders::NONE;
+        }
+        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());
+        let preempts = &self.clients.preempts;
+        let acting =
+            records.filter(|record| record.state.is_active() && !preempts.has_fenced(record));
+        FencedLeaders::all_but(acting.map(|record| record.term.round()))
+    }
+
+    /// Whether this server can continue from the loaded root. If not, the term must end.
+    fn can_follow_root(&mut self, now: Instant) -> bool {
+        let root = self.store.root().expect("loaded");
+        let Some(settings) = root.settings() else { return true };
+        let unknown = settings.features & !INCOMPAT_KNOWN;
+        if unknown != 0 {
+            self.voter.refuse_features(now, unknown);
+            return false;
+        }
+        !self.voter.check_root_size(root.term(), settings.blocks)
+    }
+
+    /// The voters according to the newest durable root.
+    pub(in crate::server) fn root_voters(&self) -> Slots {
+        let volume = &self.config.volume;
+        let stored = self.store.root().and_then(|root| root.settings());
+        let current = stored.filter(|stored| stored.generation >= volume.generation());
+        current.map_or(Slots::of(volume), |current| Slots::from_mask(current.voters))
+    }
+
+    /// Adopts the feature `settings` once the voter has learned that it was enabled.
+    pub(in crate::server) fn follow_voter(&mut self) {
+        if self.voter.has_settings() && !self.config.volume.has_settings() {
+            self.config.volume = self.config.volume.with_settings_enabled();
+            self.store.set_super(&self.config.volume);
+        }
+    }
+}
