@@ -13,16 +13,14 @@
 //!     releases its slot, and no new term begins.
 //! ```
 //!
-//! A client's request passes through these modules:
+//! [`Server`] only connects its parts, here and in `dispatch`. Each other module is one subject. It
+//! does not know the server, and each of its functions borrows the parts that it needs. A client's
+//! request passes through these modules:
 //!
 //! ```text
-//!   net::incoming --> request::execute --> request::* --> store --> execute: commit, answer
-//!             \-----> locks, status, clients::fence: answered from memory
+//!   dispatch::incoming --> dispatch::execute --> request::* --> dispatch::commit --> answer
+//!             \-----> locks, status, freeze, clients::fence: answered from memory
 //! ```
-//!
-//! `term` holds the leader's per-term state, with one field for each of `clients`, `locks`,
-//! `request`, `compaction` and `status`. `net` holds the network state, which outlives terms, as
-//! does the list of `bad_blocks`.
 //!
 //! # Invariants
 //!
@@ -56,7 +54,6 @@ mod registration;
 mod request;
 mod settings;
 mod status;
-mod timers;
 mod trace;
 
 pub use clients::fence::Fence;
@@ -67,11 +64,11 @@ pub use limits::{LimitsError, PLAN_CREATES, PLAN_PINS, ServerLimits};
 
 use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
-use crate::format::Term;
 use crate::format::address::Address;
 use crate::format::bad_block::BadBlock;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
+use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, Event, More, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
@@ -81,12 +78,18 @@ use crate::trace::{Filter, Traced, Tracer};
 use bad_blocks::BadBlocks;
 use claims::Claims;
 use clients::Clients;
+use clients::client_info::ClientInfoTable;
+use clients::courtesy::Courtesy;
+use clients::eviction_epoch::EpochWriter;
+use clients::fence::Fencing;
+use clients::preempts::Preempts;
 use commits::Commits;
 use compaction::Compactions;
 use dispatch::transfers::Transfers;
 use freeze::Freeze;
 use heapless::Deque;
 use locks::LockServices;
+use locks::orphans::Orphans;
 use log::Log;
 use net::leaving::Leaving;
 use net::link::Link;
@@ -95,10 +98,11 @@ use net::reach_probes::ReachProbes;
 use outrider_hal::{Instant, StreamId};
 use registration::{RegistrationCheck, reservation_mode};
 use request::Requests;
+use request::handovers::Handovers;
+use request::recall_space::Recalls;
 use settings::SettingsState;
 use status::readers::Readers;
 use status::waiters::Waiters;
-use timers::Timers;
 use trace::ElectionTrace;
 
 /// Capacity of the queue of actions that the driver has not polled.
@@ -149,7 +153,6 @@ pub struct Server<'m> {
     commits: Commits,
     claims: Claims,
     log: Log<'m>,
-    timers: Timers,
 
     // The parts of a leader.
     locks: LockServices<'m>,
@@ -159,6 +162,14 @@ pub struct Server<'m> {
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
     freeze: Freeze,
+    recalls: Recalls,
+    handovers: Handovers,
+    courtesy: Courtesy,
+    epoch_writer: EpochWriter<'m>,
+    fencing: Fencing,
+    preempts: Preempts,
+    client_info: ClientInfoTable<'m>,
+    orphans: Orphans<'m>,
 
     // The parts that a standby runs too.
     listener: Listener,
@@ -230,14 +241,21 @@ impl<'m> Server<'m> {
             commits: Commits::new(&config.timing),
             claims: Claims::default(),
             log: Log::default(),
-            timers: Timers::new(config),
-            locks: LockServices::carve(arena, limits)?,
+            locks: LockServices::carve(arena, limits, config.timing)?,
             compactions: Compactions::carve(arena, limits, volume)?,
             bad_blocks: BadBlocks::carve(arena, config)?,
             readers: Readers::carve(arena, limits, config.timing.pin)?,
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
             freeze: Freeze::new(),
+            recalls: Recalls::default(),
+            handovers: Handovers::default(),
+            courtesy: Courtesy::default(),
+            epoch_writer: EpochWriter::carve(arena)?,
+            fencing: Fencing::default(),
+            preempts: Preempts::default(),
+            client_info: ClientInfoTable::carve(arena, clients_max)?,
+            orphans: Orphans::carve(arena, clients_max)?,
             listener: Listener::new(config, address.endpoint),
             probes: ReachProbes::carve(arena, clients_max, config.quorum.probe_ttl())?,
             leaving: Leaving::new(config),
@@ -249,7 +267,7 @@ impl<'m> Server<'m> {
 
     /// Enables fault injection: the server recalls unused loans even while space is free.
     pub fn inject(&mut self, chaos: Chaos) {
-        self.requests.inject(chaos);
+        self.recalls.inject(chaos);
     }
 
     /// Statistics since the server started.
@@ -374,6 +392,20 @@ impl<'m> Server<'m> {
         self.bad_blocks.listed(&self.voter)
     }
 
+    /// Returns the next client to fence. A platform that can fence calls this after each step, and
+    /// reports the result with [`fenced`](Self::fenced); no other request is returned until then. A
+    /// platform that cannot fence never calls it.
+    pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
+        self.serving().filter(|_| self.voter.may_act(now))?;
+        self.fencing.poll(now, &self.preempts, &mut self.clients.members)
+    }
+
+    /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,
+    /// and that none of its submitted I/O can still reach the device.
+    pub fn fenced(&mut self, now: Instant, client: ClientId, is_fenced: bool) {
+        self.fencing.on_result(now, client, is_fenced, &mut self.clients.members, &mut self.log);
+    }
+
     fn conditions(&self) -> Conditions {
         Conditions {
             is_in_term: self.is_in_term(),
@@ -396,8 +428,8 @@ impl<'m> Server<'m> {
     /// The leader's part of a step.
     fn step_leader(&mut self, now: Instant) -> More {
         if self.serving().is_some() {
-            self.step_evictions(now);
-            self.step_orphans();
+            self.step_departures(now);
+            self.orphans.step(&mut self.clients);
             self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
             self.step_freeze(now);
         }
@@ -417,12 +449,21 @@ impl<'m> Server<'m> {
             {
                 more[0] = More::Yes;
             }
-            self.step_preempts(now);
-            self.step_limits_notices();
-            if self.step_locks(now) == More::Yes {
+            self.preempts.step(now, &self.voter, &mut self.clients);
+            self.clients.send_limits_notices(&self.commits);
+            let forwarder = self.handovers.forwarder(now, self.commits.root(), &self.store.cache);
+            if self.locks.step_cluster_locks(
+                now,
+                &forwarder,
+                &self.config.volume,
+                &self.commits,
+                &mut self.clients,
+                &mut self.log,
+            ) == More::Yes
+            {
                 more[0] = More::Yes;
             }
-            if self.step_file_locks() == More::Yes {
+            if self.locks.step_file_locks(&mut self.clients) == More::Yes {
                 more[0] = More::Yes;
             }
         }

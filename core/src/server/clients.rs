@@ -1,15 +1,14 @@
 //! The leader's clients: membership, eviction, fencing, and replay of their journals.
 
-mod client_info;
-mod courtesy;
+pub(super) mod client_info;
+pub(super) mod courtesy;
 mod duplicate_machine_id;
-mod eviction_epoch;
+pub(super) mod eviction_epoch;
 mod evictions;
 pub(super) mod fence;
 mod limits_notice;
 pub(super) mod members;
-mod preempts;
-mod replays;
+pub(super) mod preempts;
 mod retained_files;
 
 use super::config::ServerTiming;
@@ -19,13 +18,9 @@ use crate::format::wire::message::{Outcome, ServerAnswer};
 use crate::format::{ClientId, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{ServerSessions, SessionId, Ticket};
-use client_info::ClientInfoTable;
 use core::time::Duration;
-use courtesy::Courtesy;
-use eviction_epoch::EpochWriter;
 use members::{Member, Members};
 use outrider_hal::Instant;
-use preempts::Preempts;
 
 /// A request that waits for its answer.
 pub(super) type Asked = (SessionId, Ticket);
@@ -39,12 +34,6 @@ pub(super) struct Clients<'m> {
     /// Since when clients have been able to reach the leader.
     listening_since: Option<Instant>,
     timing: ServerTiming,
-    pub(super) courtesy: Courtesy,
-    info: ClientInfoTable<'m>,
-    epoch_writer: EpochWriter<'m>,
-    /// The client that the platform is fencing, until the platform reports the result.
-    fencing: Option<ClientId>,
-    pub(super) preempts: Preempts,
 }
 
 impl<'m> Clients<'m> {
@@ -59,23 +48,14 @@ impl<'m> Clients<'m> {
             sessions,
             listening_since: None,
             timing,
-            courtesy: Courtesy::default(),
-            info: ClientInfoTable::carve(arena, clients)?,
-            epoch_writer: EpochWriter::carve(arena)?,
-            fencing: None,
-            preempts: Preempts::default(),
         })
     }
 
-    /// Drops the clients at the end of a term. `epoch_writer` and `fencing` are preserved, because
-    /// their operations may still be in flight.
+    /// Drops the clients at the end of a term.
     pub(super) fn reset(&mut self) {
         self.members.clear();
         self.sessions.begin(Term::NONE);
         self.listening_since = None;
-        self.info.reset();
-        self.courtesy = Courtesy::default();
-        self.preempts = Preempts::default();
     }
 
     /// Answers a request. If its session has ended, the sender repeats it or has gone.
@@ -114,6 +94,11 @@ impl<'m> Clients<'m> {
             false => listening.max(member.recorded_at),
         };
         Some(seen_at.map_or(since, |seen_at| seen_at.max(since)))
+    }
+
+    /// Whether the leader has listened for a whole recovery window.
+    fn has_listened_long(&self, now: Instant) -> bool {
+        self.listening_since.is_some_and(|since| since.plus(self.timing.recovery) <= now)
     }
 
     /// The silence after which a client is evicted without a conflict.

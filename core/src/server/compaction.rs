@@ -8,6 +8,7 @@
 //! * [`reclaim`]: compaction when a loan finds no space.
 //! * [`space`]: the output space of a compaction.
 //! * [`rewrite`]: the reference to a run with a bad block.
+//! * [`delays`]: delays and timeouts.
 //! * [`idle`]: compaction of an idle volume.
 //!
 //! # Executors
@@ -36,6 +37,7 @@
 //!   durable when they were picked, and the space was allocated after that.
 
 mod budget;
+pub(super) mod delays;
 mod idle;
 pub(super) mod job;
 pub(super) mod local;
@@ -54,7 +56,6 @@ use super::limits::ServerLimits;
 use super::log::Log;
 use super::request::Requests;
 use super::request::table::{Table, Work};
-use super::timers::{COMPACTION_RETRY_DELAY, REMOTE_BUSY_DELAY};
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::ClientId;
@@ -67,10 +68,12 @@ use crate::net::{RequestId, ServerSessions, SessionId};
 use crate::store::Store;
 use crate::store::trees::Trees;
 use budget::Placement;
+use delays::{COMPACTION_RETRY_DELAY, REMOTE_BUSY_DELAY};
 use heapless::Vec;
 use local::{LocalCompaction, Outcome};
 use outrider_hal::Instant;
 use planner::{Executor, Planned, Planner, Trigger};
+use reclaim::Pressure;
 use remote::Space;
 use rewrite::RunRef;
 
@@ -109,6 +112,12 @@ impl<'m> Compactions<'m> {
         self.planner.reclaim.ratio().is_some()
             || self.planner.is_active()
             || self.is_local_running()
+    }
+
+    /// Starts on-demand compaction.
+    pub(super) fn press(&mut self, pressure: Pressure, store: &Store<'_>) {
+        let seq = store.root().map_or(0, |root| root.fields().next_seq.get());
+        self.planner.reclaim.press(pressure, seq);
     }
 
     /// Whether transactions must wait for compaction.

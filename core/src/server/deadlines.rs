@@ -1,4 +1,4 @@
-//! The deadline of the server's next [timer](super::timers).
+//! The deadline of the server's next timer.
 //!
 //! # Invariants
 //!
@@ -6,14 +6,25 @@
 //!   in a busy loop.
 
 use super::clients::members::{Member, MemberState};
-use super::timers::Timer;
 use super::{Phase, Server};
 use outrider_hal::Instant;
 
 impl Server<'_> {
     /// The earliest deadline of all timers.
     pub(super) fn next_timer(&self) -> Option<Instant> {
-        let timers = Timer::ALL.into_iter().filter_map(|timer| self.fires_at(timer));
+        let members = || self.clients.members.all().iter();
+        let mounted = members().filter(|member| member.state == MemberState::Mounted);
+        let checks =
+            mounted.filter_map(|member| self.courtesy.next_eviction_check(member, &self.clients));
+        let ends = members()
+            .filter_map(|member| member.retain_locks_until)
+            .filter(|at| *at != Member::UNTIL_FENCED);
+        let retries = members()
+            .filter(|member| member.is_evicting_or_evicted())
+            .map(|member| member.retry_at)
+            .filter(|at| *at > Instant(0));
+        let timers = checks.chain(ends).chain(retries);
+        let running = self.serving().filter(|_| !self.freeze.holds_requests());
         let may_close = !self.freeze.holds_requests() && self.store.open_commit().is_some();
         let flush = match self.phase {
             Phase::Ending { at, .. } if self.transfers.in_flight == 0 => Some(at),
@@ -21,6 +32,9 @@ impl Server<'_> {
         };
         let parts = [
             flush,
+            running.map(|_| self.requests.poll_timeout()),
+            running.and_then(|_| self.requests.table.space_deadline()),
+            self.serving().and_then(|_| self.fencing.next_fence_at(&self.clients.members)),
             self.commits.poll_timeout().filter(|_| may_close),
             self.leaving.poll_timeout().filter(|_| !self.is_stopping && self.serving().is_none()),
             self.listener.retry_at(),
@@ -28,34 +42,6 @@ impl Server<'_> {
             self.freeze.deadline(),
         ];
         timers.chain(parts.into_iter().flatten()).min()
-    }
-
-    /// The next deadline of this timer, if its expiry has an effect.
-    fn fires_at(&self, timer: Timer) -> Option<Instant> {
-        let set = self.timers.deadline(timer);
-        let members = || self.clients.members.all().iter();
-        match timer {
-            Timer::Quarantine | Timer::QuarantineRetry | Timer::Recall
-                if self.freeze.holds_requests() =>
-            {
-                None
-            }
-            Timer::Quarantine | Timer::QuarantineRetry => set,
-            Timer::RecoveryWindow => {
-                let mounted = members().filter(|member| member.state == MemberState::Mounted);
-                mounted.filter_map(|member| self.next_eviction_check(member)).min()
-            }
-            Timer::LockRetention => {
-                let ends = members().filter_map(|member| member.retain_locks_until);
-                ends.filter(|at| *at != Member::UNTIL_FENCED).min()
-            }
-            Timer::EvictionRetry => {
-                let waiting = members().filter(|member| member.is_evicting_or_evicted());
-                waiting.map(|member| member.retry_at).filter(|at| *at > Instant(0)).min()
-            }
-            Timer::Fence => self.serving().and_then(|_| self.clients.next_fence_at()),
-            Timer::Recall => self.requests.recall_deadline(),
-        }
     }
 
     /// The time at which a check or a rewrite is due.

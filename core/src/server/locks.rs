@@ -1,10 +1,12 @@
 //! The leader's lock services: cluster locks, file locks, and the query for unused orphans.
 
 pub(super) mod cluster_locks;
-mod file_locks;
-mod orphans;
+pub(super) mod file_locks;
+pub(super) mod orphans;
 mod retained_files;
 
+use super::clients::members::Member;
+use super::config::ServerTiming;
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
 use crate::file_locks::server::FileLockServer;
@@ -12,19 +14,20 @@ use crate::format::ClientId;
 use crate::lock::server::LockServer;
 use crate::net::ServerSessionsLimits;
 use cluster_locks::ClusterLocks;
-use orphans::Orphans;
+use outrider_hal::Instant;
 
 /// The leader's lock state.
 pub(super) struct LockServices<'m> {
     cluster: ClusterLocks<'m>,
     files: FileLockServer<'m>,
-    orphans: Orphans<'m>,
+    timing: ServerTiming,
 }
 
 impl<'m> LockServices<'m> {
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         limits: &ServerLimits,
+        timing: ServerTiming,
     ) -> Result<LockServices<'m>, ArenaFull> {
         let ServerSessionsLimits { clients_max, session, .. } = limits.sessions;
         Ok(LockServices {
@@ -35,7 +38,7 @@ impl<'m> LockServices<'m> {
                 session.peer_requests_max,
             )?,
             files: FileLockServer::carve(arena, &limits.file_locks)?,
-            orphans: Orphans::carve(arena, clients_max.into())?,
+            timing,
         })
     }
 
@@ -43,7 +46,6 @@ impl<'m> LockServices<'m> {
     pub(super) fn reset(&mut self) {
         self.cluster.reset();
         self.files.reset();
-        self.orphans.reset();
     }
 
     /// The cluster lock table, for queries.
@@ -56,9 +58,11 @@ impl<'m> LockServices<'m> {
         &self.files
     }
 
-    /// Releases the file locks of an evicted client.
-    pub(super) fn on_evicted(&mut self, client: ClientId) {
-        self.files.remove_client(client);
+    /// Releases the locks of a durably evicted client, except those under which it may still write.
+    pub(super) fn on_evicted(&mut self, now: Instant, member: &mut Member) {
+        self.begin_retention(now, member);
+        self.files.remove_client(member.client);
+        member.owes_file_locks = false;
     }
 
     /// Releases the locks that were retained for an evicted client.

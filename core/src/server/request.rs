@@ -2,9 +2,8 @@
 //! from the top.
 //!
 //! * `table`: the requests in progress.
-//! * `execute`: runs requests, commits them and answers them.
-//! * `throttle`: back-pressure.
-//! * `jobs`: background jobs.
+//! * `jobs`: background jobs for free space.
+//! * `handovers`, `forwarding`: commits and grants while locks change hands.
 //! * `greeting`: creates the record of a new client.
 //! * `load`: loads the client records at the start of a term.
 //! * `loan`: lends space and ids to a client.
@@ -35,32 +34,30 @@
 //!   proof that the request was never executed.
 //! * A request is validated against the trees, never the other way round.
 
-mod compaction;
-mod declaration;
+pub(super) mod compaction;
+pub(super) mod declaration;
 pub(super) mod eviction;
-mod execute;
-mod farewell;
+pub(super) mod farewell;
 pub(super) mod forwarding;
 pub(super) mod freed;
 pub(super) mod freed_regions;
 pub(super) mod greeting;
-mod handovers;
+pub(super) mod handovers;
 mod jobs;
 pub(super) mod load;
 pub(super) mod loan;
 mod placement;
-mod recall_space;
+pub(super) mod recall_space;
 pub(super) mod replay;
-mod shard;
+pub(super) mod shard;
 pub(super) mod table;
-mod throttle;
 pub(super) mod transaction;
 pub(super) mod trim;
 mod verify_runs;
 
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
-use crate::block::{Cache, Chaos, Pins};
+use crate::block::{Cache, Pins};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::btree::VALUE_BYTES_MAX;
 use crate::format::extent::Extent;
@@ -94,15 +91,10 @@ pub(super) struct Requests<'m> {
     pub(super) table: Table<'m>,
     /// The progress of draining the freed lists.
     pub(super) drain: FreedDrain,
-    regions: FreedRegions,
-    /// The last commit in which blocks were freed. The next commit drains them into the free trees.
-    last_freeing_commit: CommitNo,
-    /// Until this time, another lock handover is expected.
-    handover_window_end: Instant,
-    recent_runs: RecentRuns,
-    scratch: Option<&'m mut Scratch>,
-    /// Fault injection: makes the first attempt of a loan find no space.
-    chaos: Option<Chaos>,
+    pub(super) regions: FreedRegions,
+    pub(super) scratch: Option<&'m mut Scratch>,
+    /// The time at which the space quarantined for earlier leaders is checked again.
+    quarantine_at: Instant,
 }
 
 impl<'m> Requests<'m> {
@@ -114,24 +106,15 @@ impl<'m> Requests<'m> {
             table: Table::carve(arena, limits)?,
             drain: FreedDrain::NEW,
             regions: FreedRegions::NEW,
-            last_freeing_commit: CommitNo(0),
-            handover_window_end: Instant(0),
-            recent_runs: RecentRuns::default(),
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
-            chaos: None,
+            quarantine_at: Instant(0),
         })
     }
 
     /// Drops all requests at the end of a term.
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
-        (self.handover_window_end, self.recent_runs) = (Instant(0), RecentRuns::default());
-        self.regions = FreedRegions::NEW;
-        (self.drain, self.last_freeing_commit) = (FreedDrain::NEW, CommitNo(0));
-    }
-
-    pub(super) fn inject(&mut self, chaos: Chaos) {
-        self.chaos = Some(chaos);
+        (self.drain, self.regions) = (FreedDrain::NEW, FreedRegions::NEW);
     }
 
     /// The request at `index`, and the scratch memory for its handler.

@@ -12,7 +12,6 @@ use super::{Asked, Clients};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::wire::message::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, ServerAnswer};
-use crate::server::Server;
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::FromZeros;
@@ -25,10 +24,10 @@ struct Entry {
 }
 
 /// The client information received in this term.
-pub(super) struct ClientInfoTable<'m>(&'m mut [Entry]);
+pub(in crate::server) struct ClientInfoTable<'m>(&'m mut [Entry]);
 
 impl<'m> ClientInfoTable<'m> {
-    pub(super) fn carve(
+    pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<ClientInfoTable<'m>, ArenaFull> {
@@ -37,13 +36,13 @@ impl<'m> ClientInfoTable<'m> {
     }
 
     /// Clears the table at the end of a term.
-    pub(super) fn reset(&mut self) {
+    pub(in crate::server) fn reset(&mut self) {
         self.0.iter_mut().for_each(|entry| entry.info.client = 0.into());
     }
 
     /// Stores a client's information. Replaces its previous entry, or else that of a departed
     /// client.
-    fn insert(
+    pub(in crate::server) fn insert(
         &mut self,
         now: Instant,
         client: ClientId,
@@ -68,35 +67,22 @@ impl<'m> ClientInfoTable<'m> {
         let entry = self.0.iter().find(|entry| entry.info.client.get() == client.0)?;
         Some(entry.info.after(now.since(entry.received_at)))
     }
-}
 
-impl Clients<'_> {
-    /// Stores the information that a client has sent.
-    pub(in crate::server) fn set_info(
-        &mut self,
-        now: Instant,
-        client: ClientId,
-        info: &ClientInfo,
-    ) {
-        self.info.insert(now, client, info, &self.members);
-    }
-}
-
-impl Server<'_> {
     /// Answers with the information of the clients whose id is at least `from`.
-    pub(in crate::server) fn report_client_info(
-        &mut self,
+    pub(in crate::server) fn report(
+        &self,
         now: Instant,
         asked: Asked,
         from: ClientId,
+        clients: &mut Clients<'_>,
     ) {
         let (mut list, mut from) = (Vec::<_, CLIENT_INFOS_MAX>::new(), from);
         if from.0 == 0 {
             // The leader's own entry, which carries its version.
             list.extend([ClientInfo::new(b"", b"", 0)]);
         }
-        while let Some(member) = self.clients.members.first_from(from) {
-            if let Some(client_info) = self.clients.info.find(now, member.client)
+        while let Some(member) = clients.members.first_from(from) {
+            if let Some(client_info) = self.find(now, member.client)
                 && list.push(client_info).is_err()
             {
                 break;
@@ -104,6 +90,6 @@ impl Server<'_> {
             from = member.client.next();
         }
         let list = ClientInfoList::new(&list).expect("the server built this list");
-        self.clients.answer(asked, Ok(ServerAnswer::ListClientInfo(list)));
+        clients.answer(asked, Ok(ServerAnswer::ListClientInfo(list)));
     }
 }

@@ -11,8 +11,8 @@ use super::Clients;
 use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
-use crate::server::Server;
 use crate::server::events::ServerEvent;
+use crate::server::log::Log;
 use outrider_hal::Instant;
 
 impl Clients<'_> {
@@ -26,29 +26,27 @@ impl Clients<'_> {
             }
         }
     }
-}
 
-impl Server<'_> {
     /// Whether a client still responds although its machine has apparently rebooted.
     pub(super) fn has_duplicate_machine_id(&self, member: &Member) -> bool {
         let Some(rebooted_at) = member.rebooted_at else { return false };
-        let session = self.clients.sessions.find(member.client);
-        let seen_at = session.and_then(|session| self.clients.sessions.last_seen(session));
-        let late = rebooted_at.plus(self.clients.timing.recovery);
+        let session = self.sessions.find(member.client);
+        let seen_at = session.and_then(|session| self.sessions.last_seen(session));
+        let late = rebooted_at.plus(self.timing.recovery);
         member.state == MemberState::Mounted
             && seen_at.is_some_and(|seen_at| seen_at > late)
             && !is_active(Mutant::DuplicateMachineIdFences)
     }
 
     /// Called when the clearing of a client's machine-id is durable.
-    pub(in crate::server) fn on_machine_id_cleared(&mut self, client: ClientId) {
-        let Some(member) = self.clients.members.find(client) else { return };
+    pub(in crate::server) fn on_machine_id_cleared(&mut self, client: ClientId, log: &mut Log<'_>) {
+        let Some(member) = self.members.find(client) else { return };
         let machine = core::mem::take(&mut member.machine);
         member.rebooted_at = None;
-        let mut others = self.clients.members.all().iter();
+        let mut others = self.members.all().iter();
         let other = others.rfind(|other| other.machine.has_rebooted(&machine));
         if let Some(other) = other {
-            self.log.push(ServerEvent::DuplicateMachineId(client, other.client));
+            log.push(ServerEvent::DuplicateMachineId(client, other.client));
         }
     }
 }

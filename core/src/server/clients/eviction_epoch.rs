@@ -16,14 +16,14 @@
 //!   the start of its term writes a new epoch.
 
 use super::Clients;
-use super::members::{Member, MemberState};
+use super::members::{Member, MemberState, Members};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::block::{Magic, seal};
 use crate::format::journal::{EvictionEpoch, EvictionEpochBlock};
 use crate::format::layout::{EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO};
+use crate::format::super_block::Super;
 use crate::format::{Block, ClientId, Term};
 use crate::mutant::{Mutant, is_active};
-use crate::server::Server;
 use outrider_hal::{BlockOp, Completion, Instant};
 use zerocopy::FromBytes;
 
@@ -40,7 +40,7 @@ enum Step {
 }
 
 /// The writer of the eviction epoch block.
-pub(super) struct EpochWriter<'m> {
+pub(in crate::server) struct EpochWriter<'m> {
     /// The buffer; `None` while a request is in flight.
     block: Option<&'m mut Block>,
     /// The number of epochs submitted.
@@ -51,9 +51,76 @@ pub(super) struct EpochWriter<'m> {
 }
 
 impl<'m> EpochWriter<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<EpochWriter<'m>, ArenaFull> {
+    pub(in crate::server) fn carve(arena: &mut Arena<'m>) -> Result<EpochWriter<'m>, ArenaFull> {
         let block = arena.one(Block::ZERO)?;
         Ok(EpochWriter { block, count: 0, term: Term::NONE, step: Step::Idle })
+    }
+
+    /// Returns the next request for the eviction epoch block or its copy.
+    pub(in crate::server) fn poll_request(
+        &mut self,
+        now: Instant,
+        serving: Option<Term>,
+        volume: &Super,
+        members: &Members<'_>,
+    ) -> Option<BlockOp<'m>> {
+        let term = serving.filter(|_| volume.has_journals())?;
+        self.block.as_ref()?;
+        if core::mem::replace(&mut self.term, term) != term {
+            self.step = if is_active(Mutant::EpochCopyNotHealed) { Step::Idle } else { Step::Read };
+        }
+        if self.step == Step::Idle {
+            let is_due = |member: &&Member| member.awaits_epoch_write() && member.retry_at <= now;
+            self.step = Step::Write(members.all().iter().find(is_due)?.client);
+        }
+        let block = self.block.take()?;
+        Some(match self.step {
+            Step::Idle => unreachable!("it has just begun a write"),
+            Step::Read => BlockOp::Read(EVICTION_EPOCH_BLKNO, block),
+            Step::ReadCopy(_) => BlockOp::Read(EVICTION_EPOCH_COPY_BLKNO, block),
+            Step::Write(client) => {
+                self.count += 1;
+                block.0.fill(0);
+                let (record, _) =
+                    EvictionEpochBlock::mut_from_prefix(&mut block.0).expect("it fits");
+                (record.epoch.term, record.epoch.client) = (term.into(), client.into());
+                record.has_copy = u64::from(!is_active(Mutant::EpochTrustedInFlight)).into();
+                let volume = volume.volume();
+                seal(block, &volume, Magic::EvictionEpoch, EVICTION_EPOCH_BLKNO, self.count);
+                BlockOp::Write(EVICTION_EPOCH_BLKNO, block)
+            }
+            Step::WriteCopy(_) => BlockOp::Write(EVICTION_EPOCH_COPY_BLKNO, block),
+        })
+    }
+
+    /// Handles the completion of that request. No other term can have begun meanwhile.
+    pub(in crate::server) fn handle_completion(
+        &mut self,
+        now: Instant,
+        done: Completion<'m>,
+        clients: &mut Clients<'_>,
+    ) {
+        let (BlockOp::Read(_, block) | BlockOp::Write(_, block)) = done.op else {
+            unreachable!("the blocks are read and written")
+        };
+        let (found, _) = EvictionEpochBlock::read_from_prefix(&block.0).expect("it fits");
+        let is_ok = done.result.is_ok();
+        self.block = Some(block);
+        match core::mem::replace(&mut self.step, Step::Idle) {
+            Step::Read if is_ok && found.has_copy != 0 => self.step = Step::ReadCopy(found.epoch),
+            Step::ReadCopy(epoch) if !is_ok || found.epoch != epoch => {
+                self.step = Step::Write(ClientId(0));
+            }
+            Step::Idle | Step::Read | Step::ReadCopy(_) => {}
+            Step::Write(client) if is_ok => self.step = Step::WriteCopy(client),
+            Step::Write(client) => clients.on_eviction_failed(now, client),
+            // Without the copy, clients sync through transactions. That must not stop an eviction.
+            Step::WriteCopy(client) => {
+                if let Some(member) = clients.members.find(client) {
+                    member.is_epoch_written = true;
+                }
+            }
+        }
     }
 }
 
@@ -63,65 +130,5 @@ impl Member {
         let awaits =
             self.state == MemberState::Evicting && self.has_journal && !self.is_epoch_written;
         awaits && !is_active(Mutant::ReplayWithoutEpochWrite)
-    }
-}
-
-impl<'m> Server<'m> {
-    /// Returns the next request for the eviction epoch block or its copy.
-    pub(in crate::server) fn poll_epoch_io(&mut self, now: Instant) -> Option<BlockOp<'m>> {
-        let term = self.serving().filter(|_| self.config.volume.has_journals())?;
-        let Clients { epoch_writer: writer, members, .. } = &mut self.clients;
-        writer.block.as_ref()?;
-        if core::mem::replace(&mut writer.term, term) != term {
-            writer.step =
-                if is_active(Mutant::EpochCopyNotHealed) { Step::Idle } else { Step::Read };
-        }
-        if writer.step == Step::Idle {
-            let is_due = |member: &&Member| member.awaits_epoch_write() && member.retry_at <= now;
-            writer.step = Step::Write(members.all().iter().find(is_due)?.client);
-        }
-        let block = writer.block.take()?;
-        Some(match writer.step {
-            Step::Idle => unreachable!("it has just begun a write"),
-            Step::Read => BlockOp::Read(EVICTION_EPOCH_BLKNO, block),
-            Step::ReadCopy(_) => BlockOp::Read(EVICTION_EPOCH_COPY_BLKNO, block),
-            Step::Write(client) => {
-                writer.count += 1;
-                block.0.fill(0);
-                let (record, _) =
-                    EvictionEpochBlock::mut_from_prefix(&mut block.0).expect("it fits");
-                (record.epoch.term, record.epoch.client) = (term.into(), client.into());
-                record.has_copy = u64::from(!is_active(Mutant::EpochTrustedInFlight)).into();
-                let volume = self.config.volume.volume();
-                seal(block, &volume, Magic::EvictionEpoch, EVICTION_EPOCH_BLKNO, writer.count);
-                BlockOp::Write(EVICTION_EPOCH_BLKNO, block)
-            }
-            Step::WriteCopy(_) => BlockOp::Write(EVICTION_EPOCH_COPY_BLKNO, block),
-        })
-    }
-
-    /// Handles the completion of that request. No other term can have begun meanwhile.
-    pub(in crate::server) fn on_epoch_io(&mut self, now: Instant, done: Completion<'m>) {
-        let (BlockOp::Read(_, block) | BlockOp::Write(_, block)) = done.op else {
-            unreachable!("the blocks are read and written")
-        };
-        let (found, _) = EvictionEpochBlock::read_from_prefix(&block.0).expect("it fits");
-        let (writer, is_ok) = (&mut self.clients.epoch_writer, done.result.is_ok());
-        writer.block = Some(block);
-        match core::mem::replace(&mut writer.step, Step::Idle) {
-            Step::Read if is_ok && found.has_copy != 0 => writer.step = Step::ReadCopy(found.epoch),
-            Step::ReadCopy(epoch) if !is_ok || found.epoch != epoch => {
-                writer.step = Step::Write(ClientId(0));
-            }
-            Step::Idle | Step::Read | Step::ReadCopy(_) => {}
-            Step::Write(client) if is_ok => writer.step = Step::WriteCopy(client),
-            Step::Write(client) => self.on_eviction_failed(now, client),
-            // Without the copy, clients sync through transactions. That must not stop an eviction.
-            Step::WriteCopy(client) => {
-                if let Some(member) = self.clients.members.find(client) {
-                    member.is_epoch_written = true;
-                }
-            }
-        }
     }
 }

@@ -31,55 +31,40 @@
 use super::Clients;
 use super::members::MemberState;
 use crate::format::ClientId;
-use crate::format::wire::message::ServerAnswer;
 use crate::mutant::{Mutant, is_active};
-use crate::server::Server;
-use crate::server::events::ServerEvent;
+use crate::server::locks::LockServices;
 use crate::server::request::eviction::{EvictState, RecordUpdate};
-use crate::server::request::table::Work;
-use crate::server::timers::Timer;
+use crate::server::request::table::{Table, Work};
+use core::time::Duration;
 use outrider_hal::Instant;
 
-impl Server<'_> {
-    /// Stops serving the client.
-    pub(in crate::server) fn begin_eviction(&mut self, client: ClientId) {
-        if let Some(session) = self.clients.sessions.find(client) {
-            self.clients.sessions.dismiss(session);
-            // Drops the refusals that were queued for it.
-            self.send_refusals();
-        }
-        if let Some(member) = self.clients.members.find(client)
-            && member.state == MemberState::Mounted
-        {
-            member.state = MemberState::Evicting;
-            self.log.counters.evictions += 1;
-            member.is_courtesy = false;
-            self.clients.courtesy.on_eviction(client);
-        }
-        let dropped = self.compactions.forget(client, &mut self.clients.members);
-        self.compactions.planner.on_evicted(dropped);
-    }
+/// The delay after a failed eviction or farewell.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-    /// Begins the evictions that are due, and releases retained locks whose I/O lifetime has
+impl Clients<'_> {
+    /// Begins the requests that evictions need, and releases retained locks whose I/O lifetime has
     /// expired.
-    pub(in crate::server) fn step_evictions(&mut self, now: Instant) {
-        self.step_courtesy(now);
-        self.clients.expire_fence_timers(now);
-        for at in 0..self.clients.members.all().len() {
-            let member = &mut self.clients.members.all_mut()[at];
+    pub(in crate::server) fn step_evictions(
+        &mut self,
+        now: Instant,
+        locks: &mut LockServices<'_>,
+        table: &mut Table<'_>,
+    ) {
+        for at in 0..self.members.all().len() {
+            let member = &mut self.members.all_mut()[at];
             // The delay is over even if nothing is to be retried, as after a client's own farewell.
             if member.retry_at <= now && !is_active(Mutant::EvictionRetryStaysDue) {
                 member.retry_at = Instant(0);
             }
             let member = *member;
             if member.retain_locks_until.is_some_and(|until| until <= now) {
-                self.locks.release_retained(member.client);
-                let member = &mut self.clients.members.all_mut()[at];
+                locks.release_retained(member.client);
+                let member = &mut self.members.all_mut()[at];
                 (member.retain_locks_until, member.files_slot) = (None, None);
             }
-            let member = self.clients.members.all()[at];
+            let member = self.members.all()[at];
             let is_fenced = || {
-                let mut later = self.clients.members.all().iter();
+                let mut later = self.members.all().iter();
                 member.is_fenced || later.any(|later| later.proves_fenced(&member))
             };
             let work = match member.state {
@@ -101,12 +86,12 @@ impl Server<'_> {
                     continue;
                 }
             };
-            let busy = self.requests.table.active().any(|slot| slot.client == member.client);
+            let busy = table.active().any(|slot| slot.client == member.client);
             if !busy && member.retry_at <= now {
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
-                if self.requests.table.begin(work, member.client).is_ok() && leaves {
-                    self.clients.members.all_mut()[at].state = MemberState::Leaving;
+                if table.begin(work, member.client).is_ok() && leaves {
+                    self.members.all_mut()[at].state = MemberState::Leaving;
                 }
             }
         }
@@ -115,32 +100,17 @@ impl Server<'_> {
     /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
     /// or disconnected.
     pub(in crate::server) fn may_free_record(&self) -> bool {
-        self.clients.members.all().iter().any(|member| match member.state {
+        self.members.all().iter().any(|member| match member.state {
             MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => true,
             MemberState::Greeting => false,
-            MemberState::Mounted => {
-                let session = self.clients.sessions.find(member.client);
-                session.is_none_or(|session| !self.clients.sessions.is_up(session))
-            }
+            MemberState::Mounted => !self.is_connected(member.client),
         })
-    }
-
-    /// Called when an eviction is durable. Releases the client's locks, except those under which it
-    /// may still write. `blocks` is the amount of its quarantined space.
-    pub(in crate::server) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
-        self.begin_retention(now, client);
-        self.locks.on_evicted(client);
-        self.log.push(ServerEvent::Evicted(client));
-        if let Some(member) = self.clients.members.find(client) {
-            (member.state, member.evicted) = (MemberState::Evicted, true);
-            (member.quarantined, member.owes_file_locks) = (blocks, false);
-        }
     }
 
     /// Schedules the retry of a failed eviction or farewell.
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
-        let retry_at = self.timers.after(now, Timer::EvictionRetry);
-        if let Some(member) = self.clients.members.find(client) {
+        let retry_at = now.plus(RETRY_DELAY);
+        if let Some(member) = self.members.find(client) {
             if member.state == MemberState::Leaving {
                 let evicted = member.evicted;
                 member.state = if evicted { MemberState::Evicted } else { MemberState::Mounted };
@@ -149,18 +119,6 @@ impl Server<'_> {
         }
     }
 
-    /// Called when a farewell is durable. Removes all state of the client.
-    pub(in crate::server) fn on_left(&mut self, client: ClientId) {
-        let waiter = self.clients.members.remove(client).and_then(|member| member.fence_waiter);
-        self.locks.on_left(client);
-        self.log.push(ServerEvent::Left(client));
-        if let Some(asked) = waiter {
-            self.clients.answer(asked, Ok(ServerAnswer::Fence));
-        }
-    }
-}
-
-impl Clients<'_> {
     /// Called when the expiry of an evicted client's retained locks is durable.
     pub(in crate::server) fn on_retention_over(&mut self, client: ClientId) {
         if let Some(member) = self.members.find(client) {

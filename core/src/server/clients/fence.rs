@@ -15,7 +15,7 @@
 //! * Only the reuse of what the client may still write waits for a fence. Metadata is safe and the
 //!   volume is served with or without one.
 //! * The platform is asked to fence a client only after its eviction is durable, one client at a
-//!   time (`fencing`), and only by a leader that may act. At worst, a deposed leader fences a
+//!   time ([`Fencing`]), and only by a leader that may act. At worst, a deposed leader fences a
 //!   client that was already evicted.
 //! * Only success confirms a fence. After a failure, or a timeout that the platform detects, the
 //!   fence is retried with backoff.
@@ -24,18 +24,20 @@
 //!   differs from the record's, even if the id matches. A watchdog repeats its request if the
 //!   client was still connected or no answer came. The request is idempotent.
 
-use super::members::{Member, MemberState};
+use super::members::{Member, MemberState, Members};
+use super::preempts::Preempts;
 use super::{Asked, Clients};
 use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::FenceConfirmation;
 use crate::mutant::{Mutant, is_active};
-use crate::server::Server;
-use crate::server::timers::Timer;
+use crate::server::log::Log;
 use core::time::Duration;
 use outrider_hal::Instant;
 
+/// The backoff after the first failed fence.
+const RETRY_MIN: Duration = Duration::from_secs(10);
 /// The longest backoff after failed fences.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
@@ -51,33 +53,51 @@ pub struct Fence {
 }
 
 impl Clients<'_> {
-    /// The time of the next fence retry. `None` while a fence is in progress.
-    pub(in crate::server) fn next_fence_at(&self) -> Option<Instant> {
-        let waits = |member: &&Member| {
-            member.state == MemberState::Evicted
-                && !member.is_fenced
-                && member.fence_at > Instant(0)
-        };
-        let is_idle = self.fencing.is_none();
-        let waiting = self.members.all().iter().filter(|_| is_idle).filter(waits);
-        waiting.map(|member| member.fence_at).min()
-    }
-
     /// Stops the timers of retries that are due, however late the platform asks for them.
     pub(in crate::server) fn expire_fence_timers(&mut self, now: Instant) {
         let due = self.members.all_mut().iter_mut().filter(|member| member.fence_at <= now);
         due.for_each(|member| member.fence_at = Instant(0));
     }
+
+    /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
+    /// is answered when the release of all the client's resources is durable. Returns whether
+    /// the client must be evicted first.
+    pub(in crate::server) fn on_fence_request(
+        &mut self,
+        asked: Asked,
+        request: &FenceConfirmation,
+    ) -> bool {
+        let client = request.client;
+        let up = self.is_connected(client);
+        let member = self.members.find(client);
+        if let Err(error) = validate(member.as_deref(), up, request) {
+            self.answer(asked, Err(error));
+            return false;
+        }
+        let Some(member) = member else { return false };
+        member.is_fenced = true;
+        member.fence_waiter = Some(asked);
+        member.discards_journal |= member.is_journal_unreadable && request.nonce.is_none();
+        member.state == MemberState::Mounted
+    }
 }
 
-impl Server<'_> {
-    /// Returns the next client to fence. A platform that can fence calls this after each step, and
-    /// reports the result with [`fenced`](Self::fenced); no other request is returned until then. A
-    /// platform that cannot fence never calls it.
-    pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
-        self.serving()?;
-        let Clients { fencing, preempts, members, .. } = &mut self.clients;
-        if fencing.is_some() || !self.voter.may_act(now) {
+/// The platform's fences. One may outlast its term.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Fencing {
+    /// The client that the platform is fencing, until the platform reports the result.
+    client: Option<ClientId>,
+}
+
+impl Fencing {
+    /// Returns the next client to fence, unless a fence is in progress.
+    pub(in crate::server) fn poll(
+        &mut self,
+        now: Instant,
+        preempts: &Preempts,
+        members: &mut Members<'_>,
+    ) -> Option<Fence> {
+        if self.client.is_some() {
             return None;
         }
         let wants = |member: &&mut Member| {
@@ -89,49 +109,44 @@ impl Server<'_> {
         let member = members.all_mut().iter_mut().find(wants)?;
         member.fence_at = Instant(0);
         let (client, machine, failures) = (member.client, member.machine, member.fence_failures);
-        self.clients.fencing = Some(client);
+        self.client = Some(client);
         Some(Fence { client, machine, failures })
     }
 
-    /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,
-    /// and that none of its submitted I/O can still reach the device.
-    pub fn fenced(&mut self, now: Instant, client: ClientId, is_fenced: bool) {
-        if self.clients.fencing == Some(client) {
-            self.clients.fencing = None;
+    /// Handles the platform's result.
+    pub(in crate::server) fn on_result(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        is_fenced: bool,
+        members: &mut Members<'_>,
+        log: &mut Log<'_>,
+    ) {
+        if self.client == Some(client) {
+            self.client = None;
         }
         let is_fenced = is_fenced || is_active(Mutant::FailedFenceAccepted);
-        self.log.counters.fences += u64::from(is_fenced);
-        let first_pause = self.timers.duration(Timer::Fence);
-        let Some(member) = self.clients.members.find(client) else { return };
+        log.counters.fences += u64::from(is_fenced);
+        let Some(member) = members.find(client) else { return };
         if is_fenced {
             member.is_fenced = true;
         } else {
-            let pause = first_pause * (1 << u32::from(member.fence_failures.min(6)));
+            let pause = RETRY_MIN * (1 << u32::from(member.fence_failures.min(6)));
             member.fence_failures = member.fence_failures.saturating_add(1);
             member.fence_at = now.plus(pause.min(RETRY_MAX));
         }
     }
 
-    /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
-    /// is answered when the release of all the client's resources is durable.
-    pub(in crate::server) fn on_fence_request(
-        &mut self,
-        asked: Asked,
-        request: &FenceConfirmation,
-    ) {
-        let client = request.client;
-        let up = self.clients.is_connected(client);
-        let member = self.clients.members.find(client);
-        if let Err(error) = validate(member.as_deref(), up, request) {
-            return self.clients.answer(asked, Err(error));
-        }
-        let Some(member) = member else { return };
-        member.is_fenced = true;
-        member.fence_waiter = Some(asked);
-        member.discards_journal |= member.is_journal_unreadable && request.nonce.is_none();
-        if member.state == MemberState::Mounted {
-            self.begin_eviction(client);
-        }
+    /// The time of the next fence retry. `None` while a fence is in progress.
+    pub(in crate::server) fn next_fence_at(&self, members: &Members<'_>) -> Option<Instant> {
+        let waits = |member: &&Member| {
+            member.state == MemberState::Evicted
+                && !member.is_fenced
+                && member.fence_at > Instant(0)
+        };
+        let is_idle = self.client.is_none();
+        let waiting = members.all().iter().filter(|_| is_idle).filter(waits);
+        waiting.map(|member| member.fence_at).min()
     }
 }
 

@@ -3,26 +3,22 @@
 //! Nothing depends on a notice: a client that misses one finds the limits under the root of its
 //! next lease renewal.
 
+use super::Clients;
 use super::members::{Member, MemberState};
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerAnswer, ServerRequest};
-use crate::server::Server;
+use crate::server::commits::Commits;
 
-impl Server<'_> {
+impl Clients<'_> {
     /// Makes a notice due for every client that has a shard, if the limits are `new`. The answer is
     /// the number of connected clients that have yet to acknowledge one.
     pub(in crate::server) fn on_announce_limits(&mut self, is_new: bool) -> ServerAnswer<'static> {
         let writes = |member: &Member| member.shard != 0 && member.state == MemberState::Mounted;
         let mut waiting = 0;
-        for member in self.clients.members.all_mut().iter_mut().filter(|it| writes(it)) {
+        for member in self.members.all_mut().iter_mut().filter(|it| writes(it)) {
             member.is_limits_notice_due |= is_new;
-            let session = self
-                .clients
-                .sessions
-                .find(member.client)
-                .filter(|it| self.clients.sessions.is_up(*it));
-            let is_unanswered =
-                |it| self.clients.sessions.can_request(it, Kind::LimitsChanged).is_err();
+            let session = self.sessions.find(member.client).filter(|it| self.sessions.is_up(*it));
+            let is_unanswered = |it| self.sessions.can_request(it, Kind::LimitsChanged).is_err();
             waiting += u64::from(
                 session.is_some_and(|it| member.is_limits_notice_due || is_unanswered(it)),
             );
@@ -31,15 +27,14 @@ impl Server<'_> {
     }
 
     /// Sends the notices that are due.
-    pub(in crate::server) fn step_limits_notices(&mut self) {
-        let notice = ServerRequest::LimitsChanged(self.commits.root());
-        for member in self.clients.members.all_mut() {
+    pub(in crate::server) fn send_limits_notices(&mut self, commits: &Commits) {
+        let notice = ServerRequest::LimitsChanged(commits.root());
+        for member in self.members.all_mut() {
             if member.is_limits_notice_due
                 && member.state == MemberState::Mounted
-                && let Some(session) = self.clients.sessions.find(member.client)
+                && let Some(session) = self.sessions.find(member.client)
             {
-                member.is_limits_notice_due =
-                    self.clients.sessions.request(session, &notice).is_err();
+                member.is_limits_notice_due = self.sessions.request(session, &notice).is_err();
             }
         }
     }

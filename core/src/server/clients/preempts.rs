@@ -15,17 +15,19 @@
 //!   preemptible. Any other may write again as soon as its host has registered.
 //! * One request is awaited at a time, for at most [`ANSWER_TIMEOUT`].
 
-use super::members::{Member, MemberState};
-use crate::format::ClientId;
-use crate::format::quorum::{SLOTS, Slot, SlotRecord};
+use super::Clients;
+use super::members::{Member, MemberState, Members};
+use crate::format::quorum::{HostId, SLOTS, Slot, SlotRecord};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Preempt, ReservationKey, ServerRequest};
+use crate::format::{ClientId, Term};
 use crate::mutant::{Mutant, is_active};
+use crate::quorum::Voter;
 use crate::reservation::Mode;
-use crate::server::Server;
 use crate::server::events::ServerEvent;
+use crate::server::log::Log;
 use crate::server::registration::reservation_mode;
-use crate::server::timers::Timer;
+use crate::store::fenced::FencedLeaders;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -38,6 +40,9 @@ const RETRY_DOUBLINGS_MAX: u32 = 9;
 /// The preempts of a term. They have no timer: a leader steps at each renewal of its lease.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Preempts {
+    /// The key of the leader's host, and its round.
+    own_key: Option<ReservationKey>,
+    round: u64,
     /// The request that was made last in this pass, and the mount that got it.
     last: Option<(Preempt, ClientId)>,
     /// Until when its answer is awaited.
@@ -53,6 +58,11 @@ pub(in crate::server) struct Preempts {
 }
 
 impl Preempts {
+    /// The state of a leader on this host that begins to serve.
+    pub(in crate::server) fn new(host: HostId, term: Term) -> Preempts {
+        Preempts { own_key: ReservationKey::of(host), round: term.round(), ..Preempts::default() }
+    }
+
     /// Whether the fencing program leaves this evicted client to a preempt for now: while a mount
     /// is being asked, in the first [`ANSWER_TIMEOUT`] after the eviction.
     pub(super) fn delays_program(&self, now: Instant, member: &Member) -> bool {
@@ -61,12 +71,181 @@ impl Preempts {
     }
 
     /// Whether the server that wrote this record was preempted in its round.
-    pub(in crate::server) fn has_fenced(&self, record: &SlotRecord) -> bool {
+    fn has_fenced(&self, record: &SlotRecord) -> bool {
         self.fenced_rounds[record.slot.index()] == record.term.round()
     }
 
     fn restart(&mut self) {
         (self.last, self.passes, self.next_pass_at) = (None, 0, Instant(0));
+    }
+
+    /// Asks the next mount for the next preempt, if one is due.
+    pub(in crate::server) fn step(
+        &mut self,
+        now: Instant,
+        voter: &Voter<'_>,
+        clients: &mut Clients<'_>,
+    ) {
+        if reservation_mode(voter) != Mode::Enforce {
+            self.awaited_until = None;
+            return;
+        }
+        let members = clients.members.all_mut().iter_mut();
+        for member in members.filter(|member| member.state == MemberState::Evicted) {
+            member.seen_evicted_at.get_or_insert(now);
+        }
+        if self.awaited_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.awaited_until = None;
+        let members = clients.members.all().iter();
+        let evicted = members.filter(|it| it.state == MemberState::Evicted && !it.is_fenced);
+        let overdue = self.unfenced_leaders(voter).filter(|_| clients.has_listened_long(now));
+        let unfenced = evicted.count() + overdue.count();
+        let counted = (unfenced, if unfenced > 0 { clients.connected() } else { 0 });
+        let before = core::mem::replace(&mut self.counted, counted);
+        if counted.0 > before.0 || counted.1 > before.1 {
+            self.restart();
+        }
+        if self.next_pass_at <= now && !self.ask_next(now, voter, clients) {
+            let delay = RETRY_MIN * (1 << self.passes.min(RETRY_DOUBLINGS_MAX));
+            (self.last, self.test) = (None, None);
+            (self.passes, self.next_pass_at) = (self.passes + 1, now.plus(delay));
+        }
+    }
+
+    /// Continues the pass. Returns false at its end.
+    fn ask_next(&mut self, now: Instant, voter: &Voter<'_>, clients: &mut Clients<'_>) -> bool {
+        let last = self.last;
+        let (mut from, mut asked) =
+            last.map_or((0, ClientId(0)), |(preempt, client)| (preempt.key.number(), client));
+        while let Some(preempt) = self.first_dead_host(now, from, voter, clients) {
+            if preempt.key.number() != from {
+                asked = ClientId(0);
+            }
+            if let Some(client) = ask(clients, &preempt, asked.next()) {
+                self.last = Some((preempt, client));
+                self.awaited_until = Some(now.plus(ANSWER_TIMEOUT));
+                return true;
+            }
+            let Some(next) = preempt.key.number().checked_add(1) else { break };
+            (from, asked) = (next, ClientId(0));
+        }
+        false
+    }
+
+    /// The preempt of the host with the lowest key, from this number on, that is to be preempted.
+    fn first_dead_host(
+        &self,
+        now: Instant,
+        from: u64,
+        voter: &Voter<'_>,
+        clients: &Clients<'_>,
+    ) -> Option<Preempt> {
+        let members = clients.members.all().iter();
+        let of_clients = members.filter(|member| member.awaits_preempt()).map(Member::key);
+        let of_leaders = self.unfenced_leaders(voter).map(|record| ReservationKey::of(record.host));
+        let keys = of_clients.chain(of_leaders).flatten();
+        let test = self.test.map(Preempt::test);
+        let due = keys.filter_map(|key| self.due_preempt(now, key, voter, clients)).chain(test);
+        due.filter(|preempt| preempt.key.number() >= from).min_by_key(|preempt| preempt.key)
+    }
+
+    /// The preempt of this host, if it is due.
+    fn due_preempt(
+        &self,
+        now: Instant,
+        key: ReservationKey,
+        voter: &Voter<'_>,
+        clients: &Clients<'_>,
+    ) -> Option<Preempt> {
+        let members = clients.members.all();
+        let of_host = || members.iter().filter(|member| member.key() == Some(key));
+        let client = of_host().filter(|it| it.awaits_preempt()).map(|it| it.client).max();
+        let is_gone = |member: &Member| member.evicted;
+        let is_due = match client {
+            Some(_) => of_host().all(is_gone),
+            None => of_host().all(|it| it.is_fenced) && clients.has_listened_long(now),
+        };
+        let leaders =
+            self.unfenced_leaders(voter).filter(|it| ReservationKey::of(it.host) == Some(key));
+        let round = leaders.map(|record| record.term.round()).max().unwrap_or(0);
+        let is_own = self.own_key == Some(key);
+        (is_due && !is_own).then_some(Preempt { key, client: client.unwrap_or(ClientId(0)), round })
+    }
+
+    /// The preemptible servers that claim or lead an earlier round, and were not preempted in it.
+    fn unfenced_leaders<'a>(&self, voter: &'a Voter<'_>) -> impl Iterator<Item = &'a SlotRecord> {
+        let records = Slot::ALL.into_iter().filter_map(|slot| voter.view(slot).record());
+        records.filter(|record| {
+            let is_preemptible = record.published.is_some_and(|it| it.is_preemptible);
+            (is_preemptible || is_active(Mutant::AnyServerPreempted))
+                && record.state.is_active()
+                && record.term.round() < self.round
+                && !self.has_fenced(record)
+        })
+    }
+
+    /// Handles a mount's answer to a preempt request.
+    pub(in crate::server) fn on_answer(
+        &mut self,
+        by: ClientId,
+        proof: Option<Preempt>,
+        voter: &Voter<'_>,
+        members: &mut Members<'_>,
+        log: &mut Log<'_>,
+    ) {
+        if self.last.is_some_and(|(_, asked)| asked == by) {
+            self.awaited_until = None;
+        }
+        let Some(proof) = proof else { return };
+        self.test.take_if(|key| *key == proof.key);
+        log.push(ServerEvent::Preempted(by, proof));
+        for member in members.all_mut() {
+            let is_covered = member.key() == Some(proof.key) && member.client <= proof.client;
+            if is_covered && member.awaits_preempt() {
+                member.is_fenced = true;
+                log.counters.fences += 1;
+            }
+        }
+        let mut fenced_rounds = self.fenced_rounds;
+        for record in self.unfenced_leaders(voter) {
+            let round = record.term.round();
+            if ReservationKey::of(record.host) == Some(proof.key) && round <= proof.round {
+                fenced_rounds[record.slot.index()] = round;
+            }
+        }
+        self.fenced_rounds = fenced_rounds;
+    }
+
+    /// Handles a command's request to have its host preempted, as a test.
+    pub(in crate::server) fn on_test(
+        &mut self,
+        key: ReservationKey,
+        voter: &Voter<'_>,
+        members: &Members<'_>,
+    ) -> Result<(), ErrorCode> {
+        let is_other = |it: &Member| it.state == MemberState::Mounted && it.key() != Some(key);
+        if reservation_mode(voter) != Mode::Enforce {
+            return Err(ErrorCode::Invalid);
+        }
+        if !members.all().iter().any(is_other) {
+            return Err(ErrorCode::NotFound);
+        }
+        self.test = Some(key);
+        self.restart();
+        Ok(())
+    }
+
+    /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
+    /// slots. A configured slot with unknown contents could belong to any of them.
+    pub(in crate::server) fn fenced_leaders(&self, voter: &Voter<'_>) -> FencedLeaders {
+        if voter.has_unknown_leader() {
+            return FencedLeaders::NONE;
+        }
+        let records = Slot::ALL.into_iter().filter_map(|slot| voter.view(slot).record());
+        let acting = records.filter(|record| record.state.is_active() && !self.has_fenced(record));
+        FencedLeaders::all_but(acting.map(|record| record.term.round()))
     }
 }
 
@@ -80,168 +259,18 @@ impl Member {
     }
 }
 
-impl Server<'_> {
-    /// Asks the next mount for the next preempt, if one is due.
-    pub(in crate::server) fn step_preempts(&mut self, now: Instant) {
-        if reservation_mode(&self.voter) != Mode::Enforce {
-            self.clients.preempts.awaited_until = None;
-            return;
+/// Sends the request to the first connected mount of another host, from this client on.
+fn ask(clients: &mut Clients<'_>, preempt: &Preempt, mut from: ClientId) -> Option<ClientId> {
+    while let Some(member) = clients.members.first_from(from) {
+        if member.state == MemberState::Mounted
+            && member.key() != Some(preempt.key)
+            && let Some(session) = clients.sessions.find(member.client)
+            && clients.sessions.is_up(session)
+            && clients.sessions.request(session, &ServerRequest::Preempt(*preempt)).is_ok()
+        {
+            return Some(member.client);
         }
-        let members = self.clients.members.all_mut().iter_mut();
-        for member in members.filter(|member| member.state == MemberState::Evicted) {
-            member.seen_evicted_at.get_or_insert(now);
-        }
-        let preempts = &mut self.clients.preempts;
-        if preempts.awaited_until.is_some_and(|until| now < until) {
-            return;
-        }
-        preempts.awaited_until = None;
-        let members = self.clients.members.all().iter();
-        let evicted = members.filter(|it| it.state == MemberState::Evicted && !it.is_fenced);
-        let overdue = self.unfenced_leaders().filter(|_| self.are_leaders_overdue(now));
-        let unfenced = evicted.count() + overdue.count();
-        let counted = (unfenced, if unfenced > 0 { self.clients.connected() } else { 0 });
-        let preempts = &mut self.clients.preempts;
-        let before = core::mem::replace(&mut preempts.counted, counted);
-        if counted.0 > before.0 || counted.1 > before.1 {
-            preempts.restart();
-        }
-        if preempts.next_pass_at <= now && !self.ask_next(now) {
-            let preempts = &mut self.clients.preempts;
-            let delay = RETRY_MIN * (1 << preempts.passes.min(RETRY_DOUBLINGS_MAX));
-            (preempts.last, preempts.test) = (None, None);
-            (preempts.passes, preempts.next_pass_at) = (preempts.passes + 1, now.plus(delay));
-        }
+        from = member.client.next();
     }
-
-    /// Continues the pass. Returns false at its end.
-    fn ask_next(&mut self, now: Instant) -> bool {
-        let last = self.clients.preempts.last;
-        let (mut from, mut asked) =
-            last.map_or((0, ClientId(0)), |(preempt, client)| (preempt.key.number(), client));
-        while let Some(preempt) = self.first_dead_host(now, from) {
-            if preempt.key.number() != from {
-                asked = ClientId(0);
-            }
-            if let Some(client) = self.ask(&preempt, asked.next()) {
-                let preempts = &mut self.clients.preempts;
-                preempts.last = Some((preempt, client));
-                preempts.awaited_until = Some(now.plus(ANSWER_TIMEOUT));
-                return true;
-            }
-            let Some(next) = preempt.key.number().checked_add(1) else { break };
-            (from, asked) = (next, ClientId(0));
-        }
-        false
-    }
-
-    /// Sends the request to the first connected mount of another host, from this client on.
-    fn ask(&mut self, preempt: &Preempt, mut from: ClientId) -> Option<ClientId> {
-        while let Some(member) = self.clients.members.first_from(from) {
-            if member.state == MemberState::Mounted
-                && member.key() != Some(preempt.key)
-                && let Some(session) = self.clients.sessions.find(member.client)
-                && self.clients.sessions.is_up(session)
-                && self.clients.sessions.request(session, &ServerRequest::Preempt(*preempt)).is_ok()
-            {
-                return Some(member.client);
-            }
-            from = member.client.next();
-        }
-        None
-    }
-
-    /// The preempt of the host with the lowest key, from this number on, that is to be preempted.
-    fn first_dead_host(&self, now: Instant, from: u64) -> Option<Preempt> {
-        let members = self.clients.members.all().iter();
-        let of_clients = members.filter(|member| member.awaits_preempt()).map(Member::key);
-        let of_leaders = self.unfenced_leaders().map(|record| ReservationKey::of(record.host));
-        let keys = of_clients.chain(of_leaders).flatten();
-        let test = self.clients.preempts.test.map(Preempt::test);
-        let due = keys.filter_map(|key| self.due_preempt(now, key)).chain(test);
-        due.filter(|preempt| preempt.key.number() >= from).min_by_key(|preempt| preempt.key)
-    }
-
-    /// The preempt of this host, if it is due.
-    fn due_preempt(&self, now: Instant, key: ReservationKey) -> Option<Preempt> {
-        let members = self.clients.members.all();
-        let of_host = || members.iter().filter(|member| member.key() == Some(key));
-        let client = of_host().filter(|it| it.awaits_preempt()).map(|it| it.client).max();
-        let is_gone = |member: &Member| member.evicted;
-        let is_due = match client {
-            Some(_) => of_host().all(is_gone),
-            None => of_host().all(|it| it.is_fenced) && self.are_leaders_overdue(now),
-        };
-        let leaders = self.unfenced_leaders().filter(|it| ReservationKey::of(it.host) == Some(key));
-        let round = leaders.map(|record| record.term.round()).max().unwrap_or(0);
-        let is_own = ReservationKey::of(self.config.identity.host) == Some(key);
-        (is_due && !is_own).then_some(Preempt { key, client: client.unwrap_or(ClientId(0)), round })
-    }
-
-    /// The preemptible servers that claim or lead an earlier round, and were not preempted in it.
-    fn unfenced_leaders(&self) -> impl Iterator<Item = &SlotRecord> {
-        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());
-        records.filter(|record| {
-            let is_preemptible = record.published.is_some_and(|it| it.is_preemptible);
-            (is_preemptible || is_active(Mutant::AnyServerPreempted))
-                && record.state.is_active()
-                && record.term.round() < self.store.term().round()
-                && !self.clients.preempts.has_fenced(record)
-        })
-    }
-
-    /// Whether earlier leaders have had a recovery window to resign.
-    fn are_leaders_overdue(&self, now: Instant) -> bool {
-        let since = self.clients.listening_since;
-        since.is_some_and(|since| since.plus(self.clients.timing.recovery) <= now)
-    }
-
-    /// Handles a mount's answer to a preempt request.
-    pub(in crate::server) fn on_preempted(
-        &mut self,
-        now: Instant,
-        by: ClientId,
-        proof: Option<Preempt>,
-    ) {
-        let preempts = &mut self.clients.preempts;
-        if preempts.last.is_some_and(|(_, asked)| asked == by) {
-            preempts.awaited_until = None;
-        }
-        let Some(proof) = proof else { return };
-        preempts.test.take_if(|key| *key == proof.key);
-        self.log.push(ServerEvent::Preempted(by, proof));
-        for member in self.clients.members.all_mut() {
-            let is_covered = member.key() == Some(proof.key) && member.client <= proof.client;
-            if is_covered && member.awaits_preempt() {
-                member.is_fenced = true;
-                self.log.counters.fences += 1;
-            }
-        }
-        let mut fenced_rounds = self.clients.preempts.fenced_rounds;
-        for record in self.unfenced_leaders() {
-            let round = record.term.round();
-            if ReservationKey::of(record.host) == Some(proof.key) && round <= proof.round {
-                fenced_rounds[record.slot.index()] = round;
-            }
-        }
-        self.clients.preempts.fenced_rounds = fenced_rounds;
-        self.timers.set_at(Timer::Quarantine, now);
-    }
-
-    /// Handles a command's request to have its host preempted, as a test.
-    pub(in crate::server) fn on_preempt_test(
-        &mut self,
-        key: ReservationKey,
-    ) -> Result<(), ErrorCode> {
-        let is_other = |it: &Member| it.state == MemberState::Mounted && it.key() != Some(key);
-        if reservation_mode(&self.voter) != Mode::Enforce {
-            return Err(ErrorCode::Invalid);
-        }
-        if !self.clients.members.all().iter().any(is_other) {
-            return Err(ErrorCode::NotFound);
-        }
-        self.clients.preempts.test = Some(key);
-        self.clients.preempts.restart();
-        Ok(())
-    }
+    None
 }

@@ -18,7 +18,7 @@
 //!   not run until runs are recorded again.
 //! * At most one idle compaction runs at a time, and it starts only while no other compaction runs.
 
-use crate::server::timers::PICKER_POLL_INTERVAL;
+use crate::server::compaction::delays::PICKER_POLL_INTERVAL;
 use core::time::Duration;
 use outrider_hal::Instant;
 

@@ -16,7 +16,9 @@ use crate::format::wire::message::{Compacted, OUTPUTS_MAX};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::Pick;
-use crate::server::timers::{REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
+use crate::server::compaction::delays::{
+    REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT,
+};
 use heapless::Vec;
 use outrider_hal::Instant;
 

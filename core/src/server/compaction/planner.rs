@@ -46,10 +46,10 @@ use crate::lsm::picker::{
 };
 use crate::mutant::{Mutant, is_active};
 use crate::server::clients::members::Members;
+use crate::server::compaction::delays::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
 use crate::server::counters::CompactionCounters;
 use crate::server::limits::ServerLimits;
 use crate::server::request::{Context, Halt, Progress};
-use crate::server::timers::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
 use crate::store::Store;
 use core::time::Duration;
 use heapless::Vec;

@@ -16,7 +16,7 @@
 
 use crate::lsm::picker::EXHAUSTIVE;
 use crate::mutant::{Mutant, is_active};
-use crate::server::timers::PICKER_POLL_INTERVAL;
+use crate::server::compaction::delays::PICKER_POLL_INTERVAL;
 use outrider_hal::Instant;
 
 /// The ratio of each stage of a round.

@@ -12,7 +12,7 @@
 
 use crate::format::wire::message::AT_ONCE_MAX;
 use crate::net::RequestId;
-use crate::server::timers::COMPACTION_RETRY_DELAY;
+use crate::server::compaction::delays::COMPACTION_RETRY_DELAY;
 use outrider_hal::Instant;
 
 /// The maximum number of times that consecutive failures double the retry delay.

@@ -1,35 +1,36 @@
-//! Dispatch of incoming greetings, requests and answers.
+//! Dispatch of incoming requests and answers.
 //!
 //! # Invariants
 //!
 //! * No message is taken from a client unless `voter.may_act` holds.
 //! * A query about in-memory state is answered at once. A message that reads or changes the trees
 //!   becomes a request in the [table](crate::server::request::table), and is
-//!   [executed](crate::server::request::execute) in order.
+//!   [executed](crate::server::dispatch::execute) in order.
 //! * A message is removed from its session once its handling is decided. The client resends it to
 //!   the next leader unless it was answered.
 
+use crate::file_locks::Message;
 use crate::format::account::Shard;
-use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, Emitter, Outcome, Payload, RootNow, ServerAnswer, WaiterList,
+    ClientAnswer, ClientRequest, Emitter, EvictionCause, FileLockList, Outcome, Payload, RootNow,
+    ServerAnswer, WaiterList,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
-use crate::mutant::{Mutant, is_active};
 use crate::net::{Incoming, ServerSessionsEvent, SessionId};
 use crate::server::Server;
 use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::events::ServerEvent;
 use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
+use crate::server::locks::file_locks::Records;
 use crate::server::request::eviction::RecordUpdate;
-use crate::server::request::table::{Stage, Work};
+use crate::server::request::table::Work;
 use crate::server::request::trim::TrimState;
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
 use heapless::Vec;
-use outrider_hal::{Instant, StreamId};
+use outrider_hal::Instant;
 
 impl Server<'_> {
     /// Processes received messages, unless the leader's lease has expired.
@@ -61,105 +62,6 @@ impl Server<'_> {
         }
         let mounts = self.probes.reaching(now, &self.clients);
         self.voter.mounts_reaching(self.link.mounts_to_publish(now, mounts, &self.voter));
-    }
-
-    fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
-        match greeting.role {
-            Role::Mount | Role::Admin if self.serving().is_none() => {
-                self.clients.sessions.refuse(now, stream, ErrorCode::NotLeader);
-            }
-            Role::Mount => {
-                if let Err(error) = self.greet(now, stream, greeting) {
-                    self.log.counters.refused += 1;
-                    self.clients.sessions.refuse(now, stream, error);
-                }
-            }
-            Role::ReachProbe => {
-                self.log.counters.reach_probes += 1;
-                if self.probes.record(now, greeting.nonce, greeting.term) {
-                    self.voter.start_fast_polling(now);
-                }
-                match self.serving() {
-                    None => self.clients.sessions.answer_probe(now, stream),
-                    Some(_) => {
-                        if !self.probes.wait(stream, self.voter.write_again()) {
-                            self.clients.sessions.refuse(now, stream, ErrorCode::Busy);
-                        }
-                    }
-                }
-            }
-            Role::Admin => {
-                // If the limit is reached, the connection has been refused with a reason.
-                let _ = self.clients.sessions.admit_admin(now, stream);
-            }
-        }
-    }
-
-    /// Handles a client's greeting. A known client is admitted; a new one gets a record first.
-    fn greet(
-        &mut self,
-        now: Instant,
-        stream: StreamId,
-        greeting: &Greeting,
-    ) -> Result<(), ErrorCode> {
-        // A later leader has welcomed the client, so this leader's record of it is stale.
-        if self.serving().is_none_or(|term| greeting.term > term) {
-            return Err(ErrorCode::Stale);
-        }
-        let is_it = |known: &&Member| match greeting.client {
-            Some(client) => known.client == client,
-            None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
-        };
-        let known = self.clients.members.all().iter().find(is_it).copied();
-        let Some(Member { client, nonce, state, .. }) = known else {
-            return match greeting.client {
-                // Its farewell was executed, but the answer was lost.
-                Some(client) if greeting.farewell => {
-                    let _ = self.clients.sessions.admit(now, stream, client);
-                    Ok(())
-                }
-                Some(_) => Err(ErrorCode::Evicted),
-                None if self.settings.is_too_old(stream, &self.config.volume, &self.clients) => {
-                    Err(ErrorCode::BadFeature)
-                }
-                None => self.begin_greeting(stream, greeting),
-            };
-        };
-        if nonce != greeting.nonce {
-            return Err(ErrorCode::Invalid);
-        }
-        match state {
-            MemberState::Greeting | MemberState::Leaving | MemberState::Evicting => {
-                Err(ErrorCode::Busy)
-            }
-            MemberState::Evicted if greeting.farewell => {
-                // The client reports that it has stopped, which ends its quarantine.
-                let _ = self.clients.sessions.admit(now, stream, client);
-                Ok(())
-            }
-            MemberState::Evicted => Err(ErrorCode::Evicted),
-            MemberState::Mounted => {
-                self.admit(now, stream, client);
-                Ok(())
-            }
-        }
-    }
-
-    /// Begins to create the record of a new client, unless that is already in progress.
-    fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
-        let is_pending = self.requests.table.slots.iter().any(|slot| {
-            slot.stage != Stage::Free
-                && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
-        });
-        if is_pending || self.freeze.is_active() {
-            return Err(ErrorCode::Busy);
-        }
-        if self.clients.members.is_full() {
-            self.clients.courtesy.on_record_needed();
-        }
-        let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
-        let work = Work::Greet { stream, nonce, machine, client };
-        self.requests.table.begin(work, client).map(drop)
     }
 
     /// Dispatches the message at the head of a session.
@@ -236,23 +138,38 @@ impl Server<'_> {
             // These are answered by their handlers, possibly later.
             ClientRequest::LockRequest(record) => {
                 let Some(asked) = self.take(now, session) else { return };
-                if self.on_lock_request(now, asked, client, &record) == Err(ProtocolViolation) {
-                    self.begin_eviction(client);
+                if self.locks.on_lock_request(
+                    now,
+                    asked,
+                    client,
+                    &record,
+                    &mut self.clients,
+                    &mut self.log,
+                ) == Err(ProtocolViolation)
+                {
+                    self.begin_eviction(now, client, EvictionCause::Other);
                 }
                 return;
             }
             ClientRequest::FileLocks(list) => {
                 let list = Vec::from_slice(list.records()).expect("bounded by the message");
                 let Some(asked) = self.take(now, session) else { return };
-                if self.on_file_locks(asked, client, &list) == Err(ProtocolViolation) {
-                    self.begin_eviction(client);
+                if self.on_file_locks(now, asked, client, &list) == Err(ProtocolViolation) {
+                    self.begin_eviction(now, client, EvictionCause::Other);
                 }
                 return;
             }
             ClientRequest::Orphans(inos) => {
                 let inos = Vec::from_slice(inos.records()).expect("bounded by the message");
                 let Some(asked) = self.take(now, session) else { return };
-                return self.on_orphans(asked, &inos);
+                return self.orphans.on_query(
+                    asked,
+                    &inos,
+                    &self.store,
+                    &self.locks,
+                    &mut self.clients,
+                    &mut self.courtesy,
+                );
             }
             ClientRequest::Pin(request) => {
                 let Some(asked) = self.take(now, session) else { return };
@@ -287,7 +204,10 @@ impl Server<'_> {
             }
             ClientRequest::Fence(request) => {
                 let Some(asked) = self.take(now, session) else { return };
-                return self.on_fence_request(asked, &request);
+                if self.clients.on_fence_request(asked, &request) {
+                    self.begin_eviction(now, request.client, EvictionCause::Other);
+                }
+                return;
             }
             ClientRequest::Configure(wanted) => {
                 let Some(asked) = self.take(now, session) else { return };
@@ -317,7 +237,7 @@ impl Server<'_> {
             }
             ClientRequest::ListClientInfo(from) => {
                 let Some(asked) = self.take(now, session) else { return };
-                return self.report_client_info(now, asked, from);
+                return self.client_info.report(now, asked, from, &mut self.clients);
             }
             ClientRequest::Waits(skip) => {
                 let Some(asked) = self.take(now, session) else { return };
@@ -325,7 +245,7 @@ impl Server<'_> {
             }
             ClientRequest::Holders(query) => {
                 let Some(asked) = self.take(now, session) else { return };
-                return self.report_holders(asked, &query);
+                return self.locks.report_holders(asked, &query, &mut self.clients);
             }
             ClientRequest::WatchWaiters => {
                 let Some(asked) = self.take(now, session) else { return };
@@ -356,7 +276,7 @@ impl Server<'_> {
                 Outcome::Done(ServerAnswer::RefuseWaiters(count))
             }
             ClientRequest::SetClientInfo(client_info) => {
-                self.clients.set_info(now, client, &client_info);
+                self.client_info.insert(now, client, &client_info, &self.clients.members);
                 Outcome::Done(ServerAnswer::SetClientInfo)
             }
             ClientRequest::ListBadBlocks(from) => Outcome::Done(ServerAnswer::ListBadBlocks(
@@ -374,12 +294,14 @@ impl Server<'_> {
             ClientRequest::GetSettings => {
                 Outcome::Done(ServerAnswer::GetSettings(*self.config.volume.settings()))
             }
-            ClientRequest::TestPreempt(key) => match self.on_preempt_test(key) {
-                Ok(()) => Outcome::Done(ServerAnswer::TestPreempt),
-                Err(error) => Outcome::Failed(error, None),
-            },
+            ClientRequest::TestPreempt(key) => {
+                match self.preempts.on_test(key, &self.voter, &self.clients.members) {
+                    Ok(()) => Outcome::Done(ServerAnswer::TestPreempt),
+                    Err(error) => Outcome::Failed(error, None),
+                }
+            }
             ClientRequest::AnnounceLimits(is_new) => {
-                Outcome::Done(self.on_announce_limits(is_new != 0))
+                Outcome::Done(self.clients.on_announce_limits(is_new != 0))
             }
             ClientRequest::Farewell => Outcome::Done(ServerAnswer::Farewell),
             ClientRequest::Root => Outcome::Done(self.root_now(known)),
@@ -466,12 +388,14 @@ impl Server<'_> {
         }
         let Some(asked) = self.take(now, session) else { return };
         let result = match asked.1.kind() {
-            Kind::Recover => held.and_then(|held| self.on_held(now, client, &held)),
+            Kind::Recover => held.and_then(|held| {
+                self.locks.on_held(now, client, &held, &mut self.clients.members, &mut self.log)
+            }),
             Kind::LockNotify | Kind::FileLockNotify if error.is_some() => Err(ProtocolViolation),
             Kind::RetainedFiles => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::PartialGrant => error.map_or(Ok(()), |_| Err(ProtocolViolation)),
             Kind::InUse => {
-                self.locks.on_in_use(session, name, used);
+                self.orphans.on_in_use(session, name, used);
                 Ok(())
             }
             Kind::Compact => {
@@ -485,7 +409,16 @@ impl Server<'_> {
                 readiness.map(drop).ok_or(ProtocolViolation)
             }
             Kind::Preempt => {
-                self.on_preempted(now, client, proof);
+                self.preempts.on_answer(
+                    client,
+                    proof,
+                    &self.voter,
+                    &mut self.clients.members,
+                    &mut self.log,
+                );
+                if proof.is_some() {
+                    self.requests.recheck_quarantine(now);
+                }
                 Ok(())
             }
             Kind::Quiesce => {
@@ -497,7 +430,9 @@ impl Server<'_> {
                 Ok(())
             }
             Kind::Recall => {
-                self.on_recalled(now, client, returned);
+                if let Some(member) = self.clients.members.find(client) {
+                    member.on_recalled(now, returned);
+                }
                 Ok(())
             }
             Kind::LockNotify | Kind::FileLockNotify => Ok(()),
@@ -506,7 +441,32 @@ impl Server<'_> {
             _ => Err(ProtocolViolation),
         };
         if result == Err(ProtocolViolation) {
-            self.begin_eviction(client);
+            self.begin_eviction(now, client, EvictionCause::Other);
         }
+    }
+
+    /// Handles a client's batch of file lock messages.
+    fn on_file_locks(
+        &mut self,
+        now: Instant,
+        asked: Asked,
+        client: ClientId,
+        records: &Records,
+    ) -> Result<(), ProtocolViolation> {
+        let mut answers = Records::new();
+        for record in records {
+            let message = Message::parse(record).map_err(|_| ProtocolViolation)?;
+            self.evict_silent_holders(now, client, &message);
+            let answer = self.locks.on_file_lock(
+                client,
+                &message,
+                &mut self.clients.members,
+                &mut self.log,
+            )?;
+            answers.push(answer).map_err(|_| ProtocolViolation)?;
+        }
+        let answers = FileLockList::new(&answers).map_err(|_| ProtocolViolation)?;
+        self.clients.answer(asked, Ok(ServerAnswer::FileLocks(answers)));
+        Ok(())
     }
 }

@@ -23,7 +23,7 @@ fn ms(time: Duration) -> u32 {
 }
 
 impl Server<'_> {
-    pub(in crate::server) fn statfs(&self) -> ServerAnswer<'static> {
+    pub(super) fn statfs(&self) -> ServerAnswer<'static> {
         let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.state == MemberState::Mounted;
@@ -43,7 +43,7 @@ impl Server<'_> {
         })
     }
 
-    pub(in crate::server) fn status(&self, now: Instant) -> ServerAnswer<'static> {
+    pub(super) fn status(&self, now: Instant) -> ServerAnswer<'static> {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let leading = now.since(self.serving_since).as_millis();
         let (data_waiters, data_wait_ms) = self.waiters.summary(now);
@@ -71,10 +71,10 @@ impl Server<'_> {
         })
     }
 
-    pub(in crate::server) fn health(&self, now: Instant) -> ServerAnswer<'static> {
+    pub(super) fn health(&self, now: Instant) -> ServerAnswer<'static> {
         ServerAnswer::Health(Health {
             evictions: self.log.counters.evictions,
-            last_eviction: self.clients.courtesy.last_eviction(now),
+            last_eviction: self.courtesy.last_eviction(now),
             recovery_ms: ms(self.config.timing.recovery),
             limit_ms: ms(self.clients.silence_limit()),
             frozen_ms: self.freeze.remaining_ms(now),
@@ -83,7 +83,7 @@ impl Server<'_> {
     }
 
     /// Answers with the state of the clients whose id is at least `from`.
-    pub(in crate::server) fn report_clients(&mut self, now: Instant, asked: Asked, from: ClientId) {
+    pub(super) fn report_clients(&mut self, now: Instant, asked: Asked, from: ClientId) {
         let (mut list, mut from) = (Vec::<_, LIST_RECORDS_MAX>::new(), from);
         while let Some(member) = self.clients.members.first_from(from) {
             if list.push(self.client_status(now, &member)).is_err() {
@@ -126,7 +126,7 @@ impl Server<'_> {
     }
 
     /// Answers with the lock waiters and holders, skipping the first `skip`.
-    pub(in crate::server) fn report_waits(&mut self, now: Instant, asked: Asked, skip: u64) {
+    pub(super) fn report_waits(&mut self, now: Instant, asked: Asked, skip: u64) {
         let locks = &self.locks.cluster();
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let waits = locks.waiting().skip(skip).take(LIST_RECORDS_MAX).map(|wait| {

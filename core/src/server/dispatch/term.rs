@@ -10,14 +10,14 @@
 
 use crate::error::Error;
 use crate::format::features::INCOMPAT_KNOWN;
-use crate::format::quorum::Slot;
 use crate::quorum::{Notice, Slots};
+use crate::server::clients::courtesy::Courtesy;
+use crate::server::clients::preempts::Preempts;
 use crate::server::commits::Commits;
 use crate::server::events::ServerEvent;
 use crate::server::freeze::Freeze;
-use crate::server::timers::Timer;
+use crate::server::request::handovers::Handovers;
 use crate::server::{Phase, Server};
-use crate::store::fenced::FencedLeaders;
 use outrider_hal::Instant;
 
 impl Server<'_> {
@@ -63,7 +63,7 @@ impl Server<'_> {
     }
 
     /// Called when the newest root has been found. Takes over from the leader that wrote it.
-    pub(in crate::server) fn take_over(&mut self, now: Instant) {
+    pub(super) fn take_over(&mut self, now: Instant) {
         let Phase::Loading(term) = self.phase else { return };
         let root = self.store.root().expect("loaded");
         let newest = root.term();
@@ -78,7 +78,7 @@ impl Server<'_> {
             self.log.push(ServerEvent::VotersChanged);
             return self.end_term();
         }
-        match self.store.take_over(term, &self.fenced_leaders()) {
+        match self.store.take_over(term, &self.preempts.fenced_leaders(&self.voter)) {
             Ok(()) => self.phase = Phase::TakingOver(term),
             Err(error) => {
                 self.log.push(ServerEvent::TakeoverRefused(error));
@@ -88,7 +88,7 @@ impl Server<'_> {
     }
 
     /// Begins to accept clients, after all client records have been loaded.
-    pub(in crate::server) fn serve(&mut self, now: Instant) {
+    pub(super) fn serve(&mut self, now: Instant) {
         let Phase::LoadingClients(term) = self.phase else { return };
         self.phase = Phase::Serving(term);
         let stable = self.clients.members.stable(self.store.trees.next_seq);
@@ -99,11 +99,11 @@ impl Server<'_> {
         for at in 0..clients.members.all().len() {
             clients.on_booted(now, clients.members.all()[at].client);
         }
-        self.timers.set_at(Timer::Quarantine, now);
+        self.requests.recheck_quarantine(now);
+        self.preempts = Preempts::new(self.config.identity.host, term);
         self.log.counters.terms_served += 1;
         self.clients.sessions.begin(term);
-        self.start_locks(now);
-        self.start_file_locks();
+        self.locks.begin_recovery(now, &mut self.clients.members);
         self.voter.accepting(self.listener.endpoint());
         self.log.push(ServerEvent::Serving(term));
     }
@@ -124,7 +124,7 @@ impl Server<'_> {
     }
 
     /// Ends the term because the store, or the loading of the client records, has failed.
-    pub(in crate::server) fn resign(&mut self, error: Error) {
+    pub(super) fn resign(&mut self, error: Error) {
         self.log.push(ServerEvent::StoreFailed(error));
         let suspect = self.bad_blocks.block_of(
             error,
@@ -165,13 +165,20 @@ impl Server<'_> {
             waiters,
             settings,
             freeze,
-            timers,
+            recalls,
+            handovers,
+            courtesy,
+            preempts,
+            client_info,
+            orphans,
             // These outlive a term, or are set when one begins.
             phase: _,
             is_stopping: _,
             serving_since: _,
             voter: _,
             log: _,
+            epoch_writer: _,
+            fencing: _,
             listener: _,
             probes: _,
             leaving: _,
@@ -190,7 +197,12 @@ impl Server<'_> {
         readers.reset();
         waiters.reset();
         settings.reset();
-        timers.end_term();
+        recalls.reset();
+        client_info.reset();
+        orphans.reset();
+        *handovers = Handovers::default();
+        *courtesy = Courtesy::default();
+        *preempts = Preempts::default();
         *commits = Commits::new(&config.timing);
         *freeze = Freeze::new();
     }
@@ -219,19 +231,6 @@ impl Server<'_> {
         }
     }
 
-    /// The leaders of earlier rounds that are known to be fenced, according to the last scan of all
-    /// slots. A configured slot with unknown contents could belong to any of them.
-    pub(in crate::server) fn fenced_leaders(&self) -> FencedLeaders {
-        if self.voter.has_unknown_leader() {
-            return FencedLeaders::NONE;
-        }
-        let records = Slot::ALL.into_iter().filter_map(|slot| self.voter.view(slot).record());
-        let preempts = &self.clients.preempts;
-        let acting =
-            records.filter(|record| record.state.is_active() && !preempts.has_fenced(record));
-        FencedLeaders::all_but(acting.map(|record| record.term.round()))
-    }
-
     /// Whether this server can continue from the loaded root. If not, the term must end.
     fn can_follow_root(&mut self, now: Instant) -> bool {
         let root = self.store.root().expect("loaded");
@@ -245,7 +244,7 @@ impl Server<'_> {
     }
 
     /// The voters according to the newest durable root.
-    pub(in crate::server) fn root_voters(&self) -> Slots {
+    pub(super) fn root_voters(&self) -> Slots {
         let volume = &self.config.volume;
         let stored = self.store.root().and_then(|root| root.settings());
         let current = stored.filter(|stored| stored.generation >= volume.generation());

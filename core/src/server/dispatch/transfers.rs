@@ -49,7 +49,7 @@ pub(in crate::server) struct Transfers<'m> {
 
 impl Transfers<'_> {
     /// Allows the retries of another commit.
-    pub(in crate::server) fn renew_retries(&mut self) {
+    pub(super) fn renew_retries(&mut self) {
         self.retries_left = RETRIES_MAX;
     }
 
@@ -113,7 +113,10 @@ impl<'m> Server<'m> {
         if let Some(Completion { tag, op, .. }) = self.transfers.retries.pop_front() {
             return Some(Action::Block(BlockRequest { tag, op }));
         }
-        let request = self.poll_epoch_io(now).map(|op| BlockRequest { tag: TAG_EPOCH, op });
+        let request = self
+            .epoch_writer
+            .poll_request(now, self.serving(), &self.config.volume, &self.clients.members)
+            .map(|op| BlockRequest { tag: TAG_EPOCH, op });
         let request = request.or_else(|| {
             self.settings
                 .poll_request(&self.config.volume)
@@ -133,7 +136,7 @@ impl<'m> Server<'m> {
             self.on_flushed(now, &done);
         } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
-            self.on_epoch_io(now, done);
+            self.epoch_writer.handle_completion(now, done, &mut self.clients);
         } else if done.tag == TAG_SUPER {
             self.transfers.in_flight -= 1;
             match self.settings.handle_completion(
@@ -173,14 +176,14 @@ impl<'m> Server<'m> {
     }
 
     /// Fails the pending retries at the end of a term.
-    pub(in crate::server) fn cancel_retries(&mut self) {
+    pub(super) fn cancel_retries(&mut self) {
         while let Some(failed) = self.transfers.retries.pop_front() {
             self.on_transferred(failed);
         }
     }
 
     /// Submits the last flush of a term, if the action queue has room.
-    pub(in crate::server) fn flush(&mut self) {
+    pub(super) fn flush(&mut self) {
         let request = BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush };
         if self.actions.push_back(Action::Block(request)).is_ok() {
             self.transfers.in_flight += 1;

@@ -17,10 +17,12 @@
 //! * `refused_len` is bounded by the clients' windows, because each queued refusal keeps its
 //!   request unanswered.
 
+use super::LockServices;
+use super::retained_files::send_retained_files;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
-use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_SETTINGS};
+use crate::format::super_block::Super;
 use crate::format::wire::message::{
     ClientAnswer, Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome,
     PartialGrant, ServerAnswer, ServerRequest,
@@ -29,14 +31,16 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
-use crate::net::SessionId;
+use crate::net::{ServerSessions, SessionId};
 use crate::node::More;
-use crate::server::Server;
-use crate::server::clients::Asked;
-use crate::server::clients::members::{Member, MemberState};
+use crate::server::clients::members::{Member, MemberState, Members};
+use crate::server::clients::{Asked, Clients};
+use crate::server::commits::Commits;
+use crate::server::log::Log;
+use crate::server::request::forwarding::Forwarder;
 use crate::trace::TraceEvent;
 use heapless::Vec;
-use outrider_hal::{Instant, StreamId};
+use outrider_hal::Instant;
 
 /// Units of the lock server's work in a step.
 const LOCK_STEPS: u32 = 256;
@@ -86,56 +90,33 @@ impl<'m> ClusterLocks<'m> {
     }
 }
 
-impl Server<'_> {
+impl LockServices<'_> {
     /// Begins lock recovery, after all client records have been loaded.
-    pub(in crate::server) fn start_locks(&mut self, now: Instant) {
-        for member in self.clients.members.all().iter().filter(|member| !member.is_retention_over) {
-            let recorded = self.locks.cluster.server.record(member.client);
+    pub(in crate::server) fn begin_recovery(&mut self, now: Instant, members: &mut Members<'_>) {
+        for member in members.all().iter().filter(|member| !member.is_retention_over) {
+            let recorded = self.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
         }
-        self.locks.cluster.server.start();
-        for at in 0..self.clients.members.all().len() {
-            let Member { client, state, is_retention_over, has_journal, .. } =
-                self.clients.members.all()[at];
+        self.cluster.server.start();
+        for member in members.all_mut() {
+            // Any mounted client may hold file locks.
+            member.owes_file_locks = member.state == MemberState::Mounted;
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
-            let is_replayed = !has_journal || is_active(Mutant::LocksBeforeReplay);
-            if state == MemberState::Evicting && !is_retention_over && is_replayed {
+            let is_replayed = !member.has_journal || is_active(Mutant::LocksBeforeReplay);
+            if member.state == MemberState::Evicting && !member.is_retention_over && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
-                self.begin_retention(now, client);
+                self.begin_retention(now, member);
             }
         }
     }
 
-    /// Admits a client to the lock server and its session, or refuses it with a reason.
-    pub(in crate::server) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
-        // A connection that has ended shows nothing.
-        if self.clients.sessions.has_features(stream, 0)
-            && let Some(member) = self.clients.members.find(client)
-        {
-            member.notices.on_greeted(self.clients.sessions.has_features(stream, FEATURE_SETTINGS));
-        }
-        if self.settings.is_too_old(stream, &self.config.volume, &self.clients) {
-            return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
-        }
-        if !self.clients.sessions.has_features(stream, FEATURE_FILE_LOCKS) {
-            self.owes_no_file_locks(client);
-        }
-        if let Some(member) = self.clients.members.find(client) {
-            member.can_freeze = self.clients.sessions.has_features(stream, FEATURE_FREEZE);
-        }
-        let greeted = self.locks.cluster.server.handle_greeting(client);
-        match greeted {
-            Ok(()) => {
-                // If admission fails, the connection has been refused with a reason.
-                let _ = self.clients.sessions.admit(now, stream, client);
-                self.settings.send_notices(&self.config.volume, &mut self.clients);
-            }
+    /// Enters a client that greets, or gives the reason for refusing it.
+    pub(in crate::server) fn on_greeting(&mut self, client: ClientId) -> Result<(), ErrorCode> {
+        self.cluster.server.handle_greeting(client).map_err(|error| match error {
             // The locks of departed clients are still being released.
-            Err(GreetingError::Full) => self.clients.sessions.refuse(now, stream, ErrorCode::Busy),
-            Err(GreetingError::Departed) => {
-                self.clients.sessions.refuse(now, stream, ErrorCode::Evicted);
-            }
-        }
+            GreetingError::Full => ErrorCode::Busy,
+            GreetingError::Departed => ErrorCode::Evicted,
+        })
     }
 
     /// Handles a client's lock request or release.
@@ -145,14 +126,16 @@ impl Server<'_> {
         asked: Asked,
         client: ClientId,
         record: &LockRecord,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
     ) -> Result<(), ProtocolViolation> {
         let message = ToServer::parse(record).map_err(|_| ProtocolViolation)?;
-        self.log.trace_lock_received(now, client, &message);
-        let refusal = self.locks.cluster.server.handle_message(now, client, &message);
+        log.trace_lock_received(now, client, &message);
+        let refusal = self.cluster.server.handle_message(now, client, &message);
         if let Some(message) = refusal.map_err(|_| ProtocolViolation)? {
-            self.locks.cluster.refuse_later(Refused { asked, message });
+            self.cluster.refuse_later(Refused { asked, message });
         } else {
-            self.clients.answer(asked, Ok(ServerAnswer::LockRequest));
+            clients.answer(asked, Ok(ServerAnswer::LockRequest));
         }
         Ok(())
     }
@@ -163,62 +146,85 @@ impl Server<'_> {
         now: Instant,
         client: ClientId,
         held: &Vec<Held, HELD_LOCKS_MAX>,
+        members: &mut Members<'_>,
+        log: &mut Log<'_>,
     ) -> Result<(), ProtocolViolation> {
-        self.log.tracer.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
-        let member = self.clients.members.find(client).ok_or(ProtocolViolation)?;
+        log.tracer.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
+        let member = members.find(client).ok_or(ProtocolViolation)?;
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(ProtocolViolation) };
         }
-        self.locks.cluster.server.handle_batch(now, client, held).map_err(|_| ProtocolViolation)
+        self.cluster.server.handle_batch(now, client, held).map_err(|_| ProtocolViolation)
     }
 
     /// Steps the lock server and sends its messages.
-    pub(in crate::server) fn step_locks(&mut self, now: Instant) -> More {
-        let more = self.locks.cluster.server.step(now, LOCK_STEPS);
-        self.send_refusals();
-        self.clients.members.update_retained();
-        for at in 0..self.clients.members.all().len() {
-            let Member { client, is_recovery_requested, is_new, .. } =
-                self.clients.members.all()[at];
-            let Some(session) = self.clients.sessions.find(client) else { continue };
-            if !self.send_retained_files(session, at) {
+    pub(in crate::server) fn step_cluster_locks(
+        &mut self,
+        now: Instant,
+        forwarder: &Forwarder<'_, '_>,
+        volume: &Super,
+        commits: &Commits,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) -> More {
+        let more = self.cluster.server.step(now, LOCK_STEPS);
+        self.send_refusals(commits, clients, log);
+        clients.members.update_retained();
+        for at in 0..clients.members.all().len() {
+            let Member { client, is_recovery_requested, is_new, .. } = clients.members.all()[at];
+            let Some(session) = clients.sessions.find(client) else { continue };
+            if volume.has_declarations() && !send_retained_files(session, at, clients) {
                 continue;
             }
             if is_new && !is_recovery_requested {
                 let from = ServerRequest::Recover(KeyBytes::ZERO);
-                let asked = self.clients.sessions.request(session, &from).is_ok();
-                self.clients.members.all_mut()[at].is_recovery_requested = asked;
+                let asked = clients.sessions.request(session, &from).is_ok();
+                clients.members.all_mut()[at].is_recovery_requested = asked;
             }
-            if !is_new || self.clients.members.all()[at].is_recovery_requested {
-                self.notify(now, session, client);
+            if !is_new || clients.members.all()[at].is_recovery_requested {
+                self.notify(now, client, forwarder, commits, clients, log);
             }
         }
         more
     }
 
     /// Sends a client its pending lock messages, as far as the windows allow.
-    fn notify(&mut self, now: Instant, session: SessionId, client: ClientId) {
-        let can =
-            |server: &Server<'_>, kind| server.clients.sessions.can_request(session, kind).is_ok();
+    fn notify(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        forwarder: &Forwarder<'_, '_>,
+        commits: &Commits,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
+        let Some(session) = clients.sessions.find(client) else { return };
         let kinds = [Kind::LockNotify, Kind::PartialGrant, Kind::Recover];
-        while kinds.into_iter().all(|kind| can(self, kind)) {
-            let Some(message) = self.locks.cluster.server.poll_message(client) else {
+        while kinds.into_iter().all(|kind| clients.sessions.can_request(session, kind).is_ok()) {
+            let Some(message) = self.cluster.server.poll_message(client) else {
                 return;
             };
             if matches!(message, ToClient::Grant { .. }) {
-                self.forward_blocks(now, session, client);
+                forwarder.send(now, session, client, clients);
             }
-            let sent = self.send(session, &message);
+            let sent = self.send(session, &message, commits, &mut clients.sessions, log);
             assert!(sent, "the window was checked");
         }
     }
 
-    fn send(&mut self, session: SessionId, message: &ToClient) -> bool {
+    fn send(
+        &mut self,
+        session: SessionId,
+        message: &ToClient,
+        commits: &Commits,
+        sessions: &mut ServerSessions<'_>,
+        log: &mut Log<'_>,
+    ) -> bool {
         let request = match (message, message.emit()) {
             (ToClient::Recover { from }, _) => ServerRequest::Recover((*from).into()),
             (ToClient::Grant { name, .. }, Some(lock)) => {
-                let excluded = self.locks.cluster.server.exclusions(name);
-                let grant = PartialGrant { lock, root: self.commits.root(), excluded };
+                let excluded = self.cluster.server.exclusions(name);
+                let grant = PartialGrant { lock, root: commits.root(), excluded };
                 match excluded == Exclusions::NONE {
                     true => ServerRequest::LockNotify(grant.notice()),
                     false => ServerRequest::PartialGrant(grant),
@@ -231,28 +237,33 @@ impl Server<'_> {
                 unreachable!("these messages have a lock record")
             }
         };
-        let is_sent = self.clients.sessions.request(session, &request).is_ok();
+        let is_sent = sessions.request(session, &request).is_ok();
         if is_sent {
-            let client = self.clients.sessions.client(session).unwrap_or_default();
-            self.log.trace_lock_sent(client, message);
+            let client = sessions.client(session).unwrap_or_default();
+            log.trace_lock_sent(client, message);
         }
         is_sent
     }
 
-    pub(in crate::server) fn send_refusals(&mut self) {
+    pub(in crate::server) fn send_refusals(
+        &mut self,
+        commits: &Commits,
+        clients: &mut Clients<'_>,
+        log: &mut Log<'_>,
+    ) {
         let mut kept = 0;
-        for at in 0..self.locks.cluster.refused_len {
-            let Some(refused) = self.locks.cluster.refused[at] else { continue };
+        for at in 0..self.cluster.refused_len {
+            let Some(refused) = self.cluster.refused[at] else { continue };
             let Refused { asked: asked @ (session, _), message } = refused;
-            let is_closed = self.clients.sessions.client(session).is_none();
-            if is_closed || self.send(session, &message) {
-                self.clients.answer(asked, Ok(ServerAnswer::LockRequest));
+            let is_closed = clients.sessions.client(session).is_none();
+            if is_closed || self.send(session, &message, commits, &mut clients.sessions, log) {
+                clients.answer(asked, Ok(ServerAnswer::LockRequest));
             } else {
-                self.locks.cluster.refused[kept] = Some(refused);
+                self.cluster.refused[kept] = Some(refused);
                 kept += 1;
             }
         }
-        self.locks.cluster.refused_len = kept;
+        self.cluster.refused_len = kept;
     }
 }
 

@@ -28,9 +28,10 @@ use crate::format::wire::message::{INOS_MAX, InoSet, Inos, ServerAnswer, ServerR
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{RequestId, SessionId};
-use crate::server::Server;
-use crate::server::clients::Asked;
+use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::members::{Member, MemberState};
+use crate::server::clients::{Asked, Clients};
+use crate::store::Store;
 use heapless::Vec;
 use zerocopy::little_endian::U64;
 
@@ -42,25 +43,26 @@ struct Query {
 }
 
 /// The state of the orphan query.
-pub(super) struct Orphans<'m> {
+pub(in crate::server) struct Orphans<'m> {
     query: Option<Query>,
     /// The requests whose answers are outstanding.
     asked: &'m mut [Option<(SessionId, RequestId)>],
 }
 
 impl<'m> Orphans<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, clients: u32) -> Result<Orphans<'m>, ArenaFull> {
+    pub(in crate::server) fn carve(
+        arena: &mut Arena<'m>,
+        clients: u32,
+    ) -> Result<Orphans<'m>, ArenaFull> {
         Ok(Orphans { query: None, asked: arena.slice(clients, |_| None)? })
     }
 
     /// Clears the state at the end of a query or a term.
-    pub(super) fn reset(&mut self) {
+    pub(in crate::server) fn reset(&mut self) {
         self.query = None;
         self.asked.fill(None);
     }
-}
 
-impl LockServices<'_> {
     /// Handles a client's list of the inodes that it uses. `None` counts as all of them.
     pub(in crate::server) fn on_in_use(
         &mut self,
@@ -68,9 +70,9 @@ impl LockServices<'_> {
         name: RequestId,
         used: Option<InoSet>,
     ) {
-        let asked = self.orphans.asked.iter_mut().find(|asked| **asked == Some((session, name)));
+        let asked = self.asked.iter_mut().find(|asked| **asked == Some((session, name)));
         // Ignores a late answer to a query that has failed.
-        let (Some(asked), Some(query)) = (asked, &mut self.orphans.query) else {
+        let (Some(asked), Some(query)) = (asked, &mut self.query) else {
             return;
         };
         *asked = None;
@@ -79,77 +81,78 @@ impl LockServices<'_> {
             None => query.used = query.all,
         }
     }
-}
 
-impl Server<'_> {
     /// Handles a client's query.
-    pub(in crate::server) fn on_orphans(&mut self, asked: Asked, inos: &Vec<U64, INOS_MAX>) {
+    pub(in crate::server) fn on_query(
+        &mut self,
+        asked: Asked,
+        inos: &Vec<U64, INOS_MAX>,
+        store: &Store<'_>,
+        locks: &LockServices<'_>,
+        clients: &mut Clients<'_>,
+        courtesy: &mut Courtesy,
+    ) {
         let (session, _) = asked;
         let inos = Inos::new(inos).expect("it was parsed");
-        let is_early = self.locks.cluster.server.is_recovering() || !self.can_ask_all(session);
+        let is_early = locks.cluster().is_recovering() || !can_ask_all(clients, session);
         // A silent client only delays deletions, which matters when space is short.
-        if is_early && self.store.trees.free.free_blocks() < self.config.volume.blocks() / 10 {
-            self.clients.courtesy.on_space_needed();
+        if is_early && store.trees.free.free_blocks() < store.volume().blocks() / 10 {
+            courtesy.on_space_needed();
         }
-        if self.locks.orphans.query.is_some()
-            || is_early && !is_active(Mutant::OrphansBeforeRecovery)
-        {
-            return self.clients.answer(asked, Err(ErrorCode::Busy));
+        if self.query.is_some() || is_early && !is_active(Mutant::OrphansBeforeRecovery) {
+            return clients.answer(asked, Err(ErrorCode::Busy));
         }
-        for at in 0..self.clients.members.all().len() {
-            let other = self.other(at, session);
-            self.locks.orphans.asked[at] = other.map(|other| {
-                let name = self.clients.sessions.request(other, &ServerRequest::InUse(inos));
+        for at in 0..clients.members.all().len() {
+            let other = other(clients, at, session);
+            self.asked[at] = other.map(|other| {
+                let name = clients.sessions.request(other, &ServerRequest::InUse(inos));
                 (other, name.expect("the window was checked"))
             });
         }
         let (all, used) = (inos.all(), InoSet::default());
-        self.locks.orphans.query = Some(Query { asked, all, used });
-    }
-
-    /// The session of the member at index `at`, if it is mounted and not the requester.
-    fn other(&self, at: usize, requester: SessionId) -> Option<SessionId> {
-        let member = self.clients.members.all().get(at)?;
-        let asked = member.state == MemberState::Mounted;
-        self.clients.sessions.find(member.client).filter(|session| {
-            let here =
-                !is_active(Mutant::OrphansBeforeRecovery) || self.clients.sessions.is_up(*session);
-            asked && here && *session != requester
-        })
-    }
-
-    fn can_ask_all(&self, requester: SessionId) -> bool {
-        let can_ask = |member: &Member| match member.state {
-            // The client is not mounted yet, or no longer.
-            MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
-            MemberState::Evicting => false,
-            MemberState::Mounted => {
-                self.clients.sessions.find(member.client).is_some_and(|session| {
-                    let can_send = self.clients.sessions.can_request(session, Kind::InUse).is_ok();
-                    session == requester || self.clients.sessions.is_up(session) && can_send
-                })
-            }
-        };
-        self.clients.members.all().iter().all(can_ask)
+        self.query = Some(Query { asked, all, used });
     }
 
     /// Answers the query once it is complete or has failed.
-    pub(in crate::server) fn step_orphans(&mut self) {
-        let Some(Query { asked, all, used }) = &self.locks.orphans.query else {
+    pub(in crate::server) fn step(&mut self, clients: &mut Clients<'_>) {
+        let Some(Query { asked, all, used }) = &self.query else {
             return;
         };
-        let waiting = self.locks.orphans.asked.iter().flatten();
+        let waiting = self.asked.iter().flatten();
         let (mut waits, mut fails) = (false, false);
         for (other, _) in waiting {
             waits = true;
-            fails |= !self.clients.sessions.is_up(*other);
+            fails |= !clients.sessions.is_up(*other);
         }
         let answer = match (waits, fails) {
             (_, true) => Err(ErrorCode::Busy),
             (false, false) => Ok(ServerAnswer::Orphans(all.without(*used))),
             (true, false) => return,
         };
-        self.clients.answer(*asked, answer);
-        self.locks.orphans.reset();
+        clients.answer(*asked, answer);
+        self.reset();
     }
+}
+
+/// The session of the member at index `at`, if it is mounted and not the requester.
+fn other(clients: &Clients<'_>, at: usize, requester: SessionId) -> Option<SessionId> {
+    let member = clients.members.all().get(at)?;
+    let asked = member.state == MemberState::Mounted;
+    clients.sessions.find(member.client).filter(|session| {
+        let here = !is_active(Mutant::OrphansBeforeRecovery) || clients.sessions.is_up(*session);
+        asked && here && *session != requester
+    })
+}
+
+fn can_ask_all(clients: &Clients<'_>, requester: SessionId) -> bool {
+    let can_ask = |member: &Member| match member.state {
+        // The client is not mounted yet, or no longer.
+        MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
+        MemberState::Evicting => false,
+        MemberState::Mounted => clients.sessions.find(member.client).is_some_and(|session| {
+            let can_send = clients.sessions.can_request(session, Kind::InUse).is_ok();
+            session == requester || clients.sessions.is_up(session) && can_send
+        }),
+    };
+    clients.members.all().iter().all(can_ask)
 }

@@ -17,12 +17,12 @@ use crate::mutant::{Mutant, is_active};
 use zerocopy::IntoBytes;
 
 /// The key of a client's declaration.
-pub(super) fn key(client: ClientId) -> ClientKey {
+pub(in crate::server) fn key(client: ClientId) -> ClientKey {
     ClientKey::new(client, ClientPart::Declaration)
 }
 
 /// Replaces a client's declaration with the ranges in `payload`.
-pub(super) fn declare(
+pub(in crate::server) fn declare(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     payload: &[u8],
@@ -36,7 +36,10 @@ pub(super) fn declare(
 }
 
 /// A client's declaration, if it has one.
-pub(super) fn read(cx: &mut Context<'_, '_>, client: ClientId) -> Result<Option<FileSet>, Halt> {
+pub(in crate::server) fn read(
+    cx: &mut Context<'_, '_>,
+    client: ClientId,
+) -> Result<Option<FileSet>, Halt> {
     let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
     let Some(value) = trees.clients.lookup(key(client).as_bytes(), cache, cx.pins)? else {
         return Ok(None);
@@ -46,7 +49,7 @@ pub(super) fn read(cx: &mut Context<'_, '_>, client: ClientId) -> Result<Option<
 }
 
 /// A client's declaration with the inodes among `used`; `None` if there is nothing to update.
-pub(super) fn with_created(
+pub(in crate::server) fn with_created(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     used: PoolParts<'_>,

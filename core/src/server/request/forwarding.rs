@@ -15,11 +15,12 @@ use crate::block::Cache;
 use crate::format::block::Magic;
 use crate::format::btree::{BlockRef, Node};
 use crate::format::wire::blocks::pack;
+use crate::format::wire::message::ManifestRoot;
 use crate::format::{ClientId, CommitNo};
 use crate::lsm::manifest::RunPlace;
 use crate::mutant::{Mutant, is_active};
 use crate::net::SessionId;
-use crate::server::Server;
+use crate::server::clients::Clients;
 use heapless::Deque;
 use outrider_hal::Instant;
 
@@ -106,26 +107,34 @@ impl Packer<'_, '_> {
     }
 }
 
-impl Server<'_> {
-    /// Sends a client the blocks that are new to it, if locks are changing hands. Call it before a
-    /// grant is queued.
-    pub(in crate::server) fn forward_blocks(
-        &mut self,
+/// What can be forwarded in one step.
+pub(in crate::server) struct Forwarder<'a, 'm> {
+    /// `None` unless locks are changing hands.
+    pub(super) recent_runs: Option<&'a RecentRuns>,
+    /// The confirmed manifest.
+    pub(super) root: ManifestRoot,
+    pub(super) cache: &'a Cache<'m>,
+}
+
+impl Forwarder<'_, '_> {
+    /// Sends a client the blocks that are new to it. Call it before a grant is queued.
+    pub(in crate::server) fn send(
+        &self,
         now: Instant,
         session: SessionId,
         client: ClientId,
+        clients: &mut Clients<'_>,
     ) {
-        let (requests, root) = (&self.requests, self.commits.root());
-        if now >= requests.handover_window_end || is_active(Mutant::BlocksNotForwarded) {
+        if is_active(Mutant::BlocksNotForwarded) {
             return;
         }
-        let Some(member) = self.clients.members.find(client) else { return };
-        let all = Forwarded { commit: root.commit, runs: requests.recent_runs.count };
+        let Forwarder { recent_runs: Some(recent_runs), root, cache } = *self else { return };
+        let Some(member) = clients.members.find(client) else { return };
+        let all = Forwarded { commit: root.commit, runs: recent_runs.count };
         let before = core::mem::replace(&mut member.forwarded, all);
-        let cache = &self.store.cache;
-        self.clients.sessions.send_blocks(now, session, |space| {
+        clients.sessions.send_blocks(now, session, |space| {
             let mut packer = Packer { cache, space, len: 0 };
-            let mut runs = requests.recent_runs.since(before.runs, client);
+            let mut runs = recent_runs.since(before.runs, client);
             // In the order in which they are probably needed.
             runs.next().into_iter().for_each(|run| packer.add_run(run));
             packer.add_nodes(BlockRef::new(root.blkno, root.seq), root.height, before.commit);

@@ -94,7 +94,7 @@ impl FreedRegions {
     }
 
     /// Ends the period, if it is over.
-    pub(super) fn age(&mut self, now: Instant) {
+    pub(in crate::server) fn age(&mut self, now: Instant) {
         if now < self.period_end {
             return;
         }

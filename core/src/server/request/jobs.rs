@@ -1,50 +1,53 @@
-//! Background jobs: free space maintenance, checks of bad blocks and compaction.
+//! Background jobs that maintain the free space.
 //!
 //! # Invariants
 //!
-//! * Each job is an ordinary request in the table. At most one maintains free space, one checks a
-//!   block, one picks a compaction, and one compacts.
+//! * Each job is an ordinary request in the table, and they run one at a time.
 
+use super::Requests;
 use super::freed::FIRST_OF_LEADERS;
-use super::table::{Slot, Stage, Work};
+use super::table::Work;
 use crate::format::ClientId;
-use crate::server::timers::Timer;
-use crate::server::{Phase, Server};
+use crate::store::Store;
+use crate::store::fenced::FencedLeaders;
+use core::time::Duration;
 use outrider_hal::Instant;
 
-impl Server<'_> {
-    /// Begins the jobs that are due.
-    pub(super) fn begin_jobs(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Serving(_)) {
-            return;
-        }
-        self.requests.drain.take_released(&mut self.store);
-        let is_space_job = |slot: &Slot<'_>| {
-            let is_it = matches!(slot.work, Work::DrainFreed | Work::FreeQuarantined { .. });
-            is_it && slot.stage != Stage::Free
-        };
-        // The space jobs run one at a time. If the table is full, a later step retries.
-        let is_running = self.requests.table.slots.iter().any(is_space_job);
-        let needs_drain = self.requests.needs_drain(&self.store.trees);
-        let checks = [Timer::Quarantine, Timer::QuarantineRetry];
-        if checks.iter().any(|timer| self.timers.is_due(now, *timer)) {
-            checks.iter().for_each(|timer| self.timers.stop(*timer));
-            self.store.set_fenced_leaders(self.fenced_leaders());
+/// The interval at which the space quarantined for earlier leaders is checked.
+const QUARANTINE_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay of a check that could not begin.
+const QUARANTINE_RETRY: Duration = Duration::from_millis(200);
+
+impl Requests<'_> {
+    /// Has the quarantined space checked at once, because a leader may have been fenced.
+    pub(in crate::server) fn recheck_quarantine(&mut self, now: Instant) {
+        self.quarantine_at = now;
+    }
+
+    pub(in crate::server) fn poll_timeout(&self) -> Instant {
+        self.quarantine_at
+    }
+
+    /// Begins the job that is due. If the table is full, a later step retries.
+    pub(in crate::server) fn step_space_jobs(
+        &mut self,
+        now: Instant,
+        store: &mut Store<'_>,
+        fenced_leaders: impl FnOnce() -> FencedLeaders,
+    ) {
+        self.drain.take_released(store);
+        let is_running = self
+            .table
+            .active()
+            .any(|slot| matches!(slot.work, Work::DrainFreed | Work::FreeQuarantined { .. }));
+        if self.quarantine_at <= now {
+            store.set_fenced_leaders(fenced_leaders());
             let work = Work::FreeQuarantined { from: FIRST_OF_LEADERS };
-            let has_begun = !is_running && self.requests.table.begin(work, ClientId(0)).is_ok();
-            let next = if has_begun { Timer::Quarantine } else { Timer::QuarantineRetry };
-            self.timers.set(now, next);
-        } else if needs_drain && !is_running {
-            let _ = self.requests.table.begin(Work::DrainFreed, ClientId(0));
+            let has_begun = !is_running && self.table.begin(work, ClientId(0)).is_ok();
+            self.quarantine_at =
+                now.plus(if has_begun { QUARANTINE_INTERVAL } else { QUARANTINE_RETRY });
+        } else if self.needs_drain(&store.trees) && !is_running {
+            let _ = self.table.begin(Work::DrainFreed, ClientId(0));
         }
-        self.bad_blocks.step(now, &mut self.store, &mut self.requests.table);
-        self.compactions.step(
-            now,
-            &self.store,
-            &mut self.requests,
-            &mut self.clients,
-            &mut self.bad_blocks,
-            &mut self.log,
-        );
     }
 }

@@ -15,7 +15,7 @@
 //! # Invariants
 //!
 //! * A loan waits only for work in progress: the answer to a recall, announced blocks, the draining
-//!   of freed extents, a trim or a compaction. It waits at most [`Timer::Recall`], or
+//!   of freed extents, a trim or a compaction. It waits at most [`RECALL_MAX`], or
 //!   [`RECLAIM_MAX`] if a request on the mount waits for it.
 //! * A client that had nothing gets no further recall until it receives a loan, or until a short
 //!   delay has passed in which it may have deleted files. On a volume that is really full, loans
@@ -23,166 +23,158 @@
 //! * The recall state ends with the term. The next leader sends new recalls, and the old ones are
 //!   harmless.
 
-use super::Requests;
 use super::loan::{LoanState, SpaceWait};
-use super::table::{Stage, Work};
+use super::table::{Slot, Table, Work};
 use crate::block::Chaos;
-use crate::format::ClientId;
 use crate::format::records::Pool;
 use crate::format::wire::message::{LoanPurpose, ServerRequest};
-use crate::server::Server;
-use crate::server::clients::members::{Member, MemberState, RecallState};
+use crate::format::{ClientId, CommitNo};
+use crate::server::clients::Clients;
+use crate::server::clients::members::{Member, MemberState, Members, RecallState};
+use crate::server::commits::Commits;
+use crate::server::compaction::Compactions;
 use crate::server::compaction::reclaim::Pressure;
-use crate::server::timers::Timer;
+use crate::server::log::Log;
+use crate::store::Store;
 use core::time::Duration;
 use outrider_hal::Instant;
 
+/// The longest that a loan waits for a recall. A client answers within milliseconds.
+const RECALL_MAX: Duration = Duration::from_secs(1);
 /// The longest that a loan waits for compactions.
 const RECLAIM_MAX: Duration = Duration::from_secs(5);
 
-/// Whether the volume lacks space for a loan that a request on the mount waits for.
-fn is_awaited(loan: &LoanState) -> bool {
-    loan.lacks.is_some() && !matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Prefetch)
+impl LoanState {
+    /// Whether the volume lacks space for it, and a request on the mount waits for it.
+    pub(in crate::server) fn is_awaited(&self) -> bool {
+        self.lacks.is_some()
+            && !matches!(self.purpose, LoanPurpose::Unstated | LoanPurpose::Prefetch)
+    }
+
+    /// The urgency of compaction after it has found no space. Mild pressure is applied once.
+    pub(in crate::server) fn pressure(&self) -> Option<Pressure> {
+        let deletes = matches!(self.purpose, LoanPurpose::Unstated | LoanPurpose::Delete);
+        match self.lacks? == Pool::Runs && deletes {
+            true => Some(Pressure::Urgent),
+            false => self.space_wait.is_none().then_some(Pressure::Mild),
+        }
+    }
+
+    /// Begins or continues to wait for more than `free` blocks, if any are coming.
+    pub(in crate::server) fn wait(&mut self, now: Instant, free: u64, is_coming: bool) {
+        let wait = if self.is_awaited() { RECLAIM_MAX } else { RECALL_MAX };
+        let until = self.space_wait.map_or(now.plus(wait), |short| short.until);
+        self.space_wait = Some(SpaceWait { until, free });
+        self.is_last = now >= until || !is_coming;
+    }
 }
 
-/// The urgency of compaction for a loan.
-fn pressure(loan: &LoanState) -> Option<Pressure> {
-    let deletes = matches!(loan.purpose, LoanPurpose::Unstated | LoanPurpose::Delete);
-    loan.lacks.map(|pool| match pool == Pool::Runs && deletes {
-        true => Pressure::Urgent,
-        false => Pressure::Mild,
-    })
+/// The leader's state about returned space.
+#[derive(Default)]
+pub(in crate::server) struct Recalls {
+    /// The last commit in which blocks were freed. The next commit drains them into the free trees.
+    last_freeing_commit: CommitNo,
+    /// Fault injection: makes the first attempt of a loan find no space.
+    chaos: Option<Chaos>,
 }
 
-impl Requests<'_> {
+impl Recalls {
+    /// Called at the end of a term.
+    pub(in crate::server) fn reset(&mut self) {
+        self.last_freeing_commit = CommitNo(0);
+    }
+
+    /// Called when a request has freed blocks in this commit.
+    pub(in crate::server) fn on_freed(&mut self, commit: CommitNo) {
+        self.last_freeing_commit = commit;
+    }
+
+    /// Whether freed blocks wait for the confirmation of their commit.
+    pub(in crate::server) fn awaits_commit(&self, commits: &Commits) -> bool {
+        self.last_freeing_commit > commits.confirmed()
+    }
+
+    pub(in crate::server) fn inject(&mut self, chaos: Chaos) {
+        self.chaos = Some(chaos);
+    }
+
     /// Whether fault injection makes this loan's first attempt find no space.
-    pub(super) fn is_made_short(&mut self, index: usize) -> bool {
-        let slot = &self.table.slots[index];
+    pub(in crate::server) fn is_made_short(&mut self, slot: &Slot<'_>) -> bool {
         let is_new = matches!(slot.work, Work::Loan) && slot.loan.space_wait.is_none();
         is_new && self.chaos.as_mut().is_some_and(Chaos::triggers)
     }
 
-    /// The earliest deadline of the loans that wait for space.
-    pub(in crate::server) fn recall_deadline(&self) -> Option<Instant> {
-        if self.table.throttled() == 0 {
-            return None;
-        }
-        let throttled = self.table.slots.iter().filter(|slot| slot.stage == Stage::Throttled);
-        throttled.filter_map(|slot| slot.loan.space_wait.map(|short| short.until)).min()
-    }
-}
-
-impl Server<'_> {
-    /// Called when a loan has found no space. It resumes when more is free, or when there is
-    /// nothing to wait for.
-    pub(super) fn on_out_of_space(&mut self, now: Instant, index: usize) {
-        let slot = &self.requests.table.slots[index];
-        let (client, short) = (slot.client, slot.loan.space_wait);
-        let (is_awaited, pressure) = (is_awaited(&slot.loan), pressure(&slot.loan));
-        if slot.loan.lacks.is_some() && slot.loan.purpose != LoanPurpose::Prefetch {
-            self.clients.courtesy.on_space_needed();
-        }
-        self.recall(now, client);
-        self.revoke_pins(now);
-        if let Some(pressure) = pressure.filter(|at| short.is_none() || *at == Pressure::Urgent) {
-            self.press(pressure);
-        }
-        if self.requests.last_freeing_commit > self.commits.confirmed() {
-            self.commits.close_soon(now);
-        }
-        let wait = if is_awaited { RECLAIM_MAX } else { self.timers.duration(Timer::Recall) };
-        let until = short.map_or(now.plus(wait), |short| short.until);
-        let free = self.store.trees.free.free_blocks();
-        let is_last = now >= until || !self.is_space_coming(now, is_awaited);
-        let loan = &mut self.requests.table.slots[index].loan;
-        (loan.space_wait, loan.is_last) = (Some(SpaceWait { until, free }), is_last);
-        self.requests.table.ready(index);
-    }
-
-    /// Whether a loan waits for blocks.
-    pub(super) fn waits_for_space(&self, now: Instant, loan: &LoanState) -> bool {
-        let Some(short) = loan.space_wait.filter(|_| !loan.is_last) else { return false };
-        let has_more = self.store.trees.free.free_blocks() > short.free;
-        !has_more && now < short.until && self.is_space_coming(now, is_awaited(loan))
-    }
-
-    /// Starts on-demand compaction.
-    fn press(&mut self, pressure: Pressure) {
-        let seq = self.store.root().map_or(0, |root| root.fields().next_seq.get());
-        self.compactions.planner.reclaim.press(pressure, seq);
-    }
-
-    /// Sends a recall to all clients except `but`.
-    fn recall(&mut self, now: Instant, but: ClientId) {
-        let until = self.timers.after(now, Timer::Recall);
-        for member in self.clients.members.all_mut() {
-            if member.client != but
-                && member.state == MemberState::Mounted
-                && member.recall.is_unknown(now)
-                && let Some(session) = self.clients.sessions.find(member.client)
-                && self.clients.sessions.request(session, &ServerRequest::Recall).is_ok()
-            {
-                member.recall = RecallState::Asked(until);
-                self.log.counters.recalls += 1;
-            }
-        }
-    }
-
-    /// Handles a client's answer that it is returning this many blocks.
-    pub(in crate::server) fn on_recalled(&mut self, now: Instant, client: ClientId, blocks: u64) {
-        let until = self.timers.after(now, Timer::Recall);
-        if let Some(member) = self.clients.members.find(client) {
-            member.recall = match blocks {
-                0 => RecallState::None(until),
-                _ => RecallState::Coming(until),
-            };
-        }
-    }
-
     /// Called after a loan. The client may have unused blocks again, and may have returned some.
-    pub(super) fn on_lent(&mut self, index: usize) {
-        let slot = &self.requests.table.slots[index];
+    pub(in crate::server) fn on_lent(
+        &mut self,
+        slot: &Slot<'_>,
+        store: &Store<'_>,
+        members: &mut Members<'_>,
+        compactions: &mut Compactions<'_>,
+    ) {
         let is_block = |pool: u8| pool == Pool::Data as u8 || pool == Pool::Runs as u8;
         let has_more = slot.loan.lent.iter().any(|extent| is_block(extent.pool));
         let (client, commit) = (slot.client, slot.loan.commit);
         if slot.loan.lent.iter().any(|extent| extent.pool == Pool::Runs as u8) {
-            self.compactions.planner.reclaim.lower_pressure();
-            if self.store.trees.free.free_blocks() < self.store.floors().data() {
+            compactions.planner.reclaim.lower_pressure();
+            if store.trees.free.free_blocks() < store.floors().data() {
                 // Compaction refills the reserve while deletes use it.
-                self.press(Pressure::Mild);
+                compactions.press(Pressure::Mild, store);
             }
         }
-        let Some(member) = self.clients.members.find(client) else { return };
+        let Some(member) = members.find(client) else { return };
         if matches!(member.recall, RecallState::Coming(_)) {
-            self.requests.last_freeing_commit = commit;
+            self.last_freeing_commit = commit;
             member.recall = RecallState::Unknown;
         } else if has_more && matches!(member.recall, RecallState::None(_)) {
             member.recall = RecallState::Unknown;
         }
     }
+}
 
-    /// Whether more space may soon be free.
-    fn is_space_coming(&self, now: Instant, awaits_compaction: bool) -> bool {
-        let is_compacting = self.compactions.is_compacting();
-        let drain = &self.requests.drain;
-        let is_draining =
-            (!drain.is_over || drain.is_truncated) && !self.store.trees.freed.is_empty();
-        let waits = |client| {
-            self.requests.table.slots.iter().any(|slot| {
-                slot.client == client && slot.stage != Stage::Free && slot.loan.space_wait.is_some()
-            })
-        };
-        let is_trimming =
-            |member: &Member| member.state == MemberState::Mounted && member.trimming > 0;
-        is_draining
-            || self.clients.members.all().iter().any(is_trimming)
-            || (awaits_compaction && is_compacting)
-            || self.requests.last_freeing_commit > self.commits.confirmed()
-            || self.clients.members.all().iter().any(|member| match member.recall {
-                RecallState::Asked(until) => now < until,
-                // A client that waits for blocks returns none meanwhile.
-                RecallState::Coming(until) => now < until && !waits(member.client),
-                RecallState::Unknown | RecallState::None(_) => false,
-            })
+/// Sends a recall to all clients except `but`.
+pub(in crate::server) fn recall(
+    now: Instant,
+    but: ClientId,
+    clients: &mut Clients<'_>,
+    log: &mut Log<'_>,
+) {
+    let until = now.plus(RECALL_MAX);
+    for member in clients.members.all_mut() {
+        if member.client != but
+            && member.state == MemberState::Mounted
+            && member.recall.is_unknown(now)
+            && let Some(session) = clients.sessions.find(member.client)
+            && clients.sessions.request(session, &ServerRequest::Recall).is_ok()
+        {
+            member.recall = RecallState::Asked(until);
+            log.counters.recalls += 1;
+        }
+    }
+}
+
+/// Whether any client may soon return blocks: it was asked for them, or is discarding them.
+pub(in crate::server) fn is_returning(
+    now: Instant,
+    members: &Members<'_>,
+    table: &Table<'_>,
+) -> bool {
+    let waits =
+        |client| table.active().any(|slot| slot.client == client && slot.loan.space_wait.is_some());
+    members.all().iter().any(|member| match member.recall {
+        _ if member.state == MemberState::Mounted && member.trimming > 0 => true,
+        RecallState::Asked(until) => now < until,
+        // A client that waits for blocks returns none meanwhile.
+        RecallState::Coming(until) => now < until && !waits(member.client),
+        RecallState::Unknown | RecallState::None(_) => false,
+    })
+}
+
+impl Member {
+    /// Handles the client's answer that it is returning this many blocks.
+    pub(in crate::server) fn on_recalled(&mut self, now: Instant, blocks: u64) {
+        let until = now.plus(RECALL_MAX);
+        self.recall =
+            if blocks == 0 { RecallState::None(until) } else { RecallState::Coming(until) };
     }
 }

@@ -12,6 +12,9 @@
 //!
 //! # Invariants
 //!
+//! * An eviction or a farewell releases nothing of a client while `has_journal` is set.
+//! * While a journal is unreadable, its client's locks stay held. Only an operator's fence request,
+//!   sent after the failure, discards the journal.
 //! * A replay follows the eviction mark, in the same or a later commit, or a farewell. A client
 //!   with a replayed entry is never served again.
 //! * An entry is recorded like a transaction, in one plan with its number. Its runs stay in place,

@@ -17,7 +17,7 @@ use crate::server::clients::members::{Member, Members};
 use zerocopy::IntoBytes;
 
 /// Records the lowest free shard for a client that has none. `shard` gets the client's shard.
-pub(super) fn assign(
+pub(in crate::server) fn assign(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     members: &mut Members<'_>,

@@ -44,7 +44,7 @@ pub(in crate::server) struct TrimState {
     searches: u32,
     extents: usize,
     /// The blocks in the client's loan after the last step, if it changed them.
-    pub(super) held: Option<u64>,
+    pub(in crate::server) held: Option<u64>,
 }
 
 impl TrimState {
@@ -53,31 +53,31 @@ impl TrimState {
     }
 
     /// Whether the request is for the regions in which space was freed recently.
-    pub(super) fn is_recent(&self) -> bool {
+    pub(in crate::server) fn is_recent(&self) -> bool {
         self.rest.is_recent
     }
 
     /// The answer, given the request's payload buffer.
-    pub(super) fn answer<'p>(&self, buffer: &'p [u8]) -> TrimLoan<'p> {
+    pub(in crate::server) fn answer<'p>(&self, buffer: &'p [u8]) -> TrimLoan<'p> {
         let lent = <[Extent]>::ref_from_prefix_with_elems(buffer, self.extents);
         TrimLoan { next: self.rest.from, extents: lent.expect("the buffer holds an answer").0 }
     }
 }
 
 /// A trim request, and the state that it shares with others.
-pub(super) struct Trim<'a> {
-    pub(super) client: ClientId,
-    pub(super) state: &'a mut TrimState,
+pub(in crate::server) struct Trim<'a> {
+    pub(in crate::server) client: ClientId,
+    pub(in crate::server) state: &'a mut TrimState,
     /// The request's payload buffer.
-    pub(super) buffer: &'a mut [u8],
-    pub(super) regions: &'a mut FreedRegions,
+    pub(in crate::server) buffer: &'a mut [u8],
+    pub(in crate::server) regions: &'a mut FreedRegions,
     /// Another loan waits for space.
-    pub(super) is_space_awaited: bool,
+    pub(in crate::server) is_space_awaited: bool,
 }
 
 impl Trim<'_> {
     /// Runs the next step of the request.
-    pub(super) fn step(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
+    pub(in crate::server) fn step(&mut self, cx: &mut Context<'_, '_>) -> Result<Progress, Halt> {
         mounted_record(cx, self.client)?;
         let stepped = match self.state.budget {
             None => self.take_back(cx),

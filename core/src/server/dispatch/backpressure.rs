@@ -4,12 +4,15 @@
 //!
 //! * A request is throttled only for work that makes progress. A transaction waits for level 0 to
 //!   shrink only while compaction runs, a request that frees space waits for the freed lists to
-//!   drain, and a loan without space waits for a [recall](super::recall_space).
+//!   drain, and a loan without space waits for a recall.
 //! * No request that this work depends on is throttled.
 
-use super::table::{Stage, Work};
 use crate::format::CommitNo;
+use crate::format::wire::message::LoanPurpose;
 use crate::server::Server;
+use crate::server::request::loan::LoanState;
+use crate::server::request::recall_space::{is_returning, recall};
+use crate::server::request::table::{Stage, Work};
 use outrider_hal::Instant;
 
 impl Server<'_> {
@@ -66,6 +69,55 @@ impl Server<'_> {
                     self.requests.table.unthrottle(index);
                 }
             }
+        }
+    }
+
+    /// Called when a loan has found no space. It resumes when more is free, or when there is
+    /// nothing to wait for.
+    pub(super) fn on_out_of_space(&mut self, now: Instant, index: usize) {
+        let client = self.requests.table.slots[index].client;
+        recall(now, client, &mut self.clients, &mut self.log);
+        self.revoke_pins(now);
+        let loan = &self.requests.table.slots[index].loan;
+        if loan.lacks.is_some() && loan.purpose != LoanPurpose::Prefetch {
+            self.courtesy.on_space_needed();
+        }
+        if let Some(pressure) = loan.pressure() {
+            self.compactions.press(pressure, &self.store);
+        }
+        if self.recalls.awaits_commit(&self.commits) {
+            self.commits.close_soon(now);
+        }
+        let is_coming = self.is_space_coming(now, loan);
+        let free = self.store.trees.free.free_blocks();
+        self.requests.table.slots[index].loan.wait(now, free, is_coming);
+        self.requests.table.ready(index);
+    }
+
+    /// Whether a loan waits for blocks.
+    fn waits_for_space(&self, now: Instant, loan: &LoanState) -> bool {
+        let Some(short) = loan.space_wait.filter(|_| !loan.is_last) else { return false };
+        let has_more = self.store.trees.free.free_blocks() > short.free;
+        !has_more && now < short.until && self.is_space_coming(now, loan)
+    }
+
+    /// Whether more space for this loan may soon be free.
+    fn is_space_coming(&self, now: Instant, loan: &LoanState) -> bool {
+        let drain = &self.requests.drain;
+        let is_draining =
+            (!drain.is_over || drain.is_truncated) && !self.store.trees.freed.is_empty();
+        is_draining
+            || (loan.is_awaited() && self.compactions.is_compacting())
+            || self.recalls.awaits_commit(&self.commits)
+            || is_returning(now, &self.clients.members, &self.requests.table)
+    }
+
+    /// Called when a request has found too little space. Revokes all pins if that frees any.
+    pub(super) fn revoke_pins(&mut self, now: Instant) {
+        if self.store.deferred.blocks() > 0 {
+            self.store.deferred.drop_pins();
+            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
+            self.requests.drain.take_released(&mut self.store);
         }
     }
 }

@@ -11,70 +11,51 @@
 //!     +-------+----------------------------------------------------+
 //! ```
 //!
-//! Its commit, meanwhile:
-//!
-//! ```text
-//!   open ---------------> closed ---------> durable ------------------> confirmed
-//!     full, or the group     the store          a claim check shows
-//!     commit delay is over   writes it          no later leader
-//! ```
-//!
-//! A paused leader that does not know of its successor may read blocks that the successor has since
-//! overwritten, and sees them as corrupt. Corruption is real only if no other server has led
-//! meanwhile, so a request that reads a corrupt block also waits for a claim check.
-//!
 //! # Invariants
 //!
 //! * Requests run one at a time, in queue order. A request releases its pins before it waits for
 //!   anything but the cache.
 //! * A request that changes the volume is answered when its commit is confirmed. Such requests are
 //!   answered in commit order.
-//! * All requests that arrive while a commit is being written share the next commit.
-//! * A waiting request or commit proceeds only after a claim check that began after the wait, and
-//!   found no later leader.
-//! * A check for the sake of refusals begins only when none is in progress, so it cannot starve the
-//!   check that a commit waits for.
 
-use super::compaction::{compacted, free_unused_space};
-use super::eviction::{RecordUpdate, evict, update_record};
-use super::farewell::farewell;
-use super::freed::free_quarantined;
-use super::greeting::greet;
-use super::load::{Loading, load};
-use super::loan::{loan, loan_answer, parse_loan_request};
-use super::table::{Slot as Place, Stage, Work};
-use super::transaction::{Opened, transaction};
-use super::trim::Trim;
-use super::{Context, Halt, Progress, Requests, declaration, shard};
 use crate::error::{Error, Stop, Wait};
+use crate::format::CommitNo;
 use crate::format::wire::message::{
     ClientRequest, Payload, ServerAnswer, ShardGrant, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
-use crate::format::{ClientId, CommitNo};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use crate::quorum::CheckToken;
+use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::Compactions;
 use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::events::ServerEvent;
+use crate::server::request::compaction::{compacted, free_unused_space};
+use crate::server::request::eviction::{RecordUpdate, evict, update_record};
+use crate::server::request::farewell::farewell;
+use crate::server::request::freed::free_quarantined;
+use crate::server::request::greeting::greet;
+use crate::server::request::load::load;
+use crate::server::request::loan::{loan, loan_answer, parse_loan_request};
+use crate::server::request::replay::Replayed;
+use crate::server::request::table::{Slot, Stage, Work};
+use crate::server::request::transaction::{Opened, transaction};
+use crate::server::request::trim::Trim;
+use crate::server::request::{Context, Halt, Progress, Requests, declaration, shard};
 use crate::server::trace::WorkStep;
-use crate::server::{Phase, Server};
-use crate::store::StoreEvent;
 use crate::store::fenced::FencedLeaders;
-use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 
 /// Attempts of requests in one step of the server.
 const RUNS_PER_STEP: u32 = 64;
-/// Steps of the store in one step of the server.
-const STORE_STEPS: u32 = 64;
 
 impl Server<'_> {
     /// Runs the requests that are ready.
     pub(in crate::server) fn step_requests(&mut self, now: Instant) -> More {
-        self.begin_jobs(now);
+        if self.serving().is_some() {
+            self.step_jobs(now);
+        }
         self.wake_throttled(now);
         for _ in 0..RUNS_PER_STEP {
             while let Some(woken) = self.store.poll_wake() {
@@ -91,6 +72,14 @@ impl Server<'_> {
         More::Yes
     }
 
+    /// Begins the background jobs that are due. Each is an ordinary request in the table.
+    fn step_jobs(&mut self, now: Instant) {
+        let Server { requests, store, clients, bad_blocks, log, .. } = self;
+        requests.step_space_jobs(now, store, || self.preempts.fenced_leaders(&self.voter));
+        bad_blocks.step(now, store, &mut requests.table);
+        self.compactions.step(now, store, requests, clients, bad_blocks, log);
+    }
+
     /// Runs one attempt of a request.
     pub(in crate::server) fn run(&mut self, now: Instant, index: usize) {
         if self.should_throttle(now, index) {
@@ -104,12 +93,12 @@ impl Server<'_> {
             return;
         }
         let lists = self.store.freed_lists();
-        let result = match self.requests.is_made_short(index) {
+        let result = match self.recalls.is_made_short(&self.requests.table.slots[index]) {
             true => Ok(Progress::OutOfSpace),
             false => self.replay(now, index).unwrap_or_else(|| self.run_handler(now, index)),
         };
         if self.store.freed_lists() != lists {
-            self.requests.last_freeing_commit = self.store.current_commit();
+            self.recalls.on_freed(self.store.current_commit());
         }
         let slot = &mut self.requests.table.slots[index];
         if let Err(Halt::Stop(Stop::Fail(error))) = result {
@@ -164,9 +153,13 @@ impl Server<'_> {
                 return;
             }
             Work::Loan => {
-                let commit = slot.loan.commit;
-                self.on_lent(index);
-                commit
+                self.recalls.on_lent(
+                    slot,
+                    &self.store,
+                    &mut self.clients.members,
+                    &mut self.compactions,
+                );
+                slot.loan.commit
             }
             Work::Evict(state) => state.commit,
             Work::CheckBlock => self.store.current_commit(),
@@ -228,14 +221,21 @@ impl Server<'_> {
         if commit <= self.commits.confirmed() || early {
             self.answer(now, index);
         } else if self.store.open_commit() == Some(commit) {
-            self.schedule_commit(now, index);
+            self.handovers.schedule_commit(
+                now,
+                slot,
+                &self.store,
+                &self.locks,
+                &self.compactions.planner,
+                &mut self.commits,
+            );
         }
     }
 
     /// Runs the next step of a request's handler.
     fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
         let fenced = match &self.requests.table.slots[index].work {
-            Work::FreeQuarantined { .. } => self.fenced_leaders(),
+            Work::FreeQuarantined { .. } => self.preempts.fenced_leaders(&self.voter),
             _ => FencedLeaders::NONE,
         };
         let is_change = matches!(self.requests.table.slots[index].work, Work::Configure);
@@ -252,18 +252,17 @@ impl Server<'_> {
         let is_space_awaited = matches!(table.slots[index].work, Work::Trim(_))
             && table.active().any(|slot| slot.loan.space_wait.is_some());
         let error_if_full =
-            if self.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
-        let is_forwarded = now < self.requests.handover_window_end || self.hands_over(index);
+            if self.clients.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
+        let recent_runs = self.handovers.recent_runs(now, &table.slots[index], &self.locks);
         let Server { requests, clients, compactions, store, config, log, bad_blocks, .. } = self;
-        let Requests { table, drain, regions, scratch, recent_runs, .. } = requests;
+        let Requests { table, drain, regions, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
-        let Place { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
+        let Slot { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
             &mut table.slots[index];
         let client = *client;
         let scratch = scratch.as_deref_mut().expect("carved");
         let volume_blocks = store.volume().blocks();
-        let recent_runs = is_forwarded.then_some(recent_runs);
         let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs };
         let payload = &buffer[..*payload_len];
         let asked = |kind| ClientRequest::parse(kind, payload);
@@ -437,7 +436,7 @@ impl Server<'_> {
                 return self.clients.on_retention_over(client);
             }
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
-                return self.on_machine_id_cleared(client);
+                return self.clients.on_machine_id_cleared(client, &mut self.log);
             }
             Work::UpdateRecord(RecordUpdate::Preemptible(is_preemptible)) => {
                 if let Some(member) = self.clients.members.find(client) {
@@ -516,7 +515,7 @@ impl Server<'_> {
         match slot.work {
             Work::Greet { stream, .. } => self.clients.sessions.refuse(now, stream, error),
             Work::Farewell | Work::Evict(_) | Work::UpdateRecord(_) => {
-                self.on_eviction_failed(now, slot.client);
+                self.clients.on_eviction_failed(now, slot.client);
             }
             Work::Load(_) => {
                 self.log.push(ServerEvent::ClientsNotLoaded(error));
@@ -542,122 +541,54 @@ impl Server<'_> {
         }
     }
 
-    /// Called when a request has found too little space. Revokes all pins if that frees any.
-    pub(in crate::server) fn revoke_pins(&mut self, now: Instant) {
-        if self.store.deferred.blocks() > 0 {
-            self.store.deferred.drop_pins();
-            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
-            self.requests.drain.take_released(&mut self.store);
+    /// Runs the next step of the replay that must precede this request. `None` if none is needed.
+    fn replay(&mut self, now: Instant, index: usize) -> Option<Result<Progress, Halt>> {
+        let (slot, scratch) = self.requests.slot_and_scratch(index);
+        let Slot { work, replay, pins, payload, client, .. } = slot;
+        let is_due = match work {
+            Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
+            _ => matches!(work, Work::Farewell),
+        };
+        let members = is_due.then_some(&mut self.clients.members)?;
+        let member = members.find(*client).filter(|member| member.has_journal)?;
+        let store = &mut self.store;
+        let volume_blocks = store.volume().blocks();
+        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs: None };
+        let stepped = replay.step(&mut cx, member, payload);
+        let client = *client;
+        let unreadable = match stepped {
+            Ok(Replayed::Unreadable(bad)) => Some(bad.blkno),
+            Err(Halt::Stop(Stop::Fail(Error::Io { blkno, .. }))) => Some(blkno),
+            Ok(_) | Err(_) => None,
+        };
+        let was_unreadable = member.is_journal_unreadable;
+        if let Some(blkno) = unreadable.filter(|_| !was_unreadable) {
+            member.is_journal_unreadable = true;
+            self.log.push(ServerEvent::JournalUnreadable(client, blkno));
         }
-    }
-}
-
-impl Server<'_> {
-    /// Steps the store and handles its events.
-    pub(in crate::server) fn step_store(&mut self, now: Instant) -> More {
-        let mut more = More::Yes;
-        for _ in 0..STORE_STEPS {
-            if !self.is_in_term() {
-                return More::No;
+        match stepped {
+            Ok(Replayed::Entries(count)) => {
+                self.compactions.planner.on_recorded(now);
+                self.log.counters.replayed += 1;
+                self.log.push(ServerEvent::Replayed(client, count));
             }
-            if matches!(self.phase, Phase::LoadingClients(_) | Phase::Serving(_)) {
-                self.commits.step(now, &mut self.store);
+            Ok(Replayed::Refused(bad)) => {
+                self.bad_blocks.list_journal_block(now, bad, &mut self.log);
+                self.log.push(ServerEvent::JournalEntryLost(client, bad));
             }
-            let before = self.store.open_commit();
-            more = self.store.step();
-            if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
-                self.log.tracer.emit(now, TraceEvent::CommitStarted { commit });
-                let stable = self.clients.members.stable(self.store.trees.next_seq);
-                self.commits.on_closed(stable);
+            Ok(Replayed::Unreadable(bad)) => {
+                self.bad_blocks.list_journal_block(now, bad, &mut self.log);
+                return Some(Err(Halt::Refuse(ErrorCode::Io)));
             }
-            if before.is_none() && self.store.open_commit().is_some() {
-                self.on_commit_opened(now);
+            Ok(Replayed::Finished { is_complete: false }) => {
+                self.log.counters.journals_corrupt += 1;
+                self.log.push(ServerEvent::JournalCorrupt(client));
             }
-            match self.store.poll_event() {
-                Some(StoreEvent::Loaded) => self.take_over(now),
-                Some(StoreEvent::Durable(commit)) => {
-                    self.log.tracer.emit(now, TraceEvent::CommitDurable { commit });
-                    self.voter.committing(now, self.root_voters());
-                    self.claims.on_durable(now, commit, &mut self.voter);
-                }
-                Some(StoreEvent::Refused(error)) => {
-                    self.log.tracer.emit(now, TraceEvent::StoreFailed {});
-                    self.log.push(ServerEvent::TakeoverRefused(error));
-                    self.end_term();
-                }
-                Some(StoreEvent::Failed(error)) => {
-                    self.log.tracer.emit(now, TraceEvent::StoreFailed {});
-                    self.resign(error);
-                }
-                None if more == More::No => return More::No,
-                None => {}
+            Ok(Replayed::Finished { is_complete: true }) if was_unreadable => {
+                self.bad_blocks.recheck(now);
             }
+            Ok(Replayed::Nothing | Replayed::Finished { is_complete: true }) | Err(_) => {}
         }
-        more
-    }
-
-    /// Called when a request has read a corrupt block. It ends after a claim check.
-    pub(super) fn on_corrupt_block(&mut self, now: Instant, index: usize) {
-        let check = self.claims.begin_if_idle(now, &mut self.voter);
-        self.requests.table.slots[index].stage = Stage::CorruptBlock(check);
-    }
-
-    /// Called when a claim check has found no later leader. This also settles all earlier checks.
-    pub(in crate::server) fn on_claims_clear(&mut self, now: Instant, check: CheckToken) {
-        if !self.voter.may_act(now) {
-            return;
-        }
-        if let Some(commit) = self.claims.on_clear(check) {
-            self.confirm(now, commit);
-        }
-        let mut waiting = false;
-        for index in 0..self.requests.table.slots.len() {
-            let slot = &self.requests.table.slots[index];
-            if let Stage::CorruptBlock(wanted) = slot.stage {
-                match self.claims.is_clear(wanted) {
-                    true if matches!(slot.work, Work::CheckBlock) => self.answer(now, index),
-                    true => self.refuse(now, index, ErrorCode::Corrupt),
-                    false => waiting = true,
-                }
-            }
-        }
-        if waiting && self.is_in_term() {
-            self.claims.begin_if_idle(now, &mut self.voter);
-        }
-    }
-
-    /// Confirms a commit, and answers all requests that joined it.
-    fn confirm(&mut self, now: Instant, commit: CommitNo) {
-        self.log.tracer.emit(now, TraceEvent::CommitConfirmed { commit });
-        self.store.confirm(commit);
-        self.voter.commit_confirmed(commit);
-        let (blocks, is_first) =
-            (self.config.volume.blocks(), matches!(self.phase, Phase::TakingOver(_)));
-        self.settings.on_confirmed(
-            is_first,
-            &self.store,
-            &mut self.config.volume,
-            &mut self.voter,
-            &mut self.log,
-        );
-        if self.config.volume.blocks() > blocks {
-            // A compaction that lacked space may now have it.
-            self.compactions.planner.on_changed();
-        }
-        self.transfers.renew_retries();
-        self.log.counters.commits += 1;
-        self.commits.on_confirmed(commit, &self.store);
-        self.requests.drain.on_confirmed();
-        self.readers.on_confirmed(self.store.term(), commit, &mut self.clients);
-        if let Phase::TakingOver(term) = self.phase {
-            self.phase = Phase::LoadingClients(term);
-            let load = Work::Load(Loading::FIRST);
-            self.requests.table.begin(load, ClientId(0)).expect("no other request");
-        }
-        for index in 0..self.requests.table.slots.len() {
-            if self.requests.table.slots[index].stage == Stage::Joined(commit) {
-                self.answer(now, index);
-            }
-        }
+        Some(stepped.map(|_| Progress::More))
     }
 }

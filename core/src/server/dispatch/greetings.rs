@@ -1,0 +1,139 @@
+//! Greetings: which connections are admitted, and as which client.
+
+use crate::format::ClientId;
+use crate::format::wire::ErrorCode;
+use crate::format::wire::greeting::{
+    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_SETTINGS, Greeting, Role,
+};
+use crate::mutant::{Mutant, is_active};
+use crate::server::Server;
+use crate::server::clients::members::{Member, MemberState};
+use crate::server::request::table::{Stage, Work};
+use outrider_hal::{Instant, StreamId};
+
+impl Server<'_> {
+    pub(super) fn on_greeted(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
+        match greeting.role {
+            Role::Mount | Role::Admin if self.serving().is_none() => {
+                self.clients.sessions.refuse(now, stream, ErrorCode::NotLeader);
+            }
+            Role::Mount => {
+                if let Err(error) = self.greet(now, stream, greeting) {
+                    self.log.counters.refused += 1;
+                    self.clients.sessions.refuse(now, stream, error);
+                }
+            }
+            Role::ReachProbe => {
+                self.log.counters.reach_probes += 1;
+                if self.probes.record(now, greeting.nonce, greeting.term) {
+                    self.voter.start_fast_polling(now);
+                }
+                match self.serving() {
+                    None => self.clients.sessions.answer_probe(now, stream),
+                    Some(_) => {
+                        if !self.probes.wait(stream, self.voter.write_again()) {
+                            self.clients.sessions.refuse(now, stream, ErrorCode::Busy);
+                        }
+                    }
+                }
+            }
+            Role::Admin => {
+                // If the limit is reached, the connection has been refused with a reason.
+                let _ = self.clients.sessions.admit_admin(now, stream);
+            }
+        }
+    }
+
+    /// Handles a client's greeting. A known client is admitted; a new one gets a record first.
+    fn greet(
+        &mut self,
+        now: Instant,
+        stream: StreamId,
+        greeting: &Greeting,
+    ) -> Result<(), ErrorCode> {
+        // A later leader has welcomed the client, so this leader's record of it is stale.
+        if self.serving().is_none_or(|term| greeting.term > term) {
+            return Err(ErrorCode::Stale);
+        }
+        let is_it = |known: &&Member| match greeting.client {
+            Some(client) => known.client == client,
+            None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
+        };
+        let known = self.clients.members.all().iter().find(is_it).copied();
+        let Some(Member { client, nonce, state, .. }) = known else {
+            return match greeting.client {
+                // Its farewell was executed, but the answer was lost.
+                Some(client) if greeting.farewell => {
+                    let _ = self.clients.sessions.admit(now, stream, client);
+                    Ok(())
+                }
+                Some(_) => Err(ErrorCode::Evicted),
+                None if self.settings.is_too_old(stream, &self.config.volume, &self.clients) => {
+                    Err(ErrorCode::BadFeature)
+                }
+                None => self.begin_greeting(stream, greeting),
+            };
+        };
+        if nonce != greeting.nonce {
+            return Err(ErrorCode::Invalid);
+        }
+        match state {
+            MemberState::Greeting | MemberState::Leaving | MemberState::Evicting => {
+                Err(ErrorCode::Busy)
+            }
+            MemberState::Evicted if greeting.farewell => {
+                // The client reports that it has stopped, which ends its quarantine.
+                let _ = self.clients.sessions.admit(now, stream, client);
+                Ok(())
+            }
+            MemberState::Evicted => Err(ErrorCode::Evicted),
+            MemberState::Mounted => {
+                self.admit(now, stream, client);
+                Ok(())
+            }
+        }
+    }
+
+    /// Begins to create the record of a new client, unless that is already in progress.
+    fn begin_greeting(&mut self, stream: StreamId, greeting: &Greeting) -> Result<(), ErrorCode> {
+        let is_pending = self.requests.table.slots.iter().any(|slot| {
+            slot.stage != Stage::Free
+                && matches!(slot.work, Work::Greet { nonce, .. } if nonce == greeting.nonce)
+        });
+        if is_pending || self.freeze.is_active() {
+            return Err(ErrorCode::Busy);
+        }
+        if self.clients.members.is_full() {
+            self.courtesy.on_record_needed();
+        }
+        let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
+        let work = Work::Greet { stream, nonce, machine, client };
+        self.requests.table.begin(work, client).map(drop)
+    }
+
+    /// Admits a client to the lock server and its session, or refuses it with a reason.
+    pub(super) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
+        // A connection that has ended shows nothing.
+        if self.clients.sessions.has_features(stream, 0)
+            && let Some(member) = self.clients.members.find(client)
+        {
+            member.notices.on_greeted(self.clients.sessions.has_features(stream, FEATURE_SETTINGS));
+        }
+        if self.settings.is_too_old(stream, &self.config.volume, &self.clients) {
+            return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
+        }
+        if let Some(member) = self.clients.members.find(client) {
+            member.owes_file_locks &=
+                self.clients.sessions.has_features(stream, FEATURE_FILE_LOCKS);
+            member.can_freeze = self.clients.sessions.has_features(stream, FEATURE_FREEZE);
+        }
+        match self.locks.on_greeting(client) {
+            Ok(()) => {
+                // If admission fails, the connection has been refused with a reason.
+                let _ = self.clients.sessions.admit(now, stream, client);
+                self.settings.send_notices(&self.config.volume, &mut self.clients);
+            }
+            Err(error) => self.clients.sessions.refuse(now, stream, error),
+        }
+    }
+}
