@@ -397,7 +397,7 @@ impl<'m> Server<'m> {
     /// platform that cannot fence never calls it.
     pub fn poll_fence(&mut self, now: Instant) -> Option<Fence> {
         self.serving().filter(|_| self.voter.may_act(now))?;
-        self.fencing.poll(now, &self.preempts, &mut self.clients.members)
+        self.fencing.poll(now, &self.preempts, &self.clients.members)
     }
 
     /// Reports the result of a fence. `is_fenced` means that the client certainly no longer writes,

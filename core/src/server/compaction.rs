@@ -49,7 +49,7 @@ pub(super) mod space;
 
 use super::bad_blocks::BadBlocks;
 use super::clients::Clients;
-use super::clients::members::{Member, MemberState, Members};
+use super::clients::members::{Member, Members};
 use super::counters::CompactionCounters;
 use super::events::ServerEvent;
 use super::limits::ServerLimits;
@@ -199,7 +199,7 @@ impl<'m> Compactions<'m> {
     /// no client can compact or level 0 is at its limit.
     fn executor(&self, now: Instant, store: &Store<'_>, clients: &Clients<'_>) -> Option<Executor> {
         let willing = |member: &&Member| {
-            member.state == MemberState::Mounted
+            member.is_mounted()
                 && !self.planner.is_tight
                 && member.compactions.is_willing(now)
                 && clients.is_connected(member.client)
@@ -388,9 +388,9 @@ impl<'m> Compactions<'m> {
 /// Begins to free the output space of jobs that clients have not started.
 fn free_unstarted_space(now: Instant, members: &mut Members<'_>, table: &mut Table<'_>) {
     for at in 0..members.all().len() {
-        let Member { client, state, compactions, .. } = members.all()[at];
+        let member @ Member { client, compactions, .. } = members.all()[at];
         let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
-        if state == MemberState::Mounted
+        if member.is_mounted()
             && let Some(place) = compactions.spaces.iter().position(due)
             && table.begin(Work::CancelCompaction { place: place as u8 }, client).is_ok()
         {

@@ -5,7 +5,7 @@
 //! * A timer is reported only while its expiry has an effect. Otherwise the server would be stepped
 //!   in a busy loop.
 
-use super::clients::members::{Member, MemberState};
+use super::clients::members::Retention;
 use super::{Phase, Server};
 use outrider_hal::Instant;
 
@@ -13,12 +13,13 @@ impl Server<'_> {
     /// The earliest deadline of all timers.
     pub(super) fn next_timer(&self) -> Option<Instant> {
         let members = || self.clients.members.all().iter();
-        let mounted = members().filter(|member| member.state == MemberState::Mounted);
+        let mounted = members().filter(|member| member.is_mounted());
         let checks =
             mounted.filter_map(|member| self.courtesy.next_eviction_check(member, &self.clients));
-        let ends = members()
-            .filter_map(|member| member.retain_locks_until)
-            .filter(|at| *at != Member::UNTIL_FENCED);
+        let ends = members().filter_map(|member| match member.eviction()?.retention {
+            Retention::Until(at) => Some(at),
+            _ => None,
+        });
         let retries = members()
             .filter(|member| member.is_evicting_or_evicted())
             .map(|member| member.retry_at)

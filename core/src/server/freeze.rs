@@ -24,7 +24,7 @@
 //!   never succeeds: the earlier thaw may have come before the end of the snapshot.
 
 use super::claims::Claims;
-use super::clients::members::{Member, MemberState, Members, Quiescence};
+use super::clients::members::{Member, Members, Quiescence};
 use super::clients::{Asked, Clients};
 use super::events::ServerEvent;
 use super::log::Log;
@@ -268,9 +268,8 @@ impl Freeze {
             }),
             Phase::Draining | Phase::Settling | Phase::Frozen => {
                 // A client that disconnects once it is quiet may still confirm at the thaw.
-                let is_awaited = |member: &Member| {
-                    member.state == MemberState::Mounted && member.quiescence != Quiescence::Quiet
-                };
+                let is_awaited =
+                    |member: &Member| member.is_mounted() && member.quiescence != Quiescence::Quiet;
                 let is_silent =
                     |member: &Member| is_awaited(member) && !clients.is_connected(member.client);
                 let is_old = |member: &Member| is_awaited(member) && !member.can_freeze;
@@ -289,7 +288,7 @@ impl Freeze {
         let request = ServerRequest::Quiesce(self.remaining_ms(now).into());
         let mut is_quiet = true;
         for member in clients.members.all_mut() {
-            let is_mounted = member.state == MemberState::Mounted;
+            let is_mounted = member.is_mounted();
             if is_mounted
                 && member.quiescence == Quiescence::Running
                 && let Some(session) = clients.sessions.find(member.client)

@@ -89,7 +89,7 @@ impl Courtesy {
         member: &Member,
         clients: &Clients<'_>,
     ) -> Option<Instant> {
-        match member.is_courtesy {
+        match member.is_courtesy() {
             true => Some(self.check_at),
             false => clients.window_end(member),
         }
@@ -105,10 +105,12 @@ impl Courtesy {
         let mut is_due = self.check_at <= now;
         for at in 0..clients.members.all().len() {
             let member = clients.members.all()[at];
-            let is_over = clients.window_end(&member).is_some_and(|end| end <= now);
-            let is_courtesy = member.state == MemberState::Mounted && is_over;
-            clients.members.all_mut()[at].is_courtesy = is_courtesy;
-            if is_courtesy && !member.is_courtesy {
+            if !member.is_mounted() {
+                continue;
+            }
+            let is_courtesy = clients.window_end(&member).is_some_and(|end| end <= now);
+            clients.members.all_mut()[at].state = MemberState::Mounted { is_courtesy };
+            if is_courtesy && !member.is_courtesy() {
                 is_due = true;
                 if clients.grants_courtesy() {
                     log.push(ServerEvent::Courtesy(member.client));

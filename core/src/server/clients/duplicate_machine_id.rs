@@ -8,7 +8,7 @@
 //!   later leader takes a reboot as fence confirmation for that client.
 
 use super::Clients;
-use super::members::{Member, MemberState};
+use super::members::Member;
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
 use crate::server::events::ServerEvent;
@@ -33,7 +33,7 @@ impl Clients<'_> {
         let session = self.sessions.find(member.client);
         let seen_at = session.and_then(|session| self.sessions.last_seen(session));
         let late = rebooted_at.plus(self.timing.recovery);
-        member.state == MemberState::Mounted
+        member.is_mounted()
             && seen_at.is_some_and(|seen_at| seen_at > late)
             && !is_active(Mutant::DuplicateMachineIdFences)
     }

@@ -116,8 +116,9 @@ impl<'m> EpochWriter<'m> {
             Step::Write(client) => clients.on_eviction_failed(now, client),
             // Without the copy, clients sync through transactions. That must not stop an eviction.
             Step::WriteCopy(client) => {
-                if let Some(member) = clients.members.find(client) {
-                    member.is_epoch_written = true;
+                if let Some(eviction) = clients.members.find(client).and_then(Member::eviction_mut)
+                {
+                    eviction.is_epoch_written = true;
                 }
             }
         }
@@ -127,8 +128,8 @@ impl<'m> EpochWriter<'m> {
 impl Member {
     /// Whether the client's eviction waits for a write of the eviction epoch block.
     pub(super) fn awaits_epoch_write(&self) -> bool {
-        let awaits =
-            self.state == MemberState::Evicting && self.has_journal && !self.is_epoch_written;
-        awaits && !is_active(Mutant::ReplayWithoutEpochWrite)
+        matches!(self.state, MemberState::Evicting(eviction) if !eviction.is_epoch_written)
+            && self.has_journal
+            && !is_active(Mutant::ReplayWithoutEpochWrite)
     }
 }

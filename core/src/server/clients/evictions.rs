@@ -29,7 +29,7 @@
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
 use super::Clients;
-use super::members::MemberState;
+use super::members::{Member, MemberState, Retention};
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
 use crate::server::locks::LockServices;
@@ -56,11 +56,11 @@ impl Clients<'_> {
             if member.retry_at <= now && !is_active(Mutant::EvictionRetryStaysDue) {
                 member.retry_at = Instant(0);
             }
-            let member = *member;
-            if member.retain_locks_until.is_some_and(|until| until <= now) {
+            if let Some(eviction) = member.eviction_mut()
+                && matches!(eviction.retention, Retention::Until(until) if until <= now)
+            {
+                (eviction.retention, eviction.files_slot) = (Retention::Inactive, None);
                 locks.release_retained(member.client);
-                let member = &mut self.members.all_mut()[at];
-                (member.retain_locks_until, member.files_slot) = (None, None);
             }
             let member = self.members.all()[at];
             let is_fenced = || {
@@ -68,21 +68,19 @@ impl Clients<'_> {
                 member.is_fenced || later.any(|later| later.proves_fenced(&member))
             };
             let work = match member.state {
-                MemberState::Mounted if self.has_duplicate_machine_id(&member) => {
+                MemberState::Mounted { .. } if self.has_duplicate_machine_id(&member) => {
                     Work::UpdateRecord(RecordUpdate::DuplicateMachineId)
                 }
-                MemberState::Evicting if member.awaits_epoch_write() => continue,
-                MemberState::Evicting => Work::Evict(EvictState::default()),
-                MemberState::Evicted if is_fenced() => Work::Farewell,
-                MemberState::Evicted
-                    if member.retain_locks_until.is_none() && !member.is_retention_over =>
-                {
+                MemberState::Evicting(_) if member.awaits_epoch_write() => continue,
+                MemberState::Evicting(_) => Work::Evict(EvictState::default()),
+                MemberState::Evicted(_) if is_fenced() => Work::Farewell,
+                MemberState::Evicted(eviction) if eviction.retention == Retention::Inactive => {
                     Work::UpdateRecord(RecordUpdate::RetentionOver)
                 }
-                MemberState::Evicted
-                | MemberState::Mounted
+                MemberState::Evicted(_)
+                | MemberState::Mounted { .. }
                 | MemberState::Greeting
-                | MemberState::Leaving => {
+                | MemberState::Leaving(_) => {
                     continue;
                 }
             };
@@ -91,7 +89,7 @@ impl Clients<'_> {
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
                 if table.begin(work, member.client).is_ok() && leaves {
-                    self.members.all_mut()[at].state = MemberState::Leaving;
+                    self.members.all_mut()[at].begin_leaving();
                 }
             }
         }
@@ -101,9 +99,9 @@ impl Clients<'_> {
     /// or disconnected.
     pub(in crate::server) fn may_free_record(&self) -> bool {
         self.members.all().iter().any(|member| match member.state {
-            MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => true,
+            MemberState::Leaving(_) | MemberState::Evicting(_) | MemberState::Evicted(_) => true,
             MemberState::Greeting => false,
-            MemberState::Mounted => !self.is_connected(member.client),
+            MemberState::Mounted { .. } => !self.is_connected(member.client),
         })
     }
 
@@ -111,9 +109,8 @@ impl Clients<'_> {
     pub(in crate::server) fn on_eviction_failed(&mut self, now: Instant, client: ClientId) {
         let retry_at = now.plus(RETRY_DELAY);
         if let Some(member) = self.members.find(client) {
-            if member.state == MemberState::Leaving {
-                let evicted = member.evicted;
-                member.state = if evicted { MemberState::Evicted } else { MemberState::Mounted };
+            if let MemberState::Leaving(eviction) = member.state {
+                member.state = eviction.map_or(MemberState::MOUNTED, MemberState::Evicted);
             }
             member.retry_at = retry_at;
         }
@@ -121,8 +118,8 @@ impl Clients<'_> {
 
     /// Called when the expiry of an evicted client's retained locks is durable.
     pub(in crate::server) fn on_retention_over(&mut self, client: ClientId) {
-        if let Some(member) = self.members.find(client) {
-            member.is_retention_over = true;
+        if let Some(eviction) = self.members.find(client).and_then(Member::eviction_mut) {
+            eviction.retention = Retention::Over;
         }
     }
 }

@@ -24,7 +24,7 @@
 //!   differs from the record's, even if the id matches. A watchdog repeats its request if the
 //!   client was still connected or no answer came. The request is idempotent.
 
-use super::members::{Member, MemberState, Members};
+use super::members::{Eviction, Member, MemberState, Members};
 use super::preempts::Preempts;
 use super::{Asked, Clients};
 use crate::format::ClientId;
@@ -55,8 +55,8 @@ pub struct Fence {
 impl Clients<'_> {
     /// Stops the timers of retries that are due, however late the platform asks for them.
     pub(in crate::server) fn expire_fence_timers(&mut self, now: Instant) {
-        let due = self.members.all_mut().iter_mut().filter(|member| member.fence_at <= now);
-        due.for_each(|member| member.fence_at = Instant(0));
+        let evictions = self.members.all_mut().iter_mut().filter_map(Member::eviction_mut);
+        evictions.filter(|it| it.fence_at <= now).for_each(|it| it.fence_at = Instant(0));
     }
 
     /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
@@ -78,7 +78,7 @@ impl Clients<'_> {
         member.is_fenced = true;
         member.fence_waiter = Some(asked);
         member.discards_journal |= member.is_journal_unreadable && request.nonce.is_none();
-        member.state == MemberState::Mounted
+        member.is_mounted()
     }
 }
 
@@ -95,22 +95,18 @@ impl Fencing {
         &mut self,
         now: Instant,
         preempts: &Preempts,
-        members: &mut Members<'_>,
+        members: &Members<'_>,
     ) -> Option<Fence> {
         if self.client.is_some() {
             return None;
         }
-        let wants = |member: &&mut Member| {
-            member.state == MemberState::Evicted
-                && !member.is_fenced
-                && member.fence_at <= now
-                && !preempts.delays_program(now, member)
-        };
-        let member = members.all_mut().iter_mut().find(wants)?;
-        member.fence_at = Instant(0);
-        let (client, machine, failures) = (member.client, member.machine, member.fence_failures);
-        self.client = Some(client);
-        Some(Fence { client, machine, failures })
+        let fence = unfenced(members).find_map(|(member, eviction)| {
+            let is_due = eviction.fence_at <= now && !preempts.delays_program(now, eviction);
+            let Member { client, machine, .. } = *member;
+            is_due.then_some(Fence { client, machine, failures: eviction.fence_failures })
+        })?;
+        self.client = Some(fence.client);
+        Some(fence)
     }
 
     /// Handles the platform's result.
@@ -130,24 +126,24 @@ impl Fencing {
         let Some(member) = members.find(client) else { return };
         if is_fenced {
             member.is_fenced = true;
-        } else {
-            let pause = RETRY_MIN * (1 << u32::from(member.fence_failures.min(6)));
-            member.fence_failures = member.fence_failures.saturating_add(1);
-            member.fence_at = now.plus(pause.min(RETRY_MAX));
+        } else if let Some(eviction) = member.eviction_mut() {
+            let pause = RETRY_MIN * (1 << u32::from(eviction.fence_failures.min(6)));
+            eviction.fence_failures = eviction.fence_failures.saturating_add(1);
+            eviction.fence_at = now.plus(pause.min(RETRY_MAX));
         }
     }
 
     /// The time of the next fence retry. `None` while a fence is in progress.
     pub(in crate::server) fn next_fence_at(&self, members: &Members<'_>) -> Option<Instant> {
-        let waits = |member: &&Member| {
-            member.state == MemberState::Evicted
-                && !member.is_fenced
-                && member.fence_at > Instant(0)
-        };
-        let is_idle = self.client.is_none();
-        let waiting = members.all().iter().filter(|_| is_idle).filter(waits);
-        waiting.map(|member| member.fence_at).min()
+        let retries = unfenced(members).map(|(_, eviction)| eviction.fence_at);
+        retries.filter(|at| self.client.is_none() && *at > Instant(0)).min()
     }
+}
+
+/// The evicted clients that may still write.
+fn unfenced<'a>(members: &'a Members<'_>) -> impl Iterator<Item = (&'a Member, &'a Eviction)> {
+    let waiting = members.all().iter().filter(|member| member.awaits_fence());
+    waiting.filter_map(|member| Some((member, member.eviction()?)))
 }
 
 /// Validates a fence request against the record with that client id. `is_up` means connected.
@@ -179,12 +175,15 @@ mod tests {
     fn fence_request_needs_matching_nonce_and_disconnected_client() {
         let client = ClientId(7);
         let member = |member_state| Member::new(client, [3; 16], Machine::default(), member_state);
-        let mounted = member(MemberState::Mounted);
+        let mounted = member(MemberState::MOUNTED);
         let by = |nonce| FenceConfirmation { client, nonce };
         let (operator, watchdog) = (by(None), by(Some([3; 16])));
         for request in [operator, watchdog] {
             assert_eq!(validate(Some(&mounted), false, &request), Ok(()));
-            assert_eq!(validate(Some(&member(MemberState::Evicted)), false, &request), Ok(()));
+            assert_eq!(
+                validate(Some(&member(MemberState::Evicted(Default::default()))), false, &request),
+                Ok(())
+            );
             assert_eq!(validate(Some(&mounted), true, &request), Err(ErrorCode::Busy));
             let greeting = member(MemberState::Greeting);
             assert_eq!(validate(Some(&greeting), false, &request), Err(ErrorCode::Busy));

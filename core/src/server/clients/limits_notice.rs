@@ -4,7 +4,7 @@
 //! next lease renewal.
 
 use super::Clients;
-use super::members::{Member, MemberState};
+use super::members::Member;
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerAnswer, ServerRequest};
 use crate::server::commits::Commits;
@@ -13,7 +13,7 @@ impl Clients<'_> {
     /// Makes a notice due for every client that has a shard, if the limits are `new`. The answer is
     /// the number of connected clients that have yet to acknowledge one.
     pub(in crate::server) fn on_announce_limits(&mut self, is_new: bool) -> ServerAnswer<'static> {
-        let writes = |member: &Member| member.shard != 0 && member.state == MemberState::Mounted;
+        let writes = |member: &Member| member.shard != 0 && member.is_mounted();
         let mut waiting = 0;
         for member in self.members.all_mut().iter_mut().filter(|it| writes(it)) {
             member.is_limits_notice_due |= is_new;
@@ -31,7 +31,7 @@ impl Clients<'_> {
         let notice = ServerRequest::LimitsChanged(commits.root());
         for member in self.members.all_mut() {
             if member.is_limits_notice_due
-                && member.state == MemberState::Mounted
+                && member.is_mounted()
                 && let Some(session) = self.sessions.find(member.client)
             {
                 member.is_limits_notice_due = self.sessions.request(session, &notice).is_err();

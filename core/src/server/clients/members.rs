@@ -19,14 +19,50 @@ use outrider_hal::Instant;
 pub(in crate::server) enum MemberState {
     /// Its record is not durable yet.
     Greeting,
-    /// It is mounted.
-    Mounted,
-    /// It has sent its farewell, and its record still exists.
-    Leaving,
+    /// It is mounted. A courtesy client has been silent for a recovery window.
+    Mounted { is_courtesy: bool },
+    /// Its record is being deleted, after its farewell or after an eviction and a fence.
+    Leaving(Option<Eviction>),
     /// It is being evicted, or an earlier leader began the eviction and may not have finished.
-    Evicting,
-    /// It is evicted, and its loans are quarantined.
-    Evicted,
+    Evicting(Eviction),
+    /// It is durably evicted, and its loans are quarantined.
+    Evicted(Eviction),
+}
+
+impl MemberState {
+    /// The state of a mounted client that responds.
+    pub(in crate::server) const MOUNTED: MemberState = MemberState::Mounted { is_courtesy: false };
+}
+
+/// The progress of a client's eviction in this term.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::server) struct Eviction {
+    /// The eviction epoch block was written after the leader stopped serving the client.
+    pub(super) is_epoch_written: bool,
+    pub(in crate::server) retention: Retention,
+    /// The slot of its declared files in [`RetainedFiles`], while they are retained.
+    pub(in crate::server) files_slot: Option<u8>,
+    /// Its quarantined blocks.
+    pub(in crate::server) quarantined: u64,
+    /// The earliest time of the next fence attempt.
+    pub(super) fence_at: Instant,
+    /// Failed fence attempts.
+    pub(in crate::server) fence_failures: u16,
+    /// When this term first found it evicted, with reservations on.
+    pub(super) seen_at: Option<Instant>,
+}
+
+/// How long an evicted client keeps its declared files, or else the locks under which it may
+/// overwrite data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::server) enum Retention {
+    /// The wait has not begun, or its end is not recorded yet.
+    #[default]
+    Inactive,
+    Until(Instant),
+    UntilFenced,
+    /// Its record shows that the wait has ended.
+    Over,
 }
 
 /// A client with a record.
@@ -51,43 +87,22 @@ pub(in crate::server) struct Member {
     pub(in crate::server) owes_file_locks: bool,
     /// It has a journal that is not yet replayed, as of the open commit.
     pub(in crate::server) has_journal: bool,
-    /// The eviction epoch block was written after the leader stopped serving it.
-    pub(in crate::server) is_epoch_written: bool,
     /// Its journal could not be read.
     pub(in crate::server) is_journal_unreadable: bool,
     /// An operator fenced it after that failure, so unreadable entries are discarded.
     pub(in crate::server) discards_journal: bool,
-    /// Its eviction is complete and durable.
-    pub(in crate::server) evicted: bool,
-    /// After eviction: its declared files, or else the locks under which it may overwrite data, are
-    /// retained until this time.
-    pub(in crate::server) retain_locks_until: Option<Instant>,
-    /// The slot of its declared files in [`RetainedFiles`], while they are retained.
-    pub(in crate::server) files_slot: Option<u8>,
     /// The version of the retained files that it was last sent; 0 if none.
     pub(in crate::server) files_sent: u64,
-    /// Its record shows that the retained locks have expired.
-    pub(in crate::server) is_retention_over: bool,
     /// The time at which a failed eviction is retried.
     pub(in crate::server) retry_at: Instant,
-    /// Its quarantined blocks.
-    pub(in crate::server) quarantined: u64,
     /// The time at which a client from another boot of its machine was recorded.
     pub(in crate::server) rebooted_at: Option<Instant>,
     /// It is confirmed as fenced, including the I/O that it had submitted.
     pub(in crate::server) is_fenced: bool,
     /// Its record says that a preempt of its host's key fences it.
     pub(in crate::server) is_preemptible: bool,
-    /// The earliest time of the next fence attempt; 0 means at once.
-    pub(in crate::server) fence_at: Instant,
-    /// When this term first found it evicted, with reservations on.
-    pub(in crate::server) seen_evicted_at: Option<Instant>,
-    /// Failed fence attempts in this term.
-    pub(in crate::server) fence_failures: u16,
     /// The fence request to answer when the client is removed.
     pub(in crate::server) fence_waiter: Option<Asked>,
-    /// It is mounted, and has been silent for a recovery window.
-    pub(in crate::server) is_courtesy: bool,
     /// Its version takes part in a freeze.
     pub(in crate::server) can_freeze: bool,
     /// The blocks that it was sent with its grants.
@@ -177,12 +192,58 @@ impl RecallState {
 }
 
 impl Member {
-    /// In `retain_locks_until`: there is no time limit.
-    pub(in crate::server) const UNTIL_FENCED: Instant = Instant(u64::MAX);
+    pub(in crate::server) fn is_mounted(&self) -> bool {
+        matches!(self.state, MemberState::Mounted { .. })
+    }
+
+    pub(in crate::server) fn is_courtesy(&self) -> bool {
+        self.state == MemberState::Mounted { is_courtesy: true }
+    }
+
+    pub(in crate::server) fn is_evicting(&self) -> bool {
+        matches!(self.state, MemberState::Evicting(_))
+    }
+
+    /// Whether its eviction is complete and durable.
+    pub(in crate::server) fn was_evicted(&self) -> bool {
+        matches!(self.state, MemberState::Evicted(_) | MemberState::Leaving(Some(_)))
+    }
+
+    /// Whether it is evicted, and may still write.
+    pub(super) fn awaits_fence(&self) -> bool {
+        matches!(self.state, MemberState::Evicted(_)) && !self.is_fenced
+    }
+
+    /// Its eviction, if one has begun.
+    pub(in crate::server) fn eviction(&self) -> Option<&Eviction> {
+        match &self.state {
+            MemberState::Evicting(eviction) | MemberState::Evicted(eviction) => Some(eviction),
+            MemberState::Leaving(eviction) => eviction.as_ref(),
+            MemberState::Greeting | MemberState::Mounted { .. } => None,
+        }
+    }
+
+    pub(in crate::server) fn eviction_mut(&mut self) -> Option<&mut Eviction> {
+        match &mut self.state {
+            MemberState::Evicting(eviction) | MemberState::Evicted(eviction) => Some(eviction),
+            MemberState::Leaving(eviction) => eviction.as_mut(),
+            MemberState::Greeting | MemberState::Mounted { .. } => None,
+        }
+    }
+
+    pub(in crate::server) fn is_retention_over(&self) -> bool {
+        self.eviction().is_some_and(|eviction| eviction.retention == Retention::Over)
+    }
+
+    /// Called when the deletion of its record begins.
+    pub(in crate::server) fn begin_leaving(&mut self) {
+        assert!(!self.is_evicting(), "a client that is being evicted has no session");
+        self.state = MemberState::Leaving(self.eviction().copied());
+    }
 
     /// Whether it is evicted or being evicted.
     pub(in crate::server) fn is_evicting_or_evicted(&self) -> bool {
-        matches!(self.state, MemberState::Evicting | MemberState::Evicted)
+        matches!(self.state, MemberState::Evicting(_) | MemberState::Evicted(_))
     }
 
     /// Whether this later client proves that `other` is fenced, because their machine rebooted in
@@ -213,24 +274,14 @@ impl Member {
             is_recovery_requested: false,
             owes_file_locks: false,
             has_journal: false,
-            is_epoch_written: false,
             is_journal_unreadable: false,
             discards_journal: false,
-            evicted: false,
-            retain_locks_until: None,
-            files_slot: None,
             files_sent: 0,
-            is_retention_over: false,
             retry_at: Instant(0),
-            quarantined: 0,
             rebooted_at: None,
             is_fenced: false,
             is_preemptible: false,
-            fence_at: Instant(0),
-            seen_evicted_at: None,
-            fence_failures: 0,
             fence_waiter: None,
-            is_courtesy: false,
             can_freeze: false,
             forwarded: Forwarded::default(),
             quiescence: Quiescence::Running,
@@ -305,15 +356,16 @@ impl<'m> Members<'m> {
     /// Retains the declared files of an evicted client, unless the wait for it has ended.
     pub(in crate::server) fn retain_files(&mut self, client: ClientId, files: &FileSet) {
         let mut members = self.members[..self.len].iter_mut();
-        if let Some(member) = members.find(|it| it.client == client && !it.is_retention_over) {
-            member.files_slot = Some(self.retained.add(member.files_slot, files));
+        let member = members.find(|it| it.client == client && !it.is_retention_over());
+        if let Some(eviction) = member.and_then(Member::eviction_mut) {
+            eviction.files_slot = Some(self.retained.add(eviction.files_slot, files));
         }
     }
 
     /// Brings the union of the retained files up to date.
     pub(in crate::server) fn update_retained(&mut self) {
         let members = self.members[..self.len].iter();
-        self.retained.update(members.filter_map(|member| member.files_slot));
+        self.retained.update(members.filter_map(|member| member.eviction()?.files_slot));
     }
 
     pub(in crate::server) fn is_full(&self) -> bool {

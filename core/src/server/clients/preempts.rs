@@ -16,7 +16,7 @@
 //! * One request is awaited at a time, for at most [`ANSWER_TIMEOUT`].
 
 use super::Clients;
-use super::members::{Member, MemberState, Members};
+use super::members::{Eviction, Member, MemberState, Members};
 use crate::format::quorum::{HostId, SLOTS, Slot, SlotRecord};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Preempt, ReservationKey, ServerRequest};
@@ -65,8 +65,8 @@ impl Preempts {
 
     /// Whether the fencing program leaves this evicted client to a preempt for now: while a mount
     /// is being asked, in the first [`ANSWER_TIMEOUT`] after the eviction.
-    pub(super) fn delays_program(&self, now: Instant, member: &Member) -> bool {
-        let is_recent = member.seen_evicted_at.is_none_or(|at| now.since(at) < ANSWER_TIMEOUT);
+    pub(super) fn delays_program(&self, now: Instant, eviction: &Eviction) -> bool {
+        let is_recent = eviction.seen_at.is_none_or(|at| now.since(at) < ANSWER_TIMEOUT);
         self.awaited_until.is_some() && (is_recent || is_active(Mutant::PreemptsStarveProgram))
     }
 
@@ -90,16 +90,17 @@ impl Preempts {
             self.awaited_until = None;
             return;
         }
-        let members = clients.members.all_mut().iter_mut();
-        for member in members.filter(|member| member.state == MemberState::Evicted) {
-            member.seen_evicted_at.get_or_insert(now);
+        for member in clients.members.all_mut() {
+            if let MemberState::Evicted(eviction) = &mut member.state {
+                eviction.seen_at.get_or_insert(now);
+            }
         }
         if self.awaited_until.is_some_and(|until| now < until) {
             return;
         }
         self.awaited_until = None;
         let members = clients.members.all().iter();
-        let evicted = members.filter(|it| it.state == MemberState::Evicted && !it.is_fenced);
+        let evicted = members.filter(|it| it.awaits_fence());
         let overdue = self.unfenced_leaders(voter).filter(|_| clients.has_listened_long(now));
         let unfenced = evicted.count() + overdue.count();
         let counted = (unfenced, if unfenced > 0 { clients.connected() } else { 0 });
@@ -162,9 +163,8 @@ impl Preempts {
         let members = clients.members.all();
         let of_host = || members.iter().filter(|member| member.key() == Some(key));
         let client = of_host().filter(|it| it.awaits_preempt()).map(|it| it.client).max();
-        let is_gone = |member: &Member| member.evicted;
         let is_due = match client {
-            Some(_) => of_host().all(is_gone),
+            Some(_) => of_host().all(Member::was_evicted),
             None => of_host().all(|it| it.is_fenced) && clients.has_listened_long(now),
         };
         let leaders =
@@ -225,7 +225,7 @@ impl Preempts {
         voter: &Voter<'_>,
         members: &Members<'_>,
     ) -> Result<(), ErrorCode> {
-        let is_other = |it: &Member| it.state == MemberState::Mounted && it.key() != Some(key);
+        let is_other = |it: &Member| it.is_mounted() && it.key() != Some(key);
         if reservation_mode(voter) != Mode::Enforce {
             return Err(ErrorCode::Invalid);
         }
@@ -255,14 +255,14 @@ impl Member {
     }
 
     pub(super) fn awaits_preempt(&self) -> bool {
-        self.state == MemberState::Evicted && self.is_preemptible && !self.is_fenced
+        self.awaits_fence() && self.is_preemptible
     }
 }
 
 /// Sends the request to the first connected mount of another host, from this client on.
 fn ask(clients: &mut Clients<'_>, preempt: &Preempt, mut from: ClientId) -> Option<ClientId> {
     while let Some(member) = clients.members.first_from(from) {
-        if member.state == MemberState::Mounted
+        if member.is_mounted()
             && member.key() != Some(preempt.key)
             && let Some(session) = clients.sessions.find(member.client)
             && clients.sessions.is_up(session)

@@ -5,7 +5,7 @@ use crate::file_locks::{ClientOp, Message};
 use crate::format::ClientId;
 use crate::format::wire::message::{EvictionCause, ServerAnswer};
 use crate::server::Server;
-use crate::server::clients::members::MemberState;
+use crate::server::clients::members::{Eviction, MemberState};
 use crate::server::events::ServerEvent;
 use outrider_hal::Instant;
 
@@ -15,7 +15,7 @@ impl Server<'_> {
         if self.courtesy.step(now, &mut self.clients, &mut self.log) {
             for at in 0..self.clients.members.all().len() {
                 let member = &self.clients.members.all()[at];
-                if member.is_courtesy
+                if member.is_courtesy()
                     && let Some(cause) = self.courtesy.eviction_cause(
                         now,
                         member,
@@ -57,9 +57,9 @@ impl Server<'_> {
             self.locks.send_refusals(&self.commits, &mut self.clients, &mut self.log);
         }
         if let Some(member) = self.clients.members.find(client)
-            && member.state == MemberState::Mounted
+            && member.is_mounted()
         {
-            (member.state, member.is_courtesy) = (MemberState::Evicting, false);
+            member.state = MemberState::Evicting(Eviction::default());
             self.courtesy.on_eviction(now, client, cause, &self.clients, &mut self.log);
         }
         let dropped = self.compactions.forget(client, &mut self.clients.members);
@@ -71,8 +71,10 @@ impl Server<'_> {
         self.log.push(ServerEvent::Evicted(client));
         if let Some(member) = self.clients.members.find(client) {
             self.locks.on_evicted(now, member);
-            (member.state, member.evicted, member.quarantined) =
-                (MemberState::Evicted, true, blocks);
+            if let MemberState::Evicting(mut eviction) = member.state {
+                eviction.quarantined = blocks;
+                member.state = MemberState::Evicted(eviction);
+            }
         }
     }
 

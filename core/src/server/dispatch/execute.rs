@@ -302,7 +302,7 @@ impl Server<'_> {
             Work::CompactReady { .. } => free_unused_space(&mut cx, client, None),
             Work::CancelCompaction { place } => {
                 let member = members.find(client);
-                let member = member.filter(|member| member.state == MemberState::Mounted);
+                let member = member.filter(|member| member.is_mounted());
                 let Some(member) = member.filter(|member| member.compactions.is_back(*place))
                 else {
                     return Ok(Progress::AlreadyDone);
@@ -421,7 +421,7 @@ impl Server<'_> {
             Work::Greet { stream, client, .. } => {
                 let (stream, client) = (*stream, *client);
                 if let Some(member) = self.clients.members.find(client) {
-                    (member.state, member.is_new) = (MemberState::Mounted, true);
+                    (member.state, member.is_new) = (MemberState::MOUNTED, true);
                     member.recorded_at = now;
                 }
                 self.clients.on_booted(now, client);

@@ -78,16 +78,16 @@ impl Server<'_> {
             return Err(ErrorCode::Invalid);
         }
         match state {
-            MemberState::Greeting | MemberState::Leaving | MemberState::Evicting => {
+            MemberState::Greeting | MemberState::Leaving(_) | MemberState::Evicting(_) => {
                 Err(ErrorCode::Busy)
             }
-            MemberState::Evicted if greeting.farewell => {
+            MemberState::Evicted(_) if greeting.farewell => {
                 // The client reports that it has stopped, which ends its quarantine.
                 let _ = self.clients.sessions.admit(now, stream, client);
                 Ok(())
             }
-            MemberState::Evicted => Err(ErrorCode::Evicted),
-            MemberState::Mounted => {
+            MemberState::Evicted(_) => Err(ErrorCode::Evicted),
+            MemberState::Mounted { .. } => {
                 self.admit(now, stream, client);
                 Ok(())
             }

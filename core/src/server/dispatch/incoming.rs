@@ -20,7 +20,7 @@ use crate::format::{ClientId, Seq};
 use crate::net::{Incoming, ServerSessionsEvent, SessionId};
 use crate::server::Server;
 use crate::server::clients::Asked;
-use crate::server::clients::members::{Member, MemberState};
+use crate::server::clients::members::Member;
 use crate::server::events::ServerEvent;
 use crate::server::locks::cluster_locks::{ProtocolViolation, parse_held};
 use crate::server::locks::file_locks::Records;
@@ -68,7 +68,7 @@ impl Server<'_> {
     fn on_message(&mut self, now: Instant, session: SessionId) {
         let client = self.clients.sessions.client(session).unwrap_or(ClientId(0));
         let known = self.clients.members.find(client).copied();
-        let is_mounted = known.is_some_and(|known| known.state == MemberState::Mounted);
+        let is_mounted = known.is_some_and(|known| known.is_mounted());
         let Some(incoming) = self.clients.sessions.head(session) else { return };
         let Incoming::Request(request) = incoming else {
             return self.on_answer(now, session, client);
@@ -358,7 +358,7 @@ impl Server<'_> {
             self.compactions.forget(client, &mut self.clients.members);
         }
         if let Some(member) = self.clients.members.find(client).filter(|_| leaves) {
-            member.state = MemberState::Leaving;
+            member.begin_leaving();
         }
     }
 

@@ -13,7 +13,7 @@ use crate::format::wire::message::{
 use crate::lock::Mode;
 use crate::server::Server;
 use crate::server::clients::Asked;
-use crate::server::clients::members::{Member, MemberState};
+use crate::server::clients::members::{Member, MemberState, Retention};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -26,7 +26,7 @@ impl Server<'_> {
     pub(super) fn statfs(&self) -> ServerAnswer<'static> {
         let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
-        let mounted = |member: &&Member| member.state == MemberState::Mounted;
+        let mounted = |member: &&Member| member.is_mounted();
         let lent: u64 = self
             .clients
             .members
@@ -66,7 +66,7 @@ impl Server<'_> {
                 .members
                 .all()
                 .iter()
-                .map(|member| member.quarantined)
+                .filter_map(|member| Some(member.eviction()?.quarantined))
                 .sum(),
         })
     }
@@ -98,27 +98,32 @@ impl Server<'_> {
     fn client_status(&self, now: Instant, member: &Member) -> ClientStatusRecord {
         let client = member.client;
         let up = self.clients.is_connected(client);
-        let mounted = member.state == MemberState::Mounted;
+        let mounted = member.is_mounted();
         let lost_at = self.clients.eviction_deadline(member).filter(|_| mounted && !up);
-        let left = |until: Option<Instant>| until.map_or(0, |until| ms(until.since(now)));
+        let eviction = member.eviction().copied().unwrap_or_default();
+        let locked_ms = match eviction.retention {
+            Retention::Until(until) => ms(until.since(now)),
+            Retention::UntilFenced => u32::MAX,
+            Retention::Inactive | Retention::Over => 0,
+        };
         let recovering = self.locks.cluster().unrecovered().any(|other| other == client);
         let connected = if up { ClientStatusRecord::CONNECTED } else { 0 };
         let recovering = if recovering { ClientStatusRecord::RECOVERING } else { 0 };
         let standing = match member.state {
             MemberState::Greeting => ClientLifecycle::Greeting,
-            MemberState::Mounted => ClientLifecycle::Mounted,
-            MemberState::Leaving => ClientLifecycle::Leaving,
-            MemberState::Evicting => ClientLifecycle::Evicting,
-            MemberState::Evicted => ClientLifecycle::Evicted,
+            MemberState::Mounted { .. } => ClientLifecycle::Mounted,
+            MemberState::Leaving(_) => ClientLifecycle::Leaving,
+            MemberState::Evicting(_) => ClientLifecycle::Evicting,
+            MemberState::Evicted(_) => ClientLifecycle::Evicted,
         };
         ClientStatusRecord {
             client: client.into(),
             host_id: member.machine.host.0,
             boot_id: member.machine.boot.0,
-            blocks_quarantined: member.quarantined.into(),
-            awaited_ms: left(lost_at).into(),
-            locked_ms: left(member.retain_locks_until).into(),
-            fences_failed: member.fence_failures.into(),
+            blocks_quarantined: eviction.quarantined.into(),
+            awaited_ms: lost_at.map_or(0, |at| ms(at.since(now))).into(),
+            locked_ms: locked_ms.into(),
+            fences_failed: eviction.fence_failures.into(),
             standing: standing as u8,
             flags: connected | recovering,
             reserved: [0; 4],

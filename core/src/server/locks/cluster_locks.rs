@@ -33,7 +33,7 @@ use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{ServerSessions, SessionId};
 use crate::node::More;
-use crate::server::clients::members::{Member, MemberState, Members};
+use crate::server::clients::members::{Member, Members};
 use crate::server::clients::{Asked, Clients};
 use crate::server::commits::Commits;
 use crate::server::log::Log;
@@ -93,17 +93,17 @@ impl<'m> ClusterLocks<'m> {
 impl LockServices<'_> {
     /// Begins lock recovery, after all client records have been loaded.
     pub(in crate::server) fn begin_recovery(&mut self, now: Instant, members: &mut Members<'_>) {
-        for member in members.all().iter().filter(|member| !member.is_retention_over) {
+        for member in members.all().iter().filter(|member| !member.is_retention_over()) {
             let recorded = self.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
         }
         self.cluster.server.start();
         for member in members.all_mut() {
             // Any mounted client may hold file locks.
-            member.owes_file_locks = member.state == MemberState::Mounted;
+            member.owes_file_locks = member.is_mounted();
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
             let is_replayed = !member.has_journal || is_active(Mutant::LocksBeforeReplay);
-            if member.state == MemberState::Evicting && !member.is_retention_over && is_replayed {
+            if member.is_evicting() && !member.is_retention_over() && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
                 self.begin_retention(now, member);
             }

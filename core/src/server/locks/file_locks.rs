@@ -133,6 +133,6 @@ impl LockServices<'_> {
 
 /// Whether this is a courtesy client without a connection.
 fn is_silent(client: ClientId, clients: &Clients<'_>) -> bool {
-    clients.members.all().iter().any(|member| member.client == client && member.is_courtesy)
+    clients.members.all().iter().any(|member| member.client == client && member.is_courtesy())
         && !clients.is_connected(client)
 }

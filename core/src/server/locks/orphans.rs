@@ -137,7 +137,7 @@ impl<'m> Orphans<'m> {
 /// The session of the member at index `at`, if it is mounted and not the requester.
 fn other(clients: &Clients<'_>, at: usize, requester: SessionId) -> Option<SessionId> {
     let member = clients.members.all().get(at)?;
-    let asked = member.state == MemberState::Mounted;
+    let asked = member.is_mounted();
     clients.sessions.find(member.client).filter(|session| {
         let here = !is_active(Mutant::OrphansBeforeRecovery) || clients.sessions.is_up(*session);
         asked && here && *session != requester
@@ -147,12 +147,14 @@ fn other(clients: &Clients<'_>, at: usize, requester: SessionId) -> Option<Sessi
 fn can_ask_all(clients: &Clients<'_>, requester: SessionId) -> bool {
     let can_ask = |member: &Member| match member.state {
         // The client is not mounted yet, or no longer.
-        MemberState::Greeting | MemberState::Leaving | MemberState::Evicted => true,
-        MemberState::Evicting => false,
-        MemberState::Mounted => clients.sessions.find(member.client).is_some_and(|session| {
-            let can_send = clients.sessions.can_request(session, Kind::InUse).is_ok();
-            session == requester || clients.sessions.is_up(session) && can_send
-        }),
+        MemberState::Greeting | MemberState::Leaving(_) | MemberState::Evicted(_) => true,
+        MemberState::Evicting(_) => false,
+        MemberState::Mounted { .. } => {
+            clients.sessions.find(member.client).is_some_and(|session| {
+                let can_send = clients.sessions.can_request(session, Kind::InUse).is_ok();
+                session == requester || clients.sessions.is_up(session) && can_send
+            })
+        }
     };
     clients.members.all().iter().all(can_ask)
 }

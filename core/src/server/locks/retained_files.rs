@@ -12,25 +12,26 @@ use super::LockServices;
 use crate::format::wire::message::ServerRequest;
 use crate::net::SessionId;
 use crate::server::clients::Clients;
-use crate::server::clients::members::Member;
+use crate::server::clients::members::{Member, Retention};
 use outrider_hal::Instant;
 
 impl LockServices<'_> {
     /// Releases the cluster locks of a durably evicted client as far as its declaration allows, and
     /// starts the wait for its late writes.
     pub(super) fn begin_retention(&mut self, now: Instant, member: &mut Member) {
-        let is_declared = member.files_slot.is_some();
+        let client = member.client;
+        let Some(eviction) = member.eviction_mut() else { return };
+        let is_declared = eviction.files_slot.is_some();
         if is_declared {
-            self.cluster.server.farewell(member.client);
+            self.cluster.server.farewell(client);
         } else {
-            self.cluster.server.evict(member.client);
+            self.cluster.server.evict(client);
         }
-        let until = match is_declared && !self.timing.is_io_bounded {
-            true => Member::UNTIL_FENCED,
-            false => now.plus(self.timing.io_lifetime),
-        };
-        if !member.is_retention_over {
-            member.retain_locks_until.get_or_insert(until);
+        if eviction.retention == Retention::Inactive {
+            eviction.retention = match is_declared && !self.timing.is_io_bounded {
+                true => Retention::UntilFenced,
+                false => Retention::Until(now.plus(self.timing.io_lifetime)),
+            };
         }
     }
 }
@@ -44,7 +45,7 @@ pub(super) fn send_retained_files(
 ) -> bool {
     let members = &clients.members;
     let (member, (files, version)) = (&members.all()[at], members.retained.union());
-    if member.files_sent == version || member.evicted {
+    if member.files_sent == version || member.was_evicted() {
         return true;
     }
     let request = ServerRequest::RetainedFiles(files.ranges());

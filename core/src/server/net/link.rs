@@ -22,7 +22,6 @@ use crate::net::Timing;
 use crate::quorum::Voter;
 use crate::server::Conditions;
 use crate::server::clients::Clients;
-use crate::server::clients::members::MemberState;
 use crate::server::events::ServerEvent;
 use crate::server::log::Log;
 use outrider_hal::Instant;
@@ -106,7 +105,7 @@ impl Link {
         let silence = self.timing.keepalive * 3 / 2;
         let members = clients.members.all().iter();
         members
-            .filter(|member| member.state == MemberState::Mounted)
+            .filter(|member| member.is_mounted())
             .filter_map(|member| clients.silent_since(member))
             .any(|since| now.since(since) >= silence)
     }

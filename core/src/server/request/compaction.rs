@@ -22,7 +22,7 @@ use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Pick;
 use crate::mutant::{Mutant, is_active};
-use crate::server::clients::members::{Member, MemberState};
+use crate::server::clients::members::Member;
 use crate::server::compaction::job::Job;
 use crate::server::compaction::planner::Planner;
 use crate::server::compaction::remote::Space;
@@ -42,7 +42,7 @@ pub(in crate::server) fn compacted(
     member: Option<&mut Member>,
     result: &Compacted<'_>,
 ) -> Result<(Progress, Option<ErrorCode>), Halt> {
-    let member = member.filter(|member| member.state == MemberState::Mounted);
+    let member = member.filter(|member| member.is_mounted());
     let place = member.as_ref().and_then(|member| {
         member.compactions.spaces.iter().position(|space| space.out() == Some(result.id))
     });

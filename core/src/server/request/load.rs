@@ -10,7 +10,7 @@ use crate::format::records::{
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
 use crate::mutant::{Mutant, is_active};
-use crate::server::clients::members::{Member, MemberState, Members};
+use crate::server::clients::members::{Eviction, Member, MemberState, Members, Retention};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The progress of loading.
@@ -37,7 +37,7 @@ pub(in crate::server) fn load(
         Loading::Clients(after) => match next_client(cx, after)? {
             Some(member) => {
                 // An earlier leader may have released its locks, so its files are retained at once.
-                let is_replayed = member.state == MemberState::Evicting && !member.has_journal;
+                let is_replayed = member.is_evicting() && !member.has_journal;
                 let files = match is_replayed && !is_active(Mutant::RetainedFilesNotLoaded) {
                     true => declaration::read(cx, member.client)?,
                     false => None,
@@ -75,18 +75,22 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     };
     let client = ClientId(key.client.get());
     let machine = Machine { host: HostId(record.host_id), boot: BootId(record.boot_id) };
-    let evicted = record.state == ClientState::Evicted as u8;
-    let member_state = if evicted { MemberState::Evicting } else { MemberState::Mounted };
-    let is_retention_over = evicted && record.flags & ClientRecord::RETENTION_OVER != 0;
+    let mut state = MemberState::MOUNTED;
+    if record.state == ClientState::Evicted as u8 {
+        let mut eviction = Eviction::default();
+        if record.flags & ClientRecord::RETENTION_OVER != 0 {
+            eviction.retention = Retention::Over;
+        }
+        state = MemberState::Evicting(eviction);
+    }
     let lent = &mut cx.scratch.loans[Pool::Data as usize - 1];
     lent.read(client, Pool::Trim, trees, cache, cx.pins)?;
     let trimming = lent.count();
     lent.read(client, Pool::Runs, trees, cache, cx.pins)?;
     let runs = lent.count();
     lent.read(client, Pool::Data, trees, cache, cx.pins)?;
-    let member = Member::new(client, record.nonce, machine, member_state);
+    let member = Member::new(client, record.nonce, machine, state);
     Ok(Some(Member {
-        is_retention_over,
         is_preemptible: record.flags & ClientRecord::PREEMPTIBLE != 0,
         has_journal: record.has_journal(),
         shard: record.shard.get(),

@@ -30,7 +30,7 @@ use crate::format::records::Pool;
 use crate::format::wire::message::{LoanPurpose, ServerRequest};
 use crate::format::{ClientId, CommitNo};
 use crate::server::clients::Clients;
-use crate::server::clients::members::{Member, MemberState, Members, RecallState};
+use crate::server::clients::members::{Member, Members, RecallState};
 use crate::server::commits::Commits;
 use crate::server::compaction::Compactions;
 use crate::server::compaction::reclaim::Pressure;
@@ -142,7 +142,7 @@ pub(in crate::server) fn recall(
     let until = now.plus(RECALL_MAX);
     for member in clients.members.all_mut() {
         if member.client != but
-            && member.state == MemberState::Mounted
+            && member.is_mounted()
             && member.recall.is_unknown(now)
             && let Some(session) = clients.sessions.find(member.client)
             && clients.sessions.request(session, &ServerRequest::Recall).is_ok()
@@ -162,7 +162,7 @@ pub(in crate::server) fn is_returning(
     let waits =
         |client| table.active().any(|slot| slot.client == client && slot.loan.space_wait.is_some());
     members.all().iter().any(|member| match member.recall {
-        _ if member.state == MemberState::Mounted && member.trimming > 0 => true,
+        _ if member.is_mounted() && member.trimming > 0 => true,
         RecallState::Asked(until) => now < until,
         // A client that waits for blocks returns none meanwhile.
         RecallState::Coming(until) => now < until && !waits(member.client),

@@ -11,7 +11,6 @@ use crate::format::super_block::Super;
 use crate::format::wire::greeting::FEATURE_SETTINGS;
 use crate::format::wire::message::{ServerRequest, SettingsNotice};
 use crate::server::clients::Clients;
-use crate::server::clients::members::MemberState;
 use outrider_hal::StreamId;
 
 impl SettingsState<'_> {
@@ -35,11 +34,10 @@ impl SettingsState<'_> {
         }
         let (current, proposed) = (*volume.settings(), self.proposed());
         let request = ServerRequest::SettingsNotify(SettingsNotice { current, proposed });
-        for member in clients.members.all_mut() {
+        for member in clients.members.all_mut().iter_mut().filter(|member| member.is_mounted()) {
             let notices = &mut member.notices;
             if notices.sent != version
                 && !notices.is_too_old
-                && member.state == MemberState::Mounted
                 && let Some(session) = clients.sessions.find(member.client)
                 && clients.sessions.request(session, &request).is_ok()
             {

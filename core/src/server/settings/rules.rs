@@ -44,9 +44,11 @@ impl SettingsState<'_> {
     ) -> Option<Obstacle> {
         match member.state {
             _ if changed_slot(volume, proposed).is_some() => return None,
-            MemberState::Greeting | MemberState::Mounted => {}
+            MemberState::Greeting | MemberState::Mounted { .. } => {}
             // It gets no further root, lock or loan.
-            MemberState::Leaving | MemberState::Evicting | MemberState::Evicted => return None,
+            MemberState::Leaving(_) | MemberState::Evicting(_) | MemberState::Evicted(_) => {
+                return None;
+            }
         }
         let (reason, detail) = match member.notices.answer_to(self.notice) {
             _ if member.notices.is_too_old => (Reason::TOO_OLD, INCOMPAT_SETTINGS),
