@@ -81,11 +81,9 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_BAD_BLOCKS, FEATURE_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
-    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE,
-    FEATURE_ONE_DEVICE, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
+    FEATURE_BLOCKS, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE, FEATURE_ONE_DEVICE,
 };
-use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
+use crate::format::wire::{ErrorCode, Kind, Malformed, PROTOCOL_VERSION};
 use core::fmt;
 use core::time::Duration;
 
@@ -132,18 +130,10 @@ impl Cluster {
             key,
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
-            features: FEATURE_ONE_DEVICE
-                | FEATURE_CLIENT_INFO
-                | FEATURE_FILE_LOCKS
-                | FEATURE_FREEZE
-                | FEATURE_HEALTH
-                | FEATURE_HOLDERS
+            features: Kind::all_features()
+                | FEATURE_ONE_DEVICE
                 | FEATURE_LARGE_LOCK_TABLES
-                | FEATURE_LOAN_PURPOSE
-                | FEATURE_SETTINGS
-                | FEATURE_BAD_BLOCKS
-                | FEATURE_TRIM
-                | FEATURE_WATCH,
+                | FEATURE_LOAN_PURPOSE,
             features_required: 0,
             server: Incarnation([0; 16]),
         }

@@ -67,6 +67,7 @@ use crate::block::{Chaos, RequestId};
 use crate::format::address::Address;
 use crate::format::bad_block::BadBlock;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
+use crate::format::wire::PAYLOAD_BYTES_MAX;
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
@@ -144,6 +145,8 @@ pub struct Server<'m> {
     serving_since: Instant,
     transfers: Transfers<'m>,
     actions: Deque<Action<'m>, ACTIONS>,
+    /// The buffer for the message that is being handled.
+    inbox: Option<&'m mut [u8; PAYLOAD_BYTES_MAX]>,
 
     // What the parts borrow.
     voter: Voter<'m>,
@@ -234,6 +237,7 @@ impl<'m> Server<'m> {
             serving_since: Instant(0),
             transfers: Transfers::default(),
             actions: Deque::new(),
+            inbox: arena.one([0; PAYLOAD_BYTES_MAX])?,
             voter,
             store,
             clients: Clients::carve(arena, clients_max, sessions, config.timing)?,

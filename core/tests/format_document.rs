@@ -179,7 +179,13 @@ fn kinds() -> Vec<String> {
         rows.push(format!(
             "| {kind:?} | {number} | {sender} | {window} | {term} | {request} | {reply} |"
         ));
-        let description = doc_comment(&source, &format!("{kind:?} = {number},"));
+        let entry = format!("{kind:?} = {number},");
+        let mut description = doc_comment(&source, &entry);
+        let line = source.lines().find(|line| line.trim().starts_with(&entry)).expect("declared");
+        if let Some((_, rest)) = line.split_once(".requires(") {
+            let (feature, _) = rest.split_once(')').expect("a feature follows");
+            description += &format!("\n* Requires `{feature}`.");
+        }
         for Structure { name, .. } in kind.records().into_iter().flatten() {
             assert!(description.contains(&format!("`{name}`")), "{kind:?} does not mention {name}");
         }

@@ -84,16 +84,21 @@ pub use waiter::{
     Refusal, RefusalRecord, WAITERS_MAX, WaitKind, WaiterKey, WaiterList, WaiterRecord,
 };
 
+use super::greeting::{
+    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH,
+    FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
+};
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
+use crate::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
 use crate::format::settings::Settings;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
 
-// Name = number, session properties, (request) -> (reply): see `kind`.
+// Name = number, properties and preconditions, (request) -> (reply): see `kind`.
 messages! {
     /// A request from a client.
     ClientRequest,
@@ -103,23 +108,23 @@ messages! {
         ///
         /// * Request: a `LockRecord`.
         /// * Reply: nothing, immediately.
-        LockRequest = 1, SHARED.term_scoped(), (lock: LockRecord) -> ();
+        LockRequest = 1, SHARED.term_scoped().mounted(), (lock: LockRecord) -> ();
         /// Asks which of some orphans no client uses.
         ///
         /// * Request: 1 to 64 inode numbers of 8 bytes.
         /// * Reply: 8 bytes, in which bit n is set if no client uses the n-th inode.
-        Orphans = 2, ONE, (inos: Inos<'p>) -> (unused: InoSet);
+        Orphans = 2, ONE.mounted(), (inos: Inos<'p>) -> (unused: InoSet);
         /// Records what a client transaction wrote.
         ///
         /// * Request: a `TransactionRecord`, its `RunRecord`s, then the `PoolPartRecord`s of the
         ///   used extents and those of the freed extents.
         /// * Reply: a `TransactionDoneRecord`, once the transaction is durable.
-        Transaction = 3, ONE, (transaction: Transaction<'p>) -> (done: TransactionDone);
+        Transaction = 3, ONE.mounted(), (transaction: Transaction<'p>) -> (done: TransactionDone);
         /// Requests space and numbers, and returns unused ones.
         ///
         /// * Request: a `LoanRequestRecord`, then the returned `PoolPartRecord`s.
         /// * Reply: a `LoanRecord`, then the lent `PoolPartRecord`s, once the loan is durable.
-        Loan = 4, ONE, (loan: LoanRequest<'p>) -> (loan: Loan<'p>);
+        Loan = 4, ONE.mounted(), (loan: LoanRequest<'p>) -> (loan: Loan<'p>);
         /// Requests the current manifest root.
         ///
         /// * Reply: a `RootNowRecord`.
@@ -141,13 +146,13 @@ messages! {
         ///
         /// * Request: a `CompactReadyRecord`.
         /// * Reply: nothing, once the loans of earlier compactions are reclaimed.
-        CompactReady = 9, ONE.term_scoped(), (ready: CompactReady) -> ();
+        CompactReady = 9, ONE.term_scoped().mounted(), (ready: CompactReady) -> ();
         /// Reports the result of a compaction.
         ///
         /// * Request: a `CompactedRecord`, then its `RunRecord`s.
         /// * Reply: nothing, once the result is recorded.
         /// * Errors: `Busy` if the client must resend it.
-        Compacted = 10, ONE.term_scoped(), (compacted: Compacted<'p>) -> ();
+        Compacted = 10, ONE.term_scoped().mounted(), (compacted: Compacted<'p>) -> ();
         /// Confirms that a client is fenced.
         ///
         /// * Request: a `FenceRecord`.
@@ -173,32 +178,33 @@ messages! {
         ///   the request names another root; `Busy` if the pin was lost before it was issued;
         ///   `TooMany` if there are too many pins.
         Pin = 14, ONE.term_scoped().for_admin(), (request: PinRequest) -> (pin: Pin);
-        /// Sends the client's information for status reports. Requires `FEATURE_CLIENT_INFO`.
+        /// Sends the client's information for status reports.
         ///
         /// * Request: the sender's `ClientInfo`.
         /// * Reply: nothing, immediately.
-        SetClientInfo = 15, ONE.term_scoped(), (info: ClientInfo) -> ();
-        /// Lists client information. Requires `FEATURE_CLIENT_INFO`.
+        SetClientInfo = 15, ONE.term_scoped().requires(FEATURE_CLIENT_INFO),
+            (info: ClientInfo) -> ();
+        /// Lists client information.
         ///
         /// * Request: the first client ID.
         /// * Reply: up to 16 `ClientInfo`s, by ID, without the clients that sent none. An empty
         ///   list is the end.
-        ListClientInfo = 16, ONE.for_admin(), (from: ClientId) -> (infos: ClientInfoList<'p>);
-        /// Requests, reports and releases flock(2) and fcntl(2) locks. Requires
-        /// `FEATURE_FILE_LOCKS`.
+        ListClientInfo = 16, ONE.for_admin().requires(FEATURE_CLIENT_INFO),
+            (from: ClientId) -> (infos: ClientInfoList<'p>);
+        /// Requests, reports and releases flock(2) and fcntl(2) locks.
         ///
         /// * Request: up to 32 `FileLockRecord`s.
         /// * Reply: as many `FileLockRecord`s, immediately. Each answers the record at the same
         ///   index.
-        FileLocks = 17, ONE.term_scoped(),
+        FileLocks = 17, ONE.term_scoped().mounted().requires(FEATURE_FILE_LOCKS),
             (requests: FileLockList<'p>) -> (replies: FileLockList<'p>);
-        /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks. Requires
-        /// `FEATURE_HOLDERS`.
+        /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks.
         ///
         /// * Request: a `HoldersRecord`.
         /// * Reply: up to 32 `FileLockRecord`s, immediately.
-        Holders = 18, ONE.for_admin(), (query: HoldersRecord) -> (holders: FileLockList<'p>);
-        /// Changes the settings. Requires `FEATURE_SETTINGS`.
+        Holders = 18, ONE.for_admin().requires(FEATURE_HOLDERS),
+            (query: HoldersRecord) -> (holders: FileLockList<'p>);
+        /// Changes the settings.
         ///
         /// * Request: the wanted `SettingsRecord`, with the sequence number of the settings that it
         ///   replaces.
@@ -207,89 +213,91 @@ messages! {
         /// * Errors: `Io` if the spare super block was not written; `Invalid` if the change is
         ///   invalid; `Busy` if another is in progress; `Stale` if the settings have changed;
         ///   `BadFeature` if a feature is unsupported.
-        Configure = 19, ONE.term_scoped().for_admin(),
+        Configure = 19, ONE.term_scoped().for_admin().requires(FEATURE_SETTINGS),
             (wanted: Settings) -> (obstacles: ObstacleList<'p>);
-        /// Reports a block that is corrupt or unreadable. Requires `FEATURE_BAD_BLOCKS`.
+        /// Reports a block that is corrupt or unreadable.
         ///
         /// * Request: a `BadBlockRecord`.
         /// * Reply: the verdict, once the leader has checked the block.
         /// * Errors: `Invalid` if the address is invalid; `Busy` if the client must resend it
         ///   later; `TooMany` if the list is full.
-        ReportBadBlock = 20, ONE.term_scoped().for_admin(), (bad: BadBlock) -> (verdict: Verdict);
-        /// Requests the first listed bad block at or after an address. Requires
-        /// `FEATURE_BAD_BLOCKS`.
+        ReportBadBlock = 20, ONE.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
+            (bad: BadBlock) -> (verdict: Verdict);
+        /// Requests the first listed bad block at or after an address.
         ///
         /// * Request: the address.
         /// * Reply: a `BadBlockSummary`, then the block's `BadBlockRecord` if there is one.
-        ListBadBlocks = 21, SHARED.for_admin(), (from: u64) -> (entry: BadBlockEntry);
-        /// Reports that a scrub has read all metadata and reported all bad blocks. Requires
-        /// `FEATURE_BAD_BLOCKS`.
+        ListBadBlocks = 21, SHARED.for_admin().requires(FEATURE_BAD_BLOCKS),
+            (from: u64) -> (entry: BadBlockEntry);
+        /// Reports that a scrub has read all metadata and reported all bad blocks.
         ///
         /// * Request: a `ScrubRecord`.
         /// * Reply: nothing, immediately.
-        ScrubFinished = 22, SHARED.term_scoped().for_admin(), (scrub: ScrubRecord) -> ();
-        /// Requests the confirmed settings. Requires `FEATURE_SETTINGS`.
+        ScrubFinished = 22, SHARED.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
+            (scrub: ScrubRecord) -> ();
+        /// Requests the confirmed settings.
         ///
         /// * Reply: a `SettingsRecord`.
-        GetSettings = 23, SHARED.for_admin(), () -> (settings: Settings);
+        GetSettings = 23, SHARED.for_admin().requires(FEATURE_SETTINGS), () -> (settings: Settings);
         /// Replaces the client's declaration of the files that it writes. Sent only after a
         /// [`Kind::RetainedFiles`].
         ///
         /// * Request: up to 32 `FileRange`s.
         /// * Reply: nothing, once the declaration is durable.
-        Declare = 24, ONE, (files: FileRanges<'p>) -> ();
+        Declare = 24, ONE.mounted(), (files: FileRanges<'p>) -> ();
         /// Reports that the client's host has registered. Sent only once reservations were turned
         /// on.
         ///
         /// * Request: a `RegisteredRecord`.
         /// * Reply: nothing, once a commit has confirmed that the client is not evicted.
-        Registered = 27, ONE, (registered: Registered) -> ();
+        Registered = 27, ONE.mounted(), (registered: Registered) -> ();
         /// Asks for a preempt of the sender's own host, as a test.
         ///
         /// * Request: the reservation key of that host.
         /// * Reply: nothing, immediately.
         /// * Errors: `NotFound` if no other host has a mount; `Invalid` if reservations are not on.
         TestPreempt = 28, ONE.term_scoped().for_admin(), (key: ReservationKey) -> ();
-        /// Requests what the leader knows about evictions, its link and a freeze. Requires
-        /// `FEATURE_HEALTH`.
+        /// Requests what the leader knows about evictions, its link and a freeze.
         ///
         /// * Reply: a `HealthRecord`.
-        Health = 29, SHARED.for_admin(), () -> (health: Health);
-        /// Freezes the volume. Requires `FEATURE_FREEZE`.
+        Health = 29, SHARED.for_admin().requires(FEATURE_HEALTH), () -> (health: Health);
+        /// Freezes the volume.
         ///
         /// * Request: a `FreezeRecord`.
         /// * Reply: a `FreezeReportRecord`, once no node writes.
-        Freeze = 30, ONE.term_scoped().for_admin(),
+        Freeze = 30, ONE.term_scoped().for_admin().requires(FEATURE_FREEZE),
             (request: FreezeRequest) -> (report: FreezeReport);
-        /// Ends a freeze. Requires `FEATURE_FREEZE`.
+        /// Ends a freeze.
         ///
         /// * Request: the token of the freeze, or 0 for the last freeze. With 0, the request
         ///   succeeds only if it ends that freeze.
         /// * Reply: a `FreezeReportRecord`, once it is known whether the freeze has held.
         /// * Errors: `Busy` if another thaw is in progress.
-        Thaw = 31, ONE.term_scoped().for_admin(), (token: u64) -> (report: FreezeReport);
+        Thaw = 31, ONE.term_scoped().for_admin().requires(FEATURE_FREEZE),
+            (token: u64) -> (report: FreezeReport);
         /// Requests the client's shard of the usage counters. Sent only on a volume with the
         /// feature `quotas` or `archive`.
         ///
         /// * Reply: a `ShardRecord`, once the assignment is durable.
-        Shard = 33, ONE, () -> (grant: ShardGrant);
+        Shard = 33, ONE.mounted().on_volume(INCOMPAT_QUOTAS | INCOMPAT_ARCHIVE),
+            () -> (grant: ShardGrant);
         /// Announces committed changes of quota limits, or the need for current counters.
         ///
         /// * Request: 1 to announce, or 0 only to ask for the reply.
         /// * Reply: the number of clients that have yet to acknowledge the announcement.
-        AnnounceLimits = 34, ONE, (is_new: u64) -> (waiting: u64);
-        /// Returns the extents that the client has discarded, and borrows the next. Requires
-        /// `FEATURE_TRIM`.
+        AnnounceLimits = 34, ONE.mounted(), (is_new: u64) -> (waiting: u64);
+        /// Returns the extents that the client has discarded, and borrows the next.
         ///
         /// * Request: a `TrimRequestRecord`.
         /// * Reply: a `TrimLoanRecord`, then up to 24 `Extent`s, once the loan is durable.
-        Trim = 35, ONE.term_scoped(), (request: TrimRequest) -> (loan: TrimLoan<'p>);
+        Trim = 35, ONE.term_scoped().mounted().requires(FEATURE_TRIM).on_volume(INCOMPAT_SETTINGS),
+            (request: TrimRequest) -> (loan: TrimLoan<'p>);
         /// Reports the client's waiters for offline data that are new, due for renewal, or have
         /// ended.
         ///
         /// * Request: up to 64 `WaiterRecord`s.
         /// * Reply: the `WaiterRecord`s of those that were refused, each with its error.
-        ReportWaiters = 40, ONE.term_scoped(),
+        ReportWaiters = 40, ONE.term_scoped().mounted().on_volume(INCOMPAT_ARCHIVE),
             (report: WaiterList<'p>) -> (refused: WaiterList<'p>);
         /// Lists the waiters of all clients.
         ///
@@ -302,10 +310,11 @@ messages! {
         /// * Request: a `RefusalRecord`.
         /// * Reply: the number of waiters that the request has marked.
         RefuseWaiters = 42, ONE, (refusal: Refusal) -> (count: u64);
-        /// Waits for the next event that concerns waiters. Requires `FEATURE_WATCH`.
+        /// Waits for the next event that concerns waiters.
         ///
         /// * Reply: up to 64 `WaiterRecord`s of the client, for files that were staged.
-        WatchWaiters = 43, ONE.term_scoped(), () -> (staged: WaiterList<'p>);
+        WatchWaiters = 43, ONE.term_scoped().mounted().requires(FEATURE_WATCH),
+            () -> (staged: WaiterList<'p>);
     }
 
     /// A request from the server.
@@ -339,12 +348,11 @@ messages! {
         /// * Reply: nothing, immediately.
         FileLockNotify = 133, ONE.term_scoped(), (notices: FileLockList<'p>) -> ();
         /// Announces the confirmed settings, and any that are proposed. Sent for each proposal and
-        /// its end, and after each welcome once the settings have changed. Requires
-        /// `FEATURE_SETTINGS`.
+        /// its end, and after each welcome once the settings have changed.
         ///
         /// * Request: a `SettingsNoticeRecord`.
         /// * Reply: a `ReadinessRecord`.
-        SettingsNotify = 134, ONE.term_scoped(),
+        SettingsNotify = 134, ONE.term_scoped().requires(FEATURE_SETTINGS),
             (notice: SettingsNotice) -> (readiness: Readiness);
         /// Asks the client to preempt a host.
         ///
@@ -359,12 +367,12 @@ messages! {
         /// * Request: up to 32 `FileRange`s.
         /// * Reply: nothing, immediately.
         RetainedFiles = 136, ONE.term_scoped(), (files: FileRanges<'p>) -> ();
-        /// Asks the client to commit everything and write nothing. Requires `FEATURE_FREEZE`.
+        /// Asks the client to commit everything and write nothing.
         ///
         /// * Request: the milliseconds after which the client resumes by itself.
         /// * Reply: nothing, once the client has committed everything and writes nothing.
         /// * Errors: `Busy` if the freeze ended first; `Stopping` if the client's farewell follows.
-        Quiesce = 138, ONE.term_scoped(), (ms: u64) -> ();
+        Quiesce = 138, ONE.term_scoped().requires(FEATURE_FREEZE), (ms: u64) -> ();
         /// Lets the client write again.
         ///
         /// * Reply: nothing, immediately.
@@ -504,6 +512,29 @@ impl Kind {
     #[must_use]
     pub const fn is_for_admin(self) -> bool {
         self.properties().is_for_admin
+    }
+
+    /// The features of the greeting that any kind requires.
+    #[must_use]
+    pub const fn all_features() -> u64 {
+        let (mut features, mut index) = (0, 0);
+        while index < Kind::ALL.len() {
+            features |= Kind::ALL[index].properties().feature;
+            index += 1;
+        }
+        features
+    }
+
+    /// Checks the preconditions of a client's request, given whether its sender is mounted.
+    pub fn check(self, is_mounted: bool, settings: &Settings) -> Result<(), ErrorCode> {
+        let Properties { needs_mounted, volume_features, .. } = self.properties();
+        if needs_mounted && !is_mounted {
+            return Err(ErrorCode::Evicted);
+        }
+        if volume_features != 0 && settings.features & volume_features == 0 {
+            return Err(ErrorCode::BadFeature);
+        }
+        Ok(())
     }
 
     /// Whether the request is the last of its session. It is sent when all others are answered, and

@@ -4,9 +4,9 @@
 use super::ServerSessions;
 use super::member::{Occupant, SessionId};
 use crate::format::ClientId;
-use crate::format::wire::Kind;
 use crate::format::wire::message::{Client, Outcome, Server, ServerAnswer, ServerRequest};
-use crate::net::session::{Incoming, NotSent, RequestId, Stale, Ticket};
+use crate::format::wire::{Kind, Message, PAYLOAD_BYTES_MAX};
+use crate::net::session::{Incoming, NotSent, RequestId, Session, Stale, Ticket};
 use outrider_hal::Instant;
 
 impl ServerSessions<'_> {
@@ -57,6 +57,22 @@ impl ServerSessions<'_> {
     pub fn head(&self, id: SessionId) -> Option<Incoming<'_, Client>> {
         let slot = self.members[self.member(id)?].slot?;
         self.slots[usize::from(slot)].framed.head::<Server>()
+    }
+
+    /// Like [`head`](Self::head), but the payload is copied to `buffer`, so that the message can be
+    /// used after it is taken.
+    #[must_use]
+    pub fn copy_head<'b>(
+        &self,
+        id: SessionId,
+        buffer: &'b mut [u8; PAYLOAD_BYTES_MAX],
+    ) -> Option<Incoming<'b, Client>> {
+        let slot = self.members[self.member(id)?].slot?;
+        let message = self.slots[usize::from(slot)].framed.message()?;
+        let payload = &mut buffer[..message.payload.len()];
+        payload.copy_from_slice(message.payload);
+        let Message { seq, request, kind, part, .. } = message;
+        Session::<Server>::parse(&Message { seq, request, kind, part, payload }).ok()
     }
 
     /// Takes the message at the head of a session.

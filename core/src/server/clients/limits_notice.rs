@@ -3,8 +3,8 @@
 //! Nothing depends on a notice: a client that misses one finds the limits under the root of its
 //! next lease renewal.
 
-use super::Clients;
 use super::members::Member;
+use super::{Asked, Clients};
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerAnswer, ServerRequest};
 use crate::server::commits::Commits;
@@ -12,7 +12,7 @@ use crate::server::commits::Commits;
 impl Clients<'_> {
     /// Makes a notice due for every client that has a shard, if the limits are `new`. The answer is
     /// the number of connected clients that have yet to acknowledge one.
-    pub(in crate::server) fn on_announce_limits(&mut self, is_new: bool) -> ServerAnswer<'static> {
+    pub(in crate::server) fn on_announce_limits(&mut self, asked: Asked, is_new: bool) {
         let writes = |member: &Member| member.shard != 0 && member.is_mounted();
         let mut waiting = 0;
         for member in self.members.all_mut().iter_mut().filter(|it| writes(it)) {
@@ -23,7 +23,7 @@ impl Clients<'_> {
                 session.is_some_and(|it| member.is_limits_notice_due || is_unanswered(it)),
             );
         }
-        ServerAnswer::AnnounceLimits(waiting)
+        self.answer(asked, Ok(ServerAnswer::AnnounceLimits(waiting)));
     }
 
     /// Sends the notices that are due.

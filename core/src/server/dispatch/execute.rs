@@ -335,9 +335,6 @@ impl Server<'_> {
                 }
                 lent
             }
-            Work::Trim(_) if !config.volume.has_settings() => {
-                Err(Halt::Refuse(ErrorCode::BadFeature))
-            }
             Work::Trim(state) => {
                 if state.is_recent() {
                     regions.age(now);

@@ -187,6 +187,7 @@ impl Server<'_> {
             election_trace: _,
             transfers: _,
             actions: _,
+            inbox: _,
         } = self;
         requests.reset(&mut store.cache);
         clients.reset();

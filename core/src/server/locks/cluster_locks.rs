@@ -24,8 +24,8 @@ use crate::format::ClientId;
 use crate::format::key::KeyBytes;
 use crate::format::super_block::Super;
 use crate::format::wire::message::{
-    ClientAnswer, Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, Outcome,
-    PartialGrant, ServerAnswer, ServerRequest,
+    Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, PartialGrant, ServerAnswer,
+    ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
@@ -145,16 +145,18 @@ impl LockServices<'_> {
         &mut self,
         now: Instant,
         client: ClientId,
-        held: &Vec<Held, HELD_LOCKS_MAX>,
+        held: &HeldLocks<'_>,
         members: &mut Members<'_>,
         log: &mut Log<'_>,
     ) -> Result<(), ProtocolViolation> {
+        let parsed = held.records().iter().map(|it| Held::parse(it).map_err(|_| ProtocolViolation));
+        let held: Vec<Held, HELD_LOCKS_MAX> = parsed.collect::<Result<_, _>>()?;
         log.tracer.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
         let member = members.find(client).ok_or(ProtocolViolation)?;
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(ProtocolViolation) };
         }
-        self.cluster.server.handle_batch(now, client, held).map_err(|_| ProtocolViolation)
+        self.cluster.server.handle_batch(now, client, &held).map_err(|_| ProtocolViolation)
     }
 
     /// Steps the lock server and sends its messages.
@@ -265,15 +267,4 @@ impl LockServices<'_> {
         }
         self.cluster.refused_len = kept;
     }
-}
-
-/// Parses the locks that a client reports during recovery.
-pub(in crate::server) fn parse_held(
-    answer: &Outcome<ClientAnswer<'_>>,
-) -> Result<Vec<Held, HELD_LOCKS_MAX>, ProtocolViolation> {
-    let records = match answer {
-        Outcome::Done(ClientAnswer::Recover(held)) => HeldLocks::records(held),
-        Outcome::Done(_) | Outcome::Failed(..) => return Err(ProtocolViolation),
-    };
-    records.iter().map(|record| Held::parse(record).map_err(|_| ProtocolViolation)).collect()
 }

@@ -24,7 +24,7 @@
 
 use super::LockServices;
 use crate::arena::{Arena, ArenaFull};
-use crate::format::wire::message::{INOS_MAX, InoSet, Inos, ServerAnswer, ServerRequest};
+use crate::format::wire::message::{InoSet, Inos, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
 use crate::net::{RequestId, SessionId};
@@ -32,8 +32,6 @@ use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::clients::{Asked, Clients};
 use crate::store::Store;
-use heapless::Vec;
-use zerocopy::little_endian::U64;
 
 /// The query in progress.
 struct Query {
@@ -86,14 +84,13 @@ impl<'m> Orphans<'m> {
     pub(in crate::server) fn on_query(
         &mut self,
         asked: Asked,
-        inos: &Vec<U64, INOS_MAX>,
+        inos: Inos<'_>,
         store: &Store<'_>,
         locks: &LockServices<'_>,
         clients: &mut Clients<'_>,
         courtesy: &mut Courtesy,
     ) {
         let (session, _) = asked;
-        let inos = Inos::new(inos).expect("it was parsed");
         let is_early = locks.cluster().is_recovering() || !can_ask_all(clients, session);
         // A silent client only delays deletions, which matters when space is short.
         if is_early && store.trees.free.free_blocks() < store.volume().blocks() / 10 {

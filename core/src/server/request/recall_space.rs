@@ -30,7 +30,7 @@ use crate::format::records::Pool;
 use crate::format::wire::message::{LoanPurpose, ServerRequest};
 use crate::format::{ClientId, CommitNo};
 use crate::server::clients::Clients;
-use crate::server::clients::members::{Member, Members, RecallState};
+use crate::server::clients::members::{Members, RecallState};
 use crate::server::commits::Commits;
 use crate::server::compaction::Compactions;
 use crate::server::compaction::reclaim::Pressure;
@@ -170,11 +170,14 @@ pub(in crate::server) fn is_returning(
     })
 }
 
-impl Member {
-    /// Handles the client's answer that it is returning this many blocks.
-    pub(in crate::server) fn on_recalled(&mut self, now: Instant, blocks: u64) {
-        let until = now.plus(RECALL_MAX);
-        self.recall =
-            if blocks == 0 { RecallState::None(until) } else { RecallState::Coming(until) };
-    }
+/// Handles a client's answer that it is returning this many blocks.
+pub(in crate::server) fn on_recalled(
+    now: Instant,
+    client: ClientId,
+    blocks: u64,
+    members: &mut Members<'_>,
+) {
+    let Some(member) = members.find(client) else { return };
+    let until = now.plus(RECALL_MAX);
+    member.recall = if blocks == 0 { RecallState::None(until) } else { RecallState::Coming(until) };
 }

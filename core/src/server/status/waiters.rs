@@ -14,8 +14,8 @@ use crate::format::ClientId;
 use crate::format::wire::message::{
     Refusal, ServerAnswer, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
-use crate::server::clients::Clients;
 use crate::server::clients::members::Member;
+use crate::server::clients::{Asked, Clients};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -24,7 +24,7 @@ use outrider_hal::Instant;
 const LIFETIME: Duration = Duration::from_secs(3);
 
 /// The records of one message.
-pub(in crate::server) type Page = Vec<WaiterRecord, WAITERS_MAX>;
+type Page = Vec<WaiterRecord, WAITERS_MAX>;
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
@@ -69,13 +69,50 @@ impl<'m> Waiters<'m> {
         self.len = 0;
     }
 
-    /// Takes a client's report. Returns those of its waiters that were refused.
-    pub(in crate::server) fn report(
+    /// Handles a client's report. An empty one ends its watch.
+    pub(in crate::server) fn on_report(
         &mut self,
         now: Instant,
+        asked: Asked,
         client: ClientId,
         report: &WaiterList<'_>,
-    ) -> Page {
+        clients: &mut Clients<'_>,
+    ) {
+        let refused = self.report(now, client, report);
+        self.answer_watches(clients, report.bytes().is_empty().then_some(client));
+        clients.answer(asked, Ok(ServerAnswer::ReportWaiters(list(&refused))));
+    }
+
+    /// Answers with the first waiters from this key on.
+    pub(in crate::server) fn on_list(
+        &self,
+        now: Instant,
+        asked: Asked,
+        client: ClientId,
+        from: WaiterKey,
+        clients: &mut Clients<'_>,
+    ) {
+        if let Some(member) = clients.members.find(client) {
+            member.watch.on_listed();
+        }
+        clients.answer(asked, Ok(ServerAnswer::ListWaiters(list(&self.page(now, from)))));
+    }
+
+    /// Keeps a client's request until there is an event for it.
+    pub(in crate::server) fn on_watch(
+        &mut self,
+        asked: Asked,
+        client: ClientId,
+        clients: &mut Clients<'_>,
+    ) {
+        if let Some(member) = clients.members.find(client) {
+            member.watch.on_request(asked);
+        }
+        self.answer_watches(clients, None);
+    }
+
+    /// Takes a client's report. Returns those of its waiters that were refused.
+    fn report(&mut self, now: Instant, client: ClientId, report: &WaiterList<'_>) -> Page {
         self.expire(now);
         let mut own = self.entries[..self.len].iter().filter(|it| it.key.client == client).count();
         let mut refused = Page::new();
@@ -132,11 +169,7 @@ impl<'m> Waiters<'m> {
     }
 
     /// Answers the watches that have an event, and that of the client `ending`.
-    pub(in crate::server) fn answer_watches(
-        &mut self,
-        clients: &mut Clients<'_>,
-        ending: Option<ClientId>,
-    ) {
+    fn answer_watches(&mut self, clients: &mut Clients<'_>, ending: Option<ClientId>) {
         let has_new = core::mem::take(&mut self.has_new);
         let entries = &mut self.entries[..self.len];
         let staged = entries.iter().filter(|entry| entry.is_staged).map(|entry| entry.key.client);
@@ -156,9 +189,8 @@ impl<'m> Waiters<'m> {
                 entry.is_staged = false;
                 staged.extend([entry.key.record()]);
             }
-            let staged = WaiterList::new(&staged).expect("the server built this list");
             // If the session has ended, the client takes its next greeting for an event.
-            clients.answer(asked, Ok(ServerAnswer::WatchWaiters(staged)));
+            clients.answer(asked, Ok(ServerAnswer::WatchWaiters(list(&staged))));
         }
     }
 
@@ -185,7 +217,7 @@ impl<'m> Waiters<'m> {
     }
 
     /// The first waiters from this key on.
-    pub(in crate::server) fn page(&self, now: Instant, from: WaiterKey) -> Page {
+    fn page(&self, now: Instant, from: WaiterKey) -> Page {
         let record = |entry: &Entry| WaiterRecord {
             waited_ms: entry.waited_ms(now).into(),
             ..entry.key.record()
@@ -210,6 +242,10 @@ impl<'m> Waiters<'m> {
         }
         count
     }
+}
+
+fn list(page: &Page) -> WaiterList<'_> {
+    WaiterList::new(page).expect("the server built this list")
 }
 
 #[cfg(test)]

@@ -20,13 +20,13 @@ pub(in crate::server) struct Watch {
 
 impl Watch {
     /// Keeps the client's request.
-    pub(in crate::server) fn on_request(&mut self, asked: Asked) {
+    pub(super) fn on_request(&mut self, asked: Asked) {
         self.request = Some(asked);
         self.is_due &= !is_active(Mutant::WaiterNewsForgotten);
     }
 
     /// Records that the client has listed waiters.
-    pub(in crate::server) fn on_listed(&mut self) {
+    pub(super) fn on_listed(&mut self) {
         self.has_listed = true;
     }
 

@@ -26,18 +26,28 @@ pub enum Window {
     Shared,
 }
 
-/// The session properties of a request kind.
+/// The session properties and the preconditions of a request kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Properties {
     pub(super) window: Window,
     pub(super) is_term_scoped: bool,
     pub(super) is_for_admin: bool,
     pub(super) is_last: bool,
+    pub(super) needs_mounted: bool,
+    pub(super) feature: u64,
+    pub(super) volume_features: u64,
 }
 
 /// One outstanding request at a time.
-pub(super) const ONE: Properties =
-    Properties { window: Window::One, is_term_scoped: false, is_for_admin: false, is_last: false };
+pub(super) const ONE: Properties = Properties {
+    window: Window::One,
+    is_term_scoped: false,
+    is_for_admin: false,
+    is_last: false,
+    needs_mounted: false,
+    feature: 0,
+    volume_features: 0,
+};
 
 /// Several outstanding requests at a time.
 pub(super) const SHARED: Properties = Properties { window: Window::Shared, ..ONE };
@@ -51,6 +61,21 @@ impl Properties {
     /// The request is also allowed on admin connections.
     pub(super) const fn for_admin(self) -> Properties {
         Properties { is_for_admin: true, ..self }
+    }
+
+    /// The leader refuses the request unless its sender is mounted.
+    pub(super) const fn mounted(self) -> Properties {
+        Properties { needs_mounted: true, ..self }
+    }
+
+    /// The request is sent only to a peer that has greeted with this feature.
+    pub(super) const fn requires(self, feature: u64) -> Properties {
+        Properties { feature, ..self }
+    }
+
+    /// The leader refuses the request unless the volume has one of these features.
+    pub(super) const fn on_volume(self, volume_features: u64) -> Properties {
+        Properties { volume_features, ..self }
     }
 
     /// The request is the last of its session.
