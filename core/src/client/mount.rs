@@ -53,50 +53,43 @@
 //! * A read-only mount changes no item, borrows nothing and writes nothing to the device. Its only
 //!   transactions are empty ones, which advance its sequence number.
 
-use super::fs::{Context, Fs, Task};
-use super::items::ItemCache;
-use super::journal::Journal;
-use super::loans::Loans;
-use super::op::{self, Answer, Op, OpError, Request, Resume};
-use super::reader::Reader;
-use super::transaction::Transactions;
 use crate::arena::Arena;
-use crate::fair_share::LimitReached;
-use crate::format::key::NameSecret;
 use crate::format::settings::Settings;
 use crate::format::wire::Kind;
-use crate::format::wire::message::TrimRequest;
-use crate::format::{BlockNo, CommitNo};
-use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
 use commit::Commit;
 use conditions::{Conditions, Lifecycle};
-use core::time::Duration;
-use declarations::{Declarations, Uncommitted};
-use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER, TAG_ZEROING};
+use declarations::Declarations;
+use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER};
+use engine::Engine;
 use freeze::Freeze;
 use handover::Handover;
 use heapless::Deque;
 use link::Link;
 use locks::Locking;
-use ops::Ops;
-use ops::slots::{Park, PendingAnswer, Stage};
+use ops::{aborts, prefetch};
 use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
 use quotas::{Borrowed, Quotas};
+use scans::Scans;
 use shutdown::Shutdown;
 use snapshot::LocalServer;
 use space::Space;
 use trimmer::Trimmer;
+use waiters::Waiters;
 use write_errors::AllocatingWrites;
 
+mod attempts;
 mod commit;
 mod conditions;
 mod config;
+mod counters;
 mod declarations;
 mod device;
+mod engine;
+mod fills;
 mod freeze;
 mod handover;
 mod limits;
@@ -104,56 +97,32 @@ mod link;
 mod locks;
 mod ops;
 mod orphans;
+mod platform;
 mod quotas;
+mod scans;
 mod settings;
 mod shutdown;
+mod slots;
 mod snapshot;
 mod space;
 mod status;
 mod succession;
 mod trace;
 mod trimmer;
+mod waiters;
 mod write_errors;
 
 pub use config::{MountConfig, MountTiming, StartError};
+pub use counters::Counters;
 pub use handover::Obstacle;
 pub use limits::{LimitsError, MountLimits};
 pub use shutdown::Refusal;
 pub use snapshot::SnapshotVolume;
-pub use status::{Counters, MountState};
+pub use status::MountState;
 pub use trimmer::discard_unit::DiscardUnit;
 
 /// Capacity of the queue of pending actions.
 const ACTIONS: usize = 64;
-
-/// The time for which a request continues after a signal. Most signals are handled, by programs
-/// that do not expect EINTR from files; a killed process waits no longer than this.
-const INTERRUPT_DELAY: Duration = Duration::from_secs(1);
-
-/// Borrows the [`Context`] of one operation attempt from the mount's fields.
-macro_rules! context {
-    ($mount:expr, $now:expr, $op:expr) => {
-        Context {
-            items: &mut $mount.items,
-            reader: Some(&mut $mount.reader),
-            locks: &mut $mount.locks,
-            inos: &mut $mount.loans.inos,
-            blocks: &mut $mount.loans.blocks,
-            op: OpId($op),
-            class: Class::Ordinary,
-            now: $now,
-            seq: $mount.transactions.seq().unwrap_or_default(),
-            synced: $mount.journal.synced(),
-            feed_seq: $mount.transactions.feed_seq().unwrap_or_default(),
-            write_errors: $mount.counters.flushes_failed,
-            volume: $mount.space.statfs.volume,
-            has_inode_locks: $mount.config.volume.has_inode_locks(),
-            has_archive: $mount.config.volume.has_archive(),
-        }
-    };
-}
-
-use context;
 
 /// A protocol violation by the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,27 +130,18 @@ struct Violation;
 
 /// A client's state machine. See the module documentation.
 pub struct Mount<'m> {
-    config: MountConfig,
     lifecycle: Lifecycle,
-    counters: Counters,
-
-    // The engine, which all groups share.
-    fs: Fs<'m>,
-    items: ItemCache<'m>,
-    locks: LockClient<'m>,
-    reader: Reader<'m>,
-    transactions: Transactions<'m>,
-    journal: Journal<'m>,
-    loans: Loans<'m>,
-    /// The newest known root.
-    root: CommitNo,
+    engine: Engine<'m>,
 
     // The state of each group of modules.
     link: Link<'m>,
-    ops: Ops<'m>,
-    locking: Locking<'m>,
+    scans: Scans,
+    waiters: Waiters<'m>,
+    /// Attempts on the fast path since the last step.
+    fast_streak: u32,
+    locking: Locking,
     commit: Commit,
-    space: Space<'m>,
+    space: Space,
     shutdown: Shutdown,
     freeze: Freeze,
     handover: Handover,
@@ -200,9 +160,8 @@ pub struct Mount<'m> {
     actions: Deque<Action<'m>, ACTIONS>,
     flushes: Flushes,
     allocating: AllocatingWrites,
-    /// The platform has write-behind data in flight.
-    has_write_behind: bool,
-    trace: trace::MountTrace<'m>,
+
+    trace: trace::MountTrace,
 }
 
 impl<'m> Mount<'m> {
@@ -222,30 +181,16 @@ impl<'m> Mount<'m> {
             return Err(StartError::ReadOnly);
         }
         let link = Link::carve(arena, &limits.session, config, TAG_WATCHER, TAG_DEVICE_CHECK)?;
-        let secret = NameSecret(volume.fields().name_key);
-        let mut loans = Loans::carve(arena, &limits.loans(), volume)?;
-        let journal_blocks = if config.read_only { 0 } else { limits.journal(volume) };
-        loans.want_journal(journal_blocks);
-        if config.read_only {
-            loans.close();
-        }
         Ok(Mount {
-            config: *config,
             lifecycle: Lifecycle::Joining,
-            counters: Counters::default(),
-            fs: Fs::carve(arena, &limits.fs, limits.locks.locks, secret, volume.has_acls())?,
-            items: ItemCache::carve(arena, &limits.items)?,
-            locks: LockClient::carve(arena, &limits.locks)?,
-            reader: Reader::carve(arena, &limits.reader, volume)?,
-            transactions: Transactions::carve(arena, &limits.dirty(), volume)?,
-            journal: Journal::carve(arena, volume, journal_blocks > 0)?,
-            loans,
-            root: CommitNo(0),
+            engine: Engine::carve(arena, limits, config)?,
             link,
-            ops: Ops::carve(arena, limits, TAG_ZEROING)?,
-            locking: Locking::carve(arena, &limits.file_locks)?,
+            scans: Scans::default(),
+            waiters: Waiters::carve(arena, limits.requests)?,
+            fast_streak: 0,
+            locking: Locking::default(),
             commit: Commit::default(),
-            space: Space::carve(arena, &limits.compact(config.read_only), config)?,
+            space: Space::default(),
             shutdown: Shutdown::default(),
             freeze: Freeze::default(),
             handover: Handover::default(),
@@ -258,187 +203,9 @@ impl<'m> Mount<'m> {
             actions: Deque::new(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
-            has_write_behind: false,
+
             trace: trace::MountTrace::default(),
         })
-    }
-
-    /// Accepts a request, which the next [`step`](Node::step) starts. Returns it if its user has no
-    /// slot left until another request ends, or if the mount has ended or is unmounting: see
-    /// [`state`](Self::state).
-    #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
-    pub fn submit(
-        &mut self,
-        now: Instant,
-        id: op::RequestId,
-        mut request: Request<&'m mut [u8]>,
-    ) -> Result<(), Request<&'m mut [u8]>> {
-        if matches!(request.op, Op::Forget { .. }) {
-            // A forget never waits, so it needs no slot. It uses a reserved operation id.
-            let mut task = Task::for_request();
-            let mut cx = context!(self, now, self.ops.slots.count());
-            let _ = self.fs.run(&mut cx, &mut task, &mut request);
-            return Ok(());
-        }
-        match self.lifecycle {
-            Lifecycle::Joining | Lifecycle::Mounted => {}
-            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
-                return Err(request);
-            }
-        }
-        let closed = match request.op {
-            Op::Release { ino, handle } => Some((ino, handle)),
-            _ => None,
-        };
-        let park = match request.op {
-            Op::Statfs { .. } => Some(Park::Statfs),
-            Op::Flush { ino, .. } => self.locking.file_locks.close_barrier(ino).map(Park::Closing),
-            _ => None,
-        };
-        let at = self.ops.slots.begin(id, self.blocks_page_invalidation(&request.op), request)?;
-        if let Some((ino, handle)) = closed {
-            self.locking.file_locks.release(ino, handle.0);
-        }
-        if let Some(park) = park {
-            self.ops.slots.set_stage(at, Stage::Parked(park));
-        }
-        self.delay_retry(at);
-        self.trace_request(now, at);
-        Ok(())
-    }
-
-    /// The next answer for the platform. Drain these promptly after each [`step`](Node::step),
-    /// because an answer is valid only under the lease.
-    pub fn poll_answer(&mut self) -> Option<(op::RequestId, Answer<&'m mut [u8]>)> {
-        if let Some((id, result)) = self.poll_file_lock().or_else(|| self.trimmer.poll_answer()) {
-            return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
-        }
-        let at = if self.link.lease.is_expired() && !self.has_ended() {
-            self.ops.slots.oldest_unleased()?
-        } else {
-            self.ops.slots.oldest_answering()?
-        };
-        let id = self.ops.slots.id(at);
-        let mut pending_answer =
-            self.ops.slots.body(at).answer.take().expect("the slot has an answer");
-        if self.has_ended() && !matches!(pending_answer, PendingAnswer::Done(_)) {
-            pending_answer = PendingAnswer::Done(Err(OpError::Io));
-        }
-        let answer = match pending_answer {
-            PendingAnswer::Transfer(transfer) => {
-                if transfer.is_allocating() {
-                    self.ops.slots.body(at).is_allocating = true;
-                    self.allocating.on_issued();
-                }
-                self.ops.slots.set_stage(at, Stage::Transferring);
-                Answer::Transfer(transfer)
-            }
-            PendingAnswer::Ask(question) => {
-                self.ops.slots.set_stage(at, Stage::CheckingAccess);
-                Answer::Ask(self.ops.slots.body(at).request.caller.clone(), question)
-            }
-            PendingAnswer::Done(result) => {
-                self.counters.requests += 1;
-                self.trace_result(at, &result);
-                let reply_ttl = self.ops.slots.body(at).ttl;
-                let ttl = match self.has_ended() {
-                    true => op::ReplyTtl::default(),
-                    false => reply_ttl.delivered_at(self.locks.invalidations()),
-                };
-                Answer::Done { result, buffer: self.ops.slots.end(at), ttl }
-            }
-        };
-        Some((id, answer))
-    }
-
-    /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
-    /// frees have been committed. The answer comes like a request's: [`op::Reply::Offset`] with the
-    /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
-    /// device cannot do it. The caller has checked the permission.
-    pub fn submit_trim(
-        &mut self,
-        now: Instant,
-        id: op::RequestId,
-        range: TrimRequest,
-    ) -> Result<(), OpError> {
-        if self.config.read_only {
-            return Err(OpError::ReadOnly);
-        }
-        if range.from >= range.end.min(BlockNo(self.config.volume.blocks())) {
-            return Err(OpError::Invalid);
-        }
-        self.trimmer.submit(now, self.conditions(), id, range)
-    }
-
-    /// Whether a discard is in flight.
-    #[must_use]
-    pub fn is_discarding(&self) -> bool {
-        self.trimmer.is_discarding()
-    }
-
-    /// Whether a trim is in progress, or its loan is not yet returned.
-    #[must_use]
-    pub fn is_trimming(&self) -> bool {
-        self.trimmer.is_busy()
-    }
-
-    /// Whether the kernel must drop its clean pages, because an evicted client may have changed
-    /// their blocks since they were read. Poll it after each step.
-    pub fn poll_stale_pages(&mut self) -> bool {
-        self.fs.retained.poll_stale_pages()
-    }
-
-    /// A limit that programs have reached since the last call, for the log.
-    pub fn poll_limit(&mut self) -> Option<LimitReached> {
-        let reached = self.ops.slots.poll_limit().or_else(|| self.fs.poll_limit());
-        reached.or_else(|| self.locking.file_locks.poll_limit())
-    }
-
-    /// Resumes a request after the platform has done what an answer asked for, or interrupts it.
-    /// Has no effect on a request that has ended.
-    pub fn resume(&mut self, now: Instant, id: op::RequestId, resume: Resume) {
-        let Some(at) = self.ops.slots.find(id) else {
-            if resume == Resume::Interrupted {
-                self.cancel_file_lock(id);
-                self.trimmer.interrupt(id);
-            }
-            return;
-        };
-        match (self.ops.slots.stage(at), resume) {
-            (Stage::Transferring, Resume::Transferred(result)) => {
-                if core::mem::take(&mut self.ops.slots.body(at).is_allocating) {
-                    self.allocating.on_completed(result.is_ok());
-                }
-                self.ops.slots.body(at).task.transferred(result.is_ok());
-                self.ops.slots.set_stage(at, Stage::Ready);
-            }
-            (Stage::CheckingAccess, Resume::Verdict(question, verdict)) => {
-                self.ops.slots.body(at).request.caller.verdicts.record(question, verdict);
-                self.ops.slots.set_stage(at, Stage::Ready);
-            }
-            (Stage::Parked(Park::Watch { .. }), Resume::Interrupted) => {
-                self.ops.slots.signal(at, now);
-            }
-            (_, Resume::Interrupted) => self.ops.slots.signal(at, now.plus(INTERRUPT_DELAY)),
-            (
-                Stage::Free
-                | Stage::Ready
-                | Stage::Parked(_)
-                | Stage::Answering
-                | Stage::Transferring
-                | Stage::CheckingAccess,
-                Resume::Transferred(_) | Resume::Verdict(..),
-            ) => {}
-        }
-    }
-
-    /// Sets whether data reported as [transferred](Resume::Transferred) is still in flight to the
-    /// device. The platform hides this from the local host: later reads and writes of these blocks
-    /// are ordered after it, and a device flush starts when all earlier transfers have succeeded or
-    /// were [reported as lost](Self::handle_lost_write). The mount hides it from other hosts by not
-    /// returning blocks meanwhile.
-    pub fn set_write_behind(&mut self, in_flight: bool) {
-        self.has_write_behind = in_flight;
     }
 
     /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and
@@ -457,7 +224,7 @@ impl<'m> Mount<'m> {
         match self.lifecycle {
             Lifecycle::Mounted => true,
             // The unmount may have started before the mount had joined.
-            Lifecycle::Leaving => self.transactions.seq().is_some(),
+            Lifecycle::Leaving => self.engine.transactions.seq().is_some(),
             Lifecycle::Joining | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => false,
         }
     }
@@ -480,7 +247,8 @@ impl<'m> Mount<'m> {
             lifecycle: self.lifecycle,
             is_operating: self.is_operating(),
             may_submit: self.may_submit(),
-            is_read_only: self.config.read_only,
+            is_read_only: self.engine.config.read_only,
+            is_snapshot: self.snapshot.is_some(),
             is_quiescing: self.shutdown.quiescing,
             is_preparing_reload: self.handover.is_preparing,
             is_freezing: self.is_freezing(),
@@ -490,29 +258,21 @@ impl<'m> Mount<'m> {
     /// Passes a new root to the accounts. A lock grant has one, so a client learns of quotas before
     /// it uses a lock that was granted after they were enabled.
     fn note_quota_root(&mut self) {
-        self.fs.accounts.note_root(self.root);
-        if self.config.volume.has_quotas() {
-            self.fs.accounts.enable();
+        self.engine.fs.accounts.note_root(self.engine.root);
+        if self.engine.config.volume.has_quotas() {
+            self.engine.fs.accounts.enable();
         }
     }
 
     fn step_quotas(&mut self, now: Instant) -> More {
         self.note_quota_root();
         let mount = self.conditions();
-        let Mount { fs, reader, link, ops, orphans, .. } = self;
-        let mut borrowed = Borrowed { mount, fs, reader, link, ops, orphans };
-        self.quotas.step(now, self.journal.recorded(), &mut borrowed)
+        let Mount { engine, link, orphans, .. } = self;
+        self.quotas.step(now, &mut Borrowed { mount, engine, link, orphans })
     }
 
     fn step_declarations(&mut self, now: Instant) -> More {
-        let work = Uncommitted {
-            items: &self.items,
-            transactions: &self.transactions,
-            has_write_behind: self.has_write_behind,
-        };
-        let mount = self.conditions();
-        let has_sent = self.declarations.step(now, mount, &work, &mut self.fs, &mut self.link);
-        self.counters.declarations += u64::from(has_sent);
+        self.declarations.step(now, self.conditions(), &mut self.engine, &mut self.link);
         More::No
     }
 
@@ -543,9 +303,9 @@ impl<'m> Node<'m> for Mount<'m> {
     fn step(&mut self, now: Instant) -> More {
         self.trace_changes(now);
         self.step_messages(now);
-        self.link.lease.set_expired(self.locks.is_suspended(now));
+        self.link.lease.set_expired(self.engine.locks.is_suspended(now));
         if self.link.lease.is_expired() {
-            self.locks.expire_pending_replies();
+            self.engine.locks.expire_pending_replies();
         }
         if self.link.lease.is_expired()
             && self.lifecycle == Lifecycle::Mounted
@@ -555,9 +315,11 @@ impl<'m> Node<'m> for Mount<'m> {
         }
         self.step_file_locks(now);
         if !self.has_ended() {
-            self.step_signals(now);
-            self.step_handover(now);
-            self.end_awaits(now);
+            aborts::end_interrupted(now, self.conditions(), &mut self.engine);
+            if self.handover.is_preparing {
+                aborts::abandon_background(now, &mut self.engine);
+            }
+            self.waiters.end_awaits(now, self.conditions(), &mut self.engine);
             self.step_statfs(now);
             self.step_space(now);
         }
@@ -576,11 +338,11 @@ impl<'m> Node<'m> for Mount<'m> {
                 more = if more_of == More::Yes { More::Yes } else { more };
             }
             let mount = self.conditions();
-            self.orphans.step(now, mount, &mut self.fs, &mut self.ops.slots, &mut self.reader);
+            self.orphans.step(now, mount, &mut self.engine);
         } else if self.has_ended() {
-            self.fail_all(now);
+            aborts::fail_all(now, &mut self.engine);
         }
-        if self.step_prefetch(now) == More::Yes {
+        if prefetch::step(now, self.conditions(), &mut self.engine) == More::Yes {
             more = More::Yes;
         }
         self.send_transaction(now);
@@ -611,7 +373,7 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front().inspect(|action| self.trace.tracer.on_action(action))
+        self.actions.pop_front().inspect(|action| self.engine.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
@@ -626,17 +388,17 @@ impl<'m> Node<'m> for Mount<'m> {
             statfs,
             self.orphans.poll_timeout(mount, up, &self.link),
             self.loans_due(),
-            works.then(|| self.locks.poll_timeout()).flatten(),
-            works.then(|| self.ops.slots.next_time()).flatten(),
-            self.ops.slots.next_signal(),
-            self.locking.file_locks.poll_timeout(),
+            works.then(|| self.engine.locks.poll_timeout()).flatten(),
+            works.then(|| self.engine.slots.next_time()).flatten(),
+            self.engine.slots.next_signal(),
+            self.engine.file_locks.poll_timeout(),
             self.transaction_timeout(),
-            self.quotas.poll_timeout(mount, &self.fs, &self.link),
+            self.quotas.poll_timeout(mount, &self.engine.fs, &self.link),
             self.declarations.poll_timeout(mount),
             self.sync_timeout(),
             self.compaction_timeout(),
             self.trimmer.poll_timeout(mount, &self.link),
-            self.waiter_timeout(),
+            self.waiters.report_time(mount, &self.engine, &self.link),
             self.report_timeout(),
             self.shutdown_timeout(),
             self.freeze.deadline(),

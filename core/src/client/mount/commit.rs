@@ -1,8 +1,10 @@
 //! Durability: when a transaction is committed, and when the journal is written.
 
+mod empty;
 mod syncs;
 mod transactions;
 
+use empty::EmptyCommits;
 use outrider_hal::Instant;
 use syncs::GroupCommit;
 use transactions::CommitSchedule;
@@ -12,6 +14,7 @@ use transactions::CommitSchedule;
 pub(super) struct Commit {
     schedule: CommitSchedule,
     group: GroupCommit,
+    pub(super) empty: EmptyCommits,
 }
 
 impl Commit {

@@ -10,28 +10,17 @@
 //! * A refused declaration is repeated unchanged: an earlier leader may have recorded it.
 
 use super::conditions::Conditions;
+use super::engine::Engine;
 use super::link::Link;
-use super::ops::slots::{Park, Slots};
-use crate::client::fs::Fs;
-use crate::client::items::ItemCache;
-use crate::client::transaction::Transactions;
+use super::slots::Park;
 use crate::format::file_set::FileSet;
 use crate::format::handover::{ImportError, Sink, Tag};
 use crate::format::wire::message::ClientRequest;
-use crate::lock::client::LockClient;
 use core::time::Duration;
 use outrider_hal::Instant;
 
 /// A closed file leaves the declaration one to two periods after its last write.
 const PERIOD: Duration = Duration::from_secs(2);
-
-/// The mount's changes that may not be durable. A file stays declared while it has any.
-pub(super) struct Uncommitted<'a, 'm> {
-    pub(super) items: &'a ItemCache<'m>,
-    pub(super) transactions: &'a Transactions<'m>,
-    /// File data is in flight to the device.
-    pub(super) has_write_behind: bool,
-}
 
 /// The part of a mount that sends declarations.
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,39 +36,39 @@ pub(super) struct Declarations {
 }
 
 impl Declarations {
-    /// Ends a period, and sends a declaration, if they are due. Returns whether it has sent one.
+    /// Ends a period, and sends a declaration, if they are due. A file stays declared while it has
+    /// changes that may not be durable.
     pub(super) fn step(
         &mut self,
         now: Instant,
         mount: Conditions,
-        work: &Uncommitted<'_, '_>,
-        fs: &mut Fs<'_>,
+        engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) -> bool {
+    ) {
         if !self.is_enabled || mount.is_quiescing {
-            return false;
+            return;
         }
         if self.period_ends.take_if(|at| *at <= now).is_some() {
-            let is_clean = work.transactions.is_idle() && work.items.usage().dirty_items == 0;
+            let is_clean = engine.transactions.is_idle() && !engine.is_dirty();
             // A write that failed after its transfer has changed no item, but may be in flight.
-            if !(is_clean && work.has_write_behind) {
-                fs.end_period((!is_clean).then(|| work.transactions.durable()));
+            if !(is_clean && engine.has_write_behind) {
+                engine.fs.end_period((!is_clean).then(|| engine.transactions.durable()));
             }
         }
-        if fs.declared.has_files() {
+        if engine.fs.declared.has_files() {
             self.period_ends.get_or_insert(now.plus(PERIOD));
         }
         self.retry_at.take_if(|at| *at <= now);
         if self.is_sent || self.retry_at.is_some() || !link.is_up() {
-            return false;
+            return;
         }
-        if fs.declared.is_due() && !work.transactions.is_ready() {
-            fs.declared.begin_request();
+        if engine.fs.declared.is_due() && !engine.transactions.is_ready() {
+            engine.fs.declared.begin_request();
         }
-        if let Some(files) = fs.declared.request() {
+        if let Some(files) = engine.fs.declared.request() {
             self.is_sent = link.send(&ClientRequest::Declare(files));
+            engine.counters.declarations += u64::from(self.is_sent);
         }
-        self.is_sent
     }
 
     /// The next deadline of [`step`](Self::step).
@@ -89,10 +78,10 @@ impl Declarations {
     }
 
     /// Handles the answer to a declaration.
-    pub(super) fn on_recorded(&mut self, fs: &mut Fs<'_>, slots: &mut Slots<'_>) {
+    pub(super) fn on_recorded(&mut self, engine: &mut Engine<'_>) {
         self.is_sent = false;
-        fs.declared.on_recorded();
-        slots.wake(|park| *park == Park::Declared);
+        engine.fs.declared.on_recorded();
+        engine.slots.wake(|park| *park == Park::Declared);
     }
 
     /// Handles the refusal of a declaration.
@@ -103,26 +92,20 @@ impl Declarations {
     /// Handles the leader's report of the files that evicted clients may still write. Returns
     /// whether it has released any, which may be orphans.
     #[must_use]
-    pub(super) fn on_retained_files<'m>(
-        &mut self,
-        files: &FileSet,
-        fs: &mut Fs<'m>,
-        locks: &mut LockClient<'m>,
-        slots: &mut Slots<'m>,
-    ) -> bool {
+    pub(super) fn on_retained_files(&mut self, files: &FileSet, engine: &mut Engine<'_>) -> bool {
         self.is_enabled = true;
-        let has_released = fs.retained.replace(files, locks);
+        let has_released = engine.fs.retained.replace(files, &mut engine.locks);
         if has_released {
-            slots.wake(|park| *park == Park::Fence);
+            engine.slots.wake(|park| *park == Park::Fence);
         }
         has_released
     }
 
     /// Exports the declaration and the retained files.
-    pub(super) fn export(&self, fs: &Fs<'_>, locks: &LockClient<'_>, sink: &mut Sink<'_>) {
+    pub(super) fn export(&self, engine: &Engine<'_>, sink: &mut Sink<'_>) {
         if self.is_enabled {
-            fs.declared.export(sink);
-            fs.retained.export(locks, sink);
+            engine.fs.declared.export(sink);
+            engine.fs.retained.export(&engine.locks, sink);
         }
     }
 
@@ -131,14 +114,13 @@ impl Declarations {
         &mut self,
         tag: Tag,
         fields: &[u64],
-        fs: &mut Fs<'_>,
-        locks: &LockClient<'_>,
+        engine: &mut Engine<'_>,
     ) -> Result<(), ImportError> {
         self.is_enabled = true;
         match tag {
-            Tag::Declarations => fs.declared.import(fields),
-            Tag::Declared => fs.declared.import_range(fields),
-            _ => fs.retained.import(locks, tag, fields),
+            Tag::Declarations => engine.fs.declared.import(fields),
+            Tag::Declared => engine.fs.declared.import_range(fields),
+            _ => engine.fs.retained.import(&engine.locks, tag, fields),
         }
     }
 }

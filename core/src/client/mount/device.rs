@@ -24,7 +24,7 @@ const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
 const TAG_DISCARD: u64 = TAG_JOURNAL + Journal::TAGS;
 pub(super) const TAG_WATCHER: u64 = TAG_DISCARD + 1;
 pub(super) const TAG_DEVICE_CHECK: u64 = TAG_WATCHER + Watcher::TAGS;
-pub(super) const TAG_ZEROING: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
+const TAG_ZEROING: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
 
 /// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
@@ -45,25 +45,28 @@ impl<'m> Mount<'m> {
         while !self.actions.is_full() {
             let may = self.may_submit();
             let writes = may && self.freeze.allows_writes();
-            let logs = (may || !self.journal.is_ready()) && self.freeze.allows_writes();
+            let logs = (may || !self.engine.journal.is_ready()) && self.freeze.allows_writes();
             let action = if let Some(action) = self.link.leader.poll_action(now) {
                 action
             } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
                 Action::Block(request)
             } else if let Some(request) = self.poll_device_check(now) {
                 Action::Block(request)
-            } else if let Some(request) = may.then(|| self.reader.poll_request()).flatten() {
+            } else if let Some(request) = may.then(|| self.engine.reader.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_READER))
-            } else if let Some(request) = logs.then(|| self.journal.poll_request()).flatten() {
+            } else if let Some(request) = logs.then(|| self.engine.journal.poll_request()).flatten()
+            {
                 Action::Block(tagged(request, TAG_JOURNAL))
-            } else if let Some(request) = writes.then(|| self.transactions.poll_request()).flatten()
+            } else if let Some(request) =
+                writes.then(|| self.engine.transactions.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_TRANSACTION))
-            } else if let Some(request) = writes.then(|| self.ops.zeroing.poll_request()).flatten()
-            {
-                Action::Block(request)
             } else if let Some(request) =
-                writes.then(|| self.space.compactor.poll_request()).flatten()
+                writes.then(|| self.engine.zeroing.poll_request()).flatten()
+            {
+                Action::Block(tagged(request, TAG_ZEROING))
+            } else if let Some(request) =
+                writes.then(|| self.engine.compactor.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_COMPACT))
             } else if let Some(op) = self.trimmer.poll_discard(now, self.conditions()) {
@@ -94,9 +97,9 @@ impl<'m> Mount<'m> {
             self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
             self.on_flush_failed(now);
-            self.transactions.handle_failed_flush();
-            self.journal.handle_failed_flush();
-            self.space.compactor.handle_failed_flush();
+            self.engine.transactions.handle_failed_flush();
+            self.engine.journal.handle_failed_flush();
+            self.engine.compactor.handle_failed_flush();
             self.dispatch_completion(now, done);
         }
         if self.flushes.in_flight > 0 {
@@ -111,22 +114,24 @@ impl<'m> Mount<'m> {
     fn dispatch_completion(&mut self, now: Instant, done: Completion<'m>) {
         match done.tag.0 {
             TAG_READER..TAG_TRANSACTION => {
-                self.reader.handle_completion(untagged(done, TAG_READER));
+                self.engine.reader.handle_completion(untagged(done, TAG_READER));
             }
             TAG_TRANSACTION..TAG_JOURNAL => {
                 if let (BlockOp::Write(_, block), Ok(())) = (&done.op, done.result)
                     && self.commit.keeps_blocks()
                 {
-                    self.reader.adopt(block);
+                    self.engine.reader.adopt(block);
                 }
-                self.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
+                self.engine.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
             TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
-            TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.counters),
+            TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.engine.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
             TAG_DEVICE_CHECK..TAG_ZEROING => self.on_device_check(now, done),
-            TAG_ZEROING..TAG_COMPACT => self.ops.zeroing.handle_completion(done),
-            TAG_COMPACT.. => self.space.compactor.handle_completion(untagged(done, TAG_COMPACT)),
+            TAG_ZEROING..TAG_COMPACT => {
+                self.engine.zeroing.handle_completion(untagged(done, TAG_ZEROING));
+            }
+            TAG_COMPACT.. => self.engine.compactor.handle_completion(untagged(done, TAG_COMPACT)),
         }
     }
 }

@@ -20,13 +20,11 @@
 //! * The mount confirms a freeze only if it is still quiet when the leader ends it.
 //! * The freeze ends at its timeout, with or without a leader.
 
-use super::ops::slots::{Park, PendingAnswer, Stage};
-use super::{Mount, context};
-use crate::client::fs::Context;
+use super::Mount;
+use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, Reply};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, Outcome};
-use crate::lock::client::{Class, OpId};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::More;
@@ -105,7 +103,7 @@ impl Mount<'_> {
         self.link.leader.session.recorded(ticket);
         (self.freeze.phase, self.freeze.asked) = (Phase::Pages, Some(ticket));
         self.freeze.until = now.plus(Duration::from_millis(ms.min(u32::MAX.into())));
-        self.ops.slots.pause_deletions(true);
+        self.engine.slots.pause_deletions(true);
     }
 
     /// Handles the end of the freeze, and answers whether it held until now.
@@ -130,8 +128,8 @@ impl Mount<'_> {
             let _ = self.link.leader.session.answer(ticket, &busy);
         }
         self.freeze.phase = Phase::Running;
-        self.ops.slots.pause_deletions(false);
-        self.ops.slots.wake(|park| *park == Park::Frozen);
+        self.engine.slots.pause_deletions(false);
+        self.engine.slots.wake(|park| *park == Park::Frozen);
     }
 
     /// Advances the freeze.
@@ -142,8 +140,8 @@ impl Mount<'_> {
             _ if self.freeze.until <= now => self.end_freeze(),
             Phase::Pages => {
                 let is_idle = self.hold_back_all(now);
-                let has_pages =
-                    !is_active(Mutant::FreezeIgnoresPages) && self.locks.write_back_pages(now);
+                let has_pages = !is_active(Mutant::FreezeIgnoresPages)
+                    && self.engine.locks.write_back_pages(now);
                 if has_pages || !is_idle {
                     return More::No;
                 }
@@ -168,22 +166,22 @@ impl Mount<'_> {
     }
 
     fn is_committed(&self) -> bool {
-        (self.items.usage().dirty_items == 0 || is_active(Mutant::FreezeBeforeCommit))
-            && self.transactions.is_idle()
-            && !self.journal.is_writing()
-            && !self.has_write_behind
+        (!self.engine.is_dirty() || is_active(Mutant::FreezeBeforeCommit))
+            && self.engine.transactions.is_idle()
+            && !self.engine.journal.is_writing()
+            && !self.engine.has_write_behind
     }
 
     /// Holds back every operation that must wait for the thaw and can. Returns whether no other is
     /// left.
     fn hold_back_all(&mut self, now: Instant) -> bool {
         let mut is_idle = true;
-        for at in 0..self.ops.slots.high_water() {
-            is_idle &= match self.ops.slots.stage(at) {
+        for at in 0..self.engine.slots.high_water() {
+            is_idle &= match self.engine.slots.stage(at) {
                 Stage::Free | Stage::Parked(Park::Frozen) => true,
                 _ if !self.conflicts_with_freeze(at) => true,
                 Stage::Answering => {
-                    matches!(self.ops.slots.body(at).answer, Some(PendingAnswer::Done(_)))
+                    matches!(self.engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
                 }
                 Stage::Transferring | Stage::CheckingAccess | Stage::Parked(Park::Zeroing) => false,
                 Stage::Ready | Stage::Parked(_) => self.hold_back(now, at),
@@ -194,16 +192,16 @@ impl Mount<'_> {
 
     /// Whether the operation must not be in progress at the end of the current phase.
     fn conflicts_with_freeze(&mut self, at: usize) -> bool {
-        let body = self.ops.slots.body(at);
+        let body = self.engine.slots.body(at);
         match self.freeze.phase {
             Phase::Running => false,
             // It refuses them.
-            _ if self.config.read_only => false,
+            _ if self.engine.config.read_only => false,
             _ if matches!(body.request.op, Op::ReadPages { stores: true, .. }) => true,
             Phase::Pages => false,
             Phase::Quiet if is_active(Mutant::FrozenMountWrites) => false,
             Phase::Draining | Phase::Stopping | Phase::Quiet => {
-                body.deletes.is_some() || self.fs.may_change(&body.request.op)
+                body.deletes.is_some() || self.engine.fs.may_change(&body.request.op)
             }
         }
     }
@@ -214,22 +212,21 @@ impl Mount<'_> {
         if !self.conflicts_with_freeze(at) {
             return false;
         }
-        let mut cx = context!(self, now, at as u32);
-        let body = self.ops.slots.body(at);
+        let body = self.engine.slots.body(at);
         if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
             return false;
         }
-        self.fs.end_task(&mut cx, &mut body.task);
-        if matches!(body.request.op, Op::UpdateAtime { .. }) {
-            self.finish(at, Ok(Reply::Empty));
+        self.engine.end_task(now, at);
+        if matches!(self.engine.slots.body(at).request.op, Op::UpdateAtime { .. }) {
+            self.engine.slots.finish(at, Ok(Reply::Empty));
             return true;
         }
-        self.wake_busy(at, None);
-        let body = self.ops.slots.body(at);
+        self.engine.slots.wake_busy(at, None);
+        let body = self.engine.slots.body(at);
         body.task.restart();
         // Like a wait for a lock, this one may outlast an invalidation of the kernel's caches.
         body.has_awaited_lock = true;
-        self.ops.slots.set_stage(at, Stage::Parked(Park::Frozen));
+        self.engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
         true
     }
 }

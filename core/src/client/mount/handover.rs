@@ -18,11 +18,8 @@
 //! * The new mount inherits the lease, and so knows when the kernel's caches lose their cover. It
 //!   executes nothing until a leader has admitted it.
 
-use super::ops::slots::{Park, Stage};
-use super::{Context, Lifecycle, Mount, context};
+use super::{Lifecycle, Mount};
 use crate::format::handover::{ImportError, Sink, Tag, byte_fields, joined, known};
-use crate::lock::client::{Class, OpId};
-use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 
 /// The reason why a mount cannot be exported now.
@@ -56,28 +53,28 @@ impl Mount<'_> {
     /// executed, so the platform must hold back new ones for a while.
     pub fn prepare_handover(&mut self) {
         self.handover.is_preparing = true;
-        self.space.compactor.set_paused(true);
+        self.engine.compactor.set_paused(true);
     }
 
     /// Undoes [`prepare_handover`](Self::prepare_handover).
     pub fn cancel_handover(&mut self) {
         self.handover.is_preparing = false;
-        self.space.compactor.set_paused(false);
+        self.engine.compactor.set_paused(false);
     }
 
     /// What prevents an export now, if anything.
     #[must_use]
     pub fn handover_obstacle(&self) -> Option<Obstacle> {
-        let is_served = self.link.reaches_leader() && self.locks.is_live();
+        let is_served = self.link.reaches_leader() && self.engine.locks.is_live();
         let is_idle = self.is_drained()
             && self.actions.is_empty()
-            && self.journal.is_ready()
-            && !self.loans.is_requesting()
+            && self.engine.journal.is_ready()
+            && !self.engine.loans.is_requesting()
             && !self.is_trimming()
-            && self.fs.declared.request().is_none()
+            && self.engine.fs.declared.request().is_none()
             && self.notice.is_none()
             && !self.is_freezing()
-            && self.locking.file_locks.is_at_rest()
+            && self.engine.file_locks.is_at_rest()
             && self.link.leader.session.is_at_rest();
         match self.lifecycle {
             _ if self.snapshot.is_some() => Some(Obstacle::Snapshot),
@@ -86,8 +83,10 @@ impl Mount<'_> {
             }
             Lifecycle::Joining => Some(Obstacle::NoLeader),
             Lifecycle::Mounted if !is_served => Some(Obstacle::NoLeader),
-            Lifecycle::Mounted if self.ops.slots.used() > 0 => Some(Obstacle::Requests),
-            Lifecycle::Mounted if self.has_uncommitted() || !self.transactions.is_idle() => {
+            Lifecycle::Mounted if self.engine.slots.used() > 0 => Some(Obstacle::Requests),
+            Lifecycle::Mounted
+                if self.engine.has_uncommitted() || !self.engine.transactions.is_idle() =>
+            {
                 Some(Obstacle::Commit)
             }
             Lifecycle::Mounted => (!is_idle).then_some(Obstacle::Background),
@@ -97,7 +96,7 @@ impl Mount<'_> {
     /// The number of file lock requests that await their answer. An export includes them.
     #[must_use]
     pub fn file_lock_calls(&self) -> usize {
-        self.locking.file_locks.calls()
+        self.engine.file_locks.calls()
     }
 
     /// Passes the state to `sink`, or nothing if there is an obstacle.
@@ -105,17 +104,17 @@ impl Mount<'_> {
         self.handover_obstacle().map_or(Ok(()), Err)?;
         let client = joined::<7>(&[
             &self.identity(),
-            &[self.link.lease.until().0, self.transactions.number()],
-            &[self.counters.flushes_failed, self.space.compactor.is_announced().into()],
+            &[self.link.lease.until().0, self.engine.transactions.number()],
+            &[self.engine.counters.flushes_failed, self.engine.compactor.is_announced().into()],
         ]);
         sink(Tag::Client, &client);
         self.link.leader.session.export(sink);
-        self.locks.export(sink);
-        self.loans.export(sink);
-        self.journal.export(sink);
-        self.fs.export(sink);
-        self.declarations.export(&self.fs, &self.locks, sink);
-        self.locking.file_locks.export(sink);
+        self.engine.locks.export(sink);
+        self.engine.loans.export(sink);
+        self.engine.journal.export(sink);
+        self.engine.fs.export(sink);
+        self.declarations.export(&self.engine, sink);
+        self.engine.file_locks.export(sink);
         self.locking.export_retries(sink);
         Ok(())
     }
@@ -127,26 +126,24 @@ impl Mount<'_> {
             Tag::Client => self.import_client(now, known(fields)?),
             _ if !self.handover.is_successor => Err(ImportError::Invalid),
             Tag::Session => self.link.leader.session.import(fields),
-            Tag::Locks => self.locks.import_term(fields),
-            Tag::Lock => self.locks.import_lock(now, fields),
-            Tag::Exclusions => self.locks.import_exclusions(fields),
+            Tag::Locks => self.engine.locks.import_term(fields),
+            Tag::Lock => self.engine.locks.import_lock(now, fields),
+            Tag::Exclusions => self.engine.locks.import_exclusions(fields),
             Tag::Loans | Tag::Lent | Tag::Returned | Tag::InodeGroup | Tag::JournalLoan => {
-                self.loans.import(tag, fields)
+                self.engine.loans.import(tag, fields)
             }
-            Tag::Journal => self.journal.import(fields).map(|()| self.lend_journal()),
+            Tag::Journal => self.engine.journal.import(fields).map(|()| self.lend_journal()),
             Tag::WriteErrors | Tag::Handle | Tag::Inode | Tag::Preallocated => {
-                self.fs.import(tag, fields)
+                self.engine.fs.import(tag, fields)
             }
             Tag::FileLocks | Tag::FileLock | Tag::Delegation | Tag::FileLockRequest => {
-                self.locking.file_locks.import(tag, fields)
+                self.engine.file_locks.import(tag, fields)
             }
             Tag::Declarations
             | Tag::Declared
             | Tag::Retention
             | Tag::Retained
-            | Tag::RetainedExempt => {
-                self.declarations.import(tag, fields, &mut self.fs, &self.locks)
-            }
+            | Tag::RetainedExempt => self.declarations.import(tag, fields, &mut self.engine),
             Tag::StaleRetry => self.locking.import_retry(fields),
             // These are the platform's.
             _ => Err(ImportError::Unknown),
@@ -160,20 +157,21 @@ impl Mount<'_> {
         }
         self.handover.is_successor = true;
         self.link.lease.grant_locally(Instant(lease_end));
-        self.locks.handle_lease(now, Instant(lease_end));
-        self.link.lease.set_expired(self.locks.is_suspended(now));
-        self.transactions.continue_from(transaction);
-        self.counters.flushes_failed = flushes_failed;
+        self.engine.locks.handle_lease(now, Instant(lease_end));
+        self.link.lease.set_expired(self.engine.locks.is_suspended(now));
+        self.engine.transactions.continue_from(transaction);
+        self.engine.counters.flushes_failed = flushes_failed;
         if is_announced != 0 {
-            self.space.compactor.assume_announced();
+            self.engine.compactor.assume_announced();
         }
         Ok(())
     }
 
     /// The volume's id and the client's nonce.
     fn identity(&self) -> [u64; 3] {
-        let mut nonce = byte_fields(&self.config.nonce);
-        [Some(self.config.volume.fsid()), nonce.next(), nonce.next()].map(|it| it.unwrap_or(0))
+        let mut nonce = byte_fields(&self.engine.config.nonce);
+        [Some(self.engine.config.volume.fsid()), nonce.next(), nonce.next()]
+            .map(|it| it.unwrap_or(0))
     }
 
     /// Whether the mount waits for a leader under its predecessor's lease.
@@ -186,33 +184,6 @@ impl Mount<'_> {
     /// Whether an export is wanted and no operation is left. Then the mount commits, and starts no
     /// invalidation: that could wait for a request which the platform holds back.
     pub(super) fn is_handing_over(&self) -> bool {
-        self.handover.is_preparing && self.ops.slots.used() == 0
-    }
-
-    /// Whether the open transaction has anything to commit.
-    pub(super) fn has_uncommitted(&self) -> bool {
-        !is_active(Mutant::ReloadBeforeCommit)
-            && (self.items.usage().dirty_items > 0
-                || self.loans.has_uncommitted()
-                || !self.journal.is_void())
-    }
-
-    /// Abandons deletions and trims, which can take long, while an export is wanted. Each of their
-    /// changes is complete in itself, and a later scan finds what is left.
-    pub(super) fn step_handover(&mut self, now: Instant) {
-        if !self.handover.is_preparing {
-            return;
-        }
-        let rests = |stage: Stage| match stage {
-            Stage::Ready => true,
-            Stage::Parked(park) => park != Park::Zeroing,
-            Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
-        };
-        while let Some(at) = self.ops.slots.find_background(rests) {
-            let mut cx = context!(self, now, at as u32);
-            self.fs.end_task(&mut cx, &mut self.ops.slots.body(at).task);
-            self.wake_busy(at, None);
-            self.ops.slots.end(at);
-        }
+        self.handover.is_preparing && self.engine.slots.used() == 0
     }
 }

@@ -10,12 +10,11 @@ mod queue;
 
 use super::conditions::{Conditions, Lifecycle};
 use super::config::MountTiming;
+use super::engine::Engine;
 use super::link::Link;
-use super::ops::slots::Slots;
-use crate::client::fs::{Fs, Orphan};
+use crate::client::fs::Orphan;
 use crate::client::items::key::key_bytes;
 use crate::client::items::{self, Range};
-use crate::client::reader::Reader;
 use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
@@ -64,38 +63,31 @@ impl Orphans {
     }
 
     /// Whether files are being deleted, or their preallocation is being freed.
-    pub(super) fn is_deleting(&self, mount: Conditions, fs: &Fs<'_>, slots: &Slots<'_>) -> bool {
+    pub(super) fn is_deleting(&self, mount: Conditions, engine: &Engine<'_>) -> bool {
         !self.queue.is_empty()
-            || (mount.lifecycle == Lifecycle::Mounted && fs.is_trimming())
-            || slots.deleting().any(|ino| ino != Ino(0))
+            || (mount.lifecycle == Lifecycle::Mounted && engine.fs.is_trimming())
+            || engine.slots.deleting().any(|ino| ino != Ino(0))
     }
 
     /// Collects orphans, begins to delete the unused ones, and continues the scan.
-    pub(super) fn step<'m>(
-        &mut self,
-        now: Instant,
-        mount: Conditions,
-        fs: &mut Fs<'m>,
-        slots: &mut Slots<'m>,
-        reader: &mut Reader<'m>,
-    ) {
+    pub(super) fn step(&mut self, now: Instant, mount: Conditions, engine: &mut Engine<'_>) {
         if !mount.is_operating || mount.is_read_only || mount.is_preparing_reload {
             return;
         }
         while !self.queue.is_full()
-            && let Some(orphan) = fs.poll_orphan()
+            && let Some(orphan) = engine.fs.poll_orphan()
         {
             self.queue.add(now, orphan);
         }
-        while slots.has_room_for_deletion()
+        while engine.slots.has_room_for_deletion()
             && let Some((ino, task)) = self.queue.next_task()
         {
-            slots.begin_background(ino, task);
+            engine.slots.begin_background(ino, task);
         }
         if self.scan_timeout(mount).is_some_and(|at| at <= now) {
             let bytes = |ino| key_bytes(&Key::orphan(ino));
             let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
-            match reader.search(range) {
+            match engine.reader.search(range) {
                 Ok(()) => self.scan.is_searching = true,
                 Err(_) => self.scan.at = now.plus(self.retry),
             }
@@ -103,17 +95,15 @@ impl Orphans {
     }
 
     /// Lets the deletions begin at once. Returns whether there are any.
-    pub(super) fn hasten<'m>(
+    pub(super) fn hasten(
         &mut self,
         now: Instant,
         mount: Conditions,
-        fs: &mut Fs<'m>,
-        slots: &mut Slots<'m>,
-        reader: &mut Reader<'m>,
+        engine: &mut Engine<'_>,
     ) -> bool {
-        self.step(now, mount, fs, slots, reader);
+        self.step(now, mount, engine);
         self.expedite();
-        self.is_deleting(mount, fs, slots)
+        self.is_deleting(mount, engine)
     }
 
     /// The next query does not wait for more inodes.
@@ -158,16 +148,15 @@ impl Orphans {
         &mut self,
         now: Instant,
         found: Result<Option<items::Key>, Error>,
-        fs: &mut Fs<'_>,
-        slots: &Slots<'_>,
+        engine: &mut Engine<'_>,
     ) {
         self.scan.is_searching = false;
         let key = found.ok().flatten();
         let key = key.and_then(|key| KeyBytes::read_from_bytes(&key).ok().map(Key::from));
         match key.map(|key| ItemKey::parse(&key)) {
             Some(Ok(ItemKey::Orphan(ino))) => {
-                fs.note_orphan_scan(ino);
-                if !fs.uses(ino) && slots.deleting().all(|at| at != ino) {
+                engine.fs.note_orphan_scan(ino);
+                if !engine.fs.uses(ino) && engine.slots.deleting().all(|at| at != ino) {
                     self.queue.add(now, Orphan { ino, is_certain: false });
                 }
                 self.scan.from = Ino(ino.0.saturating_add(1));

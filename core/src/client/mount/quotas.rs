@@ -13,10 +13,10 @@
 //! * No announcement waits for another client for longer than [`ANNOUNCEMENT_MAX`].
 
 use super::conditions::Conditions;
+use super::engine::Engine;
 use super::link::Link;
-use super::ops::Ops;
-use super::ops::slots::Park;
 use super::orphans::Orphans;
+use super::slots::Park;
 use crate::client::fs::Fs;
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
@@ -78,21 +78,20 @@ struct Announcement {
 /// What a step of quotas borrows from the mount.
 pub(super) struct Borrowed<'a, 'm> {
     pub(super) mount: Conditions,
-    pub(super) fs: &'a mut Fs<'m>,
-    pub(super) reader: &'a mut Reader<'m>,
+    pub(super) engine: &'a mut Engine<'m>,
     pub(super) link: &'a mut Link<'m>,
-    pub(super) ops: &'a mut Ops<'m>,
+
     pub(super) orphans: &'a mut Orphans,
 }
 
 impl Borrowed<'_, '_> {
     /// Lets the mount's deletions begin at once. Returns whether there are any.
     fn hasten_deletions(&mut self, now: Instant) -> bool {
-        self.orphans.hasten(now, self.mount, self.fs, &mut self.ops.slots, self.reader)
+        self.orphans.hasten(now, self.mount, self.engine)
     }
 
     fn is_deleting(&self) -> bool {
-        self.orphans.is_deleting(self.mount, self.fs, &self.ops.slots)
+        self.orphans.is_deleting(self.mount, self.engine)
     }
 }
 
@@ -105,8 +104,6 @@ pub(super) struct Quotas {
     shard_at: Instant,
     /// The reader's scan is for a view.
     is_reading: bool,
-    /// A scan has begun since the last step, so the reader needs another.
-    has_begun_scan: bool,
     recheck: Option<Recheck>,
     /// The time from which rechecks no longer wait for the deletions that are in progress.
     deletions_until: Option<Instant>,
@@ -115,35 +112,36 @@ pub(super) struct Quotas {
 }
 
 impl Quotas {
-    /// Advances what tasks wait for, and wakes them. `committed` counts the edits that the leader
-    /// has recorded.
-    pub(super) fn step(&mut self, now: Instant, committed: u64, cx: &mut Borrowed<'_, '_>) -> More {
-        if cx.fs.accounts.is_in_use() {
-            cx.fs.accounts.note_committed(committed);
+    /// Advances what tasks wait for, and wakes them.
+    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
+        let was_reading = self.is_reading;
+        if cx.engine.fs.accounts.is_in_use() {
+            cx.engine.fs.accounts.note_committed(cx.engine.journal.recorded());
             self.read_view(cx);
-            let ended = [self.step_announcement(now, cx.fs), self.step_recheck(now, cx)];
-            if cx.fs.accounts.poll_wake() || ended.contains(&true) {
-                cx.ops.slots.wake(|park| *park == Park::Account);
+            let ended =
+                [self.step_announcement(now, &mut cx.engine.fs), self.step_recheck(now, cx)];
+            if cx.engine.fs.accounts.poll_wake() || ended.contains(&true) {
+                cx.engine.slots.wake(|park| *park == Park::Account);
             }
         }
         self.step_notice(now, cx);
-        if core::mem::take(&mut self.has_begun_scan) { More::Yes } else { More::No }
-    }
-
-    /// Records that a listing has begun a scan, so that the reader needs another step.
-    pub(super) fn note_scan(&mut self) {
-        self.has_begun_scan = true;
+        // A scan that has just begun needs a step of the reader.
+        if self.is_reading && !was_reading { More::Yes } else { More::No }
     }
 
     /// Starts the next scan for a view, unless the reader is busy.
     fn read_view(&mut self, cx: &mut Borrowed<'_, '_>) {
-        let may_read = cx.fs.accounts.shard().is_some() || cx.mount.is_read_only;
+        let may_read = cx.engine.fs.accounts.shard().is_some() || cx.mount.is_read_only;
         if may_read
             && !self.is_reading
-            && let Some((first, last)) = cx.fs.accounts.next_scan()
-            && cx.reader.scan(Range { first: key_bytes(&first), last: key_bytes(&last) }).is_ok()
+            && let Some((first, last)) = cx.engine.fs.accounts.next_scan()
+            && cx
+                .engine
+                .reader
+                .scan(Range { first: key_bytes(&first), last: key_bytes(&last) })
+                .is_ok()
         {
-            (self.is_reading, self.has_begun_scan) = (true, true);
+            self.is_reading = true;
         }
     }
 
@@ -166,15 +164,15 @@ impl Quotas {
 
     /// Advances the rechecks. Returns whether one has ended.
     fn step_recheck(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> bool {
-        let before = cx.fs.accounts.rechecks.done;
+        let before = cx.engine.fs.accounts.rechecks.done;
         if self.deletions_until.is_some() && !cx.is_deleting() {
             self.deletions_until = None;
         }
         loop {
-            let (tickets, is_up) = (cx.fs.accounts.rechecks, cx.link.is_up());
+            let (tickets, is_up) = (cx.engine.fs.accounts.rechecks, cx.link.is_up());
             self.recheck = match self.recheck {
                 None if tickets.done < tickets.asked => {
-                    let waits = cx.fs.accounts.recheck_after_deletions > tickets.done;
+                    let waits = cx.engine.fs.accounts.recheck_after_deletions > tickets.done;
                     let until = match waits && cx.hasten_deletions(now) {
                         true => *self.deletions_until.get_or_insert(now.plus(DELETIONS_MAX)),
                         false => now,
@@ -185,19 +183,19 @@ impl Quotas {
                     if is_up && now < until && cx.hasten_deletions(now) {
                         break;
                     }
-                    Some(Recheck::Root(ticket, cx.ops.feed.ask_for_root()))
+                    Some(Recheck::Root(ticket, cx.link.lease.ask_for_root()))
                 }
                 Some(Recheck::Root(ticket, asked)) => {
-                    if is_up && !cx.ops.feed.has_root(asked) {
+                    if is_up && !cx.link.lease.has_root(asked) {
                         break;
                     }
-                    cx.fs.accounts.rechecks.done = ticket;
+                    cx.engine.fs.accounts.rechecks.done = ticket;
                     None
                 }
                 None => break,
             };
         }
-        cx.fs.accounts.rechecks.done > before
+        cx.engine.fs.accounts.rechecks.done > before
     }
 
     /// Acknowledges the leader's notice, once the counters show what was freed before it.
@@ -205,13 +203,13 @@ impl Quotas {
         let Some(mut notice) = self.notice else { return };
         if notice.edits.is_none() {
             let is_deleting = cx.hasten_deletions(now);
-            if now < notice.until() && (is_deleting || cx.fs.expects_orphan()) {
+            if now < notice.until() && (is_deleting || cx.engine.fs.expects_orphan()) {
                 return;
             }
-            cx.fs.stop_expecting_orphan();
+            cx.engine.fs.stop_expecting_orphan();
         }
-        let edits = *notice.edits.get_or_insert(cx.fs.accounts.changed());
-        let waits = !is_active(Mutant::NoticeBeforeCommit) && !cx.fs.accounts.commit(edits);
+        let edits = *notice.edits.get_or_insert(cx.engine.fs.accounts.changed());
+        let waits = !is_active(Mutant::NoticeBeforeCommit) && !cx.engine.fs.accounts.commit(edits);
         self.notice = (waits && now < notice.until()).then_some(notice);
         if self.notice.is_none() {
             // The request of an earlier leader needs no answer.

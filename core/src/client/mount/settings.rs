@@ -22,7 +22,7 @@ impl Mount<'_> {
     /// The confirmed settings of the volume, as far as the mount knows them.
     #[must_use]
     pub fn settings(&self) -> &Settings {
-        self.config.volume.settings()
+        self.engine.config.volume.settings()
     }
 
     /// Handles a notice. It is answered when the device has been measured.
@@ -33,12 +33,12 @@ impl Mount<'_> {
             return self.refuse_settings(now, Refusal::UnknownFeatures(unknown));
         }
         let old = *self.settings();
-        self.config.volume = self.config.volume.with_settings(Some(&notice.current));
+        self.engine.config.volume = self.engine.config.volume.with_settings(Some(&notice.current));
         let proposed = notice.proposed.filter(|_| !is_active(Mutant::BoundRaisedLate));
-        let blocks = self.config.volume.blocks().max(proposed.map_or(0, |it| it.blocks));
-        self.reader.set_volume_blocks(blocks);
-        self.loans.set_volume_blocks(blocks);
-        self.space.compactor.set_volume_blocks(blocks);
+        let blocks = self.engine.config.volume.blocks().max(proposed.map_or(0, |it| it.blocks));
+        self.engine.reader.set_volume_blocks(blocks);
+        self.engine.loans.set_volume_blocks(blocks);
+        self.engine.compactor.set_volume_blocks(blocks);
         if *self.settings() != old {
             self.on_settings_changed(now, &old);
         }
@@ -52,7 +52,7 @@ impl Mount<'_> {
         let answer = Outcome::Done(ClientAnswer::SettingsNotify(answer));
         // This fails only for a stale ticket, whose sender no longer waits.
         let _ = self.link.leader.session.answer(ticket, &answer);
-        let volume = self.config.volume.blocks();
+        let volume = self.engine.config.volume.blocks();
         if device < volume {
             self.refuse_settings(now, Refusal::SmallDevice { volume, device });
         }
@@ -71,12 +71,12 @@ impl Mount<'_> {
 
     /// Called when the confirmed settings have changed.
     fn on_settings_changed(&mut self, _now: Instant, old: &Settings) {
-        if self.config.volume.blocks() != old.blocks {
+        if self.engine.config.volume.blocks() != old.blocks {
             self.space.statfs.refresh();
         }
         // Only the settings that the mount read at its start can have a feature too many.
         if old.features & !self.settings().features & INCOMPAT_QUOTAS != 0 {
-            self.fs.accounts.disable();
+            self.engine.fs.accounts.disable();
         }
     }
 }

@@ -33,6 +33,7 @@
 //! * A failed mount sends its farewell by itself. Its requests keep failing; after an eviction
 //!   the platform may replace it ([`succession`](super::succession)).
 
+use super::ops::aborts;
 use super::{Lifecycle, Mount};
 use crate::format::Term;
 use crate::format::quorum::Slot;
@@ -149,10 +150,10 @@ impl Mount<'_> {
         }
         self.lifecycle = lifecycle;
         self.shutdown.quiescing = true;
-        self.loans.close();
+        self.engine.loans.close();
         self.orphans.abandon();
-        self.locking.file_locks.handle_eviction();
-        self.fail_all(now);
+        self.engine.file_locks.handle_eviction();
+        aborts::fail_all(now, &mut self.engine);
     }
 
     /// Completes the shutdown: the farewell was answered, or needs no answer.
@@ -213,12 +214,12 @@ impl Mount<'_> {
             self.lifecycle = Lifecycle::Left;
             return self.link.leader.end();
         }
-        let is_idle = self.transactions.is_idle() && !self.journal.is_writing();
-        let durable = is_idle && self.items.usage().dirty_items == 0;
+        let is_idle = self.engine.transactions.is_idle() && !self.engine.journal.is_writing();
+        let durable = is_idle && !self.engine.is_dirty();
         let has_freed = self.orphans.is_empty() && !self.has_last_trims();
         // The leader needs the client's answer to the end of a freeze.
         if self.is_drained() && has_freed && durable && !self.is_freezing() {
-            self.loans.close();
+            self.engine.loans.close();
             self.shutdown.quiescing = true;
             if self.is_unrecorded() {
                 return self.on_farewell_done();
@@ -230,7 +231,8 @@ impl Mount<'_> {
     fn send_farewell(&mut self, now: Instant) {
         // The farewell releases all locks, so the kernel's TTLs under them must have expired.
         if !is_active(Mutant::ExitReportedBeforeTtl) {
-            self.shutdown.farewell_at = self.shutdown.farewell_at.max(self.locks.cached_until());
+            self.shutdown.farewell_at =
+                self.shutdown.farewell_at.max(self.engine.locks.cached_until());
         }
         let due = !self.shutdown.farewell_sent && self.shutdown.farewell_at <= now;
         if due && self.link.can_send(Kind::Farewell) {
@@ -257,7 +259,7 @@ impl Mount<'_> {
     pub fn lacks_only_farewell(&self) -> bool {
         self.lifecycle == Lifecycle::Leaving
             && !self.link.is_up()
-            && self.items.usage().dirty_items == 0
+            && !self.engine.is_dirty()
             && self.is_quiet()
     }
 
@@ -270,13 +272,13 @@ impl Mount<'_> {
 
     /// Whether the mount has no operation in progress and no I/O in flight.
     pub(super) fn is_drained(&self) -> bool {
-        self.ops.slots.used() == 0
-            && (!self.has_write_behind || is_active(Mutant::ReturnedUnwritten))
-            && self.transactions.in_flight() == 0
-            && self.journal.in_flight() == 0
-            && self.ops.zeroing.in_flight() == 0
+        self.engine.slots.used() == 0
+            && (!self.engine.has_write_behind || is_active(Mutant::ReturnedUnwritten))
+            && self.engine.transactions.in_flight() == 0
+            && self.engine.journal.in_flight() == 0
+            && self.engine.zeroing.in_flight() == 0
             && !self.is_discarding()
-            && self.space.compactor.is_idle()
+            && self.engine.compactor.is_idle()
     }
 }
 

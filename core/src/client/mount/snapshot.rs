@@ -102,21 +102,22 @@ impl<'m> Mount<'m> {
     ///
     /// Returns false if the volume's state is invalid.
     pub fn mount_snapshot(&mut self, now: Instant, volume: &SnapshotVolume<'m>) -> bool {
-        assert!(self.config.read_only, "a snapshot mount is read-only");
+        assert!(self.engine.config.read_only, "a snapshot mount is read-only");
         let RootNow { root, seq_stable, seq_open } = volume.root;
-        if self.note_root(&root).is_err() || self.locks.handle_greeting(TERM, false).is_err() {
+        if self.note_root(&root).is_err() || self.engine.locks.handle_greeting(TERM, false).is_err()
+        {
             return false;
         }
-        if volume.logged.iter().any(|run| run.check(self.config.volume.blocks()).is_err()) {
+        if volume.logged.iter().any(|run| run.check(self.engine.config.volume.blocks()).is_err()) {
             return false;
         }
         if !is_active(Mutant::SnapshotWithoutJournals) {
-            self.reader.overlay(volume.logged);
+            self.engine.reader.overlay(volume.logged);
         }
-        self.ops.feed.note_stable(seq_stable);
-        self.transactions.open(seq_open);
-        self.space.statfs.update(now, &volume.statfs);
-        self.link.watch_only(now, self.config.volume.blocks());
+        self.scans.note_stable(seq_stable);
+        self.engine.transactions.open(seq_open);
+        self.space.statfs.update(now, &volume.statfs, &mut self.engine.space);
+        self.link.watch_only(now, self.engine.config.volume.blocks());
         self.snapshot = Some(LocalServer { root, grants: 0 });
         true
     }
@@ -136,28 +137,26 @@ impl<'m> Mount<'m> {
         {
             self.lifecycle = Lifecycle::Mounted;
             self.link.lease.grant_locally(LEASE_END);
-            self.locks.handle_lease(now, LEASE_END);
+            self.engine.locks.handle_lease(now, LEASE_END);
             return More::Yes;
         }
         let mut more = More::No;
-        while let Some(message) = self.locks.poll_message(now) {
+        while let Some(message) = self.engine.locks.poll_message(now) {
             // Releases need no handling.
             let ToServer::Request { name, mode } = message else { continue };
             server.grants += 1;
             let grant = ToClient::Grant { name, generation: server.grants, mode };
-            let taken = self.locks.handle_message(now, TERM, &grant);
+            let taken = self.engine.locks.handle_message(now, TERM, &grant);
             assert!(taken.is_ok(), "the grant matches the request");
             more = More::Yes;
         }
         self.snapshot = Some(server);
         if self.link.lease.take_root_wanted() {
-            let known = self.reader.answer_root(&server.root);
+            let known = self.engine.reader.answer_root(&server.root);
             assert!(known.is_ok(), "the root was accepted at the start");
             more = More::Yes;
         }
-        if self.ops.wants_feed() {
-            self.ops.feed.on_root_requested();
-            self.ops.feed.answered();
+        if self.link.lease.answer_locally(&self.engine.slots) {
             more = More::Yes;
         }
         more

@@ -1,10 +1,11 @@
 //! A mount's status: its state, its counters and its resource usage.
 
-use super::ops::slots::{Park, Stage};
+use super::counters::Counters;
 use super::shutdown::Refusal;
+use super::slots::{Park, Stage};
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
-use crate::client::{compact, items, journal};
+use crate::client::items;
 use crate::file_locks::FileLock;
 use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo, Ino, Seq};
@@ -32,63 +33,6 @@ pub enum MountState {
     /// It has failed for this [reason](Mount::refusal). Changes that were not durable are lost, and
     /// every request fails.
     Refused,
-}
-
-/// Statistics since the mount started, for status and tests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Counters {
-    /// Requests answered.
-    pub requests: u64,
-    /// Operation attempts. The excess over `requests` is retries after a wait.
-    pub runs: u64,
-    /// Times a server has admitted the client.
-    pub greetings: u64,
-    /// Connections ended because a server broke the protocol.
-    pub violations: u64,
-    /// Cluster lock messages sent.
-    pub lock_messages: u64,
-    /// File lock messages sent.
-    pub file_lock_messages: u64,
-    /// Transactions sent.
-    pub transactions: u64,
-    /// Loan requests sent.
-    pub loans: u64,
-    /// Declarations of written files sent.
-    pub declarations: u64,
-    /// Requests that now wait because an evicted client may still write their file.
-    pub awaiting_fence: u64,
-    /// Root requests sent, which include lease renewals.
-    pub roots: u64,
-    /// Statfs requests sent.
-    pub statfs: u64,
-    /// Orphan queries sent.
-    pub orphan_questions: u64,
-    /// Orphans deleted.
-    pub deleted: u64,
-    /// Directories loaded ahead of a tree walk.
-    pub prefetches: u64,
-    /// Transactions made durable.
-    pub transactions_durable: u64,
-    /// Locks released or downgraded.
-    pub revokes: u64,
-    /// Keys that could not be read.
-    pub reads_failed: u64,
-    /// Blocks of metadata that were read from the device.
-    pub blocks_read: u64,
-    /// Bad blocks met.
-    pub bad_blocks: u64,
-    /// Failed flushes and lost write-behind writes. Each may have lost data of any file.
-    pub flushes_failed: u64,
-    /// Items that were dirty, and not all synced, when the mount was evicted or refused.
-    pub items_lost: u64,
-    /// Blocks discarded.
-    pub blocks_discarded: u64,
-    /// Discards that failed.
-    pub discards_failed: u64,
-    /// Remote compaction statistics.
-    pub compaction: compact::Counters,
-    /// Journal statistics.
-    pub journal: journal::Counters,
 }
 
 impl Mount<'_> {
@@ -136,30 +80,30 @@ impl Mount<'_> {
     /// Whether neither the mount nor the platform has a transfer in flight.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        let transfers = self.transactions.in_flight() + self.journal.in_flight() > 0
-            || self.ops.zeroing.in_flight() > 0
+        let transfers = self.engine.transactions.in_flight() + self.engine.journal.in_flight() > 0
+            || self.engine.zeroing.in_flight() > 0
             || self.is_discarding();
         !transfers
-            && !self.has_write_behind
-            && self.ops.slots.oldest(|stage| *stage == Stage::Transferring).is_none()
+            && !self.engine.has_write_behind
+            && self.engine.slots.oldest(|stage| *stage == Stage::Transferring).is_none()
     }
 
     /// Statistics since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters {
-            blocks_read: self.reader.counters().reads,
-            compaction: self.space.compactor.counters(),
-            journal: self.journal.counters(),
-            awaiting_fence: self.ops.slots.waiting(|park| *park == Park::Fence) as u64,
-            ..self.counters
+            blocks_read: self.engine.reader.counters().reads,
+            compaction: self.engine.compactor.counters(),
+            journal: self.engine.journal.counters(),
+            awaiting_fence: self.engine.slots.waiting(|park| *park == Park::Fence) as u64,
+            ..self.engine.counters
         }
     }
 
     /// The mount's configuration.
     #[must_use]
     pub fn config(&self) -> &MountConfig {
-        &self.config
+        &self.engine.config
     }
 
     /// The client id, once a server has assigned one.
@@ -171,70 +115,82 @@ impl Mount<'_> {
     /// Number of operations in progress.
     #[must_use]
     pub fn requests(&self) -> usize {
-        self.ops.slots.used()
+        self.engine.slots.used()
     }
 
     /// The volume's size and free space, as of the last statfs(2) or later.
     #[must_use]
     pub fn space(&self) -> crate::client::op::Statfs {
-        self.space.statfs.volume
+        self.engine.space
     }
 
     /// The newest known root.
     #[must_use]
     pub fn root(&self) -> CommitNo {
-        self.root
+        self.engine.root
     }
 
     /// The latest known stable sequence number: no uncommitted change of any client is at or below
     /// it.
     #[must_use]
     pub fn stable(&self) -> Seq {
-        self.ops.feed.stable()
+        self.scans.stable()
     }
 
     /// The cluster locks that it holds or waits for.
     pub fn locks(&self) -> impl Iterator<Item = View> + '_ {
-        self.locks.views()
+        self.engine.locks.views()
     }
 
     /// The mode of the held lock that covers an inode.
     #[must_use]
     pub fn lock_mode(&self, ino: Ino) -> Mode {
-        self.locks.mode(&self.locks.lock_of(ino))
+        self.engine.locks.mode(&self.engine.locks.lock_of(ino))
     }
 
     /// The file locks that this host's programs hold.
     pub fn file_locks(&self) -> impl Iterator<Item = &FileLock> {
-        self.locking.file_locks.held()
+        self.engine.file_locks.held()
     }
 
     /// Inodes that are looked up, open, or worked on.
     #[must_use]
     pub fn inodes_used(&self) -> u32 {
-        self.fs.inodes_used()
+        self.engine.fs.inodes_used()
     }
 
     /// Files and directories that are open.
     #[must_use]
     pub fn handles_open(&self) -> u32 {
-        self.fs.handles_open()
+        self.engine.fs.handles_open()
     }
 
     /// Enables fault injection: the item cache evicts items even when it is not full.
     pub fn inject(&mut self, chaos: Chaos) {
-        self.items.inject(chaos);
+        self.engine.items.inject(chaos);
     }
 
     /// Item cache statistics.
     #[must_use]
     pub fn item_counters(&self) -> items::Counters {
-        self.items.counters()
+        self.engine.items.counters()
     }
 
     /// The item cache's total and dirty usage.
     #[must_use]
     pub fn usage(&self) -> items::Usage {
-        self.items.usage()
+        self.engine.items.usage()
+    }
+
+    /// Whether a discard is in flight.
+    #[must_use]
+    pub fn is_discarding(&self) -> bool {
+        self.trimmer.is_discarding()
+    }
+
+    /// Whether a trim is in progress, or its loan is not yet returned.
+    #[must_use]
+    pub fn is_trimming(&self) -> bool {
+        self.trimmer.is_busy()
     }
 }

@@ -10,7 +10,7 @@
 //!   of a block, and no reply, of the predecessor counts as current.
 
 use super::Mount;
-use super::ops::slots::PendingAnswer;
+use super::slots::PendingAnswer;
 use crate::client::items::key::key_bytes;
 use crate::client::op::{Handle, OpError, Request, RequestId};
 use crate::format::Ino;
@@ -21,25 +21,25 @@ use zerocopy::transmute;
 impl<'m> Mount<'m> {
     /// Records what is lost, as the mount fails.
     pub(super) fn note_losses(&mut self) {
-        if self.has_unsynced_changes() {
-            self.counters.items_lost += u64::from(self.items.usage().dirty_items);
+        if self.engine.has_unsynced_changes() {
+            self.engine.counters.items_lost += u64::from(self.engine.items.usage().dirty_items);
         }
-        for lock in self.locking.file_locks.held() {
-            self.fs.note_lock_lost(Handle(lock.handle));
+        for lock in self.engine.file_locks.held() {
+            self.engine.fs.note_lock_lost(Handle(lock.handle));
         }
     }
 
     /// Whether a file lock was held through this handle when the mount failed.
     #[must_use]
     pub fn has_lost_lock(&self, handle: Handle) -> bool {
-        self.fs.has_lost_lock(handle)
+        self.engine.fs.has_lost_lock(handle)
     }
 
     /// The inodes that may have changes that are not durable, in ascending order.
     pub fn unsynced_inodes(&mut self) -> impl Iterator<Item = Ino> {
-        let mut next = self.has_unsynced_changes().then_some(Ino(0));
+        let mut next = self.engine.has_unsynced_changes().then_some(Ino(0));
         core::iter::from_fn(move || {
-            let dirty = self.items.next_dirty(&key_bytes(&Key::inode(next?)))?;
+            let dirty = self.engine.items.next_dirty(&key_bytes(&Key::inode(next?)))?;
             let bytes: KeyBytes = transmute!(dirty);
             let key = Key::from(bytes);
             next = key.first.checked_add(1).map(Ino);
@@ -50,9 +50,9 @@ impl<'m> Mount<'m> {
     /// Takes back the request that the next [answer](Self::poll_answer) would fail, if the mount
     /// has ended before the request changed anything. It then gets no answer from this mount.
     pub fn poll_aborted(&mut self) -> Option<(RequestId, Request<&'m mut [u8]>)> {
-        let at = self.ops.slots.oldest_answering().filter(|_| self.has_ended())?;
-        let id = self.ops.slots.id(at);
-        let body = self.ops.slots.body(at);
+        let at = self.engine.slots.oldest_answering().filter(|_| self.has_ended())?;
+        let id = self.engine.slots.id(at);
+        let body = self.engine.slots.body(at);
         let fails = match body.answer.as_ref()? {
             PendingAnswer::Done(result) => *result == Err(OpError::Io),
             PendingAnswer::Transfer(_) | PendingAnswer::Ask(_) => true,
@@ -62,25 +62,25 @@ impl<'m> Mount<'m> {
         }
         let Request { caller, now, op, buffer: _ } = &body.request;
         let (caller, now, op) = (caller.clone(), *now, op.clone());
-        Some((id, Request { caller, now, op, buffer: self.ops.slots.end(at) }))
+        Some((id, Request { caller, now, op, buffer: self.engine.slots.end(at) }))
     }
 
     /// Continues the counters and the platform's settings of an evicted mount. Call it before the
     /// first step.
     pub fn inherit(&mut self, evicted: &Mount<'_>) {
-        self.counters = evicted.counters;
-        self.fs.inherit(&evicted.fs);
+        self.engine.counters = evicted.engine.counters;
+        self.engine.fs.inherit(&evicted.engine.fs);
         if evicted.syncs_when_idle() {
             self.sync_when_idle();
         }
         if !is_active(Mutant::RejoinRestartsEpochs) {
-            self.locks.inherit(&evicted.locks);
+            self.engine.locks.inherit(&evicted.engine.locks);
         }
     }
 
     /// The lowest number that an invalidation can have from now on.
     #[must_use]
     pub fn invalidations(&self) -> u64 {
-        self.locks.invalidations()
+        self.engine.locks.invalidations()
     }
 }

@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::ops::slots::{Park, Stage};
+use super::slots::{Park, Stage};
 use super::{Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal, SnapshotVolume};
 use crate::arena::Arena;
 use crate::arena::tests::region;
@@ -393,13 +393,13 @@ impl Rig {
     fn dirty(&mut self, count: u64) {
         let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
         let lent = [lend(Pool::Runs, 1000, 512), lend(Pool::RunIds, 9, 64)];
-        self.mount.loans.accept(&PoolParts::new(&lent).unwrap());
+        self.mount.engine.loans.accept(&PoolParts::new(&lent).unwrap());
         self.run(STEP);
         for ino in 0..count {
             let key = key_bytes(&Key::meta_seq(Seq(1), Ino(ino)));
             let edits = [Edit::CreateBlind { key, value: &[] }];
-            let plan = self.mount.items.plan(&edits).unwrap();
-            self.mount.items.apply(plan, &edits);
+            let plan = self.mount.engine.items.plan(&edits).unwrap();
+            self.mount.engine.items.apply(plan, &edits);
         }
     }
 
@@ -659,12 +659,12 @@ fn dirty_budget_waiter_needs_no_second_transaction() {
         rig.run(STEP);
     }
     assert!(rig.mount.usage().dirty_items > 0);
-    let (at, transactions) = (rig.mount.ops.slots.oldest(|_| true).unwrap(), rig.transactions);
-    rig.mount.ops.slots.set_stage(at, Stage::Parked(Park::Durable));
+    let (at, transactions) = (rig.mount.engine.slots.oldest(|_| true).unwrap(), rig.transactions);
+    rig.mount.engine.slots.set_stage(at, Stage::Parked(Park::Durable));
     rig.run(STEP * 10);
     assert_eq!(rig.mount.usage().dirty_items, 0);
     assert_eq!(rig.transactions, transactions);
-    assert!(!rig.mount.ops.slots.waits(|park| *park == Park::Durable));
+    assert!(!rig.mount.engine.slots.waits(|park| *park == Park::Durable));
 }
 
 #[test]
@@ -693,7 +693,7 @@ fn loan_purpose_is_not_resent_to_a_server_without_the_feature() {
         purpose: LoanPurpose::Delete,
         returned: PoolParts::default(),
     };
-    rig.mount.loans.close();
+    rig.mount.engine.loans.close();
     rig.mount.link.leader.session.request(&ClientRequest::Loan(request)).unwrap();
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.loans, 1);
@@ -871,10 +871,10 @@ fn returns_unwritten_blocks() -> (bool, bool) {
     let mut rig = Rig::new();
     rig.run(Duration::from_secs(1));
     let lent = [PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 64 })];
-    rig.mount.loans.accept(&PoolParts::new(&lent).unwrap());
+    rig.mount.engine.loans.accept(&PoolParts::new(&lent).unwrap());
     rig.mount.set_write_behind(true);
     rig.mount.on_recall(rig.now);
-    let returned = |rig: &Rig| rig.mount.loans.counters().blocks_returned;
+    let returned = |rig: &Rig| rig.mount.engine.loans.counters().blocks_returned;
     rig.run(Duration::from_secs(5));
     let before = returned(&rig) > 0;
     rig.mount.set_write_behind(false);
@@ -913,7 +913,7 @@ fn gets_estale_retry(pid: u32) -> bool {
     rig.grant();
     rig.run(Duration::from_secs(1));
     let dir = Ino(1 << 10);
-    assert_eq!(rig.mount.locks.grant_ttl(rig.now, &LockName::inode(dir)), limits.locks.ttl);
+    assert_eq!(rig.mount.engine.locks.grant_ttl(rig.now, &LockName::inode(dir)), limits.locks.ttl);
     assert!(rig.submit_from(pid, 2, Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() }));
     rig.run(3 * STEP);
     assert_eq!(rig.asked, [(LockName::inode(dir), Mode::Write)]);

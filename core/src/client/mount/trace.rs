@@ -1,7 +1,7 @@
 //! The mount's debug events. Each `trace_*` method returns at once while tracing is off.
 
 use super::Mount;
-use super::ops::slots::{Park, PendingAnswer, Stage};
+use super::slots::{Park, PendingAnswer, Stage};
 use super::status::MountState;
 use crate::client::op::{Op, OpError, Reply};
 use crate::client::transaction::Durable;
@@ -13,10 +13,9 @@ use crate::node::Event;
 use crate::trace::{Filter, TraceEvent, Traced, Tracer};
 use outrider_hal::Instant;
 
-/// The mount's tracer, and the values that it last reported.
+/// The values that the mount last reported.
 #[derive(Default)]
-pub(super) struct MountTrace<'m> {
-    pub(super) tracer: Tracer<'m>,
+pub(super) struct MountTrace {
     state: Option<MountState>,
     lease_until: Instant,
     is_journal_writing: bool,
@@ -24,91 +23,75 @@ pub(super) struct MountTrace<'m> {
 
 impl<'m> Traced<'m> for Mount<'m> {
     fn tracer(&mut self) -> &mut Tracer<'m> {
-        self.fetch_revoke_phases();
-        &mut self.trace.tracer
+        self.engine.fetch_revoke_phases();
+        &mut self.engine.tracer
     }
 
     fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
         self.tracer().set_filter(now, filter);
-        self.locks.phase_log.is_enabled = self.trace.tracer.is_enabled();
+        self.engine.locks.phase_log.is_enabled = self.engine.tracer.is_enabled();
         self.trace.state = None;
         self.trace_changes(now);
-        for at in 0..self.ops.slots.count() as usize {
+        for at in 0..self.engine.slots.count() as usize {
             if self.is_request(at) {
                 let (id, (op, ino), pid) = self.describe_request(at);
-                self.emit(now, TraceEvent::RequestPending { id, op, ino, pid });
+                self.engine.emit(now, TraceEvent::RequestPending { id, op, ino, pid });
                 self.trace_wait(now, at);
             }
         }
-        for (Revocation { lock, to, phase }, users) in self.locks.revocations() {
-            self.trace.tracer.emit(now, TraceEvent::RevokePending { lock, to, phase, users });
+        for (Revocation { lock, to, phase }, users) in self.engine.locks.revocations() {
+            self.engine.tracer.emit(now, TraceEvent::RevokePending { lock, to, phase, users });
         }
     }
 }
 
 impl Mount<'_> {
-    /// Records an event, after the phase changes that the lock client has queued before it.
-    #[inline]
-    pub(super) fn emit(&mut self, now: Instant, event: TraceEvent) {
-        if self.trace.tracer.is_enabled() {
-            self.fetch_revoke_phases();
-            self.trace.tracer.emit(now, event);
-        }
-    }
-
-    fn fetch_revoke_phases(&mut self) {
-        let log = &mut self.locks.phase_log;
-        while let Some((at, Revocation { lock, to, phase })) = log.changes.pop_front() {
-            self.trace.tracer.emit(at, TraceEvent::RevokeAdvanced { lock, to, phase });
-        }
-        self.trace.tracer.add_dropped(core::mem::take(&mut log.dropped));
-    }
-
     /// Records how the mount's state, lease and journal have changed since the last call.
     #[inline]
     pub(super) fn trace_changes(&mut self, now: Instant) {
-        if !self.trace.tracer.is_enabled() {
+        if !self.engine.tracer.is_enabled() {
             return;
         }
-        self.trace.tracer.set_now(now);
+        self.engine.tracer.set_now(now);
         let state = self.state();
         if self.trace.state.replace(state) != Some(state) {
-            self.emit(now, TraceEvent::MountStateChanged { state: state_name(state) });
+            self.engine.emit(now, TraceEvent::MountStateChanged { state: state_name(state) });
         }
         if core::mem::replace(&mut self.trace.lease_until, self.link.lease.until())
             != self.link.lease.until()
         {
             let ms_left = self.link.lease.until().since(now).as_millis() as u64;
-            self.emit(now, TraceEvent::LeaseExtended { ms_left });
+            self.engine.emit(now, TraceEvent::LeaseExtended { ms_left });
         }
-        let is_writing = self.journal.is_writing();
+        let is_writing = self.engine.journal.is_writing();
         if core::mem::replace(&mut self.trace.is_journal_writing, is_writing) != is_writing {
-            let waiters = self.ops.slots.waiting(|park| matches!(park, Park::Synced { .. })) as u64;
+            let waiters =
+                self.engine.slots.waiting(|park| matches!(park, Park::Synced { .. })) as u64;
             let event = match is_writing {
                 true => TraceEvent::JournalWriteStarted { waiters },
                 false => TraceEvent::JournalWriteFinished {},
             };
-            self.emit(now, event);
+            self.engine.emit(now, event);
         }
     }
 
     /// Whether the slot holds a request of the driver, and not background work.
     fn is_request(&mut self, at: usize) -> bool {
-        self.ops.slots.stage(at) != Stage::Free && self.ops.slots.body(at).deletes.is_none()
+        self.engine.slots.stage(at) != Stage::Free && self.engine.slots.body(at).deletes.is_none()
     }
 
     fn describe_request(&mut self, at: usize) -> (u64, (&'static str, Option<Ino>), u32) {
-        let id = self.ops.slots.id(at).0;
-        let request = &self.ops.slots.body(at).request;
+        let id = self.engine.slots.id(at).0;
+        let request = &self.engine.slots.body(at).request;
         (id, describe_op(&request.op), request.caller.pid)
     }
 
     /// Records that the request in this slot was accepted.
     #[inline]
     pub(super) fn trace_request(&mut self, now: Instant, at: usize) {
-        if self.trace.tracer.is_enabled() {
+        if self.engine.tracer.is_enabled() {
             let (id, (op, ino), pid) = self.describe_request(at);
-            self.emit(now, TraceEvent::RequestStarted { id, op, ino, pid });
+            self.engine.emit(now, TraceEvent::RequestStarted { id, op, ino, pid });
             self.trace_wait(now, at);
         }
     }
@@ -116,13 +99,13 @@ impl Mount<'_> {
     /// Records what the request in this slot waits for, if it waits.
     #[inline]
     pub(super) fn trace_wait(&mut self, now: Instant, at: usize) {
-        if !self.trace.tracer.is_enabled() || !self.is_request(at) {
+        if !self.engine.tracer.is_enabled() || !self.is_request(at) {
             return;
         }
-        let id = self.ops.slots.id(at).0;
+        let id = self.engine.slots.id(at).0;
         let is_transfer =
-            matches!(self.ops.slots.body(at).answer, Some(PendingAnswer::Transfer(_)));
-        let on = match self.ops.slots.stage(at) {
+            matches!(self.engine.slots.body(at).answer, Some(PendingAnswer::Transfer(_)));
+        let on = match self.engine.slots.stage(at) {
             Stage::Ready | Stage::Answering if !self.may_submit() => "lease",
             Stage::Answering if is_transfer => "data-io",
             Stage::Free | Stage::Ready | Stage::Answering => return,
@@ -130,20 +113,20 @@ impl Mount<'_> {
             Stage::CheckingAccess => "permission-check",
             Stage::Parked(park) => park_name(&park),
         };
-        let event = match self.locks.wanted_by(OpId(at as u32)) {
+        let event = match self.engine.locks.wanted_by(OpId(at as u32)) {
             Some((lock, mode)) => TraceEvent::RequestWaitingForLock { id, lock, mode },
             None => TraceEvent::RequestWaiting { id, on },
         };
-        self.emit(now, event);
+        self.engine.emit(now, event);
     }
 
     /// Records the result of the request in this slot.
     #[inline]
     pub(super) fn trace_result(&mut self, at: usize, result: &Result<Reply, OpError>) {
-        if self.trace.tracer.is_enabled() {
+        if self.engine.tracer.is_enabled() {
             let result = result.as_ref().map_or_else(|error| errno_name(*error), |_| "ok");
-            let event = TraceEvent::RequestFinished { id: self.ops.slots.id(at).0, result };
-            self.emit(self.trace.tracer.now(), event);
+            let event = TraceEvent::RequestFinished { id: self.engine.slots.id(at).0, result };
+            self.engine.emit(self.engine.tracer.now(), event);
         }
     }
 
@@ -161,7 +144,7 @@ impl Mount<'_> {
             }
             ToClient::Recover { .. } => return,
         };
-        self.emit(now, event);
+        self.engine.emit(now, event);
     }
 
     #[inline]
@@ -172,14 +155,14 @@ impl Mount<'_> {
                 TraceEvent::ReleaseSent { lock, kept, generation }
             }
         };
-        self.emit(now, event);
+        self.engine.emit(now, event);
     }
 
     #[inline]
     pub(super) fn trace_invalidation_started(&mut self, invalidation: &Invalidation) {
         let event =
             TraceEvent::InvalidationStarted { lock: invalidation.name, cache: cache(invalidation) };
-        self.emit(self.trace.tracer.now(), event);
+        self.engine.emit(self.engine.tracer.now(), event);
     }
 
     #[inline]
@@ -188,7 +171,7 @@ impl Mount<'_> {
         now: Instant,
         invalidation: &Invalidation,
     ) {
-        self.emit(
+        self.engine.emit(
             now,
             TraceEvent::InvalidationFinished {
                 lock: invalidation.name,
@@ -200,7 +183,7 @@ impl Mount<'_> {
     /// Records that a transaction has just begun, before its triggers are cleared.
     #[inline]
     pub(super) fn trace_transaction_started(&mut self, now: Instant) {
-        if !self.trace.tracer.is_enabled() {
+        if !self.engine.tracer.is_enabled() {
             return;
         }
         let trigger = if self.commit.is_revoke_waiting() {
@@ -208,7 +191,7 @@ impl Mount<'_> {
         } else if self.syncs_need_server() {
             "sync"
         } else if self
-            .ops
+            .engine
             .slots
             .waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
         {
@@ -216,30 +199,31 @@ impl Mount<'_> {
         } else {
             "background"
         };
-        let (seq, dirty_items) = (self.seq_in_flight(), self.items.usage().dirty_items);
-        self.emit(now, TraceEvent::TransactionStarted { seq, dirty_items, trigger });
+        let (seq, dirty_items) = (self.seq_in_flight(), self.engine.items.usage().dirty_items);
+        self.engine.emit(now, TraceEvent::TransactionStarted { seq, dirty_items, trigger });
     }
 
     #[inline]
     pub(super) fn trace_transaction_sent(&mut self, now: Instant, number: u64) {
-        self.emit(now, TraceEvent::TransactionSent { seq: self.seq_in_flight(), number });
+        self.engine.emit(now, TraceEvent::TransactionSent { seq: self.seq_in_flight(), number });
     }
 
     #[inline]
     pub(super) fn trace_transaction_durable(&mut self, now: Instant, done: &Durable) {
-        self.emit(now, TraceEvent::TransactionDurable { seq: done.seq, commit: done.root.commit });
+        self.engine
+            .emit(now, TraceEvent::TransactionDurable { seq: done.seq, commit: done.root.commit });
     }
 
     /// The mount's own number of the transaction in flight: the one before the open one.
     fn seq_in_flight(&self) -> Seq {
-        Seq(self.transactions.seq().unwrap_or_default().0.saturating_sub(1))
+        Seq(self.engine.transactions.seq().unwrap_or_default().0.saturating_sub(1))
     }
 
     #[inline]
     pub(super) fn trace_input(&mut self, now: Instant, input: &Event<'_>) {
-        if self.trace.tracer.is_enabled() {
-            self.fetch_revoke_phases();
-            self.trace.tracer.on_input(now, input);
+        if self.engine.tracer.is_enabled() {
+            self.engine.fetch_revoke_phases();
+            self.engine.tracer.on_input(now, input);
         }
     }
 }

@@ -77,15 +77,15 @@ impl Mount<'_> {
 
     fn on_data_lost(&mut self, now: Instant, is_allocating: bool) {
         if !is_active(Mutant::CacheOutlivesFailedFlush) {
-            self.locks.invalidate_copies();
+            self.engine.locks.invalidate_copies();
         }
         if is_allocating && !self.has_ended() {
             self.refuse(now, Refusal::LostWrite);
         }
-        self.counters.flushes_failed += 1;
+        self.engine.counters.flushes_failed += 1;
         if self.has_ended() {
             // The successor's platform reports this loss for each unsynced inode, and no others.
-            self.fs.dismiss_write_error();
+            self.engine.fs.dismiss_write_error();
         }
     }
 }

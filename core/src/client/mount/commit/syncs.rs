@@ -11,7 +11,8 @@
 //! * With [idle sync](Mount::sync_when_idle), a whole-mount sync starts [`IDLE_DELAY`] after the
 //!   last change. An unmounting client that has no server does the same.
 
-use crate::client::mount::ops::slots::Park;
+use crate::client::mount::scans::Scans;
+use crate::client::mount::slots::Park;
 use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::OpError;
 use crate::format::bad_block::{BadBlock, Cause};
@@ -54,7 +55,7 @@ impl<'m> Mount<'m> {
     /// Starts to make all changes so far durable, as syncfs(2) requires. Returns the ticket for
     /// [`poll_sync`](Self::poll_sync). A caller that stops waiting need not cancel anything.
     pub fn begin_sync(&mut self) -> u64 {
-        self.commit.group.wanted = self.items.edits();
+        self.commit.group.wanted = self.engine.items.edits();
         self.commit.group.wanted
     }
 
@@ -68,8 +69,8 @@ impl<'m> Mount<'m> {
         if matches!(self.lifecycle, Lifecycle::Evicted | Lifecycle::Refused) {
             return Some(Err(OpError::Io));
         }
-        let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.journal.is_writing();
-        (self.is_synced(ticket) || is_early).then_some(Ok(()))
+        let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.engine.journal.is_writing();
+        (self.engine.is_synced(ticket) || is_early).then_some(Ok(()))
     }
 
     /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the
@@ -79,24 +80,15 @@ impl<'m> Mount<'m> {
     }
 
     /// Whether idle sync is enabled.
-    pub(in crate::client::mount) fn syncs_when_idle(&self) -> bool {
+    pub(crate) fn syncs_when_idle(&self) -> bool {
         self.commit.group.when_idle
     }
 
-    /// Whether any change is not durable.
-    pub(in crate::client::mount) fn has_unsynced_changes(&self) -> bool {
-        !self.is_synced(self.items.edits())
-    }
-
-    /// Whether the first `edits` edits are durable.
-    fn is_synced(&self, edits: u64) -> bool {
-        self.journal.synced().all >= edits || self.items.usage().dirty_items == 0
-    }
-
     /// Starts an idle sync or a journal write if one is due.
-    pub(in crate::client::mount) fn step_syncs(&mut self, now: Instant) -> More {
-        if self.commit.group.edits != self.items.edits() {
-            (self.commit.group.edits, self.commit.group.edited_at) = (self.items.edits(), now);
+    pub(crate) fn step_syncs(&mut self, now: Instant) -> More {
+        if self.commit.group.edits != self.engine.items.edits() {
+            (self.commit.group.edits, self.commit.group.edited_at) =
+                (self.engine.items.edits(), now);
         }
         if self.idle_timeout().is_some_and(|at| at <= now) {
             self.begin_sync();
@@ -105,24 +97,24 @@ impl<'m> Mount<'m> {
         if self.log_timeout().is_none_or(|at| at > now) {
             return More::No;
         }
-        let wants_all = !self.is_synced(self.commit.group.wanted)
-            || self.ops.slots.waits(|park| *park == Park::Synced { data_only: false });
-        if wants_all || self.fs.needed_for_data() > self.journal.synced().all {
+        let wants_all = !self.engine.is_synced(self.commit.group.wanted)
+            || self.engine.slots.waits(|park| *park == Park::Synced { data_only: false });
+        if wants_all || self.engine.fs.needed_for_data() > self.engine.journal.synced().all {
             let since_ms = self.dirty_since_ms(now);
-            self.journal.log(&mut self.items, &mut self.loans, since_ms);
+            self.engine.journal.log(&mut self.engine.items, &mut self.engine.loans, since_ms);
         } else {
-            self.journal.flush_data(self.items.edits());
+            self.engine.journal.flush_data(self.engine.items.edits());
         }
         self.commit.group.began = now;
-        if self.journal.is_writing() {
+        if self.engine.journal.is_writing() {
             return More::No;
         }
-        self.ops.slots.wake(syncs);
+        self.engine.slots.wake(syncs);
         More::Yes
     }
 
     /// The next deadline of [`step_syncs`](Self::step_syncs).
-    pub(in crate::client::mount) fn sync_timeout(&self) -> Option<Instant> {
+    pub(crate) fn sync_timeout(&self) -> Option<Instant> {
         [self.idle_timeout(), self.log_timeout()].into_iter().flatten().min()
     }
 
@@ -131,19 +123,20 @@ impl<'m> Mount<'m> {
         let is_stranded = self.lifecycle == Lifecycle::Leaving
             && !self.link.is_up()
             && !is_active(Mutant::UnmountNotLogged);
-        let edits = self.items.edits();
-        let is_needed = self.commit.group.wanted < edits && !self.is_synced(edits);
+        let edits = self.engine.items.edits();
+        let is_needed = self.commit.group.wanted < edits && !self.engine.is_synced(edits);
         ((self.commit.group.when_idle || is_stranded) && is_needed && self.may_submit())
             .then(|| self.commit.group.edited_at.plus(IDLE_DELAY))
     }
 
     /// The time of the next journal write, unless more syncs arrive.
     fn log_timeout(&self) -> Option<Instant> {
-        if !self.may_submit() || !self.journal.can_log() || self.journal.is_writing() {
+        if !self.may_submit() || !self.engine.journal.can_log() || self.engine.journal.is_writing()
+        {
             return None;
         }
-        match self.ops.slots.waiting(syncs) {
-            _ if !self.is_synced(self.commit.group.wanted) => Some(Instant(0)),
+        match self.engine.slots.waiting(syncs) {
+            _ if !self.engine.is_synced(self.commit.group.wanted) => Some(Instant(0)),
             0 => None,
             count if count < self.commit.group.count => Some(self.commit.group.until),
             _ => Some(Instant(0)),
@@ -151,48 +144,51 @@ impl<'m> Mount<'m> {
     }
 
     /// Whether a sync is waiting that the journal cannot serve.
-    pub(in crate::client::mount) fn syncs_need_server(&self) -> bool {
-        !self.journal.can_log()
-            && (self.ops.slots.waits(syncs) || !self.is_synced(self.commit.group.wanted))
+    pub(crate) fn syncs_need_server(&self) -> bool {
+        !self.engine.journal.can_log()
+            && (self.engine.slots.waits(syncs) || !self.engine.is_synced(self.commit.group.wanted))
     }
 
     /// Passes the journal's loan to the journal, once there is one.
-    pub(in crate::client::mount) fn lend_journal(&mut self) {
-        if let (Some(loan), Some(client)) = (self.loans.journal(), self.client()) {
-            self.journal.lend(loan, JournalOwner { client, nonce: self.config.nonce });
+    pub(crate) fn lend_journal(&mut self) {
+        if let (Some(loan), Some(client)) = (self.engine.loans.journal(), self.client()) {
+            self.engine
+                .journal
+                .lend(loan, JournalOwner { client, nonce: self.engine.config.nonce });
         }
     }
 
     /// Closes the journal's open transaction, whose commit has just begun.
     pub(super) fn close_journal(&mut self, now: Instant) {
-        let (named, since_ms) = (self.transactions.used_and_freed(), self.dirty_since_ms(now));
-        let entries = self.journal.close(&mut self.items, named, since_ms);
-        self.transactions.set_voided_entries(entries);
+        let (named, since_ms) =
+            (self.engine.transactions.used_and_freed(), self.dirty_since_ms(now));
+        let entries = self.engine.journal.close(&mut self.engine.items, named, since_ms);
+        self.engine.transactions.set_voided_entries(entries);
     }
 
     /// Voids the committed transaction's entries, and wakes its waiters.
     pub(super) fn void_journal(&mut self) {
-        self.journal.on_committed();
-        self.ops.resume_walks(self.journal.recorded());
-        self.ops.slots.wake(syncs);
+        self.engine.journal.on_committed();
+        Scans::on_committed(&mut self.engine, &self.link);
+        self.engine.slots.wake(syncs);
     }
 
     /// Handles the completion of a journal request.
-    pub(in crate::client::mount) fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
+    pub(crate) fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
         if let (BlockOp::Read(blkno, _), Err(_)) = (&done.op, done.result) {
             // Nothing is lost: the sync falls back to a transaction.
             let (blkno, kind, cause) = (*blkno, Magic::EvictionEpoch, Cause::Unreadable);
             self.on_bad_block(BadBlock { blkno, kind, seq: 0, cause, is_recovered: true });
         }
-        if !self.journal.handle_completion(done) {
+        if !self.engine.journal.handle_completion(done) {
             return;
         }
-        self.commit.group.count = self.ops.slots.waiting(syncs);
+        self.commit.group.count = self.engine.slots.waiting(syncs);
         self.commit.group.until =
             now.plus((now.since(self.commit.group.began) / 2).min(GATHER_MAX));
-        self.ops.slots.wake(syncs);
+        self.engine.slots.wake(syncs);
         if is_active(Mutant::LoggedFreesLock) {
-            self.locks.on_durable(now, self.transactions.seq().unwrap_or_default());
+            self.engine.locks.on_durable(now, self.engine.transactions.seq().unwrap_or_default());
         }
     }
 

@@ -27,7 +27,7 @@
 //! budget therefore shrinks to what fits, and transactions are more frequent. So none has to wait
 //! for longer extents, which a fragmented volume may not have.
 
-use crate::client::mount::ops::slots::Park;
+use crate::client::mount::slots::Park;
 use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::client::transaction::{BeginError, Durable};
 use crate::format::wire::message::ClientRequest;
@@ -79,18 +79,18 @@ impl Mount<'_> {
     /// Updates the failure delay, the dirty age and the dirty budget. Returns true if more budget
     /// is available than when `before` items were dirty.
     fn update_dirty_budget(&mut self, now: Instant, before: u32) -> bool {
-        while self.transactions.poll_failure().is_some() {
-            self.journal.on_failed();
-            self.commit.schedule.not_before = now.plus(self.config.timing.retry);
+        while self.engine.transactions.poll_failure().is_some() {
+            self.engine.journal.on_failed();
+            self.commit.schedule.not_before = self.engine.retry_time(now);
         }
-        if self.items.usage().dirty_items == 0 {
+        if !self.engine.is_dirty() {
             self.commit.schedule.dirty_since = None;
         } else if self.commit.schedule.dirty_since.is_none() {
             self.commit.schedule.dirty_since = Some(now);
         }
-        let is_wider = self.narrow_dirty_budget();
+        let is_wider = self.engine.narrow_dirty_budget();
         // Committed items count as dirty until the item cache has cleaned them.
-        is_wider || self.items.usage().dirty_items < before
+        is_wider || self.engine.items.usage().dirty_items < before
     }
 
     /// Whether a trigger applies and no delay does.
@@ -98,102 +98,122 @@ impl Mount<'_> {
         if !self.may_submit() || self.awaits_device() || self.commit.schedule.begins_at() > now {
             return false;
         }
-        let (usage, (items_max, chunks_max)) = (self.items.usage(), self.items.dirty_max());
+        let (usage, (items_max, chunks_max)) =
+            (self.engine.items.usage(), self.engine.items.dirty_max());
         self.is_transaction_awaited()
-            || self.journal.is_transaction_wanted()
+            || self.engine.journal.is_transaction_wanted()
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
-            || self.loans.is_transaction_wanted()
-            || (self.commit.schedule.expedite_until > now && self.loans.blocks.freed.count() > 0)
+            || self.engine.loans.is_transaction_wanted()
+            || (self.commit.schedule.expedite_until > now
+                && self.engine.loans.blocks.freed.count() > 0)
             || self.dirty_until().is_some_and(|at| at <= now)
-            || self.empty_commit_time().is_some_and(|at| at <= now)
+            || self
+                .commit
+                .empty
+                .next_time(self.conditions(), &self.engine)
+                .is_some_and(|at| at <= now)
             || (self.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0)
     }
 
     /// Whether no transaction may begin until a write has completed.
     fn awaits_device(&self) -> bool {
-        let lacks_flush =
-            self.items.usage().dirty_items == 0 && !is_active(Mutant::EmptyCommitPassesWrites);
-        self.journal.is_writing() || (lacks_flush && self.has_write_behind)
+        let lacks_flush = !self.engine.is_dirty() && !is_active(Mutant::EmptyCommitPassesWrites);
+        self.engine.journal.is_writing() || (lacks_flush && self.engine.has_write_behind)
     }
 
     fn is_transaction_awaited(&self) -> bool {
         self.commit.schedule.for_lock
-            || (self.is_handing_over() && self.has_uncommitted())
-            || self.ops.slots.waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
+            || (self.is_handing_over() && self.engine.has_uncommitted())
+            || self
+                .engine
+                .slots
+                .waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
             || self.syncs_need_server()
-            || self.fs.accounts.wants_commit(self.journal.recorded())
-            || self.freeze.is_draining() && self.items.usage().dirty_items > 0
+            || self.engine.fs.accounts.wants_commit(self.engine.journal.recorded())
+            || self.freeze.is_draining() && self.engine.is_dirty()
     }
 
     /// The deadline for making the oldest change durable.
     fn dirty_until(&self) -> Option<Instant> {
-        let blocks = &self.loans.blocks;
+        let blocks = &self.engine.loans.blocks;
         let age = match blocks.freed.count().max(blocks.used.count()) {
-            SPACE_THRESHOLD.. => self.config.timing.dirty_age.min(SPACE_AGE),
-            _ => self.config.timing.dirty_age,
+            SPACE_THRESHOLD.. => self.engine.config.timing.dirty_age.min(SPACE_AGE),
+            _ => self.engine.config.timing.dirty_age,
         };
         self.commit.schedule.dirty_since.map(|since| since.plus(age))
     }
 
     /// The time at which the next transaction begins without a new trigger, or a refused one is
     /// resent.
-    pub(in crate::client::mount) fn transaction_timeout(&self) -> Option<Instant> {
+    pub(crate) fn transaction_timeout(&self) -> Option<Instant> {
         if !self.is_operating() || self.link.lease.is_expired() {
             return None;
         }
-        if !self.transactions.is_idle() {
+        if !self.engine.transactions.is_idle() {
             return self.can_send_transaction().then_some(self.commit.schedule.not_before);
         }
         if self.awaits_device() {
             return None;
         }
         let asked = self.is_transaction_awaited();
-        let times = [self.dirty_until(), self.empty_commit_time()];
+        let times =
+            [self.dirty_until(), self.commit.empty.next_time(self.conditions(), &self.engine)];
         let at = if asked { Some(Instant(0)) } else { times.into_iter().flatten().min() };
         at.map(|at| at.max(self.commit.schedule.begins_at()))
     }
 
-    pub(in crate::client::mount) fn on_transaction_refused(
-        &mut self,
-        now: Instant,
-        error: ErrorCode,
-    ) {
-        self.transactions.handle_refused(&mut self.items, &mut self.loans, error);
-        self.commit.schedule.not_before = now.plus(self.config.timing.retry);
+    pub(crate) fn on_transaction_refused(&mut self, now: Instant, error: ErrorCode) {
+        self.engine.transactions.handle_refused(
+            &mut self.engine.items,
+            &mut self.engine.loans,
+            error,
+        );
+        self.commit.schedule.not_before = self.engine.retry_time(now);
         self.note_transaction_refused(now, error);
     }
 
     /// Advances the transaction in progress, and begins the next when one is due.
-    pub(in crate::client::mount) fn step_transaction(&mut self, now: Instant) -> More {
-        let dirty = self.items.usage().dirty_items;
-        let mut more = self.transactions.step(&mut self.items, &mut self.loans, COPY_BUDGET);
+    pub(crate) fn step_transaction(&mut self, now: Instant) -> More {
+        let dirty = self.engine.items.usage().dirty_items;
+        let mut more = self.engine.transactions.step(
+            &mut self.engine.items,
+            &mut self.engine.loans,
+            COPY_BUDGET,
+        );
         let is_drained = more == More::No;
         if self.update_dirty_budget(now, dirty) {
-            self.ops.slots.wake(|park| *park == Park::Durable);
+            self.engine.slots.wake(|park| *park == Park::Durable);
             more = More::Yes;
         }
-        let begins = is_drained && self.transactions.is_idle() && self.is_transaction_due(now);
+        let begins =
+            is_drained && self.engine.transactions.is_idle() && self.is_transaction_due(now);
         if begins && self.begin_transaction(now) == More::Yes {
             more = More::Yes;
         }
-        if !self.transactions.is_copying() && self.ops.slots.waits(|park| *park == Park::Snapshot) {
-            self.ops.slots.wake(|park| *park == Park::Snapshot);
+        if !self.engine.transactions.is_copying()
+            && self.engine.slots.waits(|park| *park == Park::Snapshot)
+        {
+            self.engine.slots.wake(|park| *park == Park::Snapshot);
             return More::Yes;
         }
         more
     }
 
     fn begin_transaction(&mut self, now: Instant) -> More {
-        match self.transactions.begin(&mut self.items, &mut self.loans, self.root) {
+        match self.engine.transactions.begin(
+            &mut self.engine.items,
+            &mut self.engine.loans,
+            self.engine.root,
+        ) {
             Ok(begun) => {
                 self.trace_transaction_started(now);
                 self.close_journal(now);
                 self.commit.schedule.keeps_blocks =
                     core::mem::take(&mut self.commit.schedule.for_lock)
-                        && self.items.usage().dirty_items <= KEPT_ITEMS_MAX;
+                        && self.engine.items.usage().dirty_items <= KEPT_ITEMS_MAX;
                 self.commit.schedule.dirty_since = None;
-                self.ops.feed.on_transaction_begun(now, begun.is_none());
+                self.commit.empty.on_transaction_begun(now, begun.is_none());
                 if begun.is_none() {
                     self.on_durable(now);
                 }
@@ -201,7 +221,7 @@ impl Mount<'_> {
             }
             Err(BeginError::Closed | BeginError::Busy) => More::No,
             Err(BeginError::Loan) => {
-                self.commit.schedule.loan_retry_at = now.plus(self.config.timing.retry);
+                self.commit.schedule.loan_retry_at = self.engine.retry_time(now);
                 More::No
             }
         }
@@ -209,8 +229,8 @@ impl Mount<'_> {
 
     /// Whether a transaction is ready, and the session can take it.
     fn can_send_transaction(&self) -> bool {
-        self.transactions.is_unsent()
-            && self.fs.declared.request().is_none()
+        self.engine.transactions.is_unsent()
+            && self.engine.fs.declared.request().is_none()
             && !self.link.lease.is_expired()
             && !self.shutdown.quiescing
             && self.link.is_up()
@@ -218,16 +238,16 @@ impl Mount<'_> {
     }
 
     /// Sends the transaction once it is on the device.
-    pub(in crate::client::mount) fn send_transaction(&mut self, now: Instant) {
+    pub(crate) fn send_transaction(&mut self, now: Instant) {
         if self.can_send_transaction()
             && self.commit.schedule.not_before <= now
-            && let Some(transaction) = self.transactions.message()
+            && let Some(transaction) = self.engine.transactions.message()
             && self.link.send(&ClientRequest::Transaction(transaction))
         {
             self.trace_transaction_sent(now, transaction.number);
-            self.counters.transactions += 1;
+            self.engine.counters.transactions += 1;
             self.commit.schedule.sent_at = now;
-            self.transactions.handle_sent();
+            self.engine.transactions.handle_sent();
         }
     }
 
@@ -238,23 +258,23 @@ impl Mount<'_> {
         done: Option<Durable>,
     ) -> Result<(), Violation> {
         let Some(done) = done else { return Ok(()) };
-        self.counters.transactions_durable += 1;
-        self.locks.note_commit_time(now.since(self.commit.schedule.sent_at));
+        self.engine.counters.transactions_durable += 1;
+        self.engine.locks.note_commit_time(now.since(self.commit.schedule.sent_at));
         self.trace_transaction_durable(now, &done);
-        let [used, _] = self.transactions.used_and_freed();
-        self.fs.declared.on_created(used.inodes());
+        let [used, _] = self.engine.transactions.used_and_freed();
+        self.engine.fs.declared.on_created(used.inodes());
         self.void_journal();
         self.note_transaction_done();
         self.note_root(&done.root)?;
-        self.ops.feed.note_stable(done.stable);
-        self.ops.feed.on_committed(&done.root);
+        self.scans.note_stable(done.stable);
+        self.commit.empty.on_committed(&done.root);
         self.on_durable(now);
         Ok(())
     }
 
     /// Notifies the locks and the waiting operations of a commit.
     fn on_durable(&mut self, now: Instant) {
-        self.locks.on_durable(now, self.transactions.durable());
-        self.ops.slots.wake(|park| *park == Park::Durable);
+        self.engine.locks.on_durable(now, self.engine.transactions.durable());
+        self.engine.slots.wake(|park| *park == Park::Durable);
     }
 }

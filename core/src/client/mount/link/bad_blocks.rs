@@ -119,30 +119,30 @@ impl Mount<'_> {
     }
 
     /// Takes the failed reads of the reader and the compactor.
-    pub(in crate::client::mount) fn collect_bad_blocks(&mut self) {
+    pub(crate) fn collect_bad_blocks(&mut self) {
         while let Some(bad) =
-            self.reader.poll_bad_block().or_else(|| self.space.compactor.poll_bad_block())
+            self.engine.reader.poll_bad_block().or_else(|| self.engine.compactor.poll_bad_block())
         {
             self.on_bad_block(bad);
         }
     }
 
     /// Records a failed read.
-    pub(in crate::client::mount) fn on_bad_block(&mut self, bad: BadBlock) {
+    pub(crate) fn on_bad_block(&mut self, bad: BadBlock) {
         let entry = self.link.bad_blocks.add(bad);
         // A snapshot's root is never stale.
         if self.snapshot.is_some() || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
-            self.counters.bad_blocks += entry.confirm();
+            self.engine.counters.bad_blocks += entry.confirm();
         }
     }
 
     /// Called when a read of the reader has failed for good, which excludes a stale root.
-    pub(in crate::client::mount) fn on_read_failed(&mut self, error: &Error) {
+    pub(crate) fn on_read_failed(&mut self, error: &Error) {
         let Some((blkno, _)) = Cause::of(error) else { return };
         self.collect_bad_blocks();
         let mut entries = self.link.bad_blocks.0.iter_mut();
         if let Some(entry) = entries.rfind(|entry| entry.bad.blkno == blkno) {
-            self.counters.bad_blocks += entry.confirm();
+            self.engine.counters.bad_blocks += entry.confirm();
         }
     }
 
@@ -159,7 +159,7 @@ impl Mount<'_> {
     }
 
     /// The time at which a report is due.
-    pub(in crate::client::mount) fn report_timeout(&self) -> Option<Instant> {
+    pub(crate) fn report_timeout(&self) -> Option<Instant> {
         self.next_report().map(|(_, at)| at)
     }
 
@@ -189,7 +189,7 @@ impl Mount<'_> {
         entry.refusals =
             if report == Report::Due { BUSY_DOUBLINGS.min(entry.refusals + 1) } else { 0 };
         if is_in_use {
-            self.counters.bad_blocks += entry.confirm();
+            self.engine.counters.bad_blocks += entry.confirm();
         }
     }
 }

@@ -40,7 +40,7 @@ use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, T
 const PER_LEASE: u32 = 4;
 
 /// State of the device check.
-pub(in crate::client::mount) struct DeviceCheck<'m> {
+pub(crate) struct DeviceCheck<'m> {
     volume: Volume,
     tag: u64,
     period: Duration,
@@ -94,7 +94,7 @@ enum Finding {
 
 impl<'m> DeviceCheck<'m> {
     /// Number of block request tags.
-    pub(in crate::client::mount) const TAGS: u64 = 1;
+    pub(crate) const TAGS: u64 = 1;
 
     pub(super) fn carve(
         arena: &mut Arena<'m>,
@@ -245,8 +245,8 @@ impl Link<'_> {
 
 impl<'m> Mount<'m> {
     /// Handles the completion of a device check's read.
-    pub(in crate::client::mount) fn on_device_check(&mut self, now: Instant, done: Completion<'m>) {
-        match self.link.device_check.handle_completion(done, !self.config.read_only) {
+    pub(crate) fn on_device_check(&mut self, now: Instant, done: Completion<'m>) {
+        match self.link.device_check.handle_completion(done, !self.engine.config.read_only) {
             _ if self.has_ended() || is_active(Mutant::MountWithoutDeviceCheck) => {}
             Finding::Nothing => {}
             Finding::Written => self.extend_lease(now),
@@ -255,15 +255,12 @@ impl<'m> Mount<'m> {
     }
 
     /// The device check's next read, unless the mount has ended.
-    pub(in crate::client::mount) fn poll_device_check(
-        &mut self,
-        now: Instant,
-    ) -> Option<BlockRequest<'m>> {
+    pub(crate) fn poll_device_check(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         if self.has_ended() { None } else { self.link.device_check.poll_request(now) }
     }
 
     /// The time of the next device check.
-    pub(in crate::client::mount) fn device_check_timeout(&self) -> Option<Instant> {
+    pub(crate) fn device_check_timeout(&self) -> Option<Instant> {
         if self.has_ended() { None } else { self.link.device_check.poll_timeout() }
     }
 }

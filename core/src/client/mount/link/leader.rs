@@ -64,9 +64,9 @@ struct Attempt {
 }
 
 /// The connection to the leader, and the search for one.
-pub(in crate::client::mount) struct LeaderLink<'m> {
-    pub(in crate::client::mount) session: ClientSession<'m>,
-    pub(in crate::client::mount) watcher: Watcher<'m>,
+pub(crate) struct LeaderLink<'m> {
+    pub(crate) session: ClientSession<'m>,
+    pub(crate) watcher: Watcher<'m>,
     probes: ReachProbes<'m>,
     secret: [u8; 32],
     draws: u64,
@@ -149,7 +149,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The error from the last server that refused the client, if none has admitted it since.
-    pub(in crate::client::mount) fn admission_error(&self) -> Option<ErrorCode> {
+    pub(crate) fn admission_error(&self) -> Option<ErrorCode> {
         self.admission_error
     }
 
@@ -167,7 +167,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// Closes all connections and stops the search.
-    pub(in crate::client::mount) fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         self.is_ended = true;
         self.watcher.stop_polling();
         self.session.disconnect();
@@ -181,7 +181,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// Resumes the search after [`end`](Self::end).
-    pub(in crate::client::mount) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.is_ended = false;
         self.watcher.start_polling();
     }
@@ -201,7 +201,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// Handles a network event.
-    pub(in crate::client::mount) fn handle(&mut self, now: Instant, event: &Event<'m>) {
+    pub(crate) fn handle(&mut self, now: Instant, event: &Event<'m>) {
         match *event {
             Event::Accepted(stream) => self.close(stream),
             Event::Connected { attempt, stream } => self.on_connected(now, attempt, stream),
@@ -245,7 +245,7 @@ impl<'m> LeaderLink<'m> {
 
     /// Greets the peer of `stream` if a server is wanted now. Returns whether one was.
     #[cfg(test)]
-    pub(in crate::client::mount) fn greet(&mut self, now: Instant, stream: StreamId) -> bool {
+    pub(crate) fn greet(&mut self, now: Instant, stream: StreamId) -> bool {
         if self.is_ended || !self.session.is_idle() || self.dial_at > now {
             return false;
         }
@@ -300,7 +300,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The next connect or close action.
-    pub(in crate::client::mount) fn poll_action(&mut self, now: Instant) -> Option<Action<'m>> {
+    pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Action<'m>> {
         let is_lost = !self.is_ended && !self.session.is_up();
         let unseen = self.watcher.leader().filter(|leader| !self.watcher.has_written(leader));
         let unseen = unseen.and_then(|leader| Slot::new(leader.term.slot()));
@@ -343,7 +343,7 @@ impl<'m> LeaderLink<'m> {
 
     /// The address of a server that is proven to lead this volume on another device, if no
     /// reachable server leads it on this one.
-    pub(in crate::client::mount) fn foreign_leader(&self) -> Option<Endpoint> {
+    pub(crate) fn foreign_leader(&self) -> Option<Endpoint> {
         if self.session.is_up() {
             return None;
         }
@@ -376,7 +376,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The buffer for the next bytes received from a connection.
-    pub(in crate::client::mount) fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
+    pub(crate) fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
         match self.probes.find_mut(stream) {
             Some(probe) => probe.recv_space(stream),
             None => self.session.recv_space(stream),
@@ -384,7 +384,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The next bytes to send on a connection.
-    pub(in crate::client::mount) fn send_bytes(&self, stream: StreamId) -> &[u8] {
+    pub(crate) fn send_bytes(&self, stream: StreamId) -> &[u8] {
         match self.probes.find(stream) {
             Some(probe) => probe.send_bytes(stream),
             None => self.session.send_bytes(stream),
@@ -392,7 +392,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The next timer.
-    pub(in crate::client::mount) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let idle = self.session.is_idle() && self.attempt.is_none() && !self.is_ended;
         // Without a leader, the next event is a completion of the watcher.
         let dial = (idle && self.next_leader().is_some()).then_some(self.dial_at());

@@ -10,6 +10,7 @@
 //!   write to the device: see [`device_check`](super::device_check). A snapshot mount is exempt.
 //! * At most one root request is outstanding.
 
+use crate::client::mount::slots::{Park, Slots};
 use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::format::Seq;
 use crate::format::wire::message::{ClientRequest, RootNow};
@@ -27,7 +28,7 @@ struct RootRequest {
 
 /// The lease and its renewal.
 #[derive(Debug)]
-pub(in crate::client::mount) struct Lease {
+pub(crate) struct Lease {
     /// The send time of the last answered renewal.
     renewed_at: Instant,
     until: Instant,
@@ -37,6 +38,10 @@ pub(in crate::client::mount) struct Lease {
     request_at: Instant,
     /// No known root is readable, so the reader waits for a new one.
     is_root_wanted: bool,
+    /// The number of root requests sent, the last one answered, and the last that quotas wait for.
+    requested: u64,
+    answered: u64,
+    wanted: u64,
 }
 
 impl Lease {
@@ -48,41 +53,76 @@ impl Lease {
         request: None,
         request_at: Instant(0),
         is_root_wanted: false,
+        requested: 0,
+        answered: 0,
+        wanted: 0,
     };
 
     /// The expiry time of the lease.
-    pub(in crate::client::mount) fn until(&self) -> Instant {
+    pub(crate) fn until(&self) -> Instant {
         self.until
     }
 
     /// Whether the lease had expired at the last step.
-    pub(in crate::client::mount) fn is_expired(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         self.is_expired
     }
 
     /// Records at the start of a step whether the lease has expired.
-    pub(in crate::client::mount) fn set_expired(&mut self, is_expired: bool) {
+    pub(crate) fn set_expired(&mut self, is_expired: bool) {
         self.is_expired = is_expired;
     }
 
     /// Sets the expiry without a renewal, for a mount that has no server.
-    pub(in crate::client::mount) fn grant_locally(&mut self, until: Instant) {
+    pub(crate) fn grant_locally(&mut self, until: Instant) {
         self.until = until;
     }
 
     /// The time of the next renewal; `None` while one is outstanding.
-    pub(in crate::client::mount) fn renewal_due(&self) -> Option<Instant> {
+    pub(crate) fn renewal_due(&self) -> Option<Instant> {
         self.request.is_none().then_some(self.request_at)
     }
 
     /// Makes a root request due at once, because no known root is readable.
-    pub(in crate::client::mount) fn want_root(&mut self) {
+    pub(crate) fn want_root(&mut self) {
         self.is_root_wanted = true;
     }
 
     /// Whether the reader waits for a root. Clears the flag.
-    pub(in crate::client::mount) fn take_root_wanted(&mut self) -> bool {
+    pub(crate) fn take_root_wanted(&mut self) -> bool {
         core::mem::take(&mut self.is_root_wanted)
+    }
+
+    /// The number of the next root request.
+    pub(crate) fn next_request(&self) -> u64 {
+        self.requested + 1
+    }
+
+    /// Makes a new root request due, and returns its number.
+    pub(crate) fn ask_for_root(&mut self) -> u64 {
+        self.wanted = self.requested + 1;
+        self.wanted
+    }
+
+    /// Whether the root request with this number, or a later one, was answered.
+    pub(crate) fn has_root(&self, request: u64) -> bool {
+        self.answered >= request
+    }
+
+    /// Whether a scan or a quota waits for a root that has not been requested yet.
+    fn is_request_awaited(&self, slots: &Slots<'_>) -> bool {
+        self.wanted > self.requested
+            || slots
+                .waits(|park| matches!(park, Park::Feed { question } if *question > self.requested))
+    }
+
+    /// Counts such a request as answered, on a volume whose root never changes. Returns whether
+    /// there was one.
+    pub(crate) fn answer_locally(&mut self, slots: &Slots<'_>) -> bool {
+        let is_awaited = self.is_request_awaited(slots);
+        self.requested += u64::from(is_awaited);
+        self.answered = self.requested;
+        is_awaited
     }
 
     /// Counts an answered greeting as a renewal, and makes a root request due.
@@ -110,20 +150,22 @@ impl Mount<'_> {
         } else {
             lease.renewed_at.min(self.link.device_check.proven_at())
         };
-        let until = from.plus(self.config.timing.lease);
+        let until = from.plus(self.engine.config.timing.lease);
         lease.until = lease.until.max(until);
-        self.locks.handle_lease(now, until);
+        self.engine.locks.handle_lease(now, until);
     }
 
     /// Sends a root request if a renewal is due, or if the reader or a feed walk needs a root.
     pub(super) fn request_root(&mut self, now: Instant) {
         let Lease { request, request_at, is_root_wanted, .. } = self.link.lease;
-        let due = request_at <= now || is_root_wanted || self.ops.wants_feed();
+        let due = request_at <= now
+            || is_root_wanted
+            || self.link.lease.is_request_awaited(&self.engine.slots);
         if due && request.is_none() && self.link.send(&ClientRequest::Root) {
-            self.counters.roots += 1;
-            self.ops.feed.on_root_requested();
+            self.engine.counters.roots += 1;
+            self.link.lease.requested += 1;
             self.link.lease.request = Some(RootRequest { at: now, wanted: is_root_wanted });
-            self.link.lease.request_at = now.plus(self.config.timing.renew);
+            self.link.lease.request_at = now.plus(self.engine.config.timing.renew);
         }
     }
 
@@ -131,20 +173,20 @@ impl Mount<'_> {
     pub(super) fn on_root(&mut self, now: Instant, answer: &RootNow) -> Result<(), Violation> {
         let Some(request) = self.link.lease.request.take() else { return Err(Violation) };
         self.note_root(&answer.root)?;
-        self.ops.feed.note_stable(answer.seq_stable);
-        self.ops.feed.answered();
+        self.scans.note_stable(answer.seq_stable);
+        self.link.lease.answered = self.link.lease.requested;
         if request.wanted {
             self.link.lease.is_root_wanted = false;
-            self.reader.answer_root(&answer.root).map_err(|_| Violation)?;
+            self.engine.reader.answer_root(&answer.root).map_err(|_| Violation)?;
         }
         self.link.lease.renew(request.at);
         self.extend_lease(now);
         self.link.leader.reset_backoff();
-        if self.transactions.seq().is_none() {
+        if self.engine.transactions.seq().is_none() {
             if answer.seq_open == Seq(0) {
                 return Err(Violation);
             }
-            self.transactions.open(answer.seq_open);
+            self.engine.transactions.open(answer.seq_open);
             if self.lifecycle == Lifecycle::Joining {
                 self.lifecycle = Lifecycle::Mounted;
             }

@@ -6,6 +6,7 @@
 //!   capacity may be queued after it.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
+use crate::client::mount::locks::file_locks;
 use crate::client::mount::{Lifecycle, Mount, Violation};
 use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
@@ -73,19 +74,19 @@ enum Answer {
 
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
-    pub(in crate::client::mount) fn step_messages(&mut self, now: Instant) {
+    pub(crate) fn step_messages(&mut self, now: Instant) {
         self.link.leader.session.step(now);
         self.link.leader.step(now);
         while let Some(end) = self.link.leader.poll_lost(now) {
             self.on_lost(now, end);
         }
         self.check_foreign_leader(now);
-        self.link.check_leader_writes(now, self.config.timing.lease, self.is_operating());
+        self.link.check_leader_writes(now, self.engine.config.timing.lease, self.is_operating());
         while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
-                        self.space.compactor.handle_new_leader();
+                        self.engine.compactor.handle_new_leader();
                         self.forget_freeze();
                         self.trimmer.handle_new_leader();
                         self.link.bad_blocks.on_new_leader();
@@ -107,28 +108,28 @@ impl<'m> Mount<'m> {
 
     /// Handles admission by a leader, which will recover the held locks as in every term.
     fn on_up(&mut self, now: Instant, term: Term) {
-        self.counters.greetings += 1;
-        self.emit(now, TraceEvent::SessionUp { client: self.client(), term });
+        self.engine.counters.greetings += 1;
+        self.engine.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.lifecycle == Lifecycle::Evicted {
             // An evicted client has no locks, and only sends its farewell.
             return self.link.leader.on_admitted();
         }
-        if self.locks.handle_greeting(term, true).is_err() {
+        if self.engine.locks.handle_greeting(term, true).is_err() {
             return self.on_violation();
         }
         self.link.on_admitted(now);
-        self.ops.waiters.watch.advance(now);
+        self.waiters.watch.advance(now);
         self.extend_lease(now);
     }
 
     /// Disconnects after a protocol violation.
-    pub(in crate::client::mount) fn on_violation(&mut self) {
-        self.counters.violations += 1;
+    pub(crate) fn on_violation(&mut self) {
+        self.engine.counters.violations += 1;
         self.link.leader.session.disconnect();
     }
 
     fn on_lost(&mut self, now: Instant, end: End) {
-        self.emit(now, TraceEvent::SessionLost { reason: end });
+        self.engine.emit(now, TraceEvent::SessionLost { reason: end });
         match end {
             End::Refused { error: ErrorCode::Evicted, proven: true } => self.on_evicted(now),
             End::Farewell => self.on_farewell_done(),
@@ -149,8 +150,12 @@ impl<'m> Mount<'m> {
 
     /// Handles the next message. Returns false if there is none.
     fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
-        while self.link.leader.session.take_blocks(now, |blocks| self.reader.adopt_packed(blocks)) {
-        }
+        while self
+            .link
+            .leader
+            .session
+            .take_blocks(now, |blocks| self.engine.reader.adopt_packed(blocks))
+        {}
         let taken = match self.link.leader.session.head() {
             None => return Ok(false),
             Some(Incoming::Answer(_, Outcome::Done(answer))) => {
@@ -159,19 +164,24 @@ impl<'m> Mount<'m> {
                         self.orphans.on_answered(|at| unused.contains(at));
                         Received::Handled
                     }
-                    ServerAnswer::Transaction(done) => Received::Durable(
-                        self.transactions.handle_done(&mut self.items, &mut self.loans, &done),
-                    ),
+                    ServerAnswer::Transaction(done) => {
+                        Received::Durable(self.engine.transactions.handle_done(
+                            &mut self.engine.items,
+                            &mut self.engine.loans,
+                            &done,
+                        ))
+                    }
                     ServerAnswer::Loan(loan) => {
-                        self.loans.handle_loan(&loan);
+                        self.engine.loans.handle_loan(&loan);
                         Received::Lent
                     }
                     ServerAnswer::FileLocks(list) => {
-                        self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
+                        file_locks::on_messages(&mut self.engine.file_locks, &list)
+                            .map_err(|_| Violation)?;
                         Received::Handled
                     }
                     ServerAnswer::Declare => {
-                        self.declarations.on_recorded(&mut self.fs, &mut self.ops.slots);
+                        self.declarations.on_recorded(&mut self.engine);
                         Received::Handled
                     }
                     ServerAnswer::Registered => {
@@ -183,19 +193,27 @@ impl<'m> Mount<'m> {
                         Received::Handled
                     }
                     ServerAnswer::ReportWaiters(refused) => {
-                        self.ops.waiters.on_refused(&refused);
+                        self.waiters.on_refused(&refused);
                         Received::Handled
                     }
                     ServerAnswer::ListWaiters(list) => {
-                        self.ops.on_waiter_answer(Ok(op::Reply::Bytes), list.bytes());
+                        self.waiters.on_answer(
+                            Ok(op::Reply::Bytes),
+                            list.bytes(),
+                            &mut self.engine.slots,
+                        );
                         Received::Handled
                     }
                     ServerAnswer::RefuseWaiters(count) => {
-                        self.ops.on_waiter_answer(Ok(op::Reply::Offset(count)), &[]);
+                        self.waiters.on_answer(
+                            Ok(op::Reply::Offset(count)),
+                            &[],
+                            &mut self.engine.slots,
+                        );
                         Received::Handled
                     }
                     ServerAnswer::WatchWaiters(staged) => {
-                        self.ops.waiters.watch.on_answer(now, &staged);
+                        self.waiters.watch.on_answer(now, &staged);
                         Received::Handled
                     }
                     ServerAnswer::Shard(grant) => Received::Shard(grant),
@@ -215,17 +233,12 @@ impl<'m> Mount<'m> {
                     Received::Lock(grant.notice(), Some(grant.excluded))
                 }
                 ServerRequest::FileLockNotify(list) => {
-                    self.locking.on_file_lock_messages(&list).map_err(|_| Violation)?;
+                    file_locks::on_messages(&mut self.engine.file_locks, &list)
+                        .map_err(|_| Violation)?;
                     Received::Answer(Answer::FileLockNotify)
                 }
                 ServerRequest::RetainedFiles(files) => {
-                    let (files, slots) = (FileSet::of(files), &mut self.ops.slots);
-                    if self.declarations.on_retained_files(
-                        &files,
-                        &mut self.fs,
-                        &mut self.locks,
-                        slots,
-                    ) {
+                    if self.declarations.on_retained_files(&FileSet::of(files), &mut self.engine) {
                         self.orphans.restart_scan(now);
                     }
                     Received::Answer(Answer::RetainedFiles)
@@ -240,17 +253,17 @@ impl<'m> Mount<'m> {
                 ServerRequest::InUse(inos) => {
                     let mut used = InoSet::default();
                     for (at, ino) in inos.iter().enumerate() {
-                        if self.fs.uses(ino) {
+                        if self.engine.fs.uses(ino) {
                             used.insert(at);
-                            if !self.config.read_only {
-                                self.fs.note_orphan_in_use(ino);
+                            if !self.engine.config.read_only {
+                                self.engine.fs.note_orphan_in_use(ino);
                             }
                         }
                     }
                     Received::Answer(Answer::InUse(used))
                 }
                 ServerRequest::Compact(asked) => {
-                    let begun = self.space.compactor.handle_compact(&asked);
+                    let begun = self.engine.compactor.handle_compact(&asked);
                     Received::Answer(Answer::Compact(begun))
                 }
             },
@@ -288,16 +301,21 @@ impl<'m> Mount<'m> {
             Received::Shard(grant) => {
                 let had_quotas = self.quotas.on_shard_granted();
                 self.note_root(&grant.root)?;
-                self.fs.accounts.set_shard(grant.shard, had_quotas.then_some(grant.ino_next));
+                self.engine
+                    .fs
+                    .accounts
+                    .set_shard(grant.shard, had_quotas.then_some(grant.ino_next));
             }
             Received::Announced(waiting) => self.quotas.on_announced(now, waiting),
             Received::LimitsChanged(root) => {
                 self.quotas.on_notice(now, ticket);
                 self.note_root(&root)?;
-                self.fs.accounts.note_new_limits();
+                self.engine.fs.accounts.note_new_limits();
             }
             Received::Root(root) => self.on_root(now, &root)?,
-            Received::Statfs(numbers) => self.space.statfs.update(now, &numbers),
+            Received::Statfs(numbers) => {
+                self.space.statfs.update(now, &numbers, &mut self.engine.space);
+            }
             Received::Verdict(verdict) => self.on_verdict(now, Ok(verdict)),
             Received::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
             Received::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
@@ -321,14 +339,15 @@ impl<'m> Mount<'m> {
             }
             Answer::Recover(from) => {
                 let from = ToClient::Recover { from: *from };
-                match self.locks.handle_message(now, self.link.leader.session.term(), &from) {
+                match self.engine.locks.handle_message(now, self.link.leader.session.term(), &from)
+                {
                     Ok(Reply::Batch(_)) => {}
                     Ok(Reply::Nothing) | Err(_) => return Err(Violation),
                 }
                 let ToClient::Recover { from } = from else { return Err(Violation) };
                 let none = Held { name: LockName::RENAME, mode: Mode::Null };
                 let mut batch = [none; HELD_LOCKS_MAX];
-                let len = self.locks.recover(from, &mut batch);
+                let len = self.engine.locks.recover(from, &mut batch);
                 records.extend(batch[..len].iter().map(Held::emit));
                 ClientAnswer::Recover(HeldLocks::new(&records).map_err(|_| Violation)?)
             }
@@ -356,8 +375,8 @@ impl<'m> Mount<'m> {
         }
         let term = self.link.leader.session.term();
         let reply = match excluded {
-            Some(excluded) => self.locks.handle_partial_grant(now, term, &message, excluded),
-            None => self.locks.handle_message(now, term, &message),
+            Some(excluded) => self.engine.locks.handle_partial_grant(now, term, &message, excluded),
+            None => self.engine.locks.handle_message(now, term, &message),
         };
         match reply {
             Ok(Reply::Nothing) => Ok(()),
@@ -366,36 +385,33 @@ impl<'m> Mount<'m> {
     }
 
     /// Records a durable root.
-    pub(in crate::client::mount) fn note_root(
-        &mut self,
-        root: &ManifestRoot,
-    ) -> Result<(), Violation> {
-        self.reader.set_root(root).map_err(|_| Violation)?;
-        self.items.note_root(root.commit);
-        self.root = self.root.max(root.commit);
-        self.ops.feed.note_root(root);
+    pub(in crate::client::mount) fn note_root(&mut self, root: &ManifestRoot) -> Result<(), Violation> {
+        self.engine.reader.set_root(root).map_err(|_| Violation)?;
+        self.engine.items.note_root(root.commit);
+        self.engine.root = self.engine.root.max(root.commit);
+        self.commit.empty.note_root(root);
         self.note_quota_root();
         Ok(())
     }
 
     /// Requests the volume's statistics. Returns false if the session cannot take the request now.
-    pub(in crate::client::mount) fn send_statfs(&mut self) -> bool {
+    pub(crate) fn send_statfs(&mut self) -> bool {
         self.link.send(&ClientRequest::Statfs)
     }
 
     /// Whether the session has room for that request.
-    pub(in crate::client::mount) fn can_send_statfs(&self) -> bool {
+    pub(crate) fn can_send_statfs(&self) -> bool {
         self.link.can_send(Kind::Statfs)
     }
 
     fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
-        self.emit(now, TraceEvent::ServerRefused { kind, error });
-        let later = now.plus(self.config.timing.retry);
+        self.engine.emit(now, TraceEvent::ServerRefused { kind, error });
+        let later = self.engine.retry_time(now);
         match kind {
             Kind::Orphans => self.orphans.on_refused(now, self.conditions()),
             Kind::Statfs => self.space.statfs.on_failed(later),
             Kind::Registered => self.on_registered(now, false),
-            Kind::Shard => self.quotas.on_shard_refused(now, error, later, &mut self.fs),
+            Kind::Shard => self.quotas.on_shard_refused(now, error, later, &mut self.engine.fs),
             Kind::AnnounceLimits => self.quotas.on_announced(now, 0),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
@@ -407,7 +423,7 @@ impl<'m> Mount<'m> {
             // The waiters are reported again, and the watch is sent again.
             Kind::ReportWaiters | Kind::WatchWaiters => {}
             Kind::ListWaiters | Kind::RefuseWaiters => {
-                self.ops.on_waiter_answer(Err(OpError::Io), &[]);
+                self.waiters.on_answer(Err(OpError::Io), &[], &mut self.engine.slots);
             }
             Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
             Kind::Farewell => self.on_farewell_failed(later),
@@ -421,12 +437,12 @@ impl<'m> Mount<'m> {
     }
 
     /// Sends the requests that are due.
-    pub(in crate::client::mount) fn step_requests(&mut self, now: Instant) {
+    pub(crate) fn step_requests(&mut self, now: Instant) {
         if !self.link.is_up() {
             return;
         }
         if self.shutdown.quiescing {
-            return self.send_watch();
+            return self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
         }
         self.send_lock_messages(now);
         self.send_file_locks();
@@ -436,19 +452,20 @@ impl<'m> Mount<'m> {
         self.send_registration(now);
         self.request_root(now);
         self.request_statfs(now);
-        self.quotas.send_requests(now, self.conditions(), &self.fs, &mut self.link);
-        self.counters.orphan_questions += u64::from(self.orphans.send_query(now, &mut self.link));
+        self.quotas.send_requests(now, self.conditions(), &self.engine.fs, &mut self.link);
+        self.engine.counters.orphan_questions +=
+            u64::from(self.orphans.send_query(now, &mut self.link));
         self.send_bad_block_report(now);
-        self.send_waiter_requests(now);
-        self.send_watch();
+        self.waiters.send_requests(now, self.conditions(), &mut self.engine, &mut self.link);
+        self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
     }
 
     fn send_lock_messages(&mut self, now: Instant) {
         while self.link.can_send(Kind::LockRequest) {
-            let Some(message) = self.locks.poll_message(now) else { return };
+            let Some(message) = self.engine.locks.poll_message(now) else { return };
             let sent = self.link.send(&ClientRequest::LockRequest(message.emit()));
             assert!(sent, "can_request was checked");
-            self.counters.lock_messages += 1;
+            self.engine.counters.lock_messages += 1;
             self.trace_lock_sent(now, &message);
         }
     }

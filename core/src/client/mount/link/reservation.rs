@@ -81,8 +81,8 @@ impl Mount<'_> {
         let state = &mut self.link.reservation;
         let Some((registration, sent_at)) = state.sent.take() else { return };
         if !is_done {
-            state.retry_at = now.plus(self.config.timing.retry);
-        } else if now.since(sent_at) < self.config.timing.lease {
+            state.retry_at = self.engine.retry_time(now);
+        } else if now.since(sent_at) < self.engine.config.timing.lease {
             state.confirmed = Some(registration);
         }
     }

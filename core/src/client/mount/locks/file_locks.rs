@@ -9,11 +9,12 @@
 //!   connection or the lease ends.
 //! * If the client loses its file locks, the mount has ended: all pending and later requests fail.
 
-use super::Locking;
-use crate::client::mount::ops::slots::{Park, PendingAnswer, Stage};
+use crate::client::mount::slots::{Park, PendingAnswer, Stage};
 use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::{Handle, OpError, Reply, RequestId};
-use crate::file_locks::client::{CallId, LockCommand, Outcome, RequestsFull, Tables, Violation};
+use crate::file_locks::client::{
+    CallId, FileLockClient, LockCommand, Outcome, RequestsFull, Tables, Violation,
+};
 use crate::file_locks::{FileLock, Message};
 use crate::format::wire::Kind;
 use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_LARGE_LOCK_TABLES};
@@ -22,17 +23,15 @@ use crate::format::{ClientId, Ino};
 use heapless::Vec;
 use outrider_hal::Instant;
 
-impl Locking<'_> {
-    /// Applies the leader's file lock messages.
-    pub(in crate::client::mount) fn on_file_lock_messages(
-        &mut self,
-        list: &FileLockList<'_>,
-    ) -> Result<(), Violation> {
-        for record in list.records() {
-            self.file_locks.handle(&Message::parse(record).map_err(|_| Violation)?)?;
-        }
-        Ok(())
+/// Applies the leader's file lock messages.
+pub(crate) fn on_messages(
+    locks: &mut FileLockClient<'_>,
+    list: &FileLockList<'_>,
+) -> Result<(), Violation> {
+    for record in list.records() {
+        locks.handle(&Message::parse(record).map_err(|_| Violation)?)?;
     }
+    Ok(())
 }
 
 impl Mount<'_> {
@@ -45,34 +44,32 @@ impl Mount<'_> {
         want: LockCommand,
         lock: &FileLock,
     ) -> Result<(), RequestsFull> {
-        let user = self.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
-        self.locking.file_locks.begin(CallId(id.0), user, want, lock)?;
+        let user = self.engine.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
+        self.engine.file_locks.begin(CallId(id.0), user, want, lock)?;
         match self.lifecycle {
             Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {}
             Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
-                self.locking.file_locks.handle_eviction();
+                self.engine.file_locks.handle_eviction();
             }
         }
         Ok(())
     }
 
     /// Interrupts a waiting lock request. Its answer follows soon.
-    pub(in crate::client::mount) fn cancel_file_lock(&mut self, id: RequestId) {
-        self.locking.file_locks.cancel(CallId(id.0), self.link.reaches_leader());
+    pub(crate) fn cancel_file_lock(&mut self, id: RequestId) {
+        self.engine.file_locks.cancel(CallId(id.0), self.link.reaches_leader());
     }
 
     /// Releases a process's fcntl(2) locks on a file, because it has closed a descriptor. The
     /// following [`Flush`](crate::client::op::Op::Flush) waits for the leader's acknowledgement.
     /// Locks owned by an open file end with its [`Release`](crate::client::op::Op::Release).
     pub fn close_file_locks(&mut self, ino: Ino, owner: u64) {
-        self.locking.file_locks.close(ino, owner);
+        self.engine.file_locks.close(ino, owner);
     }
 
     /// The next answer to a lock request.
-    pub(in crate::client::mount) fn poll_file_lock(
-        &mut self,
-    ) -> Option<(RequestId, Result<Reply, OpError>)> {
-        let (CallId(id), outcome) = self.locking.file_locks.poll_answer(self.may_submit())?;
+    pub(crate) fn poll_file_lock(&mut self) -> Option<(RequestId, Result<Reply, OpError>)> {
+        let (CallId(id), outcome) = self.engine.file_locks.poll_answer(self.may_submit())?;
         let result = match outcome {
             Outcome::Done => Ok(Reply::Empty),
             Outcome::Free => Ok(Reply::FileLock(None)),
@@ -98,7 +95,7 @@ impl Mount<'_> {
     }
 
     /// Starts file lock recovery with a new leader.
-    pub(in crate::client::mount) fn begin_file_locks(&mut self) {
+    pub(crate) fn begin_file_locks(&mut self) {
         let tables = match self.has_file_locks() {
             false => Tables::None,
             true if self.link.leader.session.has_features(FEATURE_LARGE_LOCK_TABLES) => {
@@ -106,50 +103,50 @@ impl Mount<'_> {
             }
             true => Tables::Small,
         };
-        self.locking.file_locks.handle_leader(tables);
+        self.engine.file_locks.handle_leader(tables);
     }
 
     /// Makes the decisions that need no leader, and completes closes.
-    pub(in crate::client::mount) fn step_file_locks(&mut self, now: Instant) {
-        if !self.locking.file_locks.is_idle() {
-            self.locking.file_locks.handle_time(now);
+    pub(crate) fn step_file_locks(&mut self, now: Instant) {
+        if !self.engine.file_locks.is_idle() {
+            self.engine.file_locks.handle_time(now);
             if !self.link.is_up() {
-                self.locking.file_locks.disconnected();
+                self.engine.file_locks.disconnected();
             }
             if self.may_submit() {
-                self.locking.file_locks.step();
+                self.engine.file_locks.step();
             }
         }
         self.step_closes();
     }
 
     fn step_closes(&mut self) {
-        while let Some(at) = self.ops.slots.oldest_parked(|park| {
+        while let Some(at) = self.engine.slots.oldest_parked(|park| {
             matches!(park, Park::Closing(closing)
-                if self.locking.file_locks.has_closed(*closing, self.link.reaches_leader()))
+                if self.engine.file_locks.has_closed(*closing, self.link.reaches_leader()))
         }) {
             if self.link.lease.is_expired() && !self.has_ended() {
                 // Do not wait for the next lease: this reply does not depend on one.
-                self.ops.slots.body(at).unleased = true;
-                self.ops.set_answer(at, PendingAnswer::Done(Ok(Reply::Empty)));
+                self.engine.slots.body(at).unleased = true;
+                self.engine.slots.set_answer(at, PendingAnswer::Done(Ok(Reply::Empty)));
             } else {
-                self.ops.slots.set_stage(at, Stage::Ready);
+                self.engine.slots.set_stage(at, Stage::Ready);
             }
         }
     }
 
     /// Sends the next batch of file lock messages, once the previous one is answered.
-    pub(in crate::client::mount) fn send_file_locks(&mut self) {
-        if self.locking.file_locks.is_idle() || !self.link.can_send(Kind::FileLocks) {
+    pub(crate) fn send_file_locks(&mut self) {
+        if self.engine.file_locks.is_idle() || !self.link.can_send(Kind::FileLocks) {
             return;
         }
-        let batch = self.locking.file_locks.poll_batch();
+        let batch = self.engine.file_locks.poll_batch();
         let records: Vec<FileLockRecord, FILE_LOCKS_MAX> =
             batch.iter().map(Message::emit).collect();
         if let Ok(list) = FileLockList::new(&records) {
             let sent = self.link.leader.session.request(&ClientRequest::FileLocks(list));
             assert!(sent.is_ok(), "can_request was checked");
-            self.counters.file_lock_messages += 1;
+            self.engine.counters.file_lock_messages += 1;
         }
     }
 }

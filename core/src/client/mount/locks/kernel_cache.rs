@@ -23,14 +23,13 @@
 
 use super::Locking;
 use crate::client::acl::AclKind;
-use crate::client::fs::Context;
-use crate::client::mount::ops::slots::{Body, Park, Stage};
-use crate::client::mount::{Mount, context};
+use crate::client::mount::Mount;
+use crate::client::mount::slots::{Body, Park, Stage};
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, Request, WriteAt};
 use crate::format::Ino;
 use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
+use crate::lock::client::LockClient;
 use crate::lock::client::kernel_cache::{BRIEF, Invalidation};
-use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
@@ -70,30 +69,27 @@ fn is_invalidating(locks: &LockClient<'_>, now: Instant, dirs: &Dirs) -> bool {
     dirs.iter().flatten().any(|dir| locks.is_invalidating_entries(now, &locks.lock_of(*dir)))
 }
 
-impl Locking<'_> {
+impl Locking {
     /// Records that the thread's call has used its one retry.
-    pub(in crate::client::mount) fn expect_retry(&mut self, now: Instant, pid: u32) {
+    pub(crate) fn expect_retry(&mut self, now: Instant, pid: u32) {
         // While the list is full, every request counts as a possible retry.
         let _ = self.retries.0.push_back(StaleRetry { pid, at: now, from: None });
     }
 
     /// Exports the threads that have used their retry.
-    pub(in crate::client::mount) fn export_retries(&self, sink: &mut Sink<'_>) {
+    pub(crate) fn export_retries(&self, sink: &mut Sink<'_>) {
         self.retries.0.iter().for_each(|it| sink(Tag::StaleRetry, &[it.pid.into(), it.at.0]));
     }
 
     /// Imports one of them.
-    pub(in crate::client::mount) fn import_retry(
-        &mut self,
-        fields: &[u64],
-    ) -> Result<(), ImportError> {
+    pub(crate) fn import_retry(&mut self, fields: &[u64]) -> Result<(), ImportError> {
         let [pid, at] = known(fields)?;
         self.expect_retry(Instant(at), narrow(pid)?);
         Ok(())
     }
 
     /// Handles a finished request. If it was a retry, its thread may get ESTALE again.
-    pub(in crate::client::mount) fn end_retry(&mut self, request: &Request<&mut [u8]>) {
+    pub(crate) fn end_retry(&mut self, request: &Request<&mut [u8]>) {
         if self.retries.0.is_empty() {
             return;
         }
@@ -107,46 +103,47 @@ impl Locking<'_> {
 impl Mount<'_> {
     /// Whether a page invalidation may wait for this operation: it writes pages back, or the kernel
     /// blocks write-back during it. It never waits for its inode's lock.
-    pub(in crate::client::mount) fn blocks_page_invalidation(&self, op: &Op) -> bool {
+    pub(crate) fn blocks_page_invalidation(&self, op: &Op) -> bool {
         let ino = match op {
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => ino,
             Op::Setattr { ino, set, .. } if set.size.is_some() => ino,
             _ => return false,
         };
-        self.locks.may_have_dirty_pages(&self.locks.lock_of(*ino))
+        self.engine.locks.may_have_dirty_pages(&self.engine.locks.lock_of(*ino))
             && !is_active(Mutant::NoSlotForPages)
     }
 
     /// Fails with ESTALE the operations that an invalidation would wait for, and that may in turn
     /// wait for it.
-    pub(in crate::client::mount) fn step_stale_retries(&mut self, now: Instant) {
+    pub(crate) fn step_stale_retries(&mut self, now: Instant) {
         self.locking.retries.expire(now);
-        let locks = &self.locks;
-        self.ops.slots.wake(
+        let locks = &self.engine.locks;
+        self.engine.slots.wake(
             |park| matches!(park, Park::Invalidation(dirs) if !is_invalidating(locks, now, dirs)),
         );
-        if is_active(Mutant::StaleNotAnswered) || !self.locks.is_invalidating_any_entries(now) {
+        if is_active(Mutant::StaleNotAnswered)
+            || !self.engine.locks.is_invalidating_any_entries(now)
+        {
             return;
         }
         while !self.locking.retries.0.is_full()
             && let Some(at) = self.invalidation_blocker(now)
         {
-            let request = &self.ops.slots.body(at).request;
+            let request = &self.engine.slots.body(at).request;
             let retry = StaleRetry {
                 pid: request.caller.pid,
                 at: now,
                 from: Some(request.op.changed_dirs()),
             };
-            let mut cx = context!(self, now, at as u32);
-            self.fs.end_task(&mut cx, &mut self.ops.slots.body(at).task);
+            self.engine.end_task(now, at);
             self.finish(at, Err(OpError::Stale));
             self.locking.retries.0.push_back(retry).expect("the queue is not full");
         }
     }
 
     /// Parks a new request if it starts the path walk of an ESTALE retry.
-    pub(in crate::client::mount) fn delay_retry(&mut self, at: usize) {
-        let Body { request, task, .. } = self.ops.slots.body(at);
+    pub(crate) fn delay_retry(&mut self, at: usize) {
+        let Body { request, task, .. } = self.engine.slots.body(at);
         let pid = request.caller.pid;
         if pid != 0 && !self.locking.retries.has(pid) && !self.locking.retries.0.is_full() {
             task.mark_first_attempt();
@@ -157,17 +154,17 @@ impl Mount<'_> {
             && walks
             && !is_active(Mutant::RetriedInInvalidation)
         {
-            self.ops.slots.set_stage(at, Stage::Parked(Park::Invalidation(dirs)));
+            self.engine.slots.set_stage(at, Stage::Parked(Park::Invalidation(dirs)));
         }
     }
 
     /// The thread whose name-changing call the kernel will retry after this result.
-    pub(in crate::client::mount) fn retrying_thread(
+    pub(crate) fn retrying_thread(
         &mut self,
         at: usize,
         result: &Result<Reply, OpError>,
     ) -> Option<u32> {
-        let request = &self.ops.slots.body(at).request;
+        let request = &self.engine.slots.body(at).request;
         let is_repeated = *result == Err(OpError::Stale) && request.op.changed_dirs() != [None; 2];
         (is_repeated && request.caller.pid != 0).then_some(request.caller.pid)
     }
@@ -175,20 +172,20 @@ impl Mount<'_> {
     /// A waiting operation that must fail with ESTALE.
     fn invalidation_blocker(&self, now: Instant) -> Option<usize> {
         let blocks = |body: &Body<'_>| self.blocks_invalidation(now, body);
-        self.ops.slots.waits_for_lock(blocks).or_else(|| {
-            let tickets = self.fs.accounts.announcements;
+        self.engine.slots.waits_for_lock(blocks).or_else(|| {
+            let tickets = self.engine.fs.accounts.announcements;
             if tickets.done == tickets.asked || is_active(Mutant::AnnouncerKeepsDirectory) {
                 return None;
             }
-            self.ops
+            self.engine
                 .slots
-                .waits_for_account(|body| self.fs.is_announcing(&body.task) && blocks(body))
+                .waits_for_account(|body| self.engine.fs.is_announcing(&body.task) && blocks(body))
         })
     }
 
     fn blocks_invalidation(&self, now: Instant, body: &Body<'_>) -> bool {
         body.deletes.is_none()
-            && is_invalidating(&self.locks, now, &body.request.op.changed_dirs())
+            && is_invalidating(&self.engine.locks, now, &body.request.op.changed_dirs())
             && body.task.abort_result(&body.request.op, false) == Some(Err(OpError::Interrupted))
             // Threads that the platform cannot identify share pid 0, so one of them could be
             // refused twice. The invalidation then waits for the TTL instead.
@@ -202,36 +199,37 @@ impl Mount<'_> {
         if self.is_handing_over() {
             return None;
         }
-        self.locks
+        self.engine
+            .locks
             .poll_invalidation()
             .inspect(|invalidation| self.trace_invalidation_started(invalidation))
     }
 
     /// Reports that all threads have applied the replies that this invalidation covers.
     pub fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
-        self.locks.replies_applied(now, invalidation);
+        self.engine.locks.replies_applied(now, invalidation);
     }
 
     /// Completes an invalidation.
     pub fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
         self.trace_invalidation_finished(now, invalidation);
-        self.locks.invalidated(now, invalidation);
+        self.engine.locks.invalidated(now, invalidation);
     }
 
     /// Reports that the kernel caches nothing, because the file system is unmounted.
     pub fn all_invalidated(&mut self, now: Instant) {
-        self.locks.all_invalidated(now);
+        self.engine.locks.all_invalidated(now);
     }
 
     /// The TTLs for the result of the attempt that has just ended.
-    pub(in crate::client::mount) fn reply_ttl(
+    pub(crate) fn reply_ttl(
         &mut self,
         now: Instant,
         at: usize,
         result: &Result<Reply, OpError>,
     ) -> ReplyTtl {
-        let invalidations = Some(self.locks.invalidations());
-        let (locks, body) = (&mut self.locks, self.ops.slots.body(at));
+        let invalidations = Some(self.engine.locks.invalidations());
+        let (locks, body) = (&mut self.engine.locks, self.engine.slots.body(at));
         let mut last = None;
         let mut may = |ino: Ino| {
             let name = locks.lock_of(ino);
@@ -241,7 +239,7 @@ impl Mount<'_> {
             }
             locks.note_thread(&name, body.request.caller.pid);
             let ttl = match body.request.op {
-                Op::Readdir { .. } if self.fs.is_descending() => {
+                Op::Readdir { .. } if self.engine.fs.is_descending() => {
                     locks.grant_listing_ttl(now, &name)
                 }
                 Op::Getattr { .. } => locks.grant_getattr_ttl(now, &name),
@@ -282,17 +280,17 @@ impl Mount<'_> {
             && body.request.caller.checked
             && AclKind::of(name.name()).is_some()
         {
-            self.locks.cache_acl(now, &self.locks.lock_of(*ino));
+            self.engine.locks.cache_acl(now, &self.engine.locks.lock_of(*ino));
         }
         if let Op::Readdir { ino, .. } = body.request.op
             && body.request.caller.checked
             && !is_active(Mutant::ListingNotInvalidated)
         {
-            self.locks.cache_acl(now, &self.locks.lock_of(ino));
+            self.engine.locks.cache_acl(now, &self.engine.locks.lock_of(ino));
         }
         let epochs = match result {
             Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
-                self.locks.epochs(&self.locks.lock_of(attr.ino))
+                self.engine.locks.epochs(&self.engine.locks.lock_of(attr.ino))
             }
             _ => None,
         };

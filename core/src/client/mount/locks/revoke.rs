@@ -17,21 +17,23 @@ const DROPS_PER_STEP: u32 = 256;
 
 impl Mount<'_> {
     /// Carries out the lock client's actions, dropping one lock's items at a time.
-    pub(in crate::client::mount) fn step_revokes(&mut self, now: Instant) -> More {
-        self.locks.handle_timeout(now);
+    pub(crate) fn step_revokes(&mut self, now: Instant) -> More {
+        self.engine.locks.handle_timeout(now);
         loop {
             if let Some((name, to)) = self.locking.dropping {
-                let mut spans = self.locks.spans(&name).map(|span| cache_range(&span));
+                let mut spans = self.engine.locks.spans(&name).map(|span| cache_range(&span));
                 if to == Mode::Null
-                    && spans.any(|span| self.items.invalidate(&span, DROPS_PER_STEP) == More::Yes)
+                    && spans.any(|span| {
+                        self.engine.items.invalidate(&span, DROPS_PER_STEP) == More::Yes
+                    })
                 {
                     return More::Yes;
                 }
                 self.locking.dropping = None;
-                self.counters.revokes += 1;
-                self.locks.items_dropped(now, &name);
+                self.engine.counters.revokes += 1;
+                self.engine.locks.items_dropped(now, &name);
             }
-            match self.locks.poll_action() {
+            match self.engine.locks.poll_action() {
                 None => return More::No,
                 Some(Action::MakeDurable { name: _ }) => self.commit.request_for_revoke(),
                 Some(Action::DropItems { name, to, pass: _ }) => {

@@ -11,11 +11,11 @@
 //! * No other I/O touches the block meanwhile: the operation holds the inode's lock, and excludes
 //!   other local operations from the inode.
 
-use super::slots;
 use crate::arena::{Arena, ArenaFull};
-use crate::client::mount::Mount;
+use crate::client::mount::slots::{self, Slots};
 use crate::client::op::{IoRange, Place};
 use crate::format::BLOCK_BYTES;
+use crate::lock::client::LockClient;
 use core::ops::Range;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
 
@@ -39,18 +39,13 @@ struct Job<'m> {
 }
 
 /// The zeroing jobs, each with a block buffer.
-pub(in crate::client::mount) struct Zeroing<'m> {
+pub(crate) struct Zeroing<'m> {
     jobs: &'m mut [Job<'m>],
-    tag_base: u64,
 }
 
 impl<'m> Zeroing<'m> {
-    /// Allocates `count` jobs, which use as many tags from `tag_base` on.
-    pub(in crate::client::mount) fn carve(
-        arena: &mut Arena<'m>,
-        count: u32,
-        tag_base: u64,
-    ) -> Result<Zeroing<'m>, ArenaFull> {
+    /// Allocates `count` jobs, which use as many tags from 0 on.
+    pub(crate) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Zeroing<'m>, ArenaFull> {
         let mut blocks = arena.slice(count, |_| Block::ZERO)?.iter_mut();
         let jobs = arena.slice(count, |_| Job {
             stage: Stage::Idle,
@@ -59,16 +54,16 @@ impl<'m> Zeroing<'m> {
             bytes: 0..0,
             block: blocks.next(),
         })?;
-        Ok(Zeroing { jobs, tag_base })
+        Ok(Zeroing { jobs })
     }
 
     /// Whether a job is free.
-    pub(in crate::client::mount) fn has_room(&self) -> bool {
+    fn has_room(&self) -> bool {
         self.jobs.iter().any(|job| job.stage == Stage::Idle)
     }
 
     /// Starts to zero a range within one block. A job must be free.
-    pub(in crate::client::mount) fn begin(&mut self, slot: usize, io_range: &IoRange) {
+    fn begin(&mut self, slot: usize, io_range: &IoRange) {
         let idle = self.jobs.iter_mut().find(|job| job.stage == Stage::Idle);
         let job = idle.expect("has_room was checked");
         let start = (io_range.at % BLOCK_BYTES as u64) as usize;
@@ -86,7 +81,7 @@ impl<'m> Zeroing<'m> {
     }
 
     /// The next request to submit.
-    pub(in crate::client::mount) fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
+    pub(crate) fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
         let due = |job: &Job<'_>| matches!(job.stage, Stage::ToRead | Stage::ToWrite);
         let index = self.jobs.iter().position(due)?;
         let job = &mut self.jobs[index];
@@ -98,12 +93,12 @@ impl<'m> Zeroing<'m> {
             job.stage = Stage::Writing;
             BlockOp::Write(job.blkno, block)
         };
-        Some(BlockRequest { tag: Tag(self.tag_base + index as u64), op })
+        Some(BlockRequest { tag: Tag(index as u64), op })
     }
 
     /// Handles the completion of one of its requests.
-    pub(in crate::client::mount) fn handle_completion(&mut self, done: Completion<'m>) {
-        let job = &mut self.jobs[(done.tag.0 - self.tag_base) as usize];
+    pub(crate) fn handle_completion(&mut self, done: Completion<'m>) {
+        let job = &mut self.jobs[done.tag.0 as usize];
         let ok = done.result.is_ok();
         match done.op {
             BlockOp::Read(_, block) => {
@@ -120,7 +115,7 @@ impl<'m> Zeroing<'m> {
     }
 
     /// Fails the jobs whose next request has not been submitted, since none will be.
-    pub(in crate::client::mount) fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         for job in self.jobs.iter_mut() {
             match job.stage {
                 Stage::ToRead | Stage::ToWrite => job.stage = Stage::Ended(false),
@@ -130,13 +125,13 @@ impl<'m> Zeroing<'m> {
     }
 
     /// Number of block requests in flight.
-    pub(in crate::client::mount) fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         let is_in_flight = |job: &&Job<'_>| matches!(job.stage, Stage::Reading | Stage::Writing);
         self.jobs.iter().filter(is_in_flight).count()
     }
 
     /// A finished job: the operation's slot, and whether it succeeded.
-    pub(in crate::client::mount) fn poll_ended(&mut self) -> Option<(usize, bool)> {
+    fn poll_ended(&mut self) -> Option<(usize, bool)> {
         self.jobs.iter_mut().find_map(|job| match job.stage {
             Stage::Ended(ok) => {
                 job.stage = Stage::Idle;
@@ -145,26 +140,24 @@ impl<'m> Zeroing<'m> {
             Stage::Idle | Stage::ToRead | Stage::Reading | Stage::ToWrite | Stage::Writing => None,
         })
     }
-}
 
-impl Mount<'_> {
     /// Starts the zeroings that operations wait for.
-    pub(in crate::client::mount) fn step_zeroing(&mut self) {
-        self.end_zeroing();
-        while self.ops.zeroing.has_room()
-            && let Some(at) = self.ops.slots.next_to_zero()
-            && let Some(io_range) = self.ops.slots.body(at).zero.take()
+    pub(crate) fn step(&mut self, slots: &mut Slots<'_>, locks: &mut LockClient<'_>) {
+        self.wake_ended(slots, locks);
+        while self.has_room()
+            && let Some(at) = slots.next_to_zero()
+            && let Some(io_range) = slots.body(at).zero.take()
         {
-            self.ops.zeroing.begin(at, &io_range);
+            self.begin(at, &io_range);
         }
     }
 
     /// Wakes the operations whose zeroing has succeeded or failed.
-    pub(in crate::client::mount) fn end_zeroing(&mut self) {
-        while let Some((at, ok)) = self.ops.zeroing.poll_ended() {
-            self.locks.invalidate_copies();
-            self.ops.slots.body(at).task.transferred(ok);
-            self.ops.slots.set_stage(at, slots::Stage::Ready);
+    pub(crate) fn wake_ended(&mut self, slots: &mut Slots<'_>, locks: &mut LockClient<'_>) {
+        while let Some((at, ok)) = self.poll_ended() {
+            locks.invalidate_copies();
+            slots.body(at).task.transferred(ok);
+            slots.set_stage(at, slots::Stage::Ready);
         }
     }
 }

@@ -12,7 +12,7 @@
 use super::FREEING_MAX;
 use crate::client::budget::DirtyBudget;
 use crate::client::loans::Counters;
-use crate::client::mount::ops::slots::Park;
+use crate::client::mount::slots::Park;
 use crate::client::mount::{Lifecycle, Mount};
 use crate::format::Ino;
 use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
@@ -43,25 +43,29 @@ pub(super) struct LoanTimers {
 
 impl Mount<'_> {
     /// Requests loans, and returns unneeded space.
-    pub(in crate::client::mount) fn step_loans(&mut self, now: Instant) -> More {
+    pub(crate) fn step_loans(&mut self, now: Instant) -> More {
         let mut more = self.step_reclaim(now);
-        let is_over = self.loans.awaits_freed() && !self.expects_space(now);
+        let is_over = self.engine.loans.awaits_freed() && !self.expects_space(now);
         if is_over || self.loans_due().is_some_and(|due| due <= now) {
-            self.loans.retry();
+            self.engine.loans.retry();
         }
-        if !self.loans.is_short() {
+        if !self.engine.loans.is_short() {
             self.space.timers.since = now;
         }
-        self.loans.keep_data(self.has_write_behind && !is_active(Mutant::ReturnedUnwritten));
+        self.engine
+            .loans
+            .keep_data(self.engine.has_write_behind && !is_active(Mutant::ReturnedUnwritten));
         self.note_dirty();
-        self.loans.step();
-        let is_wider = self.narrow_dirty_budget();
-        if self.loans.poll_wake() || is_wider {
-            self.ops.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
+        self.engine.loans.step();
+        let is_wider = self.engine.narrow_dirty_budget();
+        if self.engine.loans.poll_wake() || is_wider {
+            self.engine
+                .slots
+                .wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
             self.commit.on_loans_changed(now);
             more = More::Yes;
         }
-        if self.link.is_up() && !self.shutdown.quiescing && self.journal.is_ready() {
+        if self.link.is_up() && !self.shutdown.quiescing && self.engine.journal.is_ready() {
             self.send_loan_request();
         }
         more
@@ -69,101 +73,97 @@ impl Mount<'_> {
 
     fn send_loan_request(&mut self) {
         let session = &mut self.link.leader.session;
-        if self.loans.is_unsent()
+        if self.engine.loans.is_unsent()
             && session.can_request(Kind::Loan).is_ok()
-            && let Some(mut request) = self.loans.request()
+            && let Some(mut request) = self.engine.loans.request()
         {
             if !session.has_features(FEATURE_LOAN_PURPOSE) {
                 request.purpose = LoanPurpose::Unstated;
             }
             if session.request(&ClientRequest::Loan(request)).is_ok() {
-                self.counters.loans += 1;
-                self.loans.handle_sent();
+                self.engine.counters.loans += 1;
+                self.engine.loans.handle_sent();
             }
         }
     }
 
-    /// Limits the dirty budget to what the blocks for runs can take. Returns whether it has grown.
-    ///
-    /// The items of the transaction in flight count against it, since each may be changed again.
-    pub(in crate::client::mount) fn narrow_dirty_budget(&mut self) -> bool {
-        let max = self.loans.fitting();
-        let least = if is_active(Mutant::DirtyWithoutBlocks) { 1024 } else { 0 };
-        self.items.set_dirty_max(max.dirty_items.max(least), max.dirty_chunks.max(least))
-    }
-
     fn note_dirty(&mut self) {
-        let usage = self.items.usage();
+        let usage = self.engine.items.usage();
         let dirty =
             DirtyBudget { dirty_items: usage.dirty_items, dirty_chunks: usage.dirty_chunks };
-        let watching = self.ops.slots.waiting(|park| matches!(park, Park::Watch { .. }));
-        self.loans.note_dirty(dirty, self.ops.slots.used() > watching);
+        let watching = self.engine.slots.waiting(|park| matches!(park, Park::Watch { .. }));
+        self.engine.loans.note_dirty(dirty, self.engine.slots.used() > watching);
     }
 
     /// Starts the next trim or scan.
     fn step_reclaim(&mut self, now: Instant) -> More {
         if self.space.timers.recall_pending {
             self.commit.expedite_frees(now.plus(EXPEDITE_TIME));
-            if !self.fs.is_trimming() && self.ops.slots.deleting().all(|ino| ino == Ino(0)) {
+            if !self.engine.fs.is_trimming()
+                && self.engine.slots.deleting().all(|ino| ino == Ino(0))
+            {
                 // Trimmed blocks that no transaction had reported are back in the pool.
-                self.loans.handle_recall();
+                self.engine.loans.handle_recall();
                 self.space.timers.recall_pending = false;
             }
         }
         if self.lifecycle == Lifecycle::Mounted
             && !self.handover.is_preparing
-            && (self.fs.is_trimming() || self.fs.is_scanning())
-            && self.ops.slots.has_room_for_deletion()
-            && let Some((ino, task)) = self.fs.poll_reclaim()
+            && (self.engine.fs.is_trimming() || self.engine.fs.is_scanning())
+            && self.engine.slots.has_room_for_deletion()
+            && let Some((ino, task)) = self.engine.fs.poll_reclaim()
         {
-            self.ops.slots.begin_background(ino, task);
+            self.engine.slots.begin_background(ino, task);
             return More::Yes;
         }
         if self.has_last_trims()
-            && self.ops.slots.has_room_for_deletion()
-            && let Some((ino, task)) = self.fs.poll_last_trim(&self.locks)
+            && self.engine.slots.has_room_for_deletion()
+            && let Some((ino, task)) = self.engine.fs.poll_last_trim(&self.engine.locks)
         {
-            self.ops.slots.begin_background(ino, task);
+            self.engine.slots.begin_background(ino, task);
             return More::Yes;
         }
         More::No
     }
 
     /// Whether the mount is leaving, and can first trim the preallocation of closed logs.
-    pub(in crate::client::mount) fn has_last_trims(&self) -> bool {
+    pub(crate) fn has_last_trims(&self) -> bool {
         self.lifecycle == Lifecycle::Leaving
             && !self.shutdown.quiescing
             && self.link.reaches_leader()
             && !is_active(Mutant::LogKeptAtUnmount)
-            && self.fs.last_trim(&self.locks).is_some()
+            && self.engine.fs.last_trim(&self.engine.locks).is_some()
     }
 
     /// Starts to reclaim speculative preallocation, because a request here lacks space.
     pub(super) fn reclaim_preallocation(&mut self, now: Instant) {
-        self.fs.trim_all();
+        self.engine.fs.trim_all();
         let is_due = self.space.timers.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
         if is_due && self.space.statfs.ino_next > Ino(0) {
             self.space.timers.scanned_at = Some(now);
-            self.fs.scan_all(self.space.statfs.ino_next);
+            self.engine.fs.scan_all(self.space.statfs.ino_next);
         }
     }
 
     /// The time at which the request is retried after a shortage.
-    pub(in crate::client::mount) fn loans_due(&self) -> Option<Instant> {
-        let due =
-            self.space.timers.since.plus(self.config.timing.retry * self.loans.backoff_factor());
-        self.loans.needs_retry().then_some(due)
+    pub(crate) fn loans_due(&self) -> Option<Instant> {
+        let due = self
+            .space
+            .timers
+            .since
+            .plus(self.engine.config.timing.retry * self.engine.loans.backoff_factor());
+        self.engine.loans.needs_retry().then_some(due)
     }
 
     /// Whether freed blocks have yet to reach the server.
-    pub(in crate::client::mount) fn is_freeing(&self) -> bool {
-        self.loans.is_freeing()
-            || self.orphans.is_deleting(self.conditions(), &self.fs, &self.ops.slots)
+    pub(crate) fn is_freeing(&self) -> bool {
+        self.engine.loans.is_freeing() || self.orphans.is_deleting(self.conditions(), &self.engine)
     }
 
     /// Whether this mount may be about to free blocks. A long scan is waited for only at its start.
     pub(super) fn expects_space(&self, now: Instant) -> bool {
-        let is_scanning = self.fs.is_scanning() || self.ops.slots.deleting().next().is_some();
+        let is_scanning =
+            self.engine.fs.is_scanning() || self.engine.slots.deleting().next().is_some();
         self.is_freeing()
             || (is_scanning
                 && self.space.timers.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
@@ -171,27 +171,27 @@ impl Mount<'_> {
 
     /// Handles a recall for another client. Returns how many blocks come back, including those
     /// being freed.
-    pub(in crate::client::mount) fn on_recall(&mut self, now: Instant) -> u64 {
+    pub(crate) fn on_recall(&mut self, now: Instant) -> u64 {
         self.note_dirty();
         self.trimmer.handle_recall();
-        let spare = self.loans.handle_recall();
-        self.fs.trim_all();
+        let spare = self.engine.loans.handle_recall();
+        self.engine.fs.trim_all();
         self.space.timers.recall_pending |=
-            self.lifecycle == Lifecycle::Mounted && self.fs.is_trimming();
+            self.lifecycle == Lifecycle::Mounted && self.engine.fs.is_trimming();
         if !self.is_freeing() {
             return spare;
         }
         self.commit.expedite_frees(now.plus(EXPEDITE_TIME));
         // The size of what is still to be deleted or trimmed is not known.
-        spare + self.loans.blocks.freed.count().max(1)
+        spare + self.engine.loans.blocks.freed.count().max(1)
     }
 
     /// A loan request was answered.
-    pub(in crate::client::mount) fn on_lent(&mut self) {
-        if !self.loans.is_waited_for() {
+    pub(crate) fn on_lent(&mut self) {
+        if !self.engine.loans.is_waited_for() {
             self.space.timers.freeing_until = None;
         }
-        if self.loans.poll_data_lent() {
+        if self.engine.loans.poll_data_lent() {
             // The size of speculative preallocation follows the free space.
             self.space.statfs.refresh();
         }
@@ -200,24 +200,24 @@ impl Mount<'_> {
     }
 
     /// Handles a refused loan request.
-    pub(in crate::client::mount) fn on_loan_refused(&mut self, now: Instant, error: ErrorCode) {
+    pub(crate) fn on_loan_refused(&mut self, now: Instant, error: ErrorCode) {
         self.space.timers.since = now;
-        let is_needed = error == ErrorCode::NoSpace && self.loans.is_waited_for();
+        let is_needed = error == ErrorCode::NoSpace && self.engine.loans.is_waited_for();
         let mut spare = 0;
         if is_needed && self.space.timers.freeing_until.is_none() {
             // Blocks held for data can serve runs, and the reverse.
             self.note_dirty();
-            spare = self.loans.handle_recall();
+            spare = self.engine.loans.handle_recall();
             self.reclaim_preallocation(now);
         }
         let until = self.space.timers.freeing_until.unwrap_or(now.plus(FREEING_MAX));
         let is_early = is_needed && (spare > 0 || self.expects_space(now)) && now < until;
         if is_early && !is_active(Mutant::FreeingIgnored) {
             self.space.timers.freeing_until = Some(until);
-            self.loans.handle_refused_while_freeing();
+            self.engine.loans.handle_refused_while_freeing();
         } else {
             self.space.timers.freeing_until = None;
-            self.loans.handle_refused(error);
+            self.engine.loans.handle_refused(error);
         }
         self.note_loan_refused(now, error);
     }
@@ -225,6 +225,6 @@ impl Mount<'_> {
     /// Loan statistics.
     #[must_use]
     pub fn loan_counters(&self) -> Counters {
-        self.loans.counters()
+        self.engine.loans.counters()
     }
 }

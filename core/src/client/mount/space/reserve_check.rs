@@ -12,7 +12,7 @@
 
 use super::FREEING_MAX;
 use crate::client::mount::Mount;
-use crate::client::mount::ops::slots::{Park, Stage};
+use crate::client::mount::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -26,34 +26,34 @@ fn kept_for_writes(volume_blocks: u64) -> u64 {
 
 impl Mount<'_> {
     /// Starts the check for an operation that needs `blocks` free blocks.
-    pub(in crate::client::mount) fn await_space(&mut self, now: Instant, at: usize, blocks: u64) {
+    pub(crate) fn await_space(&mut self, now: Instant, at: usize, blocks: u64) {
         let until = now.plus(OTHERS_MAX);
         match self.has_space(now, blocks, until) {
             Some(is_free) => {
-                self.ops.slots.body(at).task.set_has_space(is_free);
-                self.ops.slots.set_stage(at, Stage::Ready);
+                self.engine.slots.body(at).task.set_has_space(is_free);
+                self.engine.slots.set_stage(at, Stage::Ready);
             }
             None => {
-                if self.space.statfs.volume.blocks_available < blocks {
+                if self.engine.space.blocks_available < blocks {
                     self.reclaim_preallocation(now);
                 }
-                self.ops.slots.set_stage(at, Stage::Parked(Park::Space { blocks, until }));
+                self.engine.slots.set_stage(at, Stage::Parked(Park::Space { blocks, until }));
             }
         }
     }
 
     /// Completes the checks that can be decided.
-    pub(in crate::client::mount) fn step_space(&mut self, now: Instant) {
+    pub(crate) fn step_space(&mut self, now: Instant) {
         while let Some(at) =
-            self.ops.slots.oldest_parked(|park| self.parked_space_check(now, park).is_some())
-            && let Stage::Parked(park) = self.ops.slots.stage(at)
+            self.engine.slots.oldest_parked(|park| self.parked_space_check(now, park).is_some())
+            && let Stage::Parked(park) = self.engine.slots.stage(at)
         {
             let is_free = self.parked_space_check(now, &park) == Some(true);
-            self.ops.slots.body(at).task.set_has_space(is_free);
-            self.ops.slots.set_stage(at, Stage::Ready);
+            self.engine.slots.body(at).task.set_has_space(is_free);
+            self.engine.slots.set_stage(at, Stage::Ready);
         }
-        if self.ops.slots.waits(|park| matches!(park, Park::Space { .. })) {
-            self.commit.expedite_frees(now.plus(self.config.timing.statfs_age * 2));
+        if self.engine.slots.waits(|park| matches!(park, Park::Space { .. })) {
+            self.commit.expedite_frees(now.plus(self.engine.config.timing.statfs_age * 2));
         }
     }
 
@@ -65,8 +65,8 @@ impl Mount<'_> {
 
     /// Whether `blocks` blocks are free; `None` while that is undecided.
     fn has_space(&self, now: Instant, blocks: u64, until: Instant) -> Option<bool> {
-        let (numbers, is_up) = (&self.space.statfs.volume, self.link.is_up());
-        let age = self.config.timing.statfs_age;
+        let (numbers, is_up) = (&self.engine.space, self.link.is_up());
+        let age = self.engine.config.timing.statfs_age;
         let free = numbers.blocks_available;
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
         // With a wide margin, older figures suffice.

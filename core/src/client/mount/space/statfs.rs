@@ -9,7 +9,7 @@
 //! * statfs(2) waits up to [`WAIT_MAX`] for unlinked files to be deleted.
 
 use crate::client::mount::Mount;
-use crate::client::mount::ops::slots::{Park, Stage};
+use crate::client::mount::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
 use crate::format::wire::message::Statfs;
@@ -32,19 +32,17 @@ struct Totals {
 }
 
 /// The cached statfs figures. No lock covers them.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::client::mount) struct StatfsCache {
-    /// The corrected numbers, as of the last step.
-    pub(in crate::client::mount) volume: op::Statfs,
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct StatfsCache {
     /// No inode has this number or a higher one.
-    pub(in crate::client::mount) ino_next: Ino,
+    pub(crate) ino_next: Ino,
     /// The server's count of free blocks, and the changes of this mount that it includes.
     reported: (u64, Totals),
     at: Option<Instant>,
     /// The changes that the answer to the outstanding request will include.
     asked: Option<Totals>,
-    /// The numbers are fetched although no request waits for them.
-    is_stale: bool,
+    /// The numbers are fetched again only if a request waits for them.
+    is_fetched: bool,
     /// The server is not asked before this time.
     retry_at: Instant,
     /// Since when the request has waited for a transaction.
@@ -54,85 +52,60 @@ pub(in crate::client::mount) struct StatfsCache {
 }
 
 impl StatfsCache {
-    pub(in crate::client::mount) fn new(blocks: u64) -> StatfsCache {
-        let volume =
-            op::Statfs { blocks, blocks_free: 0, blocks_available: 0, inodes: 0, inodes_free: 0 };
-        StatfsCache {
-            volume,
-            ino_next: Ino(0),
-            reported: (0, Totals::default()),
-            at: None,
-            asked: None,
-            is_stale: true,
-            retry_at: Instant(0),
-            deferred_since: None,
-            waiting_since: None,
-        }
-    }
-
     /// Whether the numbers may be used: they are recent, or there is no server to ask.
-    pub(in crate::client::mount) fn is_usable(
-        &self,
-        now: Instant,
-        age: Duration,
-        is_up: bool,
-    ) -> bool {
+    pub(crate) fn is_usable(&self, now: Instant, age: Duration, is_up: bool) -> bool {
         self.at.is_some_and(|at| !is_up || now < at.plus(age))
     }
 
     /// Records the server's answer.
-    pub(in crate::client::mount) fn update(&mut self, now: Instant, answer: &Statfs) {
-        // The volume has no limit on inodes, and no count of them.
-        self.volume = op::Statfs {
-            blocks: answer.blocks,
-            blocks_free: answer.blocks_free,
-            blocks_available: answer.blocks_free,
-            inodes: 0,
-            inodes_free: 0,
-        };
+    pub(crate) fn update(&mut self, now: Instant, answer: &Statfs, space: &mut op::Statfs) {
+        space.blocks = answer.blocks;
+        (space.blocks_free, space.blocks_available) = (answer.blocks_free, answer.blocks_free);
         self.ino_next = answer.ino_next;
         self.reported = (answer.blocks_free, self.asked.take().unwrap_or_default());
         self.at = Some(now);
     }
 
     /// The request has failed.
-    pub(in crate::client::mount) fn on_failed(&mut self, retry_at: Instant) {
-        (self.asked, self.is_stale, self.retry_at) = (None, true, retry_at);
+    pub(crate) fn on_failed(&mut self, retry_at: Instant) {
+        (self.asked, self.is_fetched, self.retry_at) = (None, false, retry_at);
     }
 
     /// Marks the figures as stale, so that they are fetched again.
-    pub(in crate::client::mount) fn refresh(&mut self) {
-        self.is_stale = true;
+    pub(crate) fn refresh(&mut self) {
+        self.is_fetched = false;
     }
 
-    fn correct(&mut self, totals: Totals) {
+    fn correct(&self, totals: Totals, space: &mut op::Statfs) {
         let (free, known) = self.reported;
         let free = free.saturating_add(totals.freed + known.used);
-        let free = free.saturating_sub(totals.used + known.freed).min(self.volume.blocks);
-        (self.volume.blocks_free, self.volume.blocks_available) = (free, free);
+        let free = free.saturating_sub(totals.used + known.freed).min(space.blocks);
+        (space.blocks_free, space.blocks_available) = (free, free);
     }
 }
 
 impl Mount<'_> {
     /// The time to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
-    pub(in crate::client::mount) fn statfs_due(&self) -> Option<Instant> {
-        let StatfsCache { at, asked, is_stale, retry_at, .. } = self.space.statfs;
+    pub(crate) fn statfs_due(&self) -> Option<Instant> {
+        let StatfsCache { at, asked, is_fetched, retry_at, .. } = self.space.statfs;
         let is_awaited =
-            self.ops.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
-        let old = at.map(|at| at.plus(self.config.timing.statfs_age)).filter(|_| is_awaited);
-        let due = if is_stale { Some(retry_at) } else { old.map(|old| old.max(retry_at)) };
+            self.engine.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
+        let old = at.map(|at| at.plus(self.engine.config.timing.statfs_age)).filter(|_| is_awaited);
+        let due = if is_fetched { old.map(|old| old.max(retry_at)) } else { Some(retry_at) };
         due.filter(|_| asked.is_none())
     }
 
     /// Requests the figures, if that is due.
-    pub(in crate::client::mount) fn request_statfs(&mut self, now: Instant) {
+    pub(crate) fn request_statfs(&mut self, now: Instant) {
         if self.statfs_due().is_none_or(|due| due > now) {
             return;
         }
-        let (used, freed) = (&self.loans.blocks.used, &self.loans.blocks.freed);
+        let (used, freed) = (&self.engine.loans.blocks.used, &self.engine.loans.blocks.freed);
         let mut known = Totals { used: used.durable_blocks(), freed: freed.durable_blocks() };
-        if used.in_flight_blocks() + freed.in_flight_blocks() > 0 && self.transactions.is_sent() {
+        if used.in_flight_blocks() + freed.in_flight_blocks() > 0
+            && self.engine.transactions.is_sent()
+        {
             if now < self.space.statfs.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
                 self.space.statfs.retry_at = now.plus(POLL);
                 return;
@@ -140,45 +113,47 @@ impl Mount<'_> {
             known.freed += freed.in_flight_blocks();
         }
         if self.send_statfs() {
-            self.counters.statfs += 1;
+            self.engine.counters.statfs += 1;
             let statfs = &mut self.space.statfs;
-            (statfs.asked, statfs.is_stale, statfs.deferred_since) = (Some(known), false, None);
+            (statfs.asked, statfs.is_fetched, statfs.deferred_since) = (Some(known), true, None);
         }
     }
 
     /// Answers statfs(2). Without a server or a lease it uses the last numbers, since umount(8)
     /// calls it before it unmounts.
-    pub(in crate::client::mount) fn step_statfs(&mut self, now: Instant) {
+    pub(crate) fn step_statfs(&mut self, now: Instant) {
         if !is_active(Mutant::StatfsOmitsOwnChanges) {
-            let blocks = &self.loans.blocks;
-            self.space
-                .statfs
-                .correct(Totals { used: blocks.used.total(), freed: blocks.freed.total() });
+            let blocks = &self.engine.loans.blocks;
+            self.space.statfs.correct(
+                Totals { used: blocks.used.total(), freed: blocks.freed.total() },
+                &mut self.engine.space,
+            );
         }
-        if !self.ops.slots.waits(|park| *park == Park::Statfs) {
+        if !self.engine.slots.waits(|park| *park == Park::Statfs) {
             self.space.statfs.waiting_since = None;
             return;
         }
         let is_up = self.link.is_up();
         let until = self.space.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
-        if is_up && self.may_submit() && now < until {
-            let (mount, slots) = (self.conditions(), &mut self.ops.slots);
-            if self.orphans.hasten(now, mount, &mut self.fs, slots, &mut self.reader) {
-                return;
-            }
+        if is_up
+            && self.may_submit()
+            && now < until
+            && self.orphans.hasten(now, self.conditions(), &mut self.engine)
+        {
+            return;
         }
-        if !self.space.statfs.is_usable(now, self.config.timing.statfs_age, is_up) {
+        if !self.space.statfs.is_usable(now, self.engine.config.timing.statfs_age, is_up) {
             return;
         }
         self.space.statfs.waiting_since = None;
-        while let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Statfs) {
-            self.ops.slots.body(at).unleased = true;
-            if self.fs.accounts.is_enabled() && self.may_submit() {
+        while let Some(at) = self.engine.slots.oldest_parked(|park| *park == Park::Statfs) {
+            self.engine.slots.body(at).unleased = true;
+            if self.engine.fs.accounts.is_enabled() && self.may_submit() {
                 // It goes on to look for a project's figures.
-                self.ops.slots.signal(at, now.plus(PROJECT_WAIT_MAX));
-                self.ops.slots.set_stage(at, Stage::Ready);
+                self.engine.slots.signal(at, now.plus(PROJECT_WAIT_MAX));
+                self.engine.slots.set_stage(at, Stage::Ready);
             } else {
-                self.finish(at, Ok(op::Reply::Statfs(self.space.statfs.volume)));
+                self.engine.slots.finish(at, Ok(op::Reply::Statfs(self.engine.space)));
             }
         }
     }

@@ -2,8 +2,8 @@
 //! waiters of all clients.
 //!
 //! The platform keeps a request that has ended with [`OpError::Offline`], and submits it again. It
-//! [notes](Mount::note_waiter) it here after each such attempt, until it
-//! [ends](Mount::end_waiter).
+//! [notes](Waiters::note) it here after each such attempt, until it
+//! [ends](Waiters::end).
 //!
 //! # Invariants
 //!
@@ -11,29 +11,33 @@
 //!   be given any state: the next attempt and the next report restore it.
 //! * Each entry is reported at once, and then every [`RENEWAL`]. A refusal comes as the answer.
 //! * Nothing is sent for a volume without the feature `archive`, whose leader may be older.
-//! * A [watch](super::watch) is outstanding while a request waits for data or for waiters. A
+//! * A [watch] is outstanding while a request waits for data or for waiters. A
 //!   farewell and a handover need all requests answered, so an empty report ends it before those.
 
-use super::Ops;
-use super::slots::{Park, PendingAnswer, Stage};
-use super::watch::Watch;
+mod watch;
+
+use super::Lifecycle;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
+use super::slots::{Park, PendingAnswer, Slots, Stage};
 use crate::arena::{Arena, ArenaFull};
-use crate::client::mount::{Lifecycle, Mount};
 use crate::client::op::archive::Awaited;
 use crate::client::op::query::Query;
 use crate::client::op::{Op, OpError, Reply, RequestId};
+use crate::format::ClientId;
 use crate::format::wire::Kind;
 use crate::format::wire::greeting::FEATURE_WATCH;
 use crate::format::wire::message::{
     ClientRequest, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
-use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
 use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
+use watch::Watch;
 
 /// The interval between the reports of a waiter.
 const RENEWAL: Duration = Duration::from_secs(1);
@@ -84,11 +88,12 @@ fn due_by(time: Instant) -> RangeInclusive<Lookup> {
 }
 
 /// This mount's waiters, and its query about all.
-pub(in crate::client::mount) struct Waiters<'m> {
+pub(super) struct Waiters<'m> {
     entries: Indexed<'m, Entry, 3>,
     /// The request whose query the leader has not answered yet.
     asked: Option<RequestId>,
-    pub(in crate::client::mount) watch: Watch,
+    /// The events that spare polling. They need nothing of the entries.
+    pub(super) watch: Watch,
 }
 
 impl<'m> Waiters<'m> {
@@ -100,13 +105,15 @@ impl<'m> Waiters<'m> {
         })
     }
 
-    fn note(
+    /// Enters or renews a waiter. Returns the error number with which it was refused.
+    pub(super) fn note(
         &mut self,
         now: Instant,
         id: RequestId,
-        key: WaiterKey,
+        Awaited { ino, block, kind }: Awaited,
         waited: Duration,
     ) -> Option<u16> {
+        let key = WaiterKey { ino, block: block.0, kind, client: ClientId(0) };
         match self.entries.find(Lookup::Request(id)).map(|slot| self.entries[slot]) {
             Some(entry) if entry.key == key => return entry.errno,
             Some(_) => self.end(now, id),
@@ -122,7 +129,8 @@ impl<'m> Waiters<'m> {
         None
     }
 
-    fn end(&mut self, now: Instant, id: RequestId) {
+    /// Removes a waiter.
+    pub(super) fn end(&mut self, now: Instant, id: RequestId) {
         let Some(slot) = self.entries.find(Lookup::Request(id)) else { return };
         let entry = self.entries.remove(slot);
         if entry.errno.is_none() && self.entries.find(Lookup::Key(entry.key, false)).is_none() {
@@ -156,7 +164,7 @@ impl<'m> Waiters<'m> {
     }
 
     /// Handles the answer to a report.
-    pub(in crate::client::mount) fn on_refused(&mut self, refused: &WaiterList<'_>) {
+    pub(super) fn on_refused(&mut self, refused: &WaiterList<'_>) {
         for (key, record) in refused.iter().filter(|(_, record)| record.errno != 0) {
             while let Some(slot) = self.entries.find(Lookup::Key(key, false)) {
                 let errno = Some(record.errno.get());
@@ -167,21 +175,20 @@ impl<'m> Waiters<'m> {
             }
         }
     }
-}
 
-impl Ops<'_> {
     /// Handles the leader's answer to a query: its result, and the bytes for its buffer.
-    pub(in crate::client::mount) fn on_waiter_answer(
+    pub(super) fn on_answer(
         &mut self,
         result: Result<Reply, OpError>,
         bytes: &[u8],
+        slots: &mut Slots<'_>,
     ) {
         // The request may have been interrupted.
-        let at = self.waiters.asked.take().and_then(|id| self.slots.find(id));
-        let Some(at) = at.filter(|at| self.slots.stage(*at) == Stage::Parked(Park::Waiters)) else {
+        let at = self.asked.take().and_then(|id| slots.find(id));
+        let Some(at) = at.filter(|at| slots.stage(*at) == Stage::Parked(Park::Waiters)) else {
             return;
         };
-        let buffer = self.slots.body(at).request.buffer.as_mut();
+        let buffer = slots.body(at).request.buffer.as_mut();
         let result = match buffer.filter(|buffer| buffer.buf.len() >= bytes.len()) {
             Some(buffer) => {
                 buffer.buf[..bytes.len()].copy_from_slice(bytes);
@@ -191,127 +198,118 @@ impl Ops<'_> {
             None if result == Ok(Reply::Bytes) => Err(OpError::Range),
             None => result,
         };
-        self.set_answer(at, PendingAnswer::Done(result));
-    }
-}
-
-impl Mount<'_> {
-    /// Records that a request has ended with [`OpError::Offline`], has waited this long so far, and
-    /// will be submitted again. Returns the error number with which an agent has refused it.
-    pub fn note_waiter(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        Awaited { ino, block, kind }: Awaited,
-        waited: Duration,
-    ) -> Option<u16> {
-        let key = WaiterKey { ino, block: block.0, kind, client: ClientId(0) };
-        self.ops.waiters.note(now, id, key, waited)
-    }
-
-    /// Records that such a request no longer waits.
-    pub fn end_waiter(&mut self, now: Instant, id: RequestId) {
-        self.ops.waiters.end(now, id);
-    }
-
-    /// A file for which requests wait, and of which another mount has staged blocks. The platform
-    /// should submit those requests again now.
-    pub fn poll_staged(&mut self) -> Option<Ino> {
-        self.ops.waiters.watch.poll_staged()
+        slots.set_answer(at, PendingAnswer::Done(result));
     }
 
     /// Begins a query about the waiters, which needs no lock.
-    pub(super) fn run_waiter_query(&mut self, now: Instant, at: usize) {
-        if self.ops.slots.body(at).request.caller.uid != 0 {
-            self.finish(at, Err(OpError::NotPermitted));
-        } else if self.snapshot.is_some() || !self.config.volume.has_archive() {
-            self.finish(at, Err(OpError::NotSupported));
+    pub(super) fn accept_query(
+        &self,
+        now: Instant,
+        at: usize,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+    ) {
+        if engine.slots.body(at).request.caller.uid != 0 {
+            engine.slots.finish(at, Err(OpError::NotPermitted));
+        } else if mount.is_snapshot || !engine.config.volume.has_archive() {
+            engine.slots.finish(at, Err(OpError::NotSupported));
         } else if let Op::Query(Query::AwaitWaiters { mut seen, timeout_ms }) =
-            self.ops.slots.body(at).request.op
+            engine.slots.body(at).request.op
         {
             if seen != 0 && is_active(Mutant::AwaitMissesEarlierWaiter) {
-                seen = self.ops.waiters.watch.generation();
+                seen = self.watch.generation();
             }
             let until = now.plus(Duration::from_millis(timeout_ms.into()));
-            self.ops.slots.set_stage(at, Stage::Parked(Park::Watch { seen, until }));
-            self.end_awaits(now);
+            engine.slots.set_stage(at, Stage::Parked(Park::Watch { seen, until }));
+            self.end_awaits(now, mount, engine);
         } else {
-            self.ops.slots.set_stage(at, Stage::Parked(Park::Waiters));
+            engine.slots.set_stage(at, Stage::Parked(Park::Waiters));
         }
     }
 
-    /// Whether requests may stay unanswered for long.
-    fn may_watch(&self) -> bool {
-        self.lifecycle == Lifecycle::Mounted && !self.handover.is_preparing
-    }
-
     /// Answers the queries that need not wait for waiters any longer.
-    pub(in crate::client::mount) fn end_awaits(&mut self, now: Instant) {
-        let (generation, may_watch) = (self.ops.waiters.watch.generation(), self.may_watch());
+    pub(super) fn end_awaits(&self, now: Instant, mount: Conditions, engine: &mut Engine<'_>) {
+        let (generation, may_watch) = (self.watch.generation(), may_watch(mount));
         let is_over = |park: &Park| {
             let Park::Watch { seen, until } = *park else { return false };
             seen != generation || until <= now || !may_watch
         };
-        while let Some(at) = self.ops.slots.oldest_parked(is_over) {
-            self.finish(at, Ok(Reply::Offset(generation)));
+        while let Some(at) = engine.slots.oldest_parked(is_over) {
+            engine.slots.finish(at, Ok(Reply::Offset(generation)));
         }
     }
 
     /// Starts or ends the watch, and reports the files that this mount has staged.
-    pub(in crate::client::mount) fn send_watch(&mut self) {
-        if !self.link.leader.session.has_features(FEATURE_WATCH) {
+    pub(super) fn send_watch(&mut self, mount: Conditions, slots: &Slots<'_>, link: &mut Link<'_>) {
+        if !link.leader.session.has_features(FEATURE_WATCH) {
             return;
         }
-        let (may_watch, can_report) = (self.may_watch(), self.can_report());
-        let Ops { waiters, slots, .. } = &mut self.ops;
-        let is_watching = !self.link.can_send(Kind::WatchWaiters);
-        let is_wanted = waiters.entries.first(due_by(Instant(u64::MAX))).is_some()
+        let (may_watch, can_report) = (may_watch(mount), can_report(link));
+
+        let is_watching = !link.can_send(Kind::WatchWaiters);
+        let is_wanted = self.entries.first(due_by(Instant(u64::MAX))).is_some()
             || slots.waits(|park| matches!(park, Park::Watch { .. }));
         if may_watch && is_wanted && !is_watching {
-            self.link.send(&ClientRequest::WatchWaiters);
+            link.send(&ClientRequest::WatchWaiters);
         }
-        let has_report = if may_watch { waiters.watch.has_report() } else { is_watching };
+        let has_report = if may_watch { self.watch.has_report() } else { is_watching };
         if has_report && can_report {
-            let staged = core::iter::from_fn(|| waiters.watch.take_record());
+            let staged = core::iter::from_fn(|| self.watch.take_record());
             let records: Vec<_, WAITERS_MAX> = staged.filter(|_| may_watch).collect();
-            self.send_report(&records);
+            send_report(&records, link);
         }
-    }
-
-    fn can_report(&self) -> bool {
-        self.link.can_send(Kind::ReportWaiters)
-    }
-
-    fn send_report(&mut self, records: &[WaiterRecord]) -> bool {
-        let report = WaiterList::new(records).expect("the mount built this list");
-        self.link.send(&ClientRequest::ReportWaiters(report))
     }
 
     /// The time of the next report, if one could be sent.
-    pub(in crate::client::mount) fn waiter_timeout(&self) -> Option<Instant> {
-        let entries = &self.ops.waiters.entries;
+    pub(super) fn report_time(
+        &self,
+        mount: Conditions,
+        engine: &Engine<'_>,
+        link: &Link<'_>,
+    ) -> Option<Instant> {
+        let entries = &self.entries;
         let due = entries[entries.first(due_by(Instant(u64::MAX)))?].due;
-        let is_served = self.lifecycle == Lifecycle::Mounted && self.link.is_up();
-        let may_send = is_served && self.config.volume.has_archive();
-        due.filter(|_| may_send && self.can_report())
+        let is_served = mount.lifecycle == Lifecycle::Mounted && link.is_up();
+        let may_send = is_served && engine.config.volume.has_archive();
+        due.filter(|_| may_send && can_report(link))
     }
 
     /// Sends the report that is due, and then the oldest query.
-    pub(in crate::client::mount) fn send_waiter_requests(&mut self, now: Instant) {
-        if self.waiter_timeout().is_some_and(|due| due <= now) {
-            let records = self.ops.waiters.take_report(now);
-            let is_sent = self.send_report(&records);
+    pub(super) fn send_requests(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        if self.report_time(mount, engine, link).is_some_and(|due| due <= now) {
+            let records = self.take_report(now);
+            let is_sent = send_report(&records, link);
             assert!(is_sent, "can_request was checked");
         }
-        if self.ops.waiters.asked.is_none()
-            && let Some(at) = self.ops.slots.oldest_parked(|park| *park == Park::Waiters)
+        if self.asked.is_none()
+            && let Some(at) = engine.slots.oldest_parked(|park| *park == Park::Waiters)
         {
-            let request = match self.ops.slots.body(at).request.op {
+            let request = match engine.slots.body(at).request.op {
                 Op::Query(Query::Waiters { from }) => ClientRequest::ListWaiters(from),
                 Op::Query(Query::Refuse(it)) if it.is_valid() => ClientRequest::RefuseWaiters(it),
-                _ => return self.finish(at, Err(OpError::Invalid)),
+                _ => return engine.slots.finish(at, Err(OpError::Invalid)),
             };
-            self.ops.waiters.asked = self.link.send(&request).then(|| self.ops.slots.id(at));
+            self.asked = link.send(&request).then(|| engine.slots.id(at));
         }
     }
+}
+
+/// Whether requests may stay unanswered for long.
+fn may_watch(mount: Conditions) -> bool {
+    mount.lifecycle == Lifecycle::Mounted && !mount.is_preparing_reload
+}
+
+fn can_report(link: &Link<'_>) -> bool {
+    link.can_send(Kind::ReportWaiters)
+}
+
+fn send_report(records: &[WaiterRecord], link: &mut Link<'_>) -> bool {
+    let report = WaiterList::new(records).expect("the mount built this list");
+    link.send(&ClientRequest::ReportWaiters(report))
 }

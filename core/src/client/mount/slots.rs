@@ -25,10 +25,10 @@
 //! * A query about empty queues searches nothing. Each step makes dozens of them.
 //! * One user cannot take all slots: see [`FairShare`].
 
+use super::MountLimits;
 use crate::arena::{Arena, ArenaFull, LazyVec};
-use crate::client::fs::Task;
+use crate::client::fs::{Task, Wait};
 use crate::client::items::{Key, Range};
-use crate::client::mount::MountLimits;
 use crate::client::op::{
     self, Caller, IoRange, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, Transfer,
 };
@@ -43,7 +43,7 @@ use outrider_hal::Instant;
 
 /// The event that a parked operation waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::client::mount) enum Park {
+pub(super) enum Park {
     /// An item cache fill; `asked` once the reader has accepted it.
     Fill { at: Key, range: Range, asked: bool },
     /// A transaction to become durable.
@@ -123,7 +123,7 @@ impl Park {
 
 /// The state of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::client::mount) enum Stage {
+pub(super) enum Stage {
     Free,
     Ready,
     Parked(Park),
@@ -138,7 +138,7 @@ pub(in crate::client::mount) enum Stage {
 /// An answer that the platform has not polled yet.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is no heap, and transfers are the usual case")]
-pub(in crate::client::mount) enum PendingAnswer {
+pub(super) enum PendingAnswer {
     Done(Result<Reply, OpError>),
     Transfer(Transfer),
     Ask(op::Question),
@@ -309,23 +309,23 @@ fn group_of(queue: Queue, group: u64, age: u64) -> RangeInclusive<Lookup> {
 const DELETIONS: RangeInclusive<Lookup> = Lookup::Request(None)..=Lookup::Request(None);
 
 /// An operation.
-pub(in crate::client::mount) struct Body<'m> {
-    pub(in crate::client::mount) request: Request<&'m mut [u8]>,
-    pub(in crate::client::mount) task: Task,
-    pub(in crate::client::mount) answer: Option<PendingAnswer>,
+pub(super) struct Body<'m> {
+    pub(super) request: Request<&'m mut [u8]>,
+    pub(super) task: Task,
+    pub(super) answer: Option<PendingAnswer>,
     /// Its answer needs no lease: it was interrupted, or returns data that no lock covers.
-    pub(in crate::client::mount) unleased: bool,
+    pub(super) unleased: bool,
     /// The TTLs of its reply.
-    pub(in crate::client::mount) ttl: ReplyTtl,
-    pub(in crate::client::mount) has_awaited_lock: bool,
+    pub(super) ttl: ReplyTtl,
+    pub(super) has_awaited_lock: bool,
     /// The inode, if this is a deletion.
-    pub(in crate::client::mount) deletes: Option<Ino>,
+    pub(super) deletes: Option<Ino>,
     /// The range to be zeroed on the device.
-    pub(in crate::client::mount) zero: Option<IoRange>,
+    pub(super) zero: Option<IoRange>,
     /// The platform is executing an allocating write for it.
-    pub(in crate::client::mount) is_allocating: bool,
+    pub(super) is_allocating: bool,
     /// Number of read failures so far.
-    pub(in crate::client::mount) failures: u8,
+    pub(super) failures: u8,
 }
 
 impl Body<'_> {
@@ -348,7 +348,7 @@ impl Body<'_> {
 }
 
 /// The table of operations.
-pub(in crate::client::mount) struct Slots<'m> {
+pub(super) struct Slots<'m> {
     states: Indexed<'m, State, 4>,
     bodies: LazyVec<'m, Body<'m>>,
     requests_max: u32,
@@ -367,10 +367,7 @@ pub(in crate::client::mount) struct Slots<'m> {
 }
 
 impl<'m> Slots<'m> {
-    pub(in crate::client::mount) fn carve(
-        arena: &mut Arena<'m>,
-        limits: &MountLimits,
-    ) -> Result<Self, ArenaFull> {
+    pub(super) fn carve(arena: &mut Arena<'m>, limits: &MountLimits) -> Result<Self, ArenaFull> {
         let count = limits.requests + limits.deletions + limits.prefetches;
         Ok(Slots {
             states: Indexed::carve(arena, count)?,
@@ -390,19 +387,19 @@ impl<'m> Slots<'m> {
     }
 
     /// Number of slots in use.
-    pub(in crate::client::mount) fn used(&self) -> usize {
+    pub(super) fn used(&self) -> usize {
         self.states.len() as usize
     }
 
     /// Total number of slots.
-    pub(in crate::client::mount) fn count(&self) -> u32 {
+    pub(super) fn count(&self) -> u32 {
         self.requests_max + self.deletions_max + self.prefetches_max
     }
 
     /// Accepts a request if its user's share allows. An urgent request may take any slot, including
     /// the last, which is reserved for it.
     #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
-    pub(in crate::client::mount) fn begin(
+    pub(super) fn begin(
         &mut self,
         id: op::RequestId,
         is_urgent: bool,
@@ -423,12 +420,12 @@ impl<'m> Slots<'m> {
     }
 
     /// A limit that was reached since the last call.
-    pub(in crate::client::mount) fn poll_limit(&mut self) -> Option<LimitReached> {
+    pub(super) fn poll_limit(&mut self) -> Option<LimitReached> {
         self.reached.poll()
     }
 
     /// Begins a task that frees space of an inode, in a slot for deletions, if one is free.
-    pub(in crate::client::mount) fn begin_background(&mut self, ino: Ino, task: Task) -> bool {
+    pub(super) fn begin_background(&mut self, ino: Ino, task: Task) -> bool {
         if !self.has_room_for_deletion() {
             return false;
         }
@@ -444,51 +441,48 @@ impl<'m> Slots<'m> {
     }
 
     /// Whether a prefetch could begin.
-    pub(in crate::client::mount) fn has_room_for_prefetch(&self) -> bool {
+    pub(super) fn has_room_for_prefetch(&self) -> bool {
         self.prefetches < self.prefetches_max
     }
 
     /// Begins a prefetch, for which there is room. It is a background task of inode 0.
-    pub(in crate::client::mount) fn begin_prefetch(&mut self, task: Task) {
+    pub(super) fn begin_prefetch(&mut self, task: Task) {
         self.prefetches += 1;
         self.enter_background(Ino(0), task);
     }
 
     /// A prefetch in progress.
-    pub(in crate::client::mount) fn find_prefetch(&self) -> Option<usize> {
+    pub(super) fn find_prefetch(&self) -> Option<usize> {
         self.slots(DELETIONS).find(|at| self.bodies[*at].task.is_prefetch())
     }
 
     /// Whether new background tasks must wait.
-    pub(in crate::client::mount) fn are_deletions_paused(&self) -> bool {
+    pub(super) fn are_deletions_paused(&self) -> bool {
         self.are_deletions_paused
     }
 
     /// Whether a deletion could begin.
-    pub(in crate::client::mount) fn has_room_for_deletion(&self) -> bool {
+    pub(super) fn has_room_for_deletion(&self) -> bool {
         self.deletions - self.prefetches < self.deletions_max && !self.are_deletions_paused
     }
 
     /// Sets whether new deletions and other background tasks must wait.
-    pub(in crate::client::mount) fn pause_deletions(&mut self, are_paused: bool) {
+    pub(super) fn pause_deletions(&mut self, are_paused: bool) {
         self.are_deletions_paused = are_paused;
     }
 
     /// An upper bound on the slots in use.
-    pub(in crate::client::mount) fn high_water(&self) -> usize {
+    pub(super) fn high_water(&self) -> usize {
         self.states.slots_end() as usize
     }
 
     /// A deletion or other background task whose stage matches `sort`.
-    pub(in crate::client::mount) fn find_background(
-        &self,
-        sort: impl Fn(Stage) -> bool,
-    ) -> Option<usize> {
+    pub(super) fn find_background(&self, sort: impl Fn(Stage) -> bool) -> Option<usize> {
         self.slots(DELETIONS).find(|at| sort(self.state(*at).stage))
     }
 
     /// Inodes that are being deleted.
-    pub(in crate::client::mount) fn deleting(&self) -> impl Iterator<Item = Ino> + '_ {
+    pub(super) fn deleting(&self) -> impl Iterator<Item = Ino> + '_ {
         self.states.range(DELETIONS).filter_map(|slot| self.bodies[slot as usize].deletes)
     }
 
@@ -514,7 +508,7 @@ impl<'m> Slots<'m> {
     }
 
     /// Frees a slot, and returns its request's buffer.
-    pub(in crate::client::mount) fn end(&mut self, at: usize) -> Option<OpBuffer<&'m mut [u8]>> {
+    pub(super) fn end(&mut self, at: usize) -> Option<OpBuffer<&'m mut [u8]>> {
         let state = self.states.remove(at as u32);
         self.deletions -= u32::from(state.request.is_none());
         self.prefetches -= u32::from(self.bodies[at].task.is_prefetch());
@@ -524,32 +518,26 @@ impl<'m> Slots<'m> {
     }
 
     /// Interrupts a request: it must end by `due`, unless it was interrupted earlier.
-    pub(in crate::client::mount) fn signal(&mut self, at: usize, due: Instant) {
+    pub(super) fn signal(&mut self, at: usize, due: Instant) {
         self.states.update(at as u32, |state| _ = state.signal.get_or_insert(Signal::Due(due)));
     }
 
     /// The first name-changing operation that waits for a lock and matches the predicate.
-    pub(in crate::client::mount) fn waits_for_lock(
-        &self,
-        matches: impl Fn(&Body<'m>) -> bool,
-    ) -> Option<usize> {
+    pub(super) fn waits_for_lock(&self, matches: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
         self.slots(group_of(LOCK, 1, 0)).find(|at| matches(&self.bodies[*at]))
     }
 
     /// An operation that waits for quotas and matches the predicate.
-    pub(in crate::client::mount) fn waits_for_account(
-        &self,
-        matches: impl Fn(&Body<'m>) -> bool,
-    ) -> Option<usize> {
+    pub(super) fn waits_for_account(&self, matches: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
         let waits = |at: &usize| matches!(self.stage(*at), Stage::Parked(Park::Account));
         (0..self.high_water()).filter(waits).find(|at| matches(&self.bodies[*at]))
     }
 
-    pub(in crate::client::mount) fn body(&mut self, at: usize) -> &mut Body<'m> {
+    pub(super) fn body(&mut self, at: usize) -> &mut Body<'m> {
         &mut self.bodies[at]
     }
 
-    pub(in crate::client::mount) fn stage(&self, at: usize) -> Stage {
+    pub(super) fn stage(&self, at: usize) -> Stage {
         self.states.get(at as u32).map_or(Stage::Free, |state| state.stage)
     }
 
@@ -568,7 +556,7 @@ impl<'m> Slots<'m> {
     }
 
     /// Moves an operation to a stage other than [`Stage::Free`].
-    pub(in crate::client::mount) fn set_stage(&mut self, at: usize, stage: Stage) {
+    pub(super) fn set_stage(&mut self, at: usize, stage: Stage) {
         let is_over = stage == Stage::Answering
             && matches!(self.bodies[at].answer, Some(PendingAnswer::Done(_)));
         let rests = is_over || matches!(stage, Stage::Parked(park) if !park.is_local());
@@ -577,14 +565,65 @@ impl<'m> Slots<'m> {
         });
     }
 
+    /// Queues an operation's answer for the platform.
+    pub(super) fn set_answer(&mut self, at: usize, answer: PendingAnswer) {
+        self.body(at).answer = Some(answer);
+        self.set_stage(at, Stage::Answering);
+    }
+
+    /// Parks an operation after an attempt.
+    pub(super) fn park(&mut self, at: usize, wait: Wait) {
+        // These waits may outlast an invalidation of the kernel's caches.
+        self.body(at).has_awaited_lock |= matches!(wait, Wait::Lock(_) | Wait::Fence);
+        let park = match wait {
+            Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
+            Wait::Durable => Park::Durable,
+            Wait::Synced { data_only } => Park::Synced { data_only },
+            Wait::Snapshot => Park::Snapshot,
+            Wait::Lock(_) => Park::Lock,
+            Wait::Busy(ino) => return self.park_busy(at, ino),
+            Wait::Inos(_) => Park::Inos,
+            Wait::Blocks => Park::Blocks,
+            Wait::Account => Park::Account,
+            Wait::Declared => Park::Declared,
+            Wait::Fence => Park::Fence,
+            Wait::Space(_) => unreachable!("handled by await_space"),
+        };
+        self.set_stage(at, Stage::Parked(park));
+    }
+
+    /// Answers a request, which no longer holds anything.
+    pub(super) fn finish(&mut self, at: usize, result: Result<Reply, OpError>) {
+        self.wake_busy(at, None);
+        self.set_answer(at, PendingAnswer::Done(result));
+    }
+
+    /// Wakes waiters for inodes after an operation has run or was aborted; `blocked_on` is the
+    /// claimed inode that it now waits for.
+    ///
+    /// Releasing an inode wakes only the oldest waiter, which passes a baton to the next when it
+    /// has run. The baton stops at a waiter that is blocked by a claim, whose release starts a new
+    /// one. So a release costs no more attempts than there are operations that can proceed.
+    pub(super) fn wake_busy(&mut self, at: usize, blocked_on: Option<Ino>) {
+        while let Some(ino) = self.body(at).task.poll_released() {
+            self.pass_baton(ino, 0);
+        }
+        if let Some((ino, age)) = self.take_baton(at)
+            && blocked_on != Some(ino)
+            && !is_active(Mutant::WakeupNotPassedOn)
+        {
+            self.pass_baton(ino, age);
+        }
+    }
+
     /// Parks an operation until another releases this inode.
-    pub(in crate::client::mount) fn park_busy(&mut self, at: usize, ino: Ino) {
+    fn park_busy(&mut self, at: usize, ino: Ino) {
         self.update(at, |state| state.awaited = ino);
         self.set_stage(at, Stage::Parked(Park::Busy));
     }
 
     /// Wakes the oldest operation from this age on that waits for an inode, and hands it the baton.
-    pub(in crate::client::mount) fn wake_busy(&mut self, ino: Ino, age: u64) {
+    fn pass_baton(&mut self, ino: Ino, age: u64) {
         if self.lengths.of(BUSY) > 0
             && let Some(slot) = self.states.first(group_of(BUSY, ino.0, age))
         {
@@ -593,7 +632,7 @@ impl<'m> Slots<'m> {
     }
 
     /// If the operation has the baton: the inode, and the age from which waiters follow it.
-    pub(in crate::client::mount) fn take_baton(&mut self, at: usize) -> Option<(Ino, u64)> {
+    fn take_baton(&mut self, at: usize) -> Option<(Ino, u64)> {
         let State { has_baton, awaited, age, .. } = *self.state(at);
         has_baton.then(|| {
             self.update(at, |state| state.has_baton = false);
@@ -601,7 +640,7 @@ impl<'m> Slots<'m> {
         })
     }
 
-    pub(in crate::client::mount) fn id(&self, at: usize) -> op::RequestId {
+    pub(super) fn id(&self, at: usize) -> op::RequestId {
         self.state(at).request.map_or(op::RequestId(0), |(id, _)| id)
     }
 
@@ -624,13 +663,13 @@ impl<'m> Slots<'m> {
     }
 
     /// The slot of a request in progress.
-    pub(in crate::client::mount) fn find(&self, id: op::RequestId) -> Option<usize> {
+    pub(super) fn find(&self, id: op::RequestId) -> Option<usize> {
         self.states.find(Lookup::Request(Some(id))).map(|slot| slot as usize)
     }
 
     /// The oldest operation whose stage matches `sort`; but see
     /// [`oldest_parked`](Self::oldest_parked).
-    pub(in crate::client::mount) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
+    pub(super) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
         let heads =
             [Queue::Running, Queue::Backlog, Queue::Answering].map(|queue| self.first(queue));
         let others = heads.into_iter().flatten().chain(self.slots(all_of(Queue::Away)));
@@ -639,29 +678,26 @@ impl<'m> Slots<'m> {
     }
 
     /// The oldest runnable operation: it is active, or may become so.
-    pub(in crate::client::mount) fn oldest_ready(&self) -> Option<usize> {
+    pub(super) fn oldest_ready(&self) -> Option<usize> {
         let backlog = if self.active < self.active_max { self.first(Queue::Backlog) } else { None };
         self.oldest_of(self.first(Queue::Running).into_iter().chain(backlog))
     }
 
     /// Activates and returns the oldest runnable operation.
-    pub(in crate::client::mount) fn start_oldest_ready(&mut self) -> Option<usize> {
+    pub(super) fn start_oldest_ready(&mut self) -> Option<usize> {
         let at = self.oldest_ready()?;
         self.update(at, |state| state.is_active = true);
         Some(at)
     }
 
     /// The oldest operation with a pending answer.
-    pub(in crate::client::mount) fn oldest_answering(&self) -> Option<usize> {
+    pub(super) fn oldest_answering(&self) -> Option<usize> {
         self.first(Queue::Answering)
     }
 
     /// The oldest operation whose wait matches `sort`. Of those that wait for a lock or an inode,
     /// only the first group is considered.
-    pub(in crate::client::mount) fn oldest_parked(
-        &self,
-        sort: impl Fn(&Park) -> bool,
-    ) -> Option<usize> {
+    pub(super) fn oldest_parked(&self, sort: impl Fn(&Park) -> bool) -> Option<usize> {
         if !self.lengths.has_parked() {
             return None;
         }
@@ -670,13 +706,13 @@ impl<'m> Slots<'m> {
     }
 
     /// The oldest operation with a pending answer that needs no lease.
-    pub(in crate::client::mount) fn oldest_unleased(&self) -> Option<usize> {
+    pub(super) fn oldest_unleased(&self) -> Option<usize> {
         self.slots(all_of(Queue::Answering)).find(|at| self.bodies[*at].unleased)
     }
 
     /// An interrupted request whose delay has expired and that can end, because it has no platform
     /// or device I/O in flight.
-    pub(in crate::client::mount) fn overdue(
+    pub(super) fn overdue(
         &mut self,
         now: Instant,
         ends: impl Fn(&Body<'_>) -> bool,
@@ -704,7 +740,7 @@ impl<'m> Slots<'m> {
     }
 
     /// The earliest expiry of an interrupted request's delay.
-    pub(in crate::client::mount) fn next_signal(&self) -> Option<Instant> {
+    pub(super) fn next_signal(&self) -> Option<Instant> {
         let due = |at| Lookup::Signal(Signal::Due(Instant(at)));
         match self.states[self.states.first(due(0)..=due(u64::MAX))?].signal? {
             Signal::Due(due) => Some(due),
@@ -713,12 +749,12 @@ impl<'m> Slots<'m> {
     }
 
     /// The oldest operation whose zeroing has not begun.
-    pub(in crate::client::mount) fn next_to_zero(&self) -> Option<usize> {
+    pub(super) fn next_to_zero(&self) -> Option<usize> {
         self.mixed(|park| *park == Park::Zeroing).find(|at| self.bodies[*at].zero.is_some())
     }
 
     /// Wakes all operations whose wait matches `sort`.
-    pub(in crate::client::mount) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
+    pub(super) fn wake(&mut self, sort: impl Fn(&Park) -> bool) {
         for queue in self.lengths.parked(&sort) {
             while let Some(at) = self.first(queue) {
                 self.set_stage(at, Stage::Ready);
@@ -735,18 +771,18 @@ impl<'m> Slots<'m> {
     }
 
     /// Whether any operation's wait matches `sort`.
-    pub(in crate::client::mount) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
+    pub(super) fn waits(&self, sort: impl Fn(&Park) -> bool) -> bool {
         self.oldest_parked(sort).is_some()
     }
 
     /// Number of operations whose wait matches `sort`.
-    pub(in crate::client::mount) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
+    pub(super) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
         let queued: u32 = self.lengths.parked(&sort).map(|queue| self.lengths.of(queue)).sum();
         queued as usize + self.mixed(&sort).count()
     }
 
     /// The earliest retry time or timeout of a parked operation.
-    pub(in crate::client::mount) fn next_time(&self) -> Option<Instant> {
+    pub(super) fn next_time(&self) -> Option<Instant> {
         let time = |stage| match stage {
             Stage::Parked(Park::Until(at) | Park::Watch { until: at, .. }) => Some(at),
             _ => None,

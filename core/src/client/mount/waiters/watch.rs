@@ -15,7 +15,7 @@ use outrider_hal::Instant;
 
 /// A mount's side of its watch on the leader's table of waiters.
 #[derive(Debug, Default)]
-pub(in crate::client::mount) struct Watch {
+pub(crate) struct Watch {
     generation: u64,
     /// The files that this mount has staged, and not reported yet.
     staged_here: Deque<Ino, WAITERS_MAX>,
@@ -35,18 +35,18 @@ impl Watch {
     }
 
     /// Records that the leader may have a new waiter.
-    pub(in crate::client::mount) fn advance(&mut self, now: Instant) {
+    pub(crate) fn advance(&mut self, now: Instant) {
         self.generation = now.0.max(self.generation + 1);
     }
 
     /// Handles the answer to a watch.
-    pub(in crate::client::mount) fn on_answer(&mut self, now: Instant, staged: &WaiterList<'_>) {
+    pub(crate) fn on_answer(&mut self, now: Instant, staged: &WaiterList<'_>) {
         self.advance(now);
         staged.iter().for_each(|(key, _)| add(&mut self.staged_elsewhere, key.ino));
     }
 
     /// Notes the file of an operation that has brought blocks online.
-    pub(super) fn note_result(&mut self, op: &Op, result: &Result<Reply, OpError>) {
+    pub(crate) fn note_result(&mut self, op: &Op, result: &Result<Reply, OpError>) {
         if let Op::Archive(ArchiveOp::Stage { ino, .. } | ArchiveOp::Punch { ino, .. }) = op
             && matches!(result, Ok(Reply::Offset(1..)))
         {
@@ -66,7 +66,7 @@ impl Watch {
     }
 
     /// Takes an awaited file that another mount has staged.
-    pub(super) fn poll_staged(&mut self) -> Option<Ino> {
+    pub(crate) fn poll_staged(&mut self) -> Option<Ino> {
         self.staged_elsewhere.pop_front()
     }
 }

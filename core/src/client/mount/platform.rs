@@ -1,0 +1,206 @@
+//! The calls of the platform: its requests and their answers, and the work that it does for the
+//! mount. Each is passed to the engine, or to the part that it concerns.
+
+use super::Mount;
+use super::conditions::Lifecycle;
+use super::slots::{Park, PendingAnswer, Stage};
+use crate::client::op::archive::Awaited;
+use crate::client::op::{self, Answer, Op, OpError, Request, RequestId, Resume};
+use crate::fair_share::LimitReached;
+use crate::format::wire::message::TrimRequest;
+use crate::format::{BlockNo, Ino};
+use core::time::Duration;
+use outrider_hal::Instant;
+
+/// The time for which a request continues after a signal. Most signals are handled, by programs
+/// that do not expect EINTR from files; a killed process waits no longer than this.
+const INTERRUPT_DELAY: Duration = Duration::from_secs(1);
+
+impl<'m> Mount<'m> {
+    /// Accepts a request, which the next [`step`](crate::node::Node::step) starts. Returns it if
+    /// its user has no slot left until another request ends, or if the mount has ended or is
+    /// unmounting: see [`state`](Self::state).
+    #[expect(clippy::result_large_err, reason = "there is no heap, and the caller gets it back")]
+    pub fn submit(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        mut request: Request<&'m mut [u8]>,
+    ) -> Result<(), Request<&'m mut [u8]>> {
+        if matches!(request.op, Op::Forget { .. }) {
+            self.engine.forget(now, &mut request);
+            return Ok(());
+        }
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted => {}
+            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
+                return Err(request);
+            }
+        }
+        let closed = match request.op {
+            Op::Release { ino, handle } => Some((ino, handle)),
+            _ => None,
+        };
+        let park = match request.op {
+            Op::Statfs { .. } => Some(Park::Statfs),
+            Op::Flush { ino, .. } => self.engine.file_locks.close_barrier(ino).map(Park::Closing),
+            _ => None,
+        };
+        let at =
+            self.engine.slots.begin(id, self.blocks_page_invalidation(&request.op), request)?;
+        if let Some((ino, handle)) = closed {
+            self.engine.file_locks.release(ino, handle.0);
+        }
+        if let Some(park) = park {
+            self.engine.slots.set_stage(at, Stage::Parked(park));
+        }
+        self.delay_retry(at);
+        self.trace_request(now, at);
+        Ok(())
+    }
+
+    /// The next answer for the platform. Drain these promptly after each
+    /// [`step`](crate::node::Node::step), because an answer is valid only under the lease.
+    pub fn poll_answer(&mut self) -> Option<(RequestId, Answer<&'m mut [u8]>)> {
+        if let Some((id, result)) = self.poll_file_lock().or_else(|| self.trimmer.poll_answer()) {
+            return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
+        }
+        let at = if self.link.lease.is_expired() && !self.has_ended() {
+            self.engine.slots.oldest_unleased()?
+        } else {
+            self.engine.slots.oldest_answering()?
+        };
+        let id = self.engine.slots.id(at);
+        let mut pending_answer =
+            self.engine.slots.body(at).answer.take().expect("the slot has an answer");
+        if self.has_ended() && !matches!(pending_answer, PendingAnswer::Done(_)) {
+            pending_answer = PendingAnswer::Done(Err(OpError::Io));
+        }
+        let answer = match pending_answer {
+            PendingAnswer::Transfer(transfer) => {
+                if transfer.is_allocating() {
+                    self.engine.slots.body(at).is_allocating = true;
+                    self.allocating.on_issued();
+                }
+                self.engine.slots.set_stage(at, Stage::Transferring);
+                Answer::Transfer(transfer)
+            }
+            PendingAnswer::Ask(question) => {
+                self.engine.slots.set_stage(at, Stage::CheckingAccess);
+                Answer::Ask(self.engine.slots.body(at).request.caller.clone(), question)
+            }
+            PendingAnswer::Done(result) => {
+                self.engine.counters.requests += 1;
+                self.trace_result(at, &result);
+                let reply_ttl = self.engine.slots.body(at).ttl;
+                let ttl = match self.has_ended() {
+                    true => op::ReplyTtl::default(),
+                    false => reply_ttl.delivered_at(self.engine.locks.invalidations()),
+                };
+                Answer::Done { result, buffer: self.engine.slots.end(at), ttl }
+            }
+        };
+        Some((id, answer))
+    }
+
+    /// Resumes a request after the platform has done what an answer asked for, or interrupts it.
+    /// Has no effect on a request that has ended.
+    pub fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
+        let Some(at) = self.engine.slots.find(id) else {
+            if resume == Resume::Interrupted {
+                self.cancel_file_lock(id);
+                self.trimmer.interrupt(id);
+            }
+            return;
+        };
+        match (self.engine.slots.stage(at), resume) {
+            (Stage::Transferring, Resume::Transferred(result)) => {
+                if core::mem::take(&mut self.engine.slots.body(at).is_allocating) {
+                    self.allocating.on_completed(result.is_ok());
+                }
+                self.engine.slots.body(at).task.transferred(result.is_ok());
+                self.engine.slots.set_stage(at, Stage::Ready);
+            }
+            (Stage::CheckingAccess, Resume::Verdict(question, verdict)) => {
+                self.engine.slots.body(at).request.caller.verdicts.record(question, verdict);
+                self.engine.slots.set_stage(at, Stage::Ready);
+            }
+            (Stage::Parked(Park::Watch { .. }), Resume::Interrupted) => {
+                self.engine.slots.signal(at, now);
+            }
+            (_, Resume::Interrupted) => self.engine.slots.signal(at, now.plus(INTERRUPT_DELAY)),
+            (
+                Stage::Free
+                | Stage::Ready
+                | Stage::Parked(_)
+                | Stage::Answering
+                | Stage::Transferring
+                | Stage::CheckingAccess,
+                Resume::Transferred(_) | Resume::Verdict(..),
+            ) => {}
+        }
+    }
+
+    /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
+    /// frees have been committed. The answer comes like a request's: [`op::Reply::Offset`] with the
+    /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
+    /// device cannot do it. The caller has checked the permission.
+    pub fn submit_trim(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        range: TrimRequest,
+    ) -> Result<(), OpError> {
+        if self.engine.config.read_only {
+            return Err(OpError::ReadOnly);
+        }
+        if range.from >= range.end.min(BlockNo(self.engine.config.volume.blocks())) {
+            return Err(OpError::Invalid);
+        }
+        self.trimmer.submit(now, self.conditions(), id, range)
+    }
+
+    /// Whether the kernel must drop its clean pages, because an evicted client may have changed
+    /// their blocks since they were read. Poll it after each step.
+    pub fn poll_stale_pages(&mut self) -> bool {
+        self.engine.fs.retained.poll_stale_pages()
+    }
+
+    /// A limit that programs have reached since the last call, for the log.
+    pub fn poll_limit(&mut self) -> Option<LimitReached> {
+        let reached = self.engine.slots.poll_limit().or_else(|| self.engine.fs.poll_limit());
+        reached.or_else(|| self.engine.file_locks.poll_limit())
+    }
+
+    /// Sets whether data reported as [transferred](Resume::Transferred) is still in flight to the
+    /// device. The platform hides this from the local host: later reads and writes of these blocks
+    /// are ordered after it, and a device flush starts when all earlier transfers have succeeded or
+    /// were [reported as lost](Self::handle_lost_write). The mount hides it from other hosts by not
+    /// returning blocks meanwhile.
+    pub fn set_write_behind(&mut self, in_flight: bool) {
+        self.engine.has_write_behind = in_flight;
+    }
+
+    /// Records that a request has ended with [`OpError::Offline`], has waited this long so far, and
+    /// will be submitted again. Returns the error number with which an agent has refused it.
+    pub fn note_waiter(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        awaited: Awaited,
+        waited: Duration,
+    ) -> Option<u16> {
+        self.waiters.note(now, id, awaited, waited)
+    }
+
+    /// Records that such a request no longer waits.
+    pub fn end_waiter(&mut self, now: Instant, id: RequestId) {
+        self.waiters.end(now, id);
+    }
+
+    /// A file for which requests wait, and of which another mount has staged blocks. The platform
+    /// should submit those requests again now.
+    pub fn poll_staged(&mut self) -> Option<Ino> {
+        self.waiters.watch.poll_staged()
+    }
+}
