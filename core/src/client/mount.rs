@@ -59,7 +59,10 @@ use crate::format::wire::Kind;
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
+use bad_blocks::BadBlocks;
 use commit::Commit;
+use commit::syncs::Syncs;
+use compaction::Compaction;
 use conditions::{Conditions, Lifecycle};
 use declarations::Declarations;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER};
@@ -72,17 +75,21 @@ use locks::Locking;
 use ops::{aborts, prefetch};
 use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
-use quotas::{Borrowed, Quotas};
+use quotas::Quotas;
+use reservation::Reservation;
 use scans::Scans;
 use shutdown::Shutdown;
 use snapshot::LocalServer;
 use space::Space;
+use space::statfs::StatfsCache;
 use trimmer::Trimmer;
 use waiters::Waiters;
 use write_errors::AllocatingWrites;
 
 mod attempts;
+mod bad_blocks;
 mod commit;
+mod compaction;
 mod conditions;
 mod config;
 mod counters;
@@ -95,10 +102,12 @@ mod handover;
 mod limits;
 mod link;
 mod locks;
+mod messages;
 mod ops;
 mod orphans;
 mod platform;
 mod quotas;
+mod reservation;
 mod scans;
 mod settings;
 mod shutdown;
@@ -142,6 +151,7 @@ pub struct Mount<'m> {
     locking: Locking,
     commit: Commit,
     space: Space,
+    statfs: StatfsCache,
     shutdown: Shutdown,
     freeze: Freeze,
     handover: Handover,
@@ -155,6 +165,10 @@ pub struct Mount<'m> {
     orphans: Orphans,
     trimmer: Trimmer,
     declarations: Declarations,
+    bad_blocks: BadBlocks,
+    reservation: Reservation,
+    compaction: Compaction,
+    syncs: Syncs,
 
     // The interface to the platform.
     actions: Deque<Action<'m>, ACTIONS>,
@@ -191,6 +205,7 @@ impl<'m> Mount<'m> {
             locking: Locking::default(),
             commit: Commit::default(),
             space: Space::default(),
+            statfs: StatfsCache::default(),
             shutdown: Shutdown::default(),
             freeze: Freeze::default(),
             handover: Handover::default(),
@@ -200,6 +215,10 @@ impl<'m> Mount<'m> {
             orphans: Orphans::new(&config.timing),
             trimmer: Trimmer::new(config),
             declarations: Declarations::default(),
+            bad_blocks: BadBlocks::default(),
+            reservation: Reservation::default(),
+            compaction: Compaction::default(),
+            syncs: Syncs::default(),
             actions: Deque::new(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
@@ -229,12 +248,8 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Whether the mount has stopped, and only finishes work already in flight.
     fn has_ended(&self) -> bool {
-        match self.lifecycle {
-            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => true,
-            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => false,
-        }
+        self.lifecycle.has_ended()
     }
 
     /// Whether I/O to the volume may be submitted.
@@ -252,6 +267,7 @@ impl<'m> Mount<'m> {
             is_quiescing: self.shutdown.quiescing,
             is_preparing_reload: self.handover.is_preparing,
             is_freezing: self.is_freezing(),
+            is_draining: self.freeze.is_draining(),
         }
     }
 
@@ -264,11 +280,21 @@ impl<'m> Mount<'m> {
         }
     }
 
+    /// Calls the part that manages space, with what it borrows.
+    fn with_space<T>(
+        &mut self,
+        call: impl FnOnce(&mut Space, &mut space::Borrowed<'_, 'm>) -> T,
+    ) -> T {
+        let mount = self.conditions();
+        let Mount { space, engine, link, statfs, commit, orphans, .. } = self;
+        call(space, &mut space::Borrowed { mount, engine, link, statfs, commit, orphans })
+    }
+
     fn step_quotas(&mut self, now: Instant) -> More {
         self.note_quota_root();
         let mount = self.conditions();
         let Mount { engine, link, orphans, .. } = self;
-        self.quotas.step(now, &mut Borrowed { mount, engine, link, orphans })
+        self.quotas.step(now, &mut quotas::Borrowed { mount, engine, link, orphans })
     }
 
     fn step_declarations(&mut self, now: Instant) -> More {
@@ -277,7 +303,8 @@ impl<'m> Mount<'m> {
     }
 
     fn step_trimmer(&mut self, now: Instant) {
-        let is_freeing = self.trimmer.awaits_frees() && self.is_freeing();
+        let is_freeing =
+            self.trimmer.awaits_frees() && self.orphans.is_freeing(self.conditions(), &self.engine);
         if let Some(until) = self.trimmer.step(now, self.conditions(), is_freeing, &mut self.link) {
             self.orphans.expedite();
             self.commit.expedite_frees(until);
@@ -320,8 +347,14 @@ impl<'m> Node<'m> for Mount<'m> {
                 aborts::abandon_background(now, &mut self.engine);
             }
             self.waiters.end_awaits(now, self.conditions(), &mut self.engine);
-            self.step_statfs(now);
-            self.step_space(now);
+            self.statfs.step(
+                now,
+                self.conditions(),
+                &mut self.orphans,
+                &mut self.engine,
+                &self.link,
+            );
+            self.with_space(|space, cx| space.step_checks(now, cx));
         }
         let mut more = More::No;
         if self.may_submit() {
@@ -331,9 +364,15 @@ impl<'m> Node<'m> for Mount<'m> {
                 self.step_revokes(now),
                 self.step_operations(now),
                 self.step_declarations(now),
-                self.step_transaction(now),
+                self.commit.step(now, self.conditions(), &self.syncs, &mut self.engine, &self.link),
                 self.step_quotas(now),
-                self.step_syncs(now),
+                self.syncs.step(
+                    now,
+                    self.conditions(),
+                    || self.commit.dirty_since_ms(now, &self.link),
+                    &mut self.engine,
+                    &self.link,
+                ),
             ] {
                 more = if more_of == More::Yes { More::Yes } else { more };
             }
@@ -345,11 +384,13 @@ impl<'m> Node<'m> for Mount<'m> {
         if prefetch::step(now, self.conditions(), &mut self.engine) == More::Yes {
             more = More::Yes;
         }
-        self.send_transaction(now);
-        if self.step_loans(now) == More::Yes {
+        self.commit.send(now, self.conditions(), &mut self.engine, &mut self.link);
+        if self.with_space(|space, cx| space.step(now, cx)) == More::Yes {
             more = More::Yes;
         }
-        if self.step_compaction(now) == More::Yes {
+        if self.compaction.step(now, self.conditions(), &mut self.engine, &mut self.link)
+            == More::Yes
+        {
             more = More::Yes;
         }
         if self.step_snapshot(now) == More::Yes {
@@ -359,7 +400,7 @@ impl<'m> Node<'m> for Mount<'m> {
             more = More::Yes;
         }
         self.step_trimmer(now);
-        self.collect_bad_blocks();
+        self.bad_blocks.collect(self.conditions(), &mut self.engine);
         self.step_requests(now);
         self.step_shutdown(now);
         // Serialize this step's requests and answers into the send buffers.
@@ -379,7 +420,10 @@ impl<'m> Node<'m> for Mount<'m> {
     fn poll_timeout(&self) -> Option<Instant> {
         let up = self.link.is_up() && !self.shutdown.quiescing && self.link.can_send(Kind::Root);
         let root = up.then(|| self.link.lease.renewal_due()).flatten();
-        let statfs = self.statfs_due().filter(|_| up && self.can_send_statfs());
+        let statfs = self
+            .statfs
+            .request_time(&self.engine)
+            .filter(|_| up && StatfsCache::can_send(&self.link));
         let mount = self.conditions();
         let works = mount.may_submit;
         let due = [
@@ -387,22 +431,22 @@ impl<'m> Node<'m> for Mount<'m> {
             root,
             statfs,
             self.orphans.poll_timeout(mount, up, &self.link),
-            self.loans_due(),
+            self.space.retry_time(&self.engine),
             works.then(|| self.engine.locks.poll_timeout()).flatten(),
             works.then(|| self.engine.slots.next_time()).flatten(),
             self.engine.slots.next_signal(),
             self.engine.file_locks.poll_timeout(),
-            self.transaction_timeout(),
+            self.commit.poll_timeout(mount, &self.syncs, &self.engine, &self.link),
             self.quotas.poll_timeout(mount, &self.engine.fs, &self.link),
             self.declarations.poll_timeout(mount),
-            self.sync_timeout(),
-            self.compaction_timeout(),
+            self.syncs.poll_timeout(mount, &self.engine, &self.link),
+            self.compaction.poll_timeout(mount, &self.engine, &self.link),
             self.trimmer.poll_timeout(mount, &self.link),
             self.waiters.report_time(mount, &self.engine, &self.link),
-            self.report_timeout(),
+            self.bad_blocks.report_timeout(mount, &self.link),
             self.shutdown_timeout(),
             self.freeze.deadline(),
-            self.device_check_timeout(),
+            self.link.device_check_timeout(mount),
             (works || self.has_inherited_lease())
                 .then_some(self.link.lease.until())
                 .filter(|_| !is_active(Mutant::AnswerAfterLease)),

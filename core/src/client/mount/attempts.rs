@@ -111,7 +111,9 @@ impl Mount<'_> {
                 self.finish(at, result);
                 retrier.into_iter().for_each(|pid| self.locking.expect_retry(now, pid));
             }
-            Step::Wait(Wait::Space(blocks)) => self.await_space(now, at, blocks),
+            Step::Wait(Wait::Space(blocks)) => {
+                self.with_space(|space, cx| space.begin_check(now, at, blocks, cx));
+            }
             Step::Wait(wait) => self.engine.slots.park(at, wait),
             Step::Transfer(transfer) => {
                 self.engine.slots.set_answer(at, PendingAnswer::Transfer(transfer));

@@ -11,6 +11,16 @@ pub(super) enum Lifecycle {
     Refused,
 }
 
+impl Lifecycle {
+    /// Whether the mount has stopped, and only finishes work already in flight.
+    pub(super) fn has_ended(self) -> bool {
+        match self {
+            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => true,
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => false,
+        }
+    }
+}
+
 /// The conditions that decide whether a part may act. They are taken again for each call of a part,
 /// and no part changes them.
 #[derive(Debug, Clone, Copy)]
@@ -29,4 +39,13 @@ pub(super) struct Conditions {
     pub(super) is_preparing_reload: bool,
     /// The volume is frozen, or a freeze is being reached.
     pub(super) is_freezing: bool,
+    /// That freeze waits for the commit of all dirty items.
+    pub(super) is_draining: bool,
+}
+
+impl Conditions {
+    /// Whether the mount has stopped, and only finishes work already in flight.
+    pub(super) fn has_ended(self) -> bool {
+        self.lifecycle.has_ended()
+    }
 }

@@ -8,9 +8,12 @@
 
 use super::Mount;
 use super::link::device_check::DeviceCheck;
+use super::shutdown::Refusal;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
+use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::block::Magic;
 use crate::format::wire::message::AT_ONCE_MAX;
 use crate::node::{Action, More};
 use crate::quorum::Watcher;
@@ -50,7 +53,7 @@ impl<'m> Mount<'m> {
                 action
             } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
                 Action::Block(request)
-            } else if let Some(request) = self.poll_device_check(now) {
+            } else if let Some(request) = self.link.poll_device_check(now, self.conditions()) {
                 Action::Block(request)
             } else if let Some(request) = may.then(|| self.engine.reader.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_READER))
@@ -127,12 +130,26 @@ impl<'m> Mount<'m> {
             TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
             TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.engine.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
-            TAG_DEVICE_CHECK..TAG_ZEROING => self.on_device_check(now, done),
+            TAG_DEVICE_CHECK..TAG_ZEROING => {
+                if self.link.on_device_check(now, done, self.conditions(), &mut self.engine) {
+                    self.refuse(now, Refusal::VolumeGone);
+                }
+            }
             TAG_ZEROING..TAG_COMPACT => {
                 self.engine.zeroing.handle_completion(untagged(done, TAG_ZEROING));
             }
             TAG_COMPACT.. => self.engine.compactor.handle_completion(untagged(done, TAG_COMPACT)),
         }
+    }
+
+    fn on_journal(&mut self, now: Instant, done: Completion<'m>) {
+        if let (BlockOp::Read(blkno, _), Err(_)) = (&done.op, done.result) {
+            // Nothing is lost: the sync falls back to a transaction.
+            let (blkno, kind, cause) = (*blkno, Magic::EvictionEpoch, Cause::Unreadable);
+            let bad = BadBlock { blkno, kind, seq: 0, cause, is_recovered: true };
+            self.bad_blocks.record(bad, self.conditions(), &mut self.engine);
+        }
+        self.syncs.on_completed(now, done, &mut self.engine);
     }
 }
 

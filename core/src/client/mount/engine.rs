@@ -18,8 +18,9 @@ use crate::client::op::{Request, Statfs};
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
 use crate::file_locks::client::FileLockClient;
-use crate::format::CommitNo;
+use crate::format::journal::JournalOwner;
 use crate::format::key::NameSecret;
+use crate::format::{ClientId, CommitNo};
 use crate::lock::client::{Class, LockClient, OpId, Revocation};
 use crate::mutant::{Mutant, is_active};
 use crate::trace::{TraceEvent, Tracer};
@@ -146,6 +147,13 @@ impl<'m> Engine<'m> {
     /// Releases all that the operation in a slot holds, because it is aborted.
     pub(super) fn end_task(&mut self, now: Instant, at: usize) {
         self.fs.end_task(&mut context!(self, now, at as u32), &mut self.slots.body(at).task);
+    }
+
+    /// Passes the journal's loan to the journal, once there is one.
+    pub(super) fn lend_journal(&mut self, client: Option<ClientId>) {
+        if let (Some(loan), Some(client)) = (self.loans.journal(), client) {
+            self.journal.lend(loan, JournalOwner { client, nonce: self.config.nonce });
+        }
     }
 
     /// Whether any item is dirty.

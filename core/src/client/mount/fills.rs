@@ -40,7 +40,7 @@ impl Mount<'_> {
         | ReaderEvent::Searched(Err(error))
         | ReaderEvent::Scanned(Err(error)) = &event
         {
-            self.on_read_failed(error);
+            self.bad_blocks.on_read_failed(error, self.conditions(), &mut self.engine);
         }
         match event {
             ReaderEvent::Filled { range } => self.engine.slots.wake(

@@ -132,7 +132,9 @@ impl Mount<'_> {
             Tag::Loans | Tag::Lent | Tag::Returned | Tag::InodeGroup | Tag::JournalLoan => {
                 self.engine.loans.import(tag, fields)
             }
-            Tag::Journal => self.engine.journal.import(fields).map(|()| self.lend_journal()),
+            Tag::Journal => {
+                self.engine.journal.import(fields).map(|()| self.engine.lend_journal(self.client()))
+            }
             Tag::WriteErrors | Tag::Handle | Tag::Inode | Tag::Preallocated => {
                 self.engine.fs.import(tag, fields)
             }

@@ -1,28 +1,22 @@
-//! The connection to the leader: discovery, messages, the lease, and the checks that both use one
-//! device.
+//! The connection to the leader: discovery, the lease, and the checks that both use one device.
 
-mod bad_blocks;
 mod client_info;
 pub(super) mod device_check;
 mod leader;
 mod lease;
-mod messages;
 mod reach_probe;
-mod reservation;
 
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
 use crate::format::layout::spare_blkno;
-use crate::format::wire::Kind;
-use crate::format::wire::message::ClientRequest;
-use crate::net::ClientSessionLimits;
-use bad_blocks::BadBlocks;
+use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::net::{ClientSessionLimits, Ticket};
 use client_info::ClientInfoState;
 use device_check::DeviceCheck;
 use leader::LeaderLink;
 use lease::Lease;
 use outrider_hal::Instant;
-use reservation::ReservationState;
 
 /// State of the client's relation to the leader.
 pub(super) struct Link<'m> {
@@ -30,8 +24,6 @@ pub(super) struct Link<'m> {
     pub(super) lease: Lease,
     device_check: DeviceCheck<'m>,
     client_info: ClientInfoState,
-    bad_blocks: BadBlocks,
-    reservation: ReservationState,
 }
 
 impl<'m> Link<'m> {
@@ -52,8 +44,6 @@ impl<'m> Link<'m> {
             lease: Lease::NONE,
             device_check: DeviceCheck::carve(arena, volume, config.timing.lease, check_tag)?,
             client_info: ClientInfoState::default(),
-            bad_blocks: BadBlocks::default(),
-            reservation: ReservationState::default(),
         })
     }
 
@@ -77,6 +67,18 @@ impl<'m> Link<'m> {
         self.leader.session.request(request).is_ok()
     }
 
+    /// Answers a request of the leader.
+    pub(super) fn answer(&mut self, ticket: Ticket, result: Result<ClientAnswer<'_>, ErrorCode>) {
+        let outcome = result.map_or_else(|error| Outcome::Failed(error, None), Outcome::Done);
+        // This fails only for the ticket of an earlier term, whose leader no longer waits.
+        let _ = self.leader.session.answer(ticket, &outcome);
+    }
+
+    /// Whether the last leader supports these wire features.
+    pub(super) fn has_features(&self, features: u64) -> bool {
+        self.leader.session.has_features(features)
+    }
+
     /// The host's wall clock in milliseconds since 1970; 0 if unknown.
     pub(super) fn clock_ms(&self, now: Instant) -> u64 {
         self.client_info.clock_ms(now)
@@ -89,7 +91,7 @@ impl<'m> Link<'m> {
     }
 
     /// Handles admission by a leader.
-    fn on_admitted(&mut self, now: Instant) {
+    pub(super) fn on_admitted(&mut self, now: Instant) {
         let greeted_at = self.leader.greeted_at();
         self.leader.on_admitted();
         self.device_check.on_admitted(self.leader.greeted(), greeted_at);

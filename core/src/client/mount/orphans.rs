@@ -69,6 +69,11 @@ impl Orphans {
             || engine.slots.deleting().any(|ino| ino != Ino(0))
     }
 
+    /// Whether freed blocks have yet to reach the server.
+    pub(super) fn is_freeing(&self, mount: Conditions, engine: &Engine<'_>) -> bool {
+        engine.loans.is_freeing() || self.is_deleting(mount, engine)
+    }
+
     /// Collects orphans, begins to delete the unused ones, and continues the scan.
     pub(super) fn step(&mut self, now: Instant, mount: Conditions, engine: &mut Engine<'_>) {
         if !mount.is_operating || mount.is_read_only || mount.is_preparing_reload {

@@ -7,8 +7,11 @@ use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::archive::Awaited;
 use crate::client::op::{self, Answer, Op, OpError, Request, RequestId, Resume};
 use crate::fair_share::LimitReached;
-use crate::format::wire::message::TrimRequest;
+use crate::format::bad_block::BadBlock;
+use crate::format::wire::message::{ClientInfo, Preempt, TrimRequest};
 use crate::format::{BlockNo, Ino};
+use crate::mutant::{Mutant, is_active};
+use crate::reservation::{Mode, Passage, Registration};
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -202,5 +205,64 @@ impl<'m> Mount<'m> {
     /// should submit those requests again now.
     pub fn poll_staged(&mut self) -> Option<Ino> {
         self.waiters.watch.poll_staged()
+    }
+
+    /// Sets the client information.
+    pub fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
+        self.link.set_client_info(now, client_info);
+    }
+
+    /// A bad block for the log. Each is returned once.
+    pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
+        self.bad_blocks.poll_log()
+    }
+
+    /// How the volume uses reservations.
+    #[must_use]
+    pub fn reservation_mode(&self) -> Mode {
+        Mode::of(self.settings())
+    }
+
+    /// Decides what happens to writes under the host's current registration. A platform whose
+    /// device has reservations calls this after each step, and steps again if it passes a new one.
+    pub fn passage(&mut self, registration: Option<Registration>) -> Passage {
+        self.reservation.passage(registration, self.reservation_mode(), self.conditions())
+    }
+
+    /// The next host to [preempt](crate::reservation::preempt). No other is returned until
+    /// [`preempted`](Self::preempted) has the result.
+    pub fn poll_preempt(&mut self) -> Option<Preempt> {
+        self.reservation.poll_preempt()
+    }
+
+    /// Reports the result of a preempt: whether it proves the host fenced.
+    pub fn preempted(&mut self, preempt: Preempt, is_proof: bool) {
+        self.reservation.preempted(preempt, is_proof, &mut self.link);
+    }
+
+    /// Starts to make all changes so far durable, as syncfs(2) requires. Returns the ticket for
+    /// [`poll_sync`](Self::poll_sync). A caller that stops waiting need not cancel anything.
+    pub fn begin_sync(&mut self) -> u64 {
+        self.syncs.begin(&self.engine)
+    }
+
+    /// The result of a whole-mount sync, or `None` while it is in progress. May change after each
+    /// [`step`](crate::node::Node::step).
+    ///
+    /// File data lost in a failed flush is not reported here: see
+    /// [`Counters::flushes_failed`](crate::client::mount::Counters::flushes_failed).
+    #[must_use]
+    pub fn poll_sync(&self, ticket: u64) -> Option<Result<(), OpError>> {
+        if matches!(self.lifecycle, Lifecycle::Evicted | Lifecycle::Refused) {
+            return Some(Err(OpError::Io));
+        }
+        let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.engine.journal.is_writing();
+        (self.engine.is_synced(ticket) || is_early).then_some(Ok(()))
+    }
+
+    /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the
+    /// window in which a crash loses changes; it does not close it.
+    pub fn sync_when_idle(&mut self) {
+        self.syncs.enable_when_idle();
     }
 }

@@ -23,7 +23,7 @@ use crate::client::items::key::key_bytes;
 use crate::client::reader::Reader;
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome};
+use crate::format::wire::message::{ClientAnswer, ClientRequest};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::More;
@@ -212,9 +212,7 @@ impl Quotas {
         let waits = !is_active(Mutant::NoticeBeforeCommit) && !cx.engine.fs.accounts.commit(edits);
         self.notice = (waits && now < notice.until()).then_some(notice);
         if self.notice.is_none() {
-            // The request of an earlier leader needs no answer.
-            let done = Outcome::Done(ClientAnswer::LimitsChanged);
-            let _ = cx.link.leader.session.answer(notice.ticket, &done);
+            cx.link.answer(notice.ticket, Ok(ClientAnswer::LimitsChanged));
         }
     }
 

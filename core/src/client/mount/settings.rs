@@ -72,7 +72,7 @@ impl Mount<'_> {
     /// Called when the confirmed settings have changed.
     fn on_settings_changed(&mut self, _now: Instant, old: &Settings) {
         if self.engine.config.volume.blocks() != old.blocks {
-            self.space.statfs.refresh();
+            self.statfs.refresh();
         }
         // Only the settings that the mount read at its start can have a feature too many.
         if old.features & !self.settings().features & INCOMPAT_QUOTAS != 0 {

@@ -34,7 +34,7 @@
 //!   the platform may replace it ([`succession`](super::succession)).
 
 use super::ops::aborts;
-use super::{Lifecycle, Mount};
+use super::{Lifecycle, Mount, space};
 use crate::format::Term;
 use crate::format::quorum::Slot;
 use crate::format::wire::message::ClientRequest;
@@ -216,7 +216,8 @@ impl Mount<'_> {
         }
         let is_idle = self.engine.transactions.is_idle() && !self.engine.journal.is_writing();
         let durable = is_idle && !self.engine.is_dirty();
-        let has_freed = self.orphans.is_empty() && !self.has_last_trims();
+        let has_freed = self.orphans.is_empty()
+            && !space::has_last_trims(self.conditions(), &self.engine, &self.link);
         // The leader needs the client's answer to the end of a freeze.
         if self.is_drained() && has_freed && durable && !self.is_freezing() {
             self.engine.loans.close();

@@ -116,7 +116,7 @@ impl<'m> Mount<'m> {
         }
         self.scans.note_stable(seq_stable);
         self.engine.transactions.open(seq_open);
-        self.space.statfs.update(now, &volume.statfs, &mut self.engine.space);
+        self.statfs.update(now, &volume.statfs, &mut self.engine.space);
         self.link.watch_only(now, self.engine.config.volume.blocks());
         self.snapshot = Some(LocalServer { root, grants: 0 });
         true

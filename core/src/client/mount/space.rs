@@ -1,24 +1,224 @@
-//! Space: loans, free-space figures, and compaction on behalf of the leader.
+//! The timing of a mount's loan requests, and what it reclaims before it reports ENOSPC.
+//!
+//! # Invariants
+//!
+//! * The dirty budget never exceeds what the blocks held for runs can take. A transaction therefore
+//!   needs no further space, and a lock can always be released.
+//! * A request fails with ENOSPC only after the mount has returned its spare blocks, trimmed its
+//!   speculative preallocation, committed what it frees and asked again. That takes at most
+//!   [`FREEING_MAX`].
+//! * When the server recalls blocks for another mount, this mount does the same.
 
-mod compaction;
-mod loans;
 mod reserve_check;
-mod statfs;
+pub(super) mod statfs;
 
+use super::Lifecycle;
+use super::commit::Commit;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
+use super::orphans::Orphans;
+use super::slots::Park;
+use crate::client::budget::DirtyBudget;
+use crate::format::Ino;
+use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
+use crate::format::wire::message::{ClientRequest, LoanPurpose};
+use crate::format::wire::{ErrorCode, Kind};
+use crate::mutant::{Mutant, is_active};
+use crate::node::More;
 use core::time::Duration;
-use loans::LoanTimers;
 use outrider_hal::Instant;
 use statfs::StatfsCache;
 
 /// The longest that a request waits for space that this mount is freeing.
 pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
+/// The period after a recall in which freed blocks are committed at once.
+const EXPEDITE_TIME: Duration = Duration::from_secs(1);
+/// The least time between two scans of all inodes for abandoned preallocation.
+const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// State of the mount's space management.
-#[derive(Default)]
+/// What the management of space borrows from the mount.
+pub(super) struct Borrowed<'a, 'm> {
+    pub(super) mount: Conditions,
+    pub(super) engine: &'a mut Engine<'m>,
+    pub(super) link: &'a mut Link<'m>,
+    pub(super) statfs: &'a mut StatfsCache,
+    pub(super) commit: &'a mut Commit,
+    pub(super) orphans: &'a Orphans,
+}
+
+/// The part of a mount that borrows and reclaims space.
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Space {
-    pub(super) statfs: StatfsCache,
-    timers: LoanTimers,
+    /// Since when the server has lent less than was requested.
+    since: Instant,
+    /// Until when requests wait for what is being freed, if any do.
+    freeing_until: Option<Instant>,
+    /// The start time of the last scan.
+    scanned_at: Option<Instant>,
+    /// A recall is served again when the trims that it started have ended.
+    recall_pending: bool,
+}
 
-    /// No compaction message is sent before this time, because the last one was refused.
-    compact_at: Instant,
+impl Space {
+    /// Requests loans, and returns unneeded space.
+    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
+        let mut more = self.step_reclaim(now, cx);
+        let is_over = cx.engine.loans.awaits_freed() && !self.expects_space(now, cx);
+        if is_over || self.retry_time(cx.engine).is_some_and(|due| due <= now) {
+            cx.engine.loans.retry();
+        }
+        if !cx.engine.loans.is_short() {
+            self.since = now;
+        }
+        cx.engine
+            .loans
+            .keep_data(cx.engine.has_write_behind && !is_active(Mutant::ReturnedUnwritten));
+        note_dirty(cx.engine);
+        cx.engine.loans.step();
+        let is_wider = cx.engine.narrow_dirty_budget();
+        if cx.engine.loans.poll_wake() || is_wider {
+            cx.engine.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
+            cx.commit.on_loans_changed(now);
+            more = More::Yes;
+        }
+        if cx.link.is_up() && !cx.mount.is_quiescing && cx.engine.journal.is_ready() {
+            send_request(cx.engine, cx.link);
+        }
+        more
+    }
+
+    /// Starts the next trim or scan.
+    fn step_reclaim(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
+        if self.recall_pending {
+            cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
+            if !cx.engine.fs.is_trimming() && cx.engine.slots.deleting().all(|ino| ino == Ino(0)) {
+                // Trimmed blocks that no transaction had reported are back in the pool.
+                cx.engine.loans.handle_recall();
+                self.recall_pending = false;
+            }
+        }
+        if cx.mount.lifecycle == Lifecycle::Mounted
+            && !cx.mount.is_preparing_reload
+            && (cx.engine.fs.is_trimming() || cx.engine.fs.is_scanning())
+            && cx.engine.slots.has_room_for_deletion()
+            && let Some((ino, task)) = cx.engine.fs.poll_reclaim()
+        {
+            cx.engine.slots.begin_background(ino, task);
+            return More::Yes;
+        }
+        if has_last_trims(cx.mount, cx.engine, cx.link)
+            && cx.engine.slots.has_room_for_deletion()
+            && let Some((ino, task)) = cx.engine.fs.poll_last_trim(&cx.engine.locks)
+        {
+            cx.engine.slots.begin_background(ino, task);
+            return More::Yes;
+        }
+        More::No
+    }
+
+    /// Starts to reclaim speculative preallocation, because a request here lacks space.
+    fn reclaim_preallocation(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) {
+        cx.engine.fs.trim_all();
+        let is_due = self.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
+        if is_due && cx.statfs.ino_next > Ino(0) {
+            self.scanned_at = Some(now);
+            cx.engine.fs.scan_all(cx.statfs.ino_next);
+        }
+    }
+
+    /// The time at which the request is retried after a shortage.
+    pub(super) fn retry_time(&self, engine: &Engine<'_>) -> Option<Instant> {
+        let due = self.since.plus(engine.config.timing.retry * engine.loans.backoff_factor());
+        engine.loans.needs_retry().then_some(due)
+    }
+
+    /// Whether this mount may be about to free blocks. A long scan is waited for only at its start.
+    fn expects_space(&self, now: Instant, cx: &Borrowed<'_, '_>) -> bool {
+        let is_scanning = cx.engine.fs.is_scanning() || cx.engine.slots.deleting().next().is_some();
+        cx.orphans.is_freeing(cx.mount, cx.engine)
+            || (is_scanning && self.scanned_at.is_some_and(|at| now < at.plus(FREEING_MAX)))
+    }
+
+    /// Handles a recall for another client. Returns how many blocks come back, including those
+    /// being freed.
+    pub(super) fn on_recall(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> u64 {
+        note_dirty(cx.engine);
+        let spare = cx.engine.loans.handle_recall();
+        cx.engine.fs.trim_all();
+        self.recall_pending |=
+            cx.mount.lifecycle == Lifecycle::Mounted && cx.engine.fs.is_trimming();
+        if !cx.orphans.is_freeing(cx.mount, cx.engine) {
+            return spare;
+        }
+        cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
+        // The size of what is still to be deleted or trimmed is not known.
+        spare + cx.engine.loans.blocks.freed.count().max(1)
+    }
+
+    /// A loan request was answered.
+    pub(super) fn on_lent(&mut self, cx: &mut Borrowed<'_, '_>) {
+        if !cx.engine.loans.is_waited_for() {
+            self.freeing_until = None;
+        }
+        if cx.engine.loans.poll_data_lent() {
+            // The size of speculative preallocation follows the free space.
+            cx.statfs.refresh();
+        }
+        cx.engine.lend_journal(cx.link.leader.session.client());
+    }
+
+    /// Handles a refused loan request.
+    pub(super) fn on_refused(&mut self, now: Instant, error: ErrorCode, cx: &mut Borrowed<'_, '_>) {
+        self.since = now;
+        let is_needed = error == ErrorCode::NoSpace && cx.engine.loans.is_waited_for();
+        let mut spare = 0;
+        if is_needed && self.freeing_until.is_none() {
+            // Blocks held for data can serve runs, and the reverse.
+            note_dirty(cx.engine);
+            spare = cx.engine.loans.handle_recall();
+            self.reclaim_preallocation(now, cx);
+        }
+        let until = self.freeing_until.unwrap_or(now.plus(FREEING_MAX));
+        let is_early = is_needed && (spare > 0 || self.expects_space(now, cx)) && now < until;
+        if is_early && !is_active(Mutant::FreeingIgnored) {
+            self.freeing_until = Some(until);
+            cx.engine.loans.handle_refused_while_freeing();
+        } else {
+            self.freeing_until = None;
+            cx.engine.loans.handle_refused(error);
+        }
+    }
+}
+
+/// Whether the mount is leaving, and can first trim the preallocation of closed logs.
+pub(super) fn has_last_trims(mount: Conditions, engine: &Engine<'_>, link: &Link<'_>) -> bool {
+    mount.lifecycle == Lifecycle::Leaving
+        && !mount.is_quiescing
+        && link.reaches_leader()
+        && !is_active(Mutant::LogKeptAtUnmount)
+        && engine.fs.last_trim(&engine.locks).is_some()
+}
+
+fn send_request(engine: &mut Engine<'_>, link: &mut Link<'_>) {
+    let session = &mut link.leader.session;
+    if engine.loans.is_unsent()
+        && session.can_request(Kind::Loan).is_ok()
+        && let Some(mut request) = engine.loans.request()
+    {
+        if !session.has_features(FEATURE_LOAN_PURPOSE) {
+            request.purpose = LoanPurpose::Unstated;
+        }
+        if session.request(&ClientRequest::Loan(request)).is_ok() {
+            engine.counters.loans += 1;
+            engine.loans.handle_sent();
+        }
+    }
+}
+
+fn note_dirty(engine: &mut Engine<'_>) {
+    let usage = engine.items.usage();
+    let dirty = DirtyBudget { dirty_items: usage.dirty_items, dirty_chunks: usage.dirty_chunks };
+    let watching = engine.slots.waiting(|park| matches!(park, Park::Watch { .. }));
+    engine.loans.note_dirty(dirty, engine.slots.used() > watching);
 }

@@ -6,6 +6,7 @@ use super::slots::{Park, Stage};
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
 use crate::client::items;
+use crate::client::loans;
 use crate::file_locks::FileLock;
 use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo, Ino, Seq};
@@ -192,5 +193,11 @@ impl Mount<'_> {
     #[must_use]
     pub fn is_trimming(&self) -> bool {
         self.trimmer.is_busy()
+    }
+
+    /// Loan statistics.
+    #[must_use]
+    pub fn loan_counters(&self) -> loans::Counters {
+        self.engine.loans.counters()
     }
 }

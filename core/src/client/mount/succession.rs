@@ -70,9 +70,7 @@ impl<'m> Mount<'m> {
     pub fn inherit(&mut self, evicted: &Mount<'_>) {
         self.engine.counters = evicted.engine.counters;
         self.engine.fs.inherit(&evicted.engine.fs);
-        if evicted.syncs_when_idle() {
-            self.sync_when_idle();
-        }
+        self.syncs.inherit(&evicted.syncs);
         if !is_active(Mutant::RejoinRestartsEpochs) {
             self.engine.locks.inherit(&evicted.engine.locks);
         }

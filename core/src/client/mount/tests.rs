@@ -873,7 +873,7 @@ fn returns_unwritten_blocks() -> (bool, bool) {
     let lent = [PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 64 })];
     rig.mount.engine.loans.accept(&PoolParts::new(&lent).unwrap());
     rig.mount.set_write_behind(true);
-    rig.mount.on_recall(rig.now);
+    rig.mount.with_space(|space, cx| space.on_recall(rig.now, cx));
     let returned = |rig: &Rig| rig.mount.engine.loans.counters().blocks_returned;
     rig.run(Duration::from_secs(5));
     let before = returned(&rig) > 0;

@@ -4,8 +4,7 @@ use super::Mount;
 use super::slots::{Park, PendingAnswer, Stage};
 use super::status::MountState;
 use crate::client::op::{Op, OpError, Reply};
-use crate::client::transaction::Durable;
-use crate::format::{Ino, Seq};
+use crate::format::Ino;
 use crate::lock::client::kernel_cache::Invalidation;
 use crate::lock::client::{OpId, Revocation};
 use crate::lock::{ToClient, ToServer};
@@ -178,45 +177,6 @@ impl Mount<'_> {
                 cache: cache(invalidation),
             },
         );
-    }
-
-    /// Records that a transaction has just begun, before its triggers are cleared.
-    #[inline]
-    pub(super) fn trace_transaction_started(&mut self, now: Instant) {
-        if !self.engine.tracer.is_enabled() {
-            return;
-        }
-        let trigger = if self.commit.is_revoke_waiting() {
-            "revoke"
-        } else if self.syncs_need_server() {
-            "sync"
-        } else if self
-            .engine
-            .slots
-            .waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
-        {
-            "request"
-        } else {
-            "background"
-        };
-        let (seq, dirty_items) = (self.seq_in_flight(), self.engine.items.usage().dirty_items);
-        self.engine.emit(now, TraceEvent::TransactionStarted { seq, dirty_items, trigger });
-    }
-
-    #[inline]
-    pub(super) fn trace_transaction_sent(&mut self, now: Instant, number: u64) {
-        self.engine.emit(now, TraceEvent::TransactionSent { seq: self.seq_in_flight(), number });
-    }
-
-    #[inline]
-    pub(super) fn trace_transaction_durable(&mut self, now: Instant, done: &Durable) {
-        self.engine
-            .emit(now, TraceEvent::TransactionDurable { seq: done.seq, commit: done.root.commit });
-    }
-
-    /// The mount's own number of the transaction in flight: the one before the open one.
-    fn seq_in_flight(&self) -> Seq {
-        Seq(self.engine.transactions.seq().unwrap_or_default().0.saturating_sub(1))
     }
 
     #[inline]

@@ -311,7 +311,7 @@ impl Trimmer {
         if now < self.retry_at || (self.pass.is_none() && !self.may_hold) {
             return;
         }
-        if !link.leader.session.has_features(FEATURE_TRIM) {
+        if !link.has_features(FEATURE_TRIM) {
             // Such a leader cannot serve a volume that allows trim loans.
             self.may_hold = false;
             return self.fail(now, OpError::NotSupported);

@@ -241,7 +241,7 @@ impl<'m> Waiters<'m> {
 
     /// Starts or ends the watch, and reports the files that this mount has staged.
     pub(super) fn send_watch(&mut self, mount: Conditions, slots: &Slots<'_>, link: &mut Link<'_>) {
-        if !link.leader.session.has_features(FEATURE_WATCH) {
+        if !link.has_features(FEATURE_WATCH) {
             return;
         }
         let (may_watch, can_report) = (may_watch(mount), can_report(link));

@@ -24,7 +24,7 @@ const DOUBLINGS_MAX: u8 = 2;
 
 /// The schedule of empty transactions.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct EmptyCommits {
+pub(super) struct EmptyCommits {
     /// The newest root, and its manifest.
     root: CommitNo,
     manifest: (BlockNo, u64),
@@ -39,7 +39,7 @@ pub(crate) struct EmptyCommits {
 
 impl EmptyCommits {
     /// Records a root.
-    pub(crate) fn note_root(&mut self, root: &ManifestRoot) {
+    pub(super) fn note_root(&mut self, root: &ManifestRoot) {
         if root.commit < self.root {
             return;
         }
@@ -51,12 +51,12 @@ impl EmptyCommits {
     }
 
     /// Records the start of a transaction.
-    pub(crate) fn on_transaction_begun(&mut self, now: Instant, is_empty: bool) {
+    pub(super) fn on_transaction_begun(&mut self, now: Instant, is_empty: bool) {
         (self.last, self.was_empty) = (now, is_empty);
     }
 
     /// Records a commit, after its root has been noted.
-    pub(crate) fn on_committed(&mut self, root: &ManifestRoot) {
+    pub(super) fn on_committed(&mut self, root: &ManifestRoot) {
         if (root.blkno, root.seq) == self.manifest {
             self.same_manifests = self.same_manifests.saturating_add(1);
         }
@@ -67,7 +67,7 @@ impl EmptyCommits {
     }
 
     /// The time of the next empty transaction, if this client stays idle.
-    pub(crate) fn next_time(&self, mount: Conditions, engine: &Engine<'_>) -> Option<Instant> {
+    pub(super) fn next_time(&self, mount: Conditions, engine: &Engine<'_>) -> Option<Instant> {
         let waits = mount.lifecycle == Lifecycle::Mounted
             && self.same_manifests < SAME_MANIFESTS_MAX
             && !mount.is_freezing

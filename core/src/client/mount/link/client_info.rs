@@ -6,7 +6,6 @@
 //!   platform updates it.
 
 use super::Link;
-use crate::client::mount::Mount;
 use crate::format::wire::Kind;
 use crate::format::wire::greeting::FEATURE_CLIENT_INFO;
 use crate::format::wire::message::{ClientInfo, ClientRequest};
@@ -36,7 +35,7 @@ impl ClientInfoState {
 
 impl Link<'_> {
     /// Sends the client information if the leader supports it and does not have it.
-    pub(super) fn send_client_info(&mut self, now: Instant) {
+    pub(crate) fn send_client_info(&mut self, now: Instant) {
         let Some((given_at, client_info)) = self.client_info.info else { return };
         let session = &mut self.leader.session;
         let can = session.is_up() && session.has_features(FEATURE_CLIENT_INFO);
@@ -47,11 +46,9 @@ impl Link<'_> {
         self.client_info.is_sent =
             session.request(&ClientRequest::SetClientInfo(client_info)).is_ok();
     }
-}
 
-impl Mount<'_> {
     /// Sets the client information.
-    pub fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
-        self.link.client_info = ClientInfoState { info: Some((now, *client_info)), is_sent: false };
+    pub(crate) fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
+        self.client_info = ClientInfoState { info: Some((now, *client_info)), is_sent: false };
     }
 }

@@ -24,8 +24,8 @@
 
 use super::Link;
 use crate::arena::{Arena, ArenaFull};
-use crate::client::mount::Mount;
-use crate::client::mount::shutdown::Refusal;
+use crate::client::mount::conditions::Conditions;
+use crate::client::mount::engine::Engine;
 use crate::format::block::{Volume, header};
 use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
@@ -58,7 +58,7 @@ pub(crate) struct DeviceCheck<'m> {
     proven_at: Instant,
     /// The start time of the next check.
     due: Instant,
-    next: Next,
+    next: NextRead,
     head: Head,
     /// The session was up at the last step.
     was_served: bool,
@@ -70,14 +70,14 @@ pub(crate) struct DeviceCheck<'m> {
 
 /// The next block to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum NextRead {
     Quorum,
     /// The quorum block is foreign; the super block must confirm that.
     Super,
-    /// This block of the head. `is_doubtful` is set if its first read was foreign.
+    /// This block of the head. `is_second_read` is set if its first read was foreign.
     Head {
         nth: usize,
-        is_doubtful: bool,
+        is_second_read: bool,
     },
 }
 
@@ -114,7 +114,7 @@ impl<'m> DeviceCheck<'m> {
             seen_at: Instant(0),
             proven_at: Instant(0),
             due: Instant(0),
-            next: Next::Quorum,
+            next: NextRead::Quorum,
             head: Head::default(),
             was_served: false,
             block: arena.slice(1, |_| Block::ZERO)?.first_mut(),
@@ -152,12 +152,12 @@ impl<'m> DeviceCheck<'m> {
     fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         self.poll_timeout().filter(|due| *due <= now)?;
         let blkno = match self.next {
-            Next::Quorum => {
+            NextRead::Quorum => {
                 self.began = now;
                 self.slot?.blkno(QUORUM_BLKNO)
             }
-            Next::Super => self.identity,
-            Next::Head { nth, .. } => HEAD_BLKNOS[nth],
+            NextRead::Super => self.identity,
+            NextRead::Head { nth, .. } => HEAD_BLKNOS[nth],
         };
         let block = self.block.take()?;
         Some(BlockRequest { tag: Tag(self.tag), op: BlockOp::Read(blkno, block) })
@@ -168,38 +168,40 @@ impl<'m> DeviceCheck<'m> {
             unreachable!("the device check only reads")
         };
         let head = |nth| match writes && nth < HEAD_BLKNOS.len() {
-            true => Next::Head { nth, is_doubtful: false },
-            false => Next::Quorum,
+            true => NextRead::Head { nth, is_second_read: false },
+            false => NextRead::Quorum,
         };
         let fsid = self.volume.fsid;
         if done.result.is_ok() && header(block).fsid.get() == fsid {
             self.spare = None;
         }
         let (shown, next) = match (self.next, done.result) {
-            (Next::Quorum | Next::Super, Err(_)) => {
+            (NextRead::Quorum | NextRead::Super, Err(_)) => {
                 self.proven_at = self.proven_at.max(self.began);
-                (Finding::Written, Next::Quorum)
+                (Finding::Written, NextRead::Quorum)
             }
-            (Next::Quorum, Ok(())) if header(block).fsid.get() != fsid => {
-                (Finding::Nothing, Next::Super)
+            (NextRead::Quorum, Ok(())) if header(block).fsid.get() != fsid => {
+                (Finding::Nothing, NextRead::Super)
             }
-            (Next::Quorum, Ok(())) => (self.check_quorum_block(block), head(0)),
-            (Next::Super, Ok(())) if is_super_of(block, fsid) => (Finding::Nothing, head(0)),
-            (Next::Super, Ok(())) if let Some(spare) = self.spare.take() => {
+            (NextRead::Quorum, Ok(())) => (self.check_quorum_block(block), head(0)),
+            (NextRead::Super, Ok(())) if is_super_of(block, fsid) => (Finding::Nothing, head(0)),
+            (NextRead::Super, Ok(())) if let Some(spare) = self.spare.take() => {
                 self.identity = spare;
-                (Finding::Nothing, Next::Super)
+                (Finding::Nothing, NextRead::Super)
             }
-            (Next::Super, Ok(())) => (Finding::Replaced, Next::Quorum),
-            (Next::Head { nth, is_doubtful }, Ok(())) if self.head.shows_reuse(blkno, block) => {
-                match is_doubtful {
-                    true => (Finding::Replaced, Next::Quorum),
-                    false => (Finding::Nothing, Next::Head { nth, is_doubtful: true }),
+            (NextRead::Super, Ok(())) => (Finding::Replaced, NextRead::Quorum),
+            (NextRead::Head { nth, is_second_read }, Ok(()))
+                if self.head.shows_reuse(blkno, block) =>
+            {
+                match is_second_read {
+                    true => (Finding::Replaced, NextRead::Quorum),
+                    false => (Finding::Nothing, NextRead::Head { nth, is_second_read: true }),
                 }
             }
-            (Next::Head { nth, .. }, _) => (Finding::Nothing, head(nth + 1)),
+            (NextRead::Head { nth, .. }, _) => (Finding::Nothing, head(nth + 1)),
         };
         self.next = next;
-        self.due = if next == Next::Quorum { self.began.plus(self.period) } else { self.began };
+        self.due = if next == NextRead::Quorum { self.began.plus(self.period) } else { self.began };
         self.block = Some(block);
         shown
     }
@@ -221,10 +223,10 @@ impl<'m> DeviceCheck<'m> {
     }
 }
 
-impl Link<'_> {
+impl<'m> Link<'m> {
     /// Disconnects from a leader that answers but has not been seen to write to this device for a
     /// whole lease. It is greeted again only once it is.
-    pub(super) fn check_leader_writes(
+    pub(crate) fn check_leader_writes(
         &mut self,
         now: Instant,
         lease: Duration,
@@ -241,26 +243,37 @@ impl Link<'_> {
             self.leader.session.disconnect();
         }
     }
-}
 
-impl<'m> Mount<'m> {
-    /// Handles the completion of a device check's read.
-    pub(crate) fn on_device_check(&mut self, now: Instant, done: Completion<'m>) {
-        match self.link.device_check.handle_completion(done, !self.engine.config.read_only) {
-            _ if self.has_ended() || is_active(Mutant::MountWithoutDeviceCheck) => {}
+    /// Handles the completion of a device check's read. Returns whether the mount must fail,
+    /// because the device holds something else.
+    #[must_use]
+    pub(crate) fn on_device_check(
+        &mut self,
+        now: Instant,
+        done: Completion<'m>,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+    ) -> bool {
+        match self.device_check.handle_completion(done, !mount.is_read_only) {
+            _ if mount.has_ended() || is_active(Mutant::MountWithoutDeviceCheck) => {}
             Finding::Nothing => {}
-            Finding::Written => self.extend_lease(now),
-            Finding::Replaced => self.refuse(now, Refusal::VolumeGone),
+            Finding::Written => self.extend_lease(now, engine),
+            Finding::Replaced => return true,
         }
+        false
     }
 
     /// The device check's next read, unless the mount has ended.
-    pub(crate) fn poll_device_check(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
-        if self.has_ended() { None } else { self.link.device_check.poll_request(now) }
+    pub(crate) fn poll_device_check(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+    ) -> Option<BlockRequest<'m>> {
+        if mount.has_ended() { None } else { self.device_check.poll_request(now) }
     }
 
     /// The time of the next device check.
-    pub(crate) fn device_check_timeout(&self) -> Option<Instant> {
-        if self.has_ended() { None } else { self.link.device_check.poll_timeout() }
+    pub(crate) fn device_check_timeout(&self, mount: Conditions) -> Option<Instant> {
+        if mount.has_ended() { None } else { self.device_check.poll_timeout() }
     }
 }

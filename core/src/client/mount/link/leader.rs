@@ -154,7 +154,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// Handles admission by a leader: stops the search.
-    pub(super) fn on_admitted(&mut self) {
+    pub(crate) fn on_admitted(&mut self) {
         self.admission_error = None;
         if self.session.is_up() {
             self.watcher.stop_polling();
@@ -188,7 +188,7 @@ impl<'m> LeaderLink<'m> {
 
     /// Searches for another leader while the current one is unresponsive, and disconnects from a
     /// superseded one.
-    pub(super) fn step(&mut self, now: Instant) {
+    pub(crate) fn step(&mut self, now: Instant) {
         match self.session.suspect_at() {
             Some(at) if at <= now && !self.is_ended => self.watcher.start_polling(),
             Some(_) => self.watcher.stop_polling(),
@@ -271,7 +271,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The reason why a connection has ended, if one has. Closes it unless the peer did.
-    pub(super) fn poll_lost(&mut self, now: Instant) -> Option<End> {
+    pub(crate) fn poll_lost(&mut self, now: Instant) -> Option<End> {
         let (stream, end) = self.session.poll_close()?;
         if let End::Refused { error, proven: true } = end {
             self.admission_error = Some(error);

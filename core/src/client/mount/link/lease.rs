@@ -10,16 +10,17 @@
 //!   write to the device: see [`device_check`](super::device_check). A snapshot mount is exempt.
 //! * At most one root request is outstanding.
 
+use super::Link;
+use crate::client::mount::Violation;
+use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Park, Slots};
-use crate::client::mount::{Lifecycle, Mount, Violation};
-use crate::format::Seq;
-use crate::format::wire::message::{ClientRequest, RootNow};
+use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 
 /// An outstanding root request.
 #[derive(Debug, Clone, Copy)]
-struct RootRequest {
+pub(crate) struct RootRequest {
     /// The time at which it was made.
     at: Instant,
     /// It was made because no known root is readable.
@@ -131,8 +132,13 @@ impl Lease {
         self.request_at = now;
     }
 
+    /// Takes the outstanding request, which has been answered.
+    pub(crate) fn take_request(&mut self) -> Option<RootRequest> {
+        self.request.take()
+    }
+
     /// Handles a refused root request.
-    pub(super) fn on_request_failed(&mut self, retry_at: Instant) {
+    pub(crate) fn on_request_failed(&mut self, retry_at: Instant) {
         (self.request, self.request_at) = (None, retry_at);
     }
 
@@ -141,56 +147,49 @@ impl Lease {
     }
 }
 
-impl Mount<'_> {
+impl Link<'_> {
     /// Extends the lease as far as the last renewal and the device check allow.
-    pub(super) fn extend_lease(&mut self, now: Instant) {
-        let lease = &mut self.link.lease;
+    pub(crate) fn extend_lease(&mut self, now: Instant, engine: &mut Engine<'_>) {
+        let lease = &mut self.lease;
         let from = if is_active(Mutant::MountWithoutDeviceCheck) {
             lease.renewed_at
         } else {
-            lease.renewed_at.min(self.link.device_check.proven_at())
+            lease.renewed_at.min(self.device_check.proven_at())
         };
-        let until = from.plus(self.engine.config.timing.lease);
+        let until = from.plus(engine.config.timing.lease);
         lease.until = lease.until.max(until);
-        self.engine.locks.handle_lease(now, until);
+        engine.locks.handle_lease(now, until);
     }
 
     /// Sends a root request if a renewal is due, or if the reader or a feed walk needs a root.
-    pub(super) fn request_root(&mut self, now: Instant) {
-        let Lease { request, request_at, is_root_wanted, .. } = self.link.lease;
-        let due = request_at <= now
-            || is_root_wanted
-            || self.link.lease.is_request_awaited(&self.engine.slots);
-        if due && request.is_none() && self.link.send(&ClientRequest::Root) {
-            self.engine.counters.roots += 1;
-            self.link.lease.requested += 1;
-            self.link.lease.request = Some(RootRequest { at: now, wanted: is_root_wanted });
-            self.link.lease.request_at = now.plus(self.engine.config.timing.renew);
+    pub(crate) fn request_root(&mut self, now: Instant, engine: &mut Engine<'_>) {
+        let Lease { request, request_at, is_root_wanted, .. } = self.lease;
+        let due =
+            request_at <= now || is_root_wanted || self.lease.is_request_awaited(&engine.slots);
+        if due && request.is_none() && self.send(&ClientRequest::Root) {
+            engine.counters.roots += 1;
+            self.lease.requested += 1;
+            self.lease.request = Some(RootRequest { at: now, wanted: is_root_wanted });
+            self.lease.request_at = now.plus(engine.config.timing.renew);
         }
     }
 
-    /// Handles the answer to a root request. The first one completes joining.
-    pub(super) fn on_root(&mut self, now: Instant, answer: &RootNow) -> Result<(), Violation> {
-        let Some(request) = self.link.lease.request.take() else { return Err(Violation) };
-        self.note_root(&answer.root)?;
-        self.scans.note_stable(answer.seq_stable);
-        self.link.lease.answered = self.link.lease.requested;
+    /// Renews the lease with the answer to a root request, whose root has been recorded.
+    pub(crate) fn on_root(
+        &mut self,
+        now: Instant,
+        request: RootRequest,
+        root: &ManifestRoot,
+        engine: &mut Engine<'_>,
+    ) -> Result<(), Violation> {
+        self.lease.answered = self.lease.requested;
         if request.wanted {
-            self.link.lease.is_root_wanted = false;
-            self.engine.reader.answer_root(&answer.root).map_err(|_| Violation)?;
+            self.lease.is_root_wanted = false;
+            engine.reader.answer_root(root).map_err(|_| Violation)?;
         }
-        self.link.lease.renew(request.at);
-        self.extend_lease(now);
-        self.link.leader.reset_backoff();
-        if self.engine.transactions.seq().is_none() {
-            if answer.seq_open == Seq(0) {
-                return Err(Violation);
-            }
-            self.engine.transactions.open(answer.seq_open);
-            if self.lifecycle == Lifecycle::Joining {
-                self.lifecycle = Lifecycle::Mounted;
-            }
-        }
+        self.lease.renew(request.at);
+        self.extend_lease(now, engine);
+        self.leader.reset_backoff();
         Ok(())
     }
 }

@@ -91,16 +91,14 @@ impl Mount<'_> {
     /// Whether the last leader supports file locks. Otherwise programs get no new ones.
     #[must_use]
     pub fn has_file_locks(&self) -> bool {
-        self.link.leader.session.has_features(FEATURE_FILE_LOCKS)
+        self.link.has_features(FEATURE_FILE_LOCKS)
     }
 
     /// Starts file lock recovery with a new leader.
     pub(crate) fn begin_file_locks(&mut self) {
         let tables = match self.has_file_locks() {
             false => Tables::None,
-            true if self.link.leader.session.has_features(FEATURE_LARGE_LOCK_TABLES) => {
-                Tables::Large
-            }
+            true if self.link.has_features(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
             true => Tables::Small,
         };
         self.engine.file_locks.handle_leader(tables);

@@ -10,8 +10,7 @@
 //!   frees appear within [`OTHERS_MAX`], and local frees are waited for as they are by writes.
 //! * Some blocks are left for writes, so a volume full of reserved space still accepts small files.
 
-use super::FREEING_MAX;
-use crate::client::mount::Mount;
+use super::{Borrowed, FREEING_MAX, Space};
 use crate::client::mount::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -24,60 +23,72 @@ fn kept_for_writes(volume_blocks: u64) -> u64 {
     (volume_blocks / 1024).clamp(64, 1024)
 }
 
-impl Mount<'_> {
+impl Space {
     /// Starts the check for an operation that needs `blocks` free blocks.
-    pub(crate) fn await_space(&mut self, now: Instant, at: usize, blocks: u64) {
+    pub(crate) fn begin_check(
+        &mut self,
+        now: Instant,
+        at: usize,
+        blocks: u64,
+        cx: &mut Borrowed<'_, '_>,
+    ) {
         let until = now.plus(OTHERS_MAX);
-        match self.has_space(now, blocks, until) {
+        match self.has_space(now, blocks, until, cx) {
             Some(is_free) => {
-                self.engine.slots.body(at).task.set_has_space(is_free);
-                self.engine.slots.set_stage(at, Stage::Ready);
+                cx.engine.slots.body(at).task.set_has_space(is_free);
+                cx.engine.slots.set_stage(at, Stage::Ready);
             }
             None => {
-                if self.engine.space.blocks_available < blocks {
-                    self.reclaim_preallocation(now);
+                if cx.engine.space.blocks_available < blocks {
+                    self.reclaim_preallocation(now, cx);
                 }
-                self.engine.slots.set_stage(at, Stage::Parked(Park::Space { blocks, until }));
+                cx.engine.slots.set_stage(at, Stage::Parked(Park::Space { blocks, until }));
             }
         }
     }
 
     /// Completes the checks that can be decided.
-    pub(crate) fn step_space(&mut self, now: Instant) {
+    pub(crate) fn step_checks(&self, now: Instant, cx: &mut Borrowed<'_, '_>) {
         while let Some(at) =
-            self.engine.slots.oldest_parked(|park| self.parked_space_check(now, park).is_some())
-            && let Stage::Parked(park) = self.engine.slots.stage(at)
+            cx.engine.slots.oldest_parked(|park| self.parked_space_check(now, park, cx).is_some())
+            && let Stage::Parked(park) = cx.engine.slots.stage(at)
         {
-            let is_free = self.parked_space_check(now, &park) == Some(true);
-            self.engine.slots.body(at).task.set_has_space(is_free);
-            self.engine.slots.set_stage(at, Stage::Ready);
+            let is_free = self.parked_space_check(now, &park, cx) == Some(true);
+            cx.engine.slots.body(at).task.set_has_space(is_free);
+            cx.engine.slots.set_stage(at, Stage::Ready);
         }
-        if self.engine.slots.waits(|park| matches!(park, Park::Space { .. })) {
-            self.commit.expedite_frees(now.plus(self.engine.config.timing.statfs_age * 2));
+        if cx.engine.slots.waits(|park| matches!(park, Park::Space { .. })) {
+            cx.commit.expedite_frees(now.plus(cx.engine.config.timing.statfs_age * 2));
         }
     }
 
     /// The result for a parked check, if it can be decided.
-    fn parked_space_check(&self, now: Instant, park: &Park) -> Option<bool> {
+    fn parked_space_check(&self, now: Instant, park: &Park, cx: &Borrowed<'_, '_>) -> Option<bool> {
         let Park::Space { blocks, until } = park else { return None };
-        self.has_space(now, *blocks, *until)
+        self.has_space(now, *blocks, *until, cx)
     }
 
     /// Whether `blocks` blocks are free; `None` while that is undecided.
-    fn has_space(&self, now: Instant, blocks: u64, until: Instant) -> Option<bool> {
-        let (numbers, is_up) = (&self.engine.space, self.link.is_up());
-        let age = self.engine.config.timing.statfs_age;
+    fn has_space(
+        &self,
+        now: Instant,
+        blocks: u64,
+        until: Instant,
+        cx: &Borrowed<'_, '_>,
+    ) -> Option<bool> {
+        let (numbers, is_up) = (&cx.engine.space, cx.link.is_up());
+        let age = cx.engine.config.timing.statfs_age;
         let free = numbers.blocks_available;
         let wanted = blocks.saturating_add(kept_for_writes(numbers.blocks));
         // With a wide margin, older figures suffice.
         let is_ample = free >= wanted.saturating_add(numbers.blocks / 8);
-        if is_ample && self.space.statfs.is_usable(now, age * 10, is_up) {
+        if is_ample && cx.statfs.is_usable(now, age * 10, is_up) {
             return Some(true);
         }
-        if !self.space.statfs.is_usable(now, age, is_up) {
+        if !cx.statfs.is_usable(now, age, is_up) {
             return None;
         }
-        let until = if self.expects_space(now) { until.plus(FREEING_MAX) } else { until };
+        let until = if self.expects_space(now, cx) { until.plus(FREEING_MAX) } else { until };
         match free >= wanted {
             true => Some(true),
             false => (is_up && until <= now).then_some(false),

@@ -8,11 +8,15 @@
 //!   frees blocks. After [`WAIT_MAX`] it is asked anyway, and the lower figure is assumed.
 //! * statfs(2) waits up to [`WAIT_MAX`] for unlinked files to be deleted.
 
-use crate::client::mount::Mount;
+use crate::client::mount::conditions::Conditions;
+use crate::client::mount::engine::Engine;
+use crate::client::mount::link::Link;
+use crate::client::mount::orphans::Orphans;
 use crate::client::mount::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
-use crate::format::wire::message::Statfs;
+use crate::format::wire::Kind;
+use crate::format::wire::message::{ClientRequest, Statfs};
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -35,7 +39,7 @@ struct Totals {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StatfsCache {
     /// No inode has this number or a higher one.
-    pub(crate) ino_next: Ino,
+    pub(super) ino_next: Ino,
     /// The server's count of free blocks, and the changes of this mount that it includes.
     reported: (u64, Totals),
     at: Option<Instant>,
@@ -82,78 +86,86 @@ impl StatfsCache {
         let free = free.saturating_sub(totals.used + known.freed).min(space.blocks);
         (space.blocks_free, space.blocks_available) = (free, free);
     }
-}
 
-impl Mount<'_> {
     /// The time to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
-    pub(crate) fn statfs_due(&self) -> Option<Instant> {
-        let StatfsCache { at, asked, is_fetched, retry_at, .. } = self.space.statfs;
+    pub(crate) fn request_time(&self, engine: &Engine<'_>) -> Option<Instant> {
+        let StatfsCache { at, asked, is_fetched, retry_at, .. } = *self;
         let is_awaited =
-            self.engine.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
-        let old = at.map(|at| at.plus(self.engine.config.timing.statfs_age)).filter(|_| is_awaited);
+            engine.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
+        let old = at.map(|at| at.plus(engine.config.timing.statfs_age)).filter(|_| is_awaited);
         let due = if is_fetched { old.map(|old| old.max(retry_at)) } else { Some(retry_at) };
         due.filter(|_| asked.is_none())
     }
 
+    /// Whether the session has room for the request.
+    pub(crate) fn can_send(link: &Link<'_>) -> bool {
+        link.can_send(Kind::Statfs)
+    }
+
     /// Requests the figures, if that is due.
-    pub(crate) fn request_statfs(&mut self, now: Instant) {
-        if self.statfs_due().is_none_or(|due| due > now) {
+    pub(crate) fn send_request(
+        &mut self,
+        now: Instant,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        if self.request_time(engine).is_none_or(|due| due > now) {
             return;
         }
-        let (used, freed) = (&self.engine.loans.blocks.used, &self.engine.loans.blocks.freed);
+        let (used, freed) = (&engine.loans.blocks.used, &engine.loans.blocks.freed);
         let mut known = Totals { used: used.durable_blocks(), freed: freed.durable_blocks() };
-        if used.in_flight_blocks() + freed.in_flight_blocks() > 0
-            && self.engine.transactions.is_sent()
-        {
-            if now < self.space.statfs.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
-                self.space.statfs.retry_at = now.plus(POLL);
+        if used.in_flight_blocks() + freed.in_flight_blocks() > 0 && engine.transactions.is_sent() {
+            if now < self.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
+                self.retry_at = now.plus(POLL);
                 return;
             }
             known.freed += freed.in_flight_blocks();
         }
-        if self.send_statfs() {
-            self.engine.counters.statfs += 1;
-            let statfs = &mut self.space.statfs;
-            (statfs.asked, statfs.is_fetched, statfs.deferred_since) = (Some(known), true, None);
+        if link.send(&ClientRequest::Statfs) {
+            engine.counters.statfs += 1;
+            (self.asked, self.is_fetched, self.deferred_since) = (Some(known), true, None);
         }
     }
 
     /// Answers statfs(2). Without a server or a lease it uses the last numbers, since umount(8)
     /// calls it before it unmounts.
-    pub(crate) fn step_statfs(&mut self, now: Instant) {
+    pub(crate) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        orphans: &mut Orphans,
+        engine: &mut Engine<'_>,
+        link: &Link<'_>,
+    ) {
         if !is_active(Mutant::StatfsOmitsOwnChanges) {
-            let blocks = &self.engine.loans.blocks;
-            self.space.statfs.correct(
+            let blocks = &engine.loans.blocks;
+            self.correct(
                 Totals { used: blocks.used.total(), freed: blocks.freed.total() },
-                &mut self.engine.space,
+                &mut engine.space,
             );
         }
-        if !self.engine.slots.waits(|park| *park == Park::Statfs) {
-            self.space.statfs.waiting_since = None;
+        if !engine.slots.waits(|park| *park == Park::Statfs) {
+            self.waiting_since = None;
             return;
         }
-        let is_up = self.link.is_up();
-        let until = self.space.statfs.waiting_since.get_or_insert(now).plus(WAIT_MAX);
-        if is_up
-            && self.may_submit()
-            && now < until
-            && self.orphans.hasten(now, self.conditions(), &mut self.engine)
-        {
+        let is_up = link.is_up();
+        let until = self.waiting_since.get_or_insert(now).plus(WAIT_MAX);
+        if is_up && mount.may_submit && now < until && orphans.hasten(now, mount, engine) {
             return;
         }
-        if !self.space.statfs.is_usable(now, self.engine.config.timing.statfs_age, is_up) {
+        if !self.is_usable(now, engine.config.timing.statfs_age, is_up) {
             return;
         }
-        self.space.statfs.waiting_since = None;
-        while let Some(at) = self.engine.slots.oldest_parked(|park| *park == Park::Statfs) {
-            self.engine.slots.body(at).unleased = true;
-            if self.engine.fs.accounts.is_enabled() && self.may_submit() {
+        self.waiting_since = None;
+        while let Some(at) = engine.slots.oldest_parked(|park| *park == Park::Statfs) {
+            engine.slots.body(at).unleased = true;
+            if engine.fs.accounts.is_enabled() && mount.may_submit {
                 // It goes on to look for a project's figures.
-                self.engine.slots.signal(at, now.plus(PROJECT_WAIT_MAX));
-                self.engine.slots.set_stage(at, Stage::Ready);
+                engine.slots.signal(at, now.plus(PROJECT_WAIT_MAX));
+                engine.slots.set_stage(at, Stage::Ready);
             } else {
-                self.engine.slots.finish(at, Ok(op::Reply::Statfs(self.engine.space)));
+                engine.slots.finish(at, Ok(op::Reply::Statfs(engine.space)));
             }
         }
     }

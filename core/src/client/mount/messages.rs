@@ -6,11 +6,12 @@
 //!   capacity may be queued after it.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
-use crate::client::mount::locks::file_locks;
-use crate::client::mount::{Lifecycle, Mount, Violation};
+use super::locks::file_locks;
+use super::scans::Scans;
+use super::space::Space;
+use super::{Lifecycle, Mount, Violation};
 use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
-use crate::format::Term;
 use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
@@ -19,6 +20,7 @@ use crate::format::wire::message::{
     SettingsNotice, ShardGrant, Statfs, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
+use crate::format::{Seq, Term};
 use crate::lock::client::Reply;
 use crate::lock::{Held, LockName, Mode, ToClient};
 use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
@@ -74,7 +76,7 @@ enum Answer {
 
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
-    pub(crate) fn step_messages(&mut self, now: Instant) {
+    pub(super) fn step_messages(&mut self, now: Instant) {
         self.link.leader.session.step(now);
         self.link.leader.step(now);
         while let Some(end) = self.link.leader.poll_lost(now) {
@@ -89,7 +91,7 @@ impl<'m> Mount<'m> {
                         self.engine.compactor.handle_new_leader();
                         self.forget_freeze();
                         self.trimmer.handle_new_leader();
-                        self.link.bad_blocks.on_new_leader();
+                        self.bad_blocks.on_new_leader();
                         self.begin_file_locks();
                     }
                     self.on_up(now, term);
@@ -119,11 +121,11 @@ impl<'m> Mount<'m> {
         }
         self.link.on_admitted(now);
         self.waiters.watch.advance(now);
-        self.extend_lease(now);
+        self.link.extend_lease(now, &mut self.engine);
     }
 
     /// Disconnects after a protocol violation.
-    pub(crate) fn on_violation(&mut self) {
+    pub(super) fn on_violation(&mut self) {
         self.engine.counters.violations += 1;
         self.link.leader.session.disconnect();
     }
@@ -185,7 +187,7 @@ impl<'m> Mount<'m> {
                         Received::Handled
                     }
                     ServerAnswer::Registered => {
-                        self.on_registered(now, true);
+                        self.reservation.on_registered(now, true, &self.engine);
                         Received::Handled
                     }
                     ServerAnswer::Trim(loan) => {
@@ -247,7 +249,11 @@ impl<'m> Mount<'m> {
                 ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
                 ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
                 ServerRequest::LimitsChanged(root) => Received::LimitsChanged(root),
-                ServerRequest::Recall => Received::Answer(Answer::Recall(self.on_recall(now))),
+                ServerRequest::Recall => {
+                    self.trimmer.handle_recall();
+                    let blocks = self.with_space(|space, cx| space.on_recall(now, cx));
+                    Received::Answer(Answer::Recall(blocks))
+                }
                 ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
                 ServerRequest::Unfreeze => Received::Unfreeze,
                 ServerRequest::InUse(inos) => {
@@ -284,7 +290,7 @@ impl<'m> Mount<'m> {
                 return Ok(true);
             }
             Received::Preempt(preempt) => {
-                self.on_preempt_request(ticket, preempt);
+                self.reservation.on_preempt_request(ticket, preempt, &mut self.link);
                 return Ok(true);
             }
             Received::Quiesce(ms) => {
@@ -296,8 +302,12 @@ impl<'m> Mount<'m> {
                 return Ok(true);
             }
             Received::Handled => {}
-            Received::Lent => self.on_lent(),
-            Received::Durable(done) => self.on_transaction_done(now, done)?,
+            Received::Lent => {
+                self.with_space(Space::on_lent);
+                self.note_loan_done();
+            }
+            Received::Durable(None) => {}
+            Received::Durable(Some(done)) => self.on_transaction_done(now, &done)?,
             Received::Shard(grant) => {
                 let had_quotas = self.quotas.on_shard_granted();
                 self.note_root(&grant.root)?;
@@ -314,11 +324,15 @@ impl<'m> Mount<'m> {
             }
             Received::Root(root) => self.on_root(now, &root)?,
             Received::Statfs(numbers) => {
-                self.space.statfs.update(now, &numbers, &mut self.engine.space);
+                self.statfs.update(now, &numbers, &mut self.engine.space);
             }
-            Received::Verdict(verdict) => self.on_verdict(now, Ok(verdict)),
+            Received::Verdict(verdict) => {
+                self.bad_blocks.on_verdict(now, Ok(verdict), &mut self.engine)
+            }
             Received::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
-            Received::Compaction => self.on_compaction_answered(now, ticket.kind(), None)?,
+            Received::Compaction => {
+                self.compaction.on_answered(now, ticket.kind(), None, &mut self.engine)?
+            }
         }
         self.link.leader.session.recorded(ticket);
         Ok(true)
@@ -384,24 +398,43 @@ impl<'m> Mount<'m> {
         }
     }
 
-    /// Records a durable root.
-    pub(in crate::client::mount) fn note_root(&mut self, root: &ManifestRoot) -> Result<(), Violation> {
-        self.engine.reader.set_root(root).map_err(|_| Violation)?;
-        self.engine.items.note_root(root.commit);
-        self.engine.root = self.engine.root.max(root.commit);
-        self.commit.empty.note_root(root);
-        self.note_quota_root();
+    /// Handles the answer to a root request. The first one completes joining.
+    fn on_root(&mut self, now: Instant, answer: &RootNow) -> Result<(), Violation> {
+        let request = self.link.lease.take_request().ok_or(Violation)?;
+        self.note_root(&answer.root)?;
+        self.scans.note_stable(answer.seq_stable);
+        self.link.on_root(now, request, &answer.root, &mut self.engine)?;
+        if self.engine.transactions.seq().is_none() {
+            if answer.seq_open == Seq(0) {
+                return Err(Violation);
+            }
+            self.engine.transactions.open(answer.seq_open);
+            if self.lifecycle == Lifecycle::Joining {
+                self.lifecycle = Lifecycle::Mounted;
+            }
+        }
         Ok(())
     }
 
-    /// Requests the volume's statistics. Returns false if the session cannot take the request now.
-    pub(crate) fn send_statfs(&mut self) -> bool {
-        self.link.send(&ClientRequest::Statfs)
+    /// Handles the server's acknowledgement of a transaction.
+    fn on_transaction_done(&mut self, now: Instant, done: &Durable) -> Result<(), Violation> {
+        self.commit.on_recorded(now, done, &mut self.engine);
+        Scans::on_committed(&mut self.engine, &self.link);
+        self.note_transaction_done();
+        self.note_root(&done.root)?;
+        self.scans.note_stable(done.stable);
+        self.commit.on_durable(now, done, &mut self.engine);
+        Ok(())
     }
 
-    /// Whether the session has room for that request.
-    pub(crate) fn can_send_statfs(&self) -> bool {
-        self.link.can_send(Kind::Statfs)
+    /// Records a durable root.
+    pub(super) fn note_root(&mut self, root: &ManifestRoot) -> Result<(), Violation> {
+        self.engine.reader.set_root(root).map_err(|_| Violation)?;
+        self.engine.items.note_root(root.commit);
+        self.engine.root = self.engine.root.max(root.commit);
+        self.commit.note_root(root);
+        self.note_quota_root();
+        Ok(())
     }
 
     fn on_failed(&mut self, now: Instant, kind: Kind, error: ErrorCode) -> Result<(), Violation> {
@@ -409,15 +442,19 @@ impl<'m> Mount<'m> {
         let later = self.engine.retry_time(now);
         match kind {
             Kind::Orphans => self.orphans.on_refused(now, self.conditions()),
-            Kind::Statfs => self.space.statfs.on_failed(later),
-            Kind::Registered => self.on_registered(now, false),
+            Kind::Statfs => self.statfs.on_failed(later),
+            Kind::Registered => self.reservation.on_registered(now, false, &self.engine),
             Kind::Shard => self.quotas.on_shard_refused(now, error, later, &mut self.engine.fs),
             Kind::AnnounceLimits => self.quotas.on_announced(now, 0),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
-                self.on_loan_refused(now, error);
+                self.with_space(|space, cx| space.on_refused(now, error, cx));
+                self.note_loan_refused(now, error);
             }
-            Kind::Transaction => self.on_transaction_refused(now, error),
+            Kind::Transaction => {
+                self.commit.on_refused(now, error, &mut self.engine);
+                self.note_transaction_refused(now, error);
+            }
             Kind::Declare => self.declarations.on_refused(later),
             Kind::Trim => self.trimmer.on_refused(now, error),
             // The waiters are reported again, and the watch is sent again.
@@ -425,10 +462,10 @@ impl<'m> Mount<'m> {
             Kind::ListWaiters | Kind::RefuseWaiters => {
                 self.waiters.on_answer(Err(OpError::Io), &[], &mut self.engine.slots);
             }
-            Kind::ReportBadBlock => self.on_verdict(now, Err(error)),
+            Kind::ReportBadBlock => self.bad_blocks.on_verdict(now, Err(error), &mut self.engine),
             Kind::Farewell => self.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {
-                self.on_compaction_answered(now, kind, Some(error))?;
+                self.compaction.on_answered(now, kind, Some(error), &mut self.engine)?;
             }
             // These requests never fail, or clients never send them.
             _ => return Err(Violation),
@@ -437,7 +474,7 @@ impl<'m> Mount<'m> {
     }
 
     /// Sends the requests that are due.
-    pub(crate) fn step_requests(&mut self, now: Instant) {
+    pub(super) fn step_requests(&mut self, now: Instant) {
         if !self.link.is_up() {
             return;
         }
@@ -449,13 +486,13 @@ impl<'m> Mount<'m> {
         if self.lifecycle == Lifecycle::Mounted {
             self.link.send_client_info(now);
         }
-        self.send_registration(now);
-        self.request_root(now);
-        self.request_statfs(now);
+        self.reservation.send_registration(now, &mut self.link);
+        self.link.request_root(now, &mut self.engine);
+        self.statfs.send_request(now, &mut self.engine, &mut self.link);
         self.quotas.send_requests(now, self.conditions(), &self.engine.fs, &mut self.link);
         self.engine.counters.orphan_questions +=
             u64::from(self.orphans.send_query(now, &mut self.link));
-        self.send_bad_block_report(now);
+        self.bad_blocks.send_report(now, self.conditions(), &mut self.link);
         self.waiters.send_requests(now, self.conditions(), &mut self.engine, &mut self.link);
         self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
     }

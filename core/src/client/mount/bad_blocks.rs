@@ -15,7 +15,10 @@
 //! * Every leader that supports it gets a report of each block that an earlier one has listed.
 //! * A block is reported to one leader at most once in [`REPORT_INTERVAL`], unless it was busy.
 
-use crate::client::mount::{Lifecycle, Mount};
+use super::Lifecycle;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
 use crate::error::Error;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::wire::greeting::FEATURE_BAD_BLOCKS;
@@ -108,72 +111,82 @@ impl BadBlocks {
             (entry.report, entry.not_before) = (Report::Due, Instant(0));
         }
     }
-}
 
-impl Mount<'_> {
     /// A bad block for the log. Each is returned once.
-    pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
-        let entry = self.link.bad_blocks.0.iter_mut().find(|entry| entry.log == Log::Due)?;
+    pub(super) fn poll_log(&mut self) -> Option<BadBlock> {
+        let entry = self.0.iter_mut().find(|entry| entry.log == Log::Due)?;
         entry.log = Log::Done;
         Some(entry.bad)
     }
 
     /// Takes the failed reads of the reader and the compactor.
-    pub(crate) fn collect_bad_blocks(&mut self) {
+    pub(super) fn collect(&mut self, mount: Conditions, engine: &mut Engine<'_>) {
         while let Some(bad) =
-            self.engine.reader.poll_bad_block().or_else(|| self.engine.compactor.poll_bad_block())
+            engine.reader.poll_bad_block().or_else(|| engine.compactor.poll_bad_block())
         {
-            self.on_bad_block(bad);
+            self.record(bad, mount, engine);
         }
     }
 
     /// Records a failed read.
-    pub(crate) fn on_bad_block(&mut self, bad: BadBlock) {
-        let entry = self.link.bad_blocks.add(bad);
+    pub(super) fn record(&mut self, bad: BadBlock, mount: Conditions, engine: &mut Engine<'_>) {
+        let entry = self.add(bad);
         // A snapshot's root is never stale.
-        if self.snapshot.is_some() || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
-            self.engine.counters.bad_blocks += entry.confirm();
+        if mount.is_snapshot || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
+            engine.counters.bad_blocks += entry.confirm();
         }
     }
 
     /// Called when a read of the reader has failed for good, which excludes a stale root.
-    pub(crate) fn on_read_failed(&mut self, error: &Error) {
+    pub(super) fn on_read_failed(
+        &mut self,
+        error: &Error,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+    ) {
         let Some((blkno, _)) = Cause::of(error) else { return };
-        self.collect_bad_blocks();
-        let mut entries = self.link.bad_blocks.0.iter_mut();
+        self.collect(mount, engine);
+        let mut entries = self.0.iter_mut();
         if let Some(entry) = entries.rfind(|entry| entry.bad.blkno == blkno) {
-            self.engine.counters.bad_blocks += entry.confirm();
+            engine.counters.bad_blocks += entry.confirm();
         }
     }
 
     /// The index of the next report, and its time.
-    fn next_report(&self) -> Option<(usize, Instant)> {
-        let entries = self.link.bad_blocks.0.iter().enumerate();
+    fn next_report(&self, mount: Conditions, link: &Link<'_>) -> Option<(usize, Instant)> {
+        let entries = self.0.iter().enumerate();
         let due = entries.filter(|(_, entry)| entry.report == Report::Due);
         let (at, entry) = due.min_by_key(|(_, entry)| entry.not_before)?;
-        let can_send = self.lifecycle == Lifecycle::Mounted
-            && self.link.is_up()
-            && self.link.leader.session.has_features(FEATURE_BAD_BLOCKS)
-            && self.link.can_send(Kind::ReportBadBlock);
+        let can_send = mount.lifecycle == Lifecycle::Mounted
+            && link.is_up()
+            && link.has_features(FEATURE_BAD_BLOCKS)
+            && link.can_send(Kind::ReportBadBlock);
         (can_send && !is_active(Mutant::BadBlockNotReported)).then_some((at, entry.not_before))
     }
 
     /// The time at which a report is due.
-    pub(crate) fn report_timeout(&self) -> Option<Instant> {
-        self.next_report().map(|(_, at)| at)
+    pub(super) fn report_timeout(&self, mount: Conditions, link: &Link<'_>) -> Option<Instant> {
+        self.next_report(mount, link).map(|(_, at)| at)
     }
 
     /// Sends the next report, if one is due.
-    pub(super) fn send_bad_block_report(&mut self, now: Instant) {
-        let Some((at, _)) = self.next_report().filter(|(_, at)| *at <= now) else { return };
-        if self.link.send(&ClientRequest::ReportBadBlock(self.link.bad_blocks.0[at].bad)) {
-            self.link.bad_blocks.0[at].report = Report::Sent;
+    pub(super) fn send_report(&mut self, now: Instant, mount: Conditions, link: &mut Link<'_>) {
+        let Some((at, _)) = self.next_report(mount, link).filter(|(_, at)| *at <= now) else {
+            return;
+        };
+        if link.send(&ClientRequest::ReportBadBlock(self.0[at].bad)) {
+            self.0[at].report = Report::Sent;
         }
     }
 
     /// Handles the answer to a report.
-    pub(super) fn on_verdict(&mut self, now: Instant, answer: Result<Verdict, ErrorCode>) {
-        let Some(entry) = self.link.bad_blocks.sent() else { return };
+    pub(super) fn on_verdict(
+        &mut self,
+        now: Instant,
+        answer: Result<Verdict, ErrorCode>,
+        engine: &mut Engine<'_>,
+    ) {
+        let Some(entry) = self.sent() else { return };
         let (report, delay, is_in_use) = match answer {
             Ok(verdict @ (Verdict::Lost | Verdict::Recoverable)) => {
                 entry.bad.is_recovered = verdict == Verdict::Recoverable;
@@ -189,7 +202,7 @@ impl Mount<'_> {
         entry.refusals =
             if report == Report::Due { BUSY_DOUBLINGS.min(entry.refusals + 1) } else { 0 };
         if is_in_use {
-            self.engine.counters.bad_blocks += entry.confirm();
+            engine.counters.bad_blocks += entry.confirm();
         }
     }
 }
